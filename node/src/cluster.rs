@@ -1,22 +1,22 @@
-//! The parts of a member: its replica of the cluster's logs, and its connections.
+//! The components that a node runs as a member of a cluster. Each member appends signed records to its own log and
+//! replicates the logs of all others. The *directory* is the state that follows from all these logs.
 //!
-//! | folder | owns |
+//! | folder | contents |
 //! |---|---|
 //! | [`caches`] | the settings and keys of the cluster's caches, and their effects on this node |
 //! | [`paths`] | the records of this node's paths: announcements, promises, pins, reads, removals |
 //! | [`requests`] | lookups and other requests to members |
-//! | [`replica`] | the task that drives the replica, and the way into this node's log |
+//! | [`replica`] | the task that replicates the logs, and the writer of this node's log |
 //! | [`membership`] | certificates, tickets, revocations, and the keys of private caches |
-//! | [`network`] | who is connected, and who may be asked for a path |
+//! | [`network`] | the connected members, their addresses, and the messages between them |
 //! | [`directory`] | the logs on disk, queries on them, and signals of their changes |
 //!
-//! A folder imports only from those below it.
+//! A folder imports only from the folders below it in this table.
 //!
-//! The parts exist while a running node is in a cluster. [`start`] makes them, and
-//! [`Cluster`](crate::service::cluster::Cluster) holds them.
+//! [`start`] creates the components, and [`Cluster`](crate::service::cluster::Cluster) owns them.
 //!
-//! Locks that cross parts are taken in this order: `editing`, `adopting`, `paging`, the locks of
-//! paths, the outbox, `syncing`, the replica.
+//! Locks that several components use must be taken in this order: `editing`, `adopting`, `paging`, the locks of paths,
+//! the outbox, `syncing`, the replica.
 
 pub(crate) mod caches;
 mod clock;

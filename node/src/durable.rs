@@ -1,9 +1,9 @@
-//! Keeps the cluster's paths in the bucket.
+//! Makes the cluster's paths *durable* by storing them in the S3 bucket, where they survive the loss of all nodes.
 //!
-//! A keeper [writes paths behind](write_behind) into [packs](packing), and records them and the
-//! cluster's logs in its [`journal`]. It [collects](collect) the packs that no path needs, and
-//! [`scrub`]s the others. Every member with a bucket keeps its [`index`], and reads the [`logs`] there
-//! while it does not reach all keepers. [`bucket`](crate::bucket) has the reads that all of these share.
+//! A *keeper* is a member that may write to the bucket. It [uploads paths in the background](write_behind) as
+//! [packs](packing), and records them and the cluster's logs in its [`journal`]. It [collects](collect) the packs that
+//! no path needs, and [`scrub`]s the others. Every member with a bucket maintains an [`index`] of it, and reads the
+//! [logs](journal_logs) from it while some keepers are unreachable. The shared reads are in [`bucket`](crate::bucket).
 
 use std::sync::Arc;
 

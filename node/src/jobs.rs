@@ -1,7 +1,5 @@
-//! Background jobs that keep paths available, and delete them when they are no longer needed:
-//! replication, expiry, collection, renewal and signing again.
-//!
-//! The jobs of the bucket are in [`durable`](crate::durable).
+//! The background jobs that copy paths between members, expire and collect unused paths, sign paths with new keys, and
+//! maintain this node's membership. The jobs that use the bucket are in [`durable`](crate::durable).
 
 use std::sync::Arc;
 
@@ -24,7 +22,7 @@ pub(crate) mod member;
 pub(crate) mod state;
 pub(crate) mod traffic;
 
-/// Starts the jobs that every node runs.
+/// Starts the jobs that every node runs, whether or not it is in a cluster.
 pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
     workers.spawn(Collector::new(Arc::clone(jobs)));
     workers.spawn(UsePublisher {

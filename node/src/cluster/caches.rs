@@ -1,5 +1,5 @@
-//! The caches of the cluster: [`configs`] writes their settings and keys, and [`apply`] follows them in
-//! [`steps`].
+//! Manages the caches that a cluster shares. [`configs`] writes their settings and keys to this node's log. [`apply`]
+//! updates the local caches from the logs of all members, in the order that [`steps`] defines.
 
 pub(crate) mod apply;
 pub(crate) mod configs;

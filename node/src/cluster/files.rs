@@ -1,4 +1,4 @@
-//! A node's on-disk cluster state.
+//! Reads and writes the files in which a node stores its membership of a cluster.
 //!
 //! ```text
 //! cluster/genesis        the record that founded the cluster
@@ -53,7 +53,8 @@ use crate::sys::task::blocking;
 
 type Result<T, E = ClusterFileError> = std::result::Result<T, E>;
 
-/// The cluster's directory.
+/// Gives typed access to the `cluster/` folder of the data directory. It is only a pair of paths, so any component may
+/// clone it. Each file is replaced atomically, and all methods but `save_text` block on the disk.
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterFiles {
     dir: PathBuf,
@@ -69,7 +70,7 @@ pub(crate) struct Credentials {
 }
 
 impl ClusterFiles {
-    /// The files below a data directory. Does not touch disk.
+    /// Locates the files below a data directory, without touching the disk.
     pub(crate) fn new(data: &DataDir) -> ClusterFiles {
         ClusterFiles {
             dir: data.cluster(),
@@ -77,7 +78,7 @@ impl ClusterFiles {
         }
     }
 
-    /// The files retained from a cluster that this node left.
+    /// Returns the files that this node saved when it left `cluster`.
     fn left(&self, cluster: ClusterId) -> ClusterFiles {
         ClusterFiles {
             dir: self.left.join(cluster.to_string()),
@@ -85,7 +86,7 @@ impl ClusterFiles {
         }
     }
 
-    /// Loads the credentials. `None` if this node is not in a cluster.
+    /// Loads the credentials. Returns `None` if this node is not in a cluster.
     ///
     /// **Errors**: a file is missing or damaged. The node must not start, as it would be mistaken
     /// for a different node.
@@ -103,7 +104,7 @@ impl ClusterFiles {
         }))
     }
 
-    /// Makes this node a member.
+    /// Saves the credentials of a member that does not have to fetch the logs from other members first.
     pub(crate) fn found(&self, credentials: &Credentials) -> Result<()> {
         make_dir(&self.dir)?;
         // A crash may have ended a join before it wrote the certificate.
@@ -111,7 +112,7 @@ impl ClusterFiles {
         self.write_credentials(credentials)
     }
 
-    /// Makes this node a member that has yet to fetch the logs from those at `addresses`.
+    /// Saves the credentials of a new member, which has yet to fetch the logs from the members at `addresses`.
     pub(crate) fn join(&self, credentials: &Credentials, addresses: &[Multiaddr]) -> Result<()> {
         make_dir(&self.dir)?;
         let text: String = addresses
@@ -122,7 +123,7 @@ impl ClusterFiles {
         self.write_credentials(credentials)
     }
 
-    /// The addresses that were given to [`join`](Self::join), until that is finished.
+    /// Returns the addresses that were given to [`save_as_joiner`](Self::save_as_joiner), until the join is finished.
     pub(crate) fn joining(&self) -> Option<Vec<Multiaddr>> {
         self.path(JOINING).exists().then(|| self.addresses(JOINING))
     }
@@ -143,7 +144,7 @@ impl ClusterFiles {
         self.write_certificate(&credentials.certificate)
     }
 
-    /// A copy that root has put here must not keep the node from starting.
+    /// Reads the cluster key. An unreadable file, such as a copy that root owns, must not keep the node from starting.
     fn cluster_key(&self) -> Result<Option<ClusterKey>> {
         match self.read(CLUSTER_KEY, read_secret, |text| text.trim().parse().ok()) {
             Err(ClusterFileError::File(error)) => {
@@ -172,7 +173,7 @@ impl ClusterFiles {
         Ok(remove_file(&self.path(CLUSTER_KEY))?)
     }
 
-    /// Keeps a backup beside the cluster key, with the saved addresses of the peers.
+    /// Writes a backup file next to the cluster key, with the saved addresses of the peers, unless it is up to date.
     pub(crate) fn write_backup(&self, key: ClusterKey, genesis: Genesis) -> Result<()> {
         let peers = self.list(PEERS);
         let backup = Backup {
@@ -213,10 +214,12 @@ impl ClusterFiles {
         Ok(())
     }
 
-    /// Takes over caches that were in escrow. After an error a second attempt finishes the work.
+    /// Saves the keys of caches that were in escrow, so that this node owns them. After an error it can be repeated.
     pub(crate) fn take_over(&self, caches: &[Escrowed]) -> Result<()> {
-        let write = |of: &Escrowed| self.write_owned(&of.cache, &of.owner_seed, of.epoch_key());
-        caches.iter().try_for_each(write)
+        for escrowed in caches {
+            self.write_owned(&escrowed.cache, &escrowed.owner_seed, escrowed.epoch_key())?;
+        }
+        Ok(())
     }
 
     fn write_owned(&self, cache: &CacheId, seed: &[u8; 32], key: Option<EpochKey>) -> Result<()> {
@@ -239,9 +242,10 @@ impl ClusterFiles {
         self.path(TEMPORARY).exists()
     }
 
-    /// Notes that the cluster may have forgotten removals of the paths that were pushed until `at`.
+    /// Records that this node was absent until `at`, for so long that the cluster may have forgotten the removals of
+    /// paths that were pushed before then.
     pub(crate) fn note_absence(&self, at: u64) -> Result<()> {
-        // An absence is noted again and again while it lasts.
+        // Callers repeat this while the absence lasts, so the file is rewritten at most once a day.
         if self
             .absent_until()
             .is_none_or(|noted| noted.abs_diff(at) > 24 * 60 * 60)
@@ -251,12 +255,12 @@ impl ClusterFiles {
         Ok(())
     }
 
-    /// The time of the last [`note_absence`](Self::note_absence).
+    /// Returns the time that [`record_absence`](Self::record_absence) last saved, in Unix seconds.
     pub(crate) fn absent_until(&self) -> Option<u64> {
         self.list(ABSENT_UNTIL).trim().parse().ok()
     }
 
-    /// The port for members that this node has chosen.
+    /// Returns the port for members that this node has chosen in place of the default one.
     pub(crate) fn port(&self) -> Option<u16> {
         self.list(PORT).trim().parse().ok()
     }
@@ -266,7 +270,7 @@ impl ClusterFiles {
         Ok(self.write_list(PORT, &format!("{port}\n"))?)
     }
 
-    /// The open invitations; none if they are damaged, as new ones are easily made.
+    /// Reads the counted tickets that this node has issued. A damaged file reads as empty: new tickets are easily made.
     pub(crate) fn invites(&self) -> Result<Invites> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
         let invites = self.read(INVITES, read_secret, parse);
@@ -279,7 +283,7 @@ impl ClusterFiles {
         self.write(INVITES, &bytes, Secrecy::Secret)
     }
 
-    /// The open tickets that this node has printed. Without the list they stay valid.
+    /// Reads the list of the open tickets that this node has printed. The tickets stay valid if the list is lost.
     pub(crate) fn open_tickets(&self) -> Result<BTreeMap<NodeId, Terms>> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
         let tickets = self.read(OPEN_TICKETS, read_secret, parse);
@@ -292,7 +296,7 @@ impl ClusterFiles {
         self.write(OPEN_TICKETS, &bytes, Secrecy::Secret)
     }
 
-    /// The seed of the key that owns a cache; `None` if another node owns it.
+    /// Reads the seed of a cache's owner key. Returns `None` if this node has no file for it.
     pub(crate) fn owner_seed(&self, cache: &CacheId) -> Result<Option<[u8; 32]>> {
         let parse = |text: &str| decode(text)?.as_slice().try_into().ok();
         self.read(&format!("{OWNERS}/{cache}"), read_secret, parse)
@@ -302,7 +306,7 @@ impl ClusterFiles {
         self.write_key(OWNERS, cache, seed)
     }
 
-    /// The newest reader key of each private cache.
+    /// Reads the newest read key of each private cache.
     pub(crate) fn epoch_keys(&self) -> Result<Vec<(CacheId, EpochKey)>> {
         let mut keys = Vec::new();
         for cache in caches_in(&self.path(READERS))? {
@@ -322,7 +326,7 @@ impl ClusterFiles {
         self.write_key(READERS, cache, &key.to_bytes())
     }
 
-    /// Saved peer addresses. They are only hints, so invalid lines are skipped.
+    /// Reads the saved peer addresses. They are only hints, so invalid lines are skipped.
     pub(crate) fn peers(&self) -> Vec<Multiaddr> {
         self.addresses(PEERS)
     }
@@ -349,7 +353,7 @@ impl ClusterFiles {
         self.dir.join(name)
     }
 
-    /// Reads a text file that the node can do without. Empty if it is unreadable.
+    /// Reads a text file that the node can do without. Returns an empty string if it is unreadable.
     pub(crate) fn list(&self, name: &str) -> String {
         read_list(&self.path(name)).unwrap_or_default()
     }
@@ -358,7 +362,7 @@ impl ClusterFiles {
         replace_file(&self.path(name), text, Secrecy::Public)
     }
 
-    /// Like `write_list`, on the blocking pool. It goes on if the future is dropped.
+    /// Runs `write_text` on the blocking pool. The write continues if the future is dropped.
     pub(crate) async fn save_list(
         &self,
         name: &'static str,
@@ -368,7 +372,7 @@ impl ClusterFiles {
         blocking(move || files.write_list(name, &text)).await
     }
 
-    /// Reads a small file, if it exists. A text that `parse` refuses is damage.
+    /// Reads a small file, if it exists. The file counts as damaged if `parse` returns `None`.
     fn read<T>(
         &self,
         name: &str,
@@ -395,7 +399,7 @@ impl ClusterFiles {
     }
 }
 
-/// The cache ids among the file names in `dir`. Empty if `dir` does not exist.
+/// Returns the cache ids among the file names in `dir`, or none if `dir` does not exist.
 fn caches_in(dir: &Path) -> Result<BTreeSet<CacheId>, FileError> {
     let list = |source| FileError::new("list", dir, source);
     let entries = match fs::read_dir(dir) {

@@ -1,4 +1,5 @@
-//! Admits nodes, and keeps this member's certificate and its keys of private caches.
+//! Manages membership of the cluster: joining, admitting other nodes, this node's certificate, its keys of private
+//! caches, and the detection of clones of this node.
 
 pub(crate) mod clones;
 pub(crate) mod join;

@@ -1,4 +1,4 @@
-//! The connected members, their names and addresses, and the messages between them.
+//! Tracks the connected members with their names and addresses, and defines and sends the requests between them.
 
 pub(crate) mod addresses;
 pub(crate) mod call;

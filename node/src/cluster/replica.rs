@@ -1,4 +1,4 @@
-//! Keeps the logs in step with those of the peers, and appends to this node's own.
+//! Replicates the members' logs between this node and its peers, and appends records to this node's own log.
 
 pub(crate) mod member_records;
 pub(crate) mod runtime;

@@ -1,4 +1,4 @@
-//! Loads the files of a member, and starts its network.
+//! Starts this node as a member of a cluster: loads its logs and keys, starts the network, and creates the components.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
@@ -54,7 +54,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
-/// The parts that every other part of a member builds on.
+/// The running base components that [`start`] returns. `service::cluster` builds the rest of a member on them.
 pub(crate) struct Started {
     pub(crate) addresses: Arc<AddressBook>,
     pub(crate) owners: Owners,
@@ -67,7 +67,7 @@ pub(crate) struct Started {
     pub(crate) news: News,
 }
 
-/// The parts that write this node's log or follow the directory. Each uses only earlier ones.
+/// The components that write to this node's log or apply the directory. Each depends only on earlier fields.
 #[derive(Clone)]
 pub(crate) struct Owners {
     pub(crate) writer: Arc<LogWriter>,
@@ -138,16 +138,16 @@ impl Owners {
     }
 }
 
-/// Why a node starts its part of a cluster.
+/// The reason why a node starts its cluster components.
 pub(crate) enum Occasion {
-    /// It has just founded the cluster.
+    /// The node has just founded the cluster.
     Founded,
-    /// It has never caught up, and knows these addresses of members. The cluster's caches wait for
-    /// [`Applier::settle`].
+    /// The node has never caught up with the logs, and knows these addresses of members. It creates no local caches for
+    /// the cluster's until [`DirectoryApplier::start_adopting`] is called.
     Joining(Vec<Multiaddr>),
-    /// It has restored all logs from the bucket. The caches wait likewise.
+    /// The node has restored all logs from the bucket. Its caches wait as in `Joining`.
     Rebuilt,
-    /// It was a member before the process began.
+    /// The node was a member before this process started.
     Resumed,
 }
 
@@ -307,7 +307,7 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
     Ok((keys, outbox.map_err(ClusterError::Log)?))
 }
 
-/// One socket per family: dual-stack behaviour differs between systems.
+/// Converts `address` to multiaddrs, one for each IP version, because dual-stack sockets differ between systems.
 pub(crate) fn listen_addresses(address: SocketAddr) -> Vec<Multiaddr> {
     let has_ipv6 = cfg!(target_os = "macos") || Path::new("/proc/net/if_inet6").exists();
     let at = |ip: IpAddr| format!("{}/tcp/{}", Multiaddr::from(ip), address.port());
@@ -319,7 +319,6 @@ pub(crate) fn listen_addresses(address: SocketAddr) -> Vec<Multiaddr> {
     }
 }
 
-/// Maximum record batches queued for the replica.
+/// The maximum number of record batches that are queued for the replica.
 const RECORDS_MAX: usize = 64;
-/// Maximum events queued for the reactor.
 const NEWS_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! The paths that a keeper has not made durable yet, and the state of its writes.
+//! Queues the paths that a keeper (a member that may write to the bucket) has yet to upload, and tracks its progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,17 +19,19 @@ use crate::cluster::directory::view::PathKey;
 use crate::sys::log::chain;
 use crate::sys::work_queue::WorkQueue;
 
-/// The queue of paths that may need to be made durable, and its progress.
+/// The queue of paths that may need an upload to the bucket, with the progress and the last error of the uploads.
+///
+/// The `WriteBehindWorker` drains it; `status` and waiting pushes read its progress. The queue is bounded and only in
+/// memory, because a periodic scan of the directory finds every path that is not durable.
 pub(crate) struct Backlog {
     pub(crate) queue: WorkQueue<PathKey>,
-    /// Notified when an administrator has made the bucket the cluster's.
+    /// `s3 adopt` notifies this when it has made the configured bucket the cluster's.
     pub(crate) adopted: Notify,
     state: Mutex<BacklogState>,
-    /// Set when the node is shutting down.
     ends: AtomicBool,
-    /// Counts the requests to write the journal ahead of its interval.
+    /// The number of requests to write the journal ahead of its interval.
     journal_requests: AtomicU64,
-    /// The last of these that the keeper has attempted.
+    /// The number of the last such request that the worker has attempted.
     journal_attempts: watch::Sender<u64>,
 }
 
@@ -47,14 +49,14 @@ impl Default for Backlog {
 }
 
 impl Backlog {
-    /// Has the new log segments journaled soon. Returns the number of this request.
+    /// Requests that the new log segments are written to the journal soon. Returns the number of this request.
     pub(crate) fn request_journal(&self) -> u64 {
         let request = self.journal_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.queue.wake();
         request
     }
 
-    /// The latest request for the journal, unless it has been attempted.
+    /// Returns the number of the latest journal request, unless the worker has attempted it.
     pub(crate) fn open_journal_request(&self) -> Option<u64> {
         let request = self.journal_requests.load(Ordering::SeqCst);
         (request > *self.journal_attempts.borrow()).then_some(request)
@@ -64,7 +66,7 @@ impl Backlog {
         self.journal_attempts.send_replace(request);
     }
 
-    /// Journals the new log segments, waiting at most [`JOURNAL_WAIT_MAX`].
+    /// Requests a write of the journal, and waits for the attempt for at most [`JOURNAL_WAIT_MAX`].
     pub(crate) async fn journal(&self) {
         let request = self.request_journal();
         let mut attempts = self.journal_attempts.subscribe();
@@ -74,7 +76,7 @@ impl Backlog {
         }
     }
 
-    /// Journals the remaining log segments, and ends the keeper.
+    /// Journals the remaining log segments, and tells the worker to stop.
     pub(crate) async fn finish(&self) {
         self.journal().await;
         self.ends.store(true, Ordering::Relaxed);
@@ -101,13 +103,13 @@ impl Backlog {
         progress
     }
 
-    /// Takes paths that are due, each with the number of its failed attempts.
+    /// Takes up to `count_max` paths that are due, each with the number of its failed attempts.
     pub(crate) fn take_due(&self, most: usize) -> BTreeMap<PathKey, u32> {
         let now = Instant::now();
         let due: BTreeMap<PathKey, u32> = self.queue.take_due(most).into_iter().collect();
         let mut state = self.state.lock();
         state.progress.packed = 0;
-        // An idle time is no part of the rate.
+        // Idle time must not count towards the upload rate.
         if due.is_empty() {
             state.batches.clear();
         } else {
@@ -118,7 +120,7 @@ impl Backlog {
         due
     }
 
-    /// Puts a path back whose attempt failed.
+    /// Queues a path again after a failed attempt, with a backoff.
     pub(crate) fn put_back(&self, key: PathKey, failures: u32) {
         self.queue.put_back(key, failures, RETRY.pause(failures));
     }
@@ -128,7 +130,7 @@ impl Backlog {
         self.queue.retry_at(Instant::now());
     }
 
-    /// Records a successful write.
+    /// Records a write that made `written` records durable. If it ends an outage, the failed paths are retried.
     pub(crate) fn record_success(&self, shared: &SharedBucket, written: usize) {
         self.state.lock().progress.written += written as u64;
         self.state.lock().progress.packed = 0;
@@ -147,7 +149,7 @@ impl Backlog {
                 shared
                     .outage
                     .record_failure(&shared.name, Access::Write, error);
-                // The index task polls the bucket until it recovers.
+                // The indexer polls the bucket until it recovers.
                 shared.refresh_due.notify_one();
             }
             _ if before.as_ref() == Some(&cause) => {}
@@ -158,23 +160,23 @@ impl Backlog {
 
 #[derive(Default)]
 struct BacklogState {
-    /// The times of the last batches, each with `written` before it.
+    /// The start times of the latest batches, newest first, each with the value of `written` at that time.
     batches: VecDeque<(Instant, u64)>,
     progress: Progress,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
-    /// Records made durable since startup.
+    /// The number of records that were made durable since startup.
     pub(crate) written: u64,
-    /// Paths of the present batch that are uploaded, or about to be.
+    /// The number of paths in the current batch that are uploaded, or about to be.
     pub(crate) packed: u64,
     pub(crate) written_per_hour: Option<u64>,
-    /// Why the last attempt failed.
+    /// The cause of the last failure, until a write succeeds.
     pub(crate) error: Option<String>,
 }
 
-/// Why a batch was not written.
+/// The reason why a batch of paths or a journal entry was not written to the bucket.
 #[derive(Debug, Error)]
 pub(crate) enum WriteError {
     #[error(transparent)]
@@ -201,7 +203,7 @@ pub(crate) const RETRY: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };
-/// Maximum queued paths.
+/// The maximum number of queued paths.
 const WAITING_MAX: usize = 200_000;
 /// How long a shutdown or a change of keys waits for the journal.
 const JOURNAL_WAIT_MAX: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! Tests the server of the bucket for the guarantees that collection relies on.
+//! Tests whether the bucket's S3 server gives the consistency guarantees that garbage collection relies on.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use crate::api::failure::Failure;
 use crate::local::Local;
 use crate::sys::log::chain;
 
+/// Runs the check for the `s3 check` command and before each collection of the bucket, and remembers the last pass.
 pub(crate) struct BucketChecker {
     local: Arc<Local>,
     passed_at: Mutex<Option<Instant>>,
@@ -24,7 +25,7 @@ impl BucketChecker {
         BucketChecker { local, passed_at }
     }
 
-    /// Without the server's guarantees, a collection could delete live data.
+    /// Fails unless the server passes the check, or recently has. Without its guarantees, collection could lose data.
     pub(super) async fn allow_collection(&self) -> Result<(), Failure> {
         let passed_at = *self.passed_at.lock();
         if passed_at.is_some_and(|at| at.elapsed() < CHECK_HOLDS_FOR) {
@@ -90,7 +91,8 @@ fn is_answered(report: &CheckReport) -> bool {
         .all(|step| !matches!(step.verdict, Verdict::Unknown { .. }))
 }
 
-/// Why a collection has ended. Not every server says that its quota is why a write fails.
+/// Converts a collection's bucket error to a failure. Any failed write gets the hint about quotas, because not every
+/// server says that its quota is the cause.
 pub(super) fn uncollected(error: &BucketError) -> Failure {
     match error {
         BucketError::Full { .. }
@@ -125,9 +127,9 @@ pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
 
 const AT_QUOTA: &str = "A collection writes before it deletes. To free a bucket at its quota, raise the \
     quota until the waiting paths fit, run this collection now and again after s3.grace, then lower the quota";
-/// Connections a check uses, if the server keeps them separate.
+/// The number of connections that a check uses, if the bucket supports separate clients.
 const CHECK_CLIENTS: usize = 3;
-/// Short enough to exercise pagination.
+/// The check lists with pages this short, so that it exercises pagination.
 const CHECK_PAGE_LEN: u16 = 4;
 const CHECK_ROUNDS: u32 = 5;
 /// A check takes hundreds of requests, so collections that follow each other share one.

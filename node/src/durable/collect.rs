@@ -1,4 +1,4 @@
-//! Collects the garbage of the bucket, on request and every `gc.interval`.
+//! Deletes the packs in the bucket that no live path needs, on request and every `gc.interval`.
 
 use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
@@ -32,12 +32,16 @@ mod dead_packs;
 mod journals;
 mod run;
 
+/// Runs garbage collections of the bucket, for the `gc` command, the [`PeriodicCollector`] and the scrubber.
+///
+/// Only a keeper collects, and only one run at a time. A run deletes nothing unless the server has passed the
+/// [`BucketChecker`], and it continues if its caller is cancelled.
 pub(crate) struct BucketCollector {
     pub(crate) writer: Arc<WriteBehind>,
     checker: Arc<BucketChecker>,
     history: Arc<GcHistory>,
     tasks: ClusterTasks,
-    /// Locked for the duration of a run.
+    /// A run holds this lock from start to end.
     journals: tokio::sync::Mutex<Journals>,
 }
 
@@ -79,8 +83,7 @@ impl BucketCollector {
         outcome
     }
 
-    /// After packs have vanished, has the paths that needed them written again. Returns false if
-    /// that has to be tried again.
+    /// Queues the paths whose packs have vanished for another upload. Returns false if the call has to be repeated.
     pub(super) async fn refill_broken(&self) -> bool {
         let writer = &self.writer;
         let broken = match run::find_broken(writer, &mut *self.journals.lock().await).await {
@@ -91,7 +94,7 @@ impl BucketCollector {
                 return false;
             }
         };
-        // The index then knows of those that have lost only chunks.
+        // Looking the paths up in the bucket also makes the index notice those that have lost only some chunks.
         let examined = &broken[..broken.len().min(EXAMINED_MAX)];
         let found = find_in_bucket(&writer.context, examined.to_vec(), &mut BTreeSet::new()).await;
         if found.is_ok_and(|found| found.len() < examined.len()) {
@@ -102,7 +105,7 @@ impl BucketCollector {
             .await
     }
 
-    /// A dry run of bucket collection, assuming the paths in `without` are gone.
+    /// Reports what a collection would delete if the paths in `without` were gone.
     pub(crate) async fn dry_run(
         self: &Arc<Self>,
         force: bool,
@@ -128,7 +131,7 @@ impl BucketCollector {
     ) -> Result<CollectReply, Failure> {
         let started = Instant::now();
         let shared = &self.writer.bucket;
-        // Any answer will do.
+        // Any response shows that the bucket is reachable, even an error.
         let answer = timeout(ANSWER_MAX, shared.probe()).await;
         if matches!(answer, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
             let message = format!(
@@ -142,7 +145,7 @@ impl BucketCollector {
         }
         let (done, collected) = oneshot::channel();
         let collector = Arc::clone(self);
-        // The task outlives the request.
+        // The run has its own task, so that it continues if the request is cancelled.
         self.tasks.spawn(async move {
             let journals = &mut collector.journals.lock().await;
             drop(done.send(run::collect(&collector.writer, journals, request, gone).await));
@@ -166,7 +169,7 @@ impl BucketCollector {
     }
 }
 
-/// Collects every `gc.interval` while this node is a keeper. The [`GcHistory`] shows its failures.
+/// The worker that collects every `gc.interval` while this node is a keeper. The [`GcHistory`] shows its failures.
 pub(super) struct PeriodicCollector {
     collector: Arc<BucketCollector>,
     due: Instant,
@@ -220,7 +223,7 @@ fn log_outcome(outcome: Result<CollectReply, Failure>) {
     }
 }
 
-/// How long a collection waits for the bucket before it begins.
+/// How long a collection waits for the bucket's first response.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Broken paths that are looked at closely, so that `status` can name them.
+/// The maximum number of broken paths that are looked up in the bucket, so that `status` can name them.
 const EXAMINED_MAX: usize = 4096;

@@ -1,8 +1,8 @@
-//! The job that keeps the index of the bucket up to date.
+//! Keeps the local index of the bucket up to date. The index tells which pack in the bucket has each chunk.
 //!
-//! A refresh reads the keepers' new journal entries, or from time to time lists all packs. It is due
-//! after a keeper's announcement, after a miss in the index, and every few minutes. The entries also
-//! carry the cluster's [`logs`](super::logs), and a fresh index shows [`lost_paths`](super::lost_paths).
+//! A refresh reads the keepers' new journal entries, or from time to time lists all packs. It is due after a keeper's
+//! announcement, after a miss in the index, and every few minutes. The entries also carry the cluster's
+//! [logs](super::journal_logs), and a fresh index reveals [`lost_paths`](super::lost_paths).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,19 +22,20 @@ use crate::durable::lost_paths::LostPaths;
 use crate::durable::write_behind::WriteBehind;
 use crate::sys::worker::Worker;
 
-/// A bucket that cannot be read shows as an outage, and is no failure of this job.
+/// The worker that refreshes the index on every member with a bucket. If the bucket cannot be read, it records an
+/// outage and retries; it never fails itself.
 pub(super) struct Indexer {
     writer: Arc<WriteBehind>,
     logs: JournalLogs,
     lost_paths: LostPaths,
-    /// Whether the last refresh has left entries for the logs.
+    /// Whether the last refresh has left journal entries whose log segments are still to be read.
     has_more: bool,
-    /// `None` until the first listing has succeeded.
+    /// When all packs were last listed. It is `None` until the first listing has succeeded.
     listed_at: Option<Instant>,
     refresh_at: Instant,
-    /// The same, while news comes only through the bucket.
+    /// When the next refresh is due if log updates arrive only through the bucket.
     poll_at: Instant,
-    /// Attempts in a row that have failed.
+    /// The number of consecutive failed refreshes.
     failures: u32,
 }
 
@@ -52,10 +53,10 @@ impl Indexer {
         }
     }
 
-    /// Returns whether the journals have more for the logs.
+    /// Refreshes the index, and reads some log segments. Returns whether the journals have more segments to read.
     async fn refresh(&mut self) -> Result<bool, ReadError> {
         if self.listed_at.is_some() && !self.has_more {
-            // Announcements come in bursts, so wait for more. An index miss ends the wait.
+            // Announcements come in bursts, so the refresh waits for more. An index miss ends the wait.
             let _ = timeout(REFRESH_PAUSE, self.writer.bucket.missed.notified()).await;
         }
         let keepers = other_keepers(&self.writer.context);
@@ -88,7 +89,7 @@ impl Indexer {
         outcome
     }
 
-    /// The bucket has answered, which ends an outage.
+    /// Records that the bucket has responded, which ends an outage and makes failed uploads due.
     fn note_answer(&mut self) {
         let bucket = &self.writer.bucket;
         bucket.outage.record_success(&bucket.name, Access::Read);
@@ -166,8 +167,8 @@ impl Worker for Indexer {
     }
 }
 
-/// A keeper has to notice lost packs while members still have their paths. So it lists as often as
-/// one request for each refresh allows. Blocks.
+/// Returns the interval between listings of all packs. A keeper must notice lost packs while members still have their
+/// paths, so it lists as often as a budget of one request for each refresh allows. Blocks.
 fn list_every(writer: &WriteBehind) -> Duration {
     if !writer.context.am_keeper() {
         return LIST_EVERY;
@@ -182,18 +183,19 @@ fn other_keepers(context: &ClusterContext) -> Vec<NodeId> {
     keepers
 }
 
-/// The pauses during an outage.
+/// The pauses between attempts during an outage.
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(5),
 };
-/// Poll interval for journals when no announcement arrives.
+/// The journals are polled at this interval if no announcement arrives.
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
-/// The same while news comes only through the bucket. With the 30 s that a keeper waits, news takes under two minutes.
+/// The journals are polled at this interval while log updates arrive only through the bucket. A keeper journals every
+/// 30 s, so an update takes under two minutes.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 const COUNT_EVERY: Duration = Duration::from_secs(2);
-/// The objects in one page of a listing.
+/// The number of objects in one page of a listing.
 const PAGE_LEN: usize = 1000;
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);
-/// How often all packs are listed, at the least.
+/// The longest interval between two listings of all packs.
 const LIST_EVERY: Duration = Duration::from_secs(60 * 60);

@@ -1,7 +1,7 @@
-//! Takes the cluster's logs from the keepers' journals, for a member that does not reach them all.
+//! Reads the cluster's logs from the keepers' journals in the bucket, for a member that cannot reach all keepers.
 //!
-//! Each journal has a position up to which this node has all segments. It moves on with the entries that
-//! are read for their packs. Skipped entries are read here, unless their keeper has sent its logs itself.
+//! For each journal, this node has a position up to which it has all log segments. The position advances as the indexer
+//! reads entries. Entries that the indexer skips are read here, unless their keeper sends its logs directly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::durable::missing_segments::MissingSegments;
 use crate::durable::write_behind::WriteBehind;
 use crate::sys::log::chain;
 
-/// How the news of the other keepers reaches this node.
+/// The way by which new log records of the other keepers reach this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NewsRoute {
-    /// They are connected, or others pass it on.
+    /// The keepers are connected, or other members pass their records on.
     Members,
-    /// Some are away. A connected keeper reads their journals, but may have just started.
+    /// Some keepers are offline. A connected keeper reads their journals, but it may have just started.
     Both,
-    /// Some are away, and nobody reads their journals for this node.
+    /// Some keepers are offline, and no member reads their journals for this node.
     Bucket,
 }
 
@@ -37,7 +37,7 @@ impl NewsRoute {
             .iter()
             .filter(|keeper| context.answers(keeper))
             .count();
-        // In a large cluster few members are connected to a keeper, and those pass its news on.
+        // In a large cluster, few members are connected to a keeper, and those pass its records on.
         let hears_from_others =
             context.network.dials_on_demand() && !context.network.peers().is_empty();
         if present == keepers.len() {
@@ -54,12 +54,14 @@ impl NewsRoute {
     }
 }
 
+/// Passes log segments from the journals to the replica, for the `BucketIndexer`. A position is saved only once the
+/// logs on disk have all segments up to it.
 pub(super) struct JournalLogs {
     writer: Arc<WriteBehind>,
     opened_at: Instant,
-    /// For each keeper, the last entry whose segments are in the logs or in `missing`.
+    /// For each keeper, the key of the last entry whose segments are in the logs or in `missing`.
     positions: BTreeMap<NodeId, String>,
-    /// The positions that hold once a comparison with their keeper has ended.
+    /// The positions that become valid once the replica has compared its logs with their keeper's.
     unconfirmed: BTreeMap<NodeId, String>,
     missing: MissingSegments,
     has_unfolded: bool,
@@ -87,7 +89,7 @@ impl JournalLogs {
         }
     }
 
-    /// Takes the segments of entries that were read.
+    /// Queues the segments of consecutive entries, and advances the position unless there is a gap before them.
     pub(super) fn add(&mut self, stretch: Stretch) {
         for bytes in stretch.segments {
             if let Ok(segment) = Segment::decode(bytes.into()) {
@@ -100,7 +102,7 @@ impl JournalLogs {
         }
     }
 
-    /// Moves the positions that a comparison has confirmed.
+    /// Advances the positions of the keepers with which a comparison of logs has completed.
     pub(super) fn confirm(&mut self) {
         for (keeper, end) in std::mem::take(&mut self.unconfirmed) {
             if self.writer.context.view.replica().has_compared(keeper) {
@@ -111,7 +113,7 @@ impl JournalLogs {
         }
     }
 
-    /// Reads some of the entries that the logs lack. Returns whether there are more.
+    /// Reads some of the entries whose segments may be missing from the logs. Returns whether there are more.
     pub(super) async fn read_news(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
         let context = &self.writer.context;
         if !self.writer.paths.finder.has_synced() {
@@ -127,7 +129,7 @@ impl JournalLogs {
         self.catch_up(keepers, route).await
     }
 
-    /// Brings the positions to the journals' known ends. Returns whether there is more to read.
+    /// Advances the positions towards the journals' known ends. Returns whether there is more to read.
     async fn catch_up(
         &mut self,
         keepers: &[NodeId],
@@ -139,7 +141,7 @@ impl JournalLogs {
         for &keeper in keepers {
             let end = writer.bucket.journal_end(&keeper);
             if self.positions.get(&keeper) > end.as_ref() {
-                // It is another journal than before.
+                // The journal ends before the saved position, so it is a different journal.
                 self.positions.remove(&keeper);
             }
             let position = self.positions.get(&keeper).cloned();
@@ -148,7 +150,7 @@ impl JournalLogs {
             };
             let must_read = match route {
                 NewsRoute::Members => false,
-                // A newcomer would read the whole journal, as would every CI job.
+                // Without a position, every newcomer and every CI job would read the entire journal.
                 NewsRoute::Both => position.is_some(),
                 NewsRoute::Bucket => true,
             };
@@ -201,7 +203,8 @@ impl JournalLogs {
         }
     }
 
-    /// A keeper has all that it has journaled, so a comparison that begins now brings that too.
+    /// Requests a comparison of logs with a connected keeper. The keeper has every segment that it has journaled, so a
+    /// comparison that begins now brings all segments up to `end`.
     async fn compare_with(&mut self, keeper: NodeId, end: String) {
         self.unconfirmed.insert(keeper, end);
         self.writer
@@ -209,7 +212,7 @@ impl JournalLogs {
             .view
             .replica()
             .request_comparison(keeper);
-        // Any event starts it.
+        // Any event makes the replica start the comparison, so an empty one is sent.
         self.writer.log.fold(Vec::new()).await;
     }
 
@@ -221,8 +224,8 @@ impl JournalLogs {
     }
 }
 
-/// The key of an entry on each line.
+/// This file has one line for each journal, with the key of the entry at its position.
 const POSITIONS: &str = "bucket/log-positions";
 const SAVE_EVERY: Duration = Duration::from_secs(10);
-/// After the start. It leaves time to read the journals before the first answers are due.
+/// How long after startup the keepers are awaited. It leaves time to read the journals before clients need responses.
 const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! Finds the durable paths that the bucket lacks.
+//! Detects paths that the logs call durable, but that are missing from the bucket.
 //!
 //! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and
 //! all paths are counted only after a sign of a [loss](crate::bucket::losses).
@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::durable::write_behind::WriteBehind;
 use crate::sys::worker::CpuShare;
 
+/// Checks samples of durable records against the bucket's index. The `BucketIndexer` calls it at each refresh.
 pub(super) struct LostPaths {
     writer: Arc<WriteBehind>,
     /// The last segment of each keeper's log that was sampled.
@@ -40,7 +41,7 @@ impl LostPaths {
         }
     }
 
-    /// Call it before a refresh, and [`LostPaths::check`] after it.
+    /// Picks the records to check. Call it before a refresh of the index, and [`Self::check_sample`] after it.
     pub(super) async fn sample(&mut self, keepers: Vec<NodeId>) -> Sample {
         let mut records = self.sample_durable(keepers).await;
         let vanished = self.writer.bucket.losses.vanished();
@@ -50,21 +51,22 @@ impl LostPaths {
         Sample { records, vanished }
     }
 
-    /// Notes a loss if the index lacks a record of the sample.
+    /// Records a loss if a record of the sample is missing from the index.
     pub(super) async fn check(&mut self, sample: Sample) {
         let Sample { records, vanished } = sample;
         self.vanished = vanished;
         if self.writer.bucket.losses.is_open() || records.is_empty() {
             return;
         }
-        let lacks_one =
-            move |writer: &WriteBehind| records.into_iter().any(|dot| is_missing(writer, dot));
-        if self.writer.blocking(lacks_one).await {
+        let is_any_missing = self
+            .writer
+            .blocking(move |writer| records.into_iter().any(|dot| is_missing(writer, dot)));
+        if is_any_missing.await {
             self.writer.bucket.note_loss().await;
         }
     }
 
-    /// After a loss, counts the paths that are still missing, and has a keeper write them.
+    /// After a loss, counts the paths that are still missing. On a keeper it also queues them for another upload.
     pub(super) async fn count(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();
@@ -82,7 +84,7 @@ impl LostPaths {
                 .map(|record| record.info.path.to_string())
                 .take(NAMED_MAX);
             losses.note_count(signs, missing.len() as u64, named.collect());
-            // After a new sign, the index is out of date until the next listing.
+            // After a new sign of a loss, the index is out of date until the next listing.
             if losses.signs() == signs && losses.is_listed() {
                 writer.write_again(missing);
             }
@@ -91,8 +93,8 @@ impl LostPaths {
         self.count_at = Instant::now() + CpuShare::Unhurried.rest(begun.elapsed());
     }
 
-    /// A record that each keeper has made durable since the last call. If the next refresh does not find
-    /// it, that keeper writes to another bucket, as during a move.
+    /// Returns, for each keeper, a record that it has made durable since the last call. If the next refresh does not
+    /// find that record, the keeper writes to another bucket, as during a move.
     async fn sample_durable(&mut self, keepers: Vec<NodeId>) -> Vec<Dot> {
         let mut sampled = std::mem::take(&mut self.sampled);
         let sample = move |writer: &WriteBehind| {
@@ -112,7 +114,7 @@ impl LostPaths {
     }
 }
 
-/// Some durable records whose NAR the index lacks. A full scan.
+/// Scans all records, and returns some durable ones whose NAR is missing from the index.
 fn sample_missing(writer: &WriteBehind) -> Vec<Dot> {
     let records = writer.context.view.live_records().into_iter();
     records
@@ -122,7 +124,7 @@ fn sample_missing(writer: &WriteBehind) -> Vec<Dot> {
         .collect()
 }
 
-/// Whether the index lacks a live, durable record's NAR. Blocks.
+/// Returns whether the record is live and durable, but its NAR is missing from the index. Blocks.
 fn is_missing(writer: &WriteBehind, dot: Dot) -> bool {
     let view = &writer.context.view;
     view.knowledge() != Knowledge::CatchingUp

@@ -1,4 +1,5 @@
-//! Downloads the NARs that a keeper lacks, in the background: a slow one delays no other path.
+//! Downloads the NARs that a keeper has to upload to the bucket but does not store itself. The downloads run in the
+//! background, so that a slow one delays no other path.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::source::cluster_path::ClusterPaths;
 use crate::sys::task::blocking;
 use crate::sys::task::joined;
 
-/// Downloads that run or wait for a permit. Dropping it cancels them.
+/// The downloads that the `WriteBehindWorker` has started, at most one for each path. Dropping it cancels them.
 pub(super) struct MissingNars {
     source: Arc<ClusterPaths>,
     backlog: Arc<Backlog>,
@@ -43,7 +44,8 @@ impl MissingNars {
             joined(done);
         }
         if self.tasks.len() >= TASKS_MAX {
-            return self.backlog.put_back(key, failures);
+            self.backlog.put_back(key, failures);
+            return;
         }
         if !self.paths.lock().insert(key) {
             return;
@@ -69,7 +71,7 @@ impl MissingNars {
         });
     }
 
-    /// Waits until no fetch is left. Dropping the future stops none.
+    /// Waits until all downloads have ended. Dropping the future does not stop them.
     pub(super) async fn finish(&mut self) {
         while let Some(done) = self.tasks.join_next().await {
             joined(done);
@@ -77,13 +79,13 @@ impl MissingNars {
     }
 }
 
-/// Returns whether the NAR is stored.
+/// Downloads a path's NAR into the local store. Returns whether it is stored.
 pub(super) async fn download(source: &Arc<ClusterPaths>, record: Arc<PathRecord>) -> bool {
     timeout(FETCH_MAX, source.copy(record)).await == Ok(true)
 }
 
-/// NARs that are fetched at once.
+/// The maximum number of downloads that run at once.
 const RUNNING_MAX: usize = 8;
-/// Downloads in all. Further paths stay in the backlog.
+/// The maximum number of running and waiting downloads. Further paths stay in the backlog.
 const TASKS_MAX: usize = 10_000;
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);

@@ -1,4 +1,5 @@
-//! Log segments from the bucket's journals that this node's logs lack.
+//! Buffers the log segments that were read from the bucket's journals and are missing from this node's logs, until the
+//! replica accepts them. If a segment's author is offline or gone, the bucket may be its only source.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +10,14 @@ use bytes::Bytes;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::replica::writer::LogWriter;
 
-/// By author and sequence number. If the author is offline or gone, the bucket may be their only source.
+/// The encoded segments, by author and sequence number. The garbage collector and the indexer each have one set.
 ///
-/// **Memory**: as much as these segments will take on disk.
+/// **Memory**: the set takes as much memory as its segments will take on disk.
 #[derive(Default)]
 pub(super) struct MissingSegments(BTreeMap<(NodeId, u64), Bytes>);
 
 impl MissingSegments {
-    /// Keeps the segment if the logs lack it.
+    /// Keeps the segment if it is missing from the logs.
     pub(super) fn add(&mut self, view: &DirectoryView, segment: &Segment) {
         let head = segment.head();
         if view.lacks(head.node, head.seq) {
@@ -25,18 +26,18 @@ impl MissingSegments {
         }
     }
 
-    /// Drops those that have arrived since, and returns how many are left.
+    /// Drops the segments that the logs have by now, and returns how many are left.
     pub(super) fn recount(&mut self, view: &DirectoryView) -> usize {
         self.0.retain(|(node, seq), _| view.lacks(*node, *seq));
         self.0.len()
     }
 
-    /// Passes them through the checks of the replica. Keeps any that do not fit yet.
+    /// Passes the segments to the replica, which verifies them. Those that do not fit its logs yet stay in the set.
     pub(super) async fn fold(&mut self, view: &DirectoryView, log: &LogWriter) {
         let mut before = usize::MAX;
         loop {
             let left = self.recount(view);
-            // One log may have to wait for another.
+            // A segment may depend on another log, so the loop repeats for as long as it makes progress.
             if left == 0 || left == before {
                 return;
             }
@@ -49,5 +50,5 @@ impl MissingSegments {
     }
 }
 
-/// Segments folded per acquisition of the directory lock.
+/// The number of segments that the replica applies under one acquisition of its lock.
 const FOLDED_AT_ONCE: usize = 256;

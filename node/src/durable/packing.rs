@@ -1,4 +1,5 @@
-//! Builds and uploads packs.
+//! Bundles the chunks and manifests of NARs into *packs*, the objects in which the bucket stores them, and uploads
+//! those.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,17 +18,20 @@ use crate::durable::upload_size::UploadSize;
 use crate::sys::random::random;
 use crate::sys::task::{blocking, joined};
 
-/// The packs of one batch.
+/// Builds and uploads the packs for one batch of paths, for the `BucketUploader`.
+///
+/// It reuses chunks that the bucket has already, and verifies every chunk that it uploads. The packs that `add` returns
+/// may be relied on only after `finish` has succeeded.
 pub(crate) struct Packing {
     store: Store,
     shared: Arc<SharedBucket>,
-    /// Packs that must not be referenced because they will be deleted.
+    /// The packs that must not be referenced, because they are damaged or will be deleted.
     without: Arc<BTreeSet<PackId>>,
     builder: PackBuilder,
     /// The pack into which this batch puts each chunk and manifest.
     placed: HashMap<[u8; 32], PackId>,
     writing: JoinSet<Result<BuiltPack, BucketError>>,
-    /// Bytes of packs that were finished.
+    /// The total bytes of the packs that are uploaded or being uploaded.
     written: usize,
 }
 
@@ -48,7 +52,7 @@ impl Packing {
         }
     }
 
-    /// Ensures that the whole NAR is in packs. Returns the bytes it uses in each.
+    /// Puts every chunk of a path, and its manifest, into a pack. Returns the bytes that the path uses in each pack.
     pub(crate) async fn add(
         &mut self,
         path: &PendingPath,
@@ -87,8 +91,8 @@ impl Packing {
         Ok(needs)
     }
 
-    /// Finds each chunk. One that only a pack in `without` has is copied from there, so that a
-    /// rewrite needs no room on this node's disk.
+    /// Finds each chunk. A chunk that only an excluded pack has is read from that pack, so that a rewrite needs no
+    /// space on this node's disk.
     async fn read(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
         let mut chunks = self.look_up(group).await?;
         let mut wanted = Vec::new();
@@ -113,9 +117,10 @@ impl Packing {
 
     /// Looks for each chunk in this batch, then in the bucket's index, then in the store.
     async fn look_up(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
-        let placed =
-            |entry: &ManifestEntry| (*entry, self.placed.get(entry.id.as_bytes()).copied());
-        let group: Vec<_> = group.iter().map(placed).collect();
+        let group: Vec<_> = group
+            .iter()
+            .map(|entry| (*entry, self.placed.get(entry.id.as_bytes()).copied()))
+            .collect();
         let store = self.store.clone();
         let shared = Arc::clone(&self.shared);
         let without = Arc::clone(&self.without);
@@ -124,8 +129,9 @@ impl Packing {
                 return Ok(Chunk::In(pack));
             }
             // Another version may have compressed the chunk differently.
-            let fits = |at: &BucketPlace| at.len == entry.frame_len;
-            let place = shared.find(entry.id.as_bytes())?.filter(fits);
+            let place = shared
+                .find(entry.id.as_bytes())?
+                .filter(|place| place.len == entry.frame_len);
             if let Some(place) = place.filter(|place| !without.contains(&place.pack)) {
                 return Ok(Chunk::In(place.pack));
             }
@@ -141,12 +147,12 @@ impl Packing {
         UploadSize::of(self.shared.remote.health().upload_bytes_per_second)
     }
 
-    /// Whether enough is written to end the batch and announce its paths as durable.
+    /// Returns whether enough is written to end the batch and announce its paths as durable.
     pub(crate) fn is_batch(&self) -> bool {
         self.written >= self.upload_size().batch_len()
     }
 
-    /// Returns the pack to which `key` was just added, and uploads it if it is full.
+    /// Records that `key` was just added to the current pack, and uploads the pack if it is full. Returns its id.
     async fn added(&mut self, key: [u8; 32]) -> Result<PackId, WriteError> {
         let pack = self.builder.id();
         self.placed.insert(key, pack);
@@ -171,7 +177,7 @@ impl Packing {
         Ok(())
     }
 
-    /// Waits for an upload. If it fails, also for the others, so that their work is not lost.
+    /// Waits for one upload. If that fails, it also waits for the others, so that their work is not lost.
     async fn next_written(&mut self) -> Result<(), WriteError> {
         let mut failure = None;
         while let Some(written) = self.writing.join_next().await.map(joined) {
@@ -186,7 +192,7 @@ impl Packing {
         failure.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Waits until everything is written.
+    /// Uploads the last pack, and waits for all uploads.
     pub(crate) async fn finish(mut self) -> Result<(), WriteError> {
         if !self.builder.is_empty() {
             self.write_one().await?;
@@ -198,28 +204,29 @@ impl Packing {
     }
 }
 
+/// Where the data of a chunk comes from.
 enum Chunk {
-    /// In the bucket, or about to be.
+    /// The chunk is in this pack, which is in the bucket or about to be.
     In(PackId),
+    /// The chunk has to be uploaded, and this is its zstd frame.
     New(bytes::Bytes),
-    /// Not in the store. It may have a place in a pack that must not be referenced.
+    /// The local store has no intact copy. The location, if there is one, is in an excluded pack.
     Missing(Option<BucketPlace>),
 }
 
-/// A pack that claims a chunk it does not hold would spoil every path that relies on it.
+/// Verifies a chunk's frame. A pack with a wrong chunk would spoil every path that relies on it.
 fn is_frame_of(entry: &ManifestEntry, frame: &[u8]) -> bool {
     frame.len() == entry.frame_len as usize && holds_chunk(&entry.id, entry.raw_len, frame)
 }
 
-/// A path with records to make durable.
+/// A path that is ready for upload, with its manifest and the ids (`dots`) of the log records that become durable.
 pub(crate) struct PendingPath {
     pub(super) key: PathKey,
     pub(super) dots: Vec<Dot>,
     pub(crate) manifest: Manifest,
     pub(crate) encoded: Vec<u8>,
-    /// Protects the chunks from local collection.
+    /// The lease protects the chunks from local garbage collection.
     pub(super) _lease: attic_store::Lease,
 }
 
-/// Chunks read at a time.
 const GROUP: usize = 32;

@@ -1,7 +1,7 @@
-//! The durable paths that a keeper has to write again, because the bucket has lost them.
+//! Lists the durable paths that a keeper has to upload again, because the bucket has lost them.
 //!
-//! The list is on disk, since the bucket cannot tell it: a path whose NAR came back with another path
-//! still needs a reference in the journal.
+//! The list is saved on disk, because it cannot be derived from the bucket: a path whose NAR was restored with another
+//! path still needs its own reference in the journal.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
 use crate::sys::log::chain;
 
+/// The set of paths to upload again. The `BucketUploader` adds lost paths, and removes them once they are written.
 pub(super) struct Refill {
     files: ClusterFiles,
     paths: Mutex<BTreeSet<PathKey>>,
@@ -18,11 +19,14 @@ pub(super) struct Refill {
 
 impl Refill {
     pub(super) fn open(files: ClusterFiles) -> Refill {
-        let read = |line: &str| {
-            let (cache, hash) = line.split_once(' ')?;
-            Some((cache.parse().ok()?, hash.parse().ok()?))
-        };
-        let paths = files.list(LIST).lines().filter_map(read).collect();
+        let paths = files
+            .list(LIST)
+            .lines()
+            .filter_map(|line| {
+                let (cache, hash) = line.split_once(' ')?;
+                Some((cache.parse().ok()?, hash.parse().ok()?))
+            })
+            .collect();
         Refill {
             files,
             paths: Mutex::new(paths),
@@ -37,7 +41,7 @@ impl Refill {
         self.paths.lock().clone()
     }
 
-    /// Returns those that are new. Blocks on the disk.
+    /// Adds paths, and returns those that were not listed yet. Blocks on the disk.
     pub(super) fn add(&self, mut keys: Vec<PathKey>) -> Vec<PathKey> {
         let mut paths = self.paths.lock();
         keys.retain(|key| paths.insert(*key));
@@ -48,14 +52,15 @@ impl Refill {
         keys
     }
 
-    /// These were written or removed. A restart may write some of them once more. Blocks on the disk.
+    /// Removes paths that were uploaded or deleted. After a restart, some may be uploaded once more. Blocks on the
+    /// disk.
     pub(super) fn remove(&self, keys: &[PathKey]) {
         let mut paths = self.paths.lock();
         let before = paths.len();
         for key in keys {
             paths.remove(key);
         }
-        // Saving at each halving keeps the work linear.
+        // The file is saved only each time the list halves, which keeps the total work linear.
         let is_due = paths.len().checked_ilog2() < before.checked_ilog2();
         drop(paths);
         if is_due {
@@ -64,8 +69,12 @@ impl Refill {
     }
 
     fn save(&self) {
-        let line = |(cache, hash): &PathKey| format!("{cache} {hash}\n");
-        let text: String = self.paths.lock().iter().map(line).collect();
+        let text: String = self
+            .paths
+            .lock()
+            .iter()
+            .map(|(cache, hash)| format!("{cache} {hash}\n"))
+            .collect();
         if let Err(error) = self.files.write_list(LIST, &text) {
             tracing::warn!(
                 cause = chain(&error),

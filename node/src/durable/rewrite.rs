@@ -1,4 +1,5 @@
-//! Writes durable paths to the bucket again, to empty sparse packs or to replace lost ones.
+//! Uploads durable paths to the bucket again. Garbage collection does this to empty packs that are mostly garbage, and
+//! to replace packs that were lost.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,8 +17,8 @@ use crate::durable::write_behind::{Prepared, WriteBehind};
 use crate::exchange::announced::AnnouncedNar;
 
 impl WriteBehind {
-    /// Rewrites durable paths so that they need no pack in `without`, and skips those that are
-    /// unavailable. Returns the paths written. After an error they are as durable as before.
+    /// Rewrites durable paths so that they need no pack in `excluded`, and skips those that are unavailable. Returns
+    /// the paths that it has written. After an error, the paths are as durable as before.
     pub(crate) async fn rewrite(
         self: &Arc<Self>,
         keys: &BTreeSet<PathKey>,
@@ -27,7 +28,7 @@ impl WriteBehind {
         let Some(journal) = self.journal.get() else {
             return Ok(written);
         };
-        // With no pack to empty, the bucket has lost the data and cannot be its source.
+        // Without excluded packs this is a repair: the bucket has lost the data, so it cannot be the source.
         let is_in_bucket = !without.is_empty();
         let mut keys = keys.iter().copied().peekable();
         while keys.peek().is_some() {
@@ -35,7 +36,7 @@ impl WriteBehind {
             while let Some(&key) = keys.peek() {
                 match self.obtain(key, is_in_bucket).await? {
                     Prepared::Here(item) => items.push(*item),
-                    // The leases of the items may have left no room, so it is tried again without them.
+                    // The leases of `items` may fill the store, so this path is retried after those are written.
                     Prepared::Elsewhere(..) if !items.is_empty() => break,
                     Prepared::Elsewhere(..) | Prepared::Nothing => {}
                 }
@@ -68,6 +69,7 @@ impl WriteBehind {
         Ok(self.blocking(prepare).await?)
     }
 
+    /// Prepares a path from the manifest in the bucket, unless this node may not reuse that NAR for the path's cache.
     async fn prepare_from_bucket(
         self: &Arc<Self>,
         key: PathKey,

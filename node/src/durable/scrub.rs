@@ -9,7 +9,7 @@
 //! proves intact. No keeper relies on a marked pack or prefers it to a rewritten copy. A collection
 //! then rewrites its live data ([`super::collect`]).
 //!
-//! When packs vanish that it has not deleted, a keeper looks in the journals whether a path needs them.
+//! When packs vanish that a keeper has not deleted, it searches the journals for paths that need them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-/// Scrubs the bucket, and repairs or reports damage.
+/// The worker that verifies and repairs packs on a keeper. On any other member it reports damage to a keeper.
 pub(super) struct Scrubber {
     collector: Arc<BucketCollector>,
     sweep: Sweep,
@@ -66,18 +66,14 @@ impl Worker for Scrubber {
     }
 
     async fn step(&mut self) -> Result<Duration, FileError> {
-        let WriteBehind {
-            bucket: shared,
-            files,
-            context,
-            ..
-        } = &*self.collector.writer;
+        let WriteBehind { files, context, .. } = &*self.collector.writer;
+        let shared = &self.collector.writer.bucket;
         shared.known().await;
         for pack in shared.damage().expired_suspicions() {
             shared.index.trust(pack);
         }
         if !context.am_keeper() {
-            // Otherwise no keeper is reached, or this node is about to be one.
+            // A report fails if no keeper is reached, or if this node is about to become the keeper.
             let is_reported = report(shared, context).await;
             return Ok(if is_reported {
                 self.sweep.pause()
@@ -101,7 +97,7 @@ impl Worker for Scrubber {
             (true, Examined::All) => self.sweep.pause(),
             (true, Examined::Again) => READ_AGAIN_AFTER,
             (false, _) | (_, Examined::Unanswered) => {
-                // Do not wake for new reports: each attempt lists the whole bucket.
+                // This sleep cannot be ended by new reports, because each attempt lists the entire bucket.
                 sleep(TRY_AGAIN_AFTER).await;
                 Duration::ZERO
             }
@@ -114,11 +110,11 @@ impl Worker for Scrubber {
     }
 }
 
-/// Visits all packs once per period in the order of their random ids. All keepers reach the same id
-/// at the same time.
+/// Schedules every pack once per period, in the order of their random ids. All keepers reach the same id at the same
+/// time, and divide the due packs among themselves.
 struct Sweep {
     period: Duration,
-    /// The time up to which packs have been scheduled.
+    /// The time since 1970 up to which packs have been scheduled.
     done: Duration,
 }
 
@@ -138,7 +134,7 @@ impl Sweep {
         files.save_list(SCRUBBED, text).await
     }
 
-    /// How long to wait for the next packs.
+    /// Returns how long to wait for the next packs.
     fn pause(&self) -> Duration {
         if self.period.is_zero() {
             LOOK_MAX
@@ -147,7 +143,7 @@ impl Sweep {
         }
     }
 
-    /// This keeper's share of the packs that became due since the last call.
+    /// Returns this keeper's share of the packs that have become due since the last call.
     async fn due_packs(
         &mut self,
         context: &ClusterContext,
@@ -160,21 +156,24 @@ impl Sweep {
         let context = context.clone();
         let due_packs = blocking(move || {
             let keepers = [context.connected_keepers(), vec![context.me]].concat();
-            let is_own = |pack: &PackId| rank(pack.as_bytes(), keepers.clone())[0] == context.me;
-            let packs = shared.index().packs().into_iter();
-            let packs = packs.filter(|pack| is_due(pack, period, since, now));
-            packs.filter(is_own).collect()
+            shared
+                .index()
+                .packs()
+                .into_iter()
+                .filter(|pack| is_due(pack, period, since, now))
+                .filter(|pack| rank(pack.as_bytes(), keepers.clone())[0] == context.me)
+                .collect()
         });
         due_packs.await
     }
 }
 
-/// Whether a pack becomes due between `since` and `now`.
+/// Returns whether a pack becomes due between `since` and `now`.
 fn is_due(pack: &PackId, period: Duration, since: Duration, now: Duration) -> bool {
     let period = period.as_millis();
     let name = pack.as_bytes().first_chunk().expect("16 bytes");
     let phase = (u128::from(u64::from_be_bytes(*name)) * period) >> 64;
-    // Visits up to `at`, counted from one period before 1970 to avoid underflow.
+    // The closure counts the visits up to `at`. It starts one period before 1970 to avoid an underflow.
     let visits = |at: Duration| (at.as_millis() + period - phase).checked_div(period);
     visits(now) > visits(since)
 }
@@ -187,8 +186,10 @@ fn since_1970() -> Duration {
 async fn report(shared: &SharedBucket, context: &ClusterContext) -> bool {
     let packs: Vec<PackId> = {
         let damage = shared.damage();
-        let is_new = |pack: &&PackId| !damage.unreported.contains(pack);
-        let suspects = damage.suspects.keys().filter(is_new);
+        let suspects = damage
+            .suspects
+            .keys()
+            .filter(|pack| !damage.unreported.contains(pack));
         let all = damage.unreported.iter().chain(suspects);
         all.copied().take(PACKS_MAX).collect()
     };
@@ -239,7 +240,7 @@ async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) ->
     }
 }
 
-/// Holds [`Sweep::done`] in Unix seconds, so that packs due during downtime are scrubbed later.
+/// This file has [`ScrubSchedule::scheduled_until`] in seconds, so that packs due during downtime are scrubbed later.
 const SCRUBBED: &str = "bucket/scrubbed";
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);

@@ -1,14 +1,13 @@
-//! Chooses pack size and upload concurrency from the link speed. Does no I/O.
+//! Chooses the pack size and the number of concurrent uploads to the bucket from the measured upload speed.
 
 use attic_store::bucket::pack::PACK_LEN_TARGET;
 
-/// Upload settings. A slow link gets small, sequential packs, so that a failed upload wastes
-/// little.
+/// The limits for uploads of packs. A slow link gets small packs, one at a time, so that a failed upload wastes little.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UploadSize {
-    /// Size in bytes at which a pack is uploaded.
+    /// A pack is uploaded once it has this many bytes.
     pub(crate) pack_len: usize,
-    /// Maximum uploads in flight.
+    /// The maximum number of uploads in flight.
     pub(crate) uploads_max: usize,
 }
 
@@ -24,13 +23,13 @@ impl UploadSize {
         }
     }
 
-    /// Bytes of new packs after which their paths are announced as durable.
+    /// Returns the bytes of new packs after which a batch ends, and its paths are announced as durable.
     pub(crate) fn batch_len(self) -> usize {
         self.pack_len * BATCH_PACKS
     }
 }
 
-/// Target duration of one upload.
+/// The pack size is chosen so that one upload takes about this long.
 const UPLOAD_SECONDS: u64 = 16;
 /// Collection merges packs smaller than this.
 const PACK_LEN_MIN: usize = 4 << 20;

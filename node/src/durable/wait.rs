@@ -1,4 +1,5 @@
-//! Waits until pushed paths are in the bucket.
+//! Serves a client's request to wait until pushed paths are *durable*, which means stored in the bucket. Paths of a
+//! private cache also wait until the bucket has the cache's keys in escrow, since a rebuild needs those to read them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -51,7 +52,7 @@ pub(crate) async fn wait_until_durable(
         let announcer = Arc::clone(announcer);
         let looked = configs.blocking(move |configs| {
             let opens = !is_private || configs.is_escrow_durable(id);
-            // A newer announcement may be pending.
+            // A path in the outbox may get a newer record, which is not durable yet.
             left.retain(|hash| {
                 !opens || announcer.is_noted(id, hash) || !configs.view.is_durable(id, *hash)
             });
@@ -78,7 +79,7 @@ pub(crate) async fn wait_until_durable(
     }
 }
 
-/// Whether a private cache is in escrow. Waits briefly in case it was just created.
+/// Returns whether a private cache's keys are in escrow. It waits briefly, in case the cache was just created.
 async fn is_in_escrow(
     configs: &Arc<CacheConfigs>,
     context: &ClusterContext,
@@ -101,12 +102,12 @@ async fn is_in_escrow(
     }
 }
 
-/// Whether this node writes to the bucket, or is connected to one that may.
+/// Returns whether this node writes to the bucket, or is connected to a member that may.
 fn reaches_keeper(context: &ClusterContext) -> bool {
     context.am_keeper() || !context.connected_keepers().is_empty()
 }
 
-/// Longest wait per request; clients repeat the request to wait longer.
+/// The longest wait for one request. A client repeats its request to wait longer.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const NO_KEEPER: &str = "no keeper of the bucket is connected";

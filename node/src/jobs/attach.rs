@@ -1,5 +1,5 @@
-//! Ties uploaded build logs and realisations to their paths, so that they share their fate, and
-//! announces links to debug information.
+//! Attaches uploaded build logs and realisations to their store paths, so that they are copied and deleted together
+//! with those paths. It also announces links to debug information to the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use crate::local::rows::each_row;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 
+/// The worker that calls [`attach_uploads`] after each upload, and hourly. It pauses between runs to limit its CPU use.
 pub(crate) struct Attacher {
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) rested_at: Instant,
@@ -48,7 +49,7 @@ impl Worker for Attacher {
     }
 }
 
-/// Returns when all uploads so far are attached, if their paths are known.
+/// Attaches all uploads so far whose paths are known.
 pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
     let jobs = Arc::clone(jobs);
     let attached = blocking(move || {
@@ -67,7 +68,8 @@ pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
     attached.await
 }
 
-/// Deletes the attachments of evicted paths. In a cluster, members take them over first. Blocks.
+/// Deletes the attachments of evicted paths. For shared caches it only requests a sweep, so that other members take the
+/// attachments over first. Blocks.
 pub(crate) fn detach_evicted(jobs: &Jobs) -> Result<(), StoreError> {
     let store = &jobs.local.store;
     if let Some(cluster) = jobs.cluster.get() {
@@ -89,6 +91,7 @@ pub(crate) fn detach_evicted(jobs: &Jobs) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Attaches one cache's uploads. Logs that match no path are added to `orphans`, and later runs skip them.
 fn attach(
     jobs: &Jobs,
     cache: &Cache,
@@ -125,7 +128,7 @@ fn attach(
     Ok(())
 }
 
-/// Adds the announced links to `done`.
+/// Announces the cache's links to debug information that are not in `done`, and adds them to it.
 fn announce_debug_links(
     jobs: &Jobs,
     cache: &Cache,
@@ -158,13 +161,14 @@ fn announce_debug_links(
     Ok(())
 }
 
-/// The paths of a cache, on this node and in its cluster.
+/// Finds the path that an upload belongs to, among a cache's paths on this node and in its cluster.
 struct Paths<'a> {
     local: &'a Local,
     cache: &'a Cache,
     announced: Option<(CacheId, &'a DirectoryView)>,
 }
 
+/// Pairs of a path and the key of an upload that belongs to it.
 type Ties = Vec<(StorePathHash, String)>;
 
 impl Paths<'_> {
@@ -191,7 +195,7 @@ impl Paths<'_> {
         Ok(ties)
     }
 
-    /// Leaves those in `logs` that belong to no path.
+    /// Finds the path of each build log in `logs`. Only the logs that belong to no path remain in the set.
     fn of_logs(&self, logs: &mut BTreeSet<String>) -> Result<Ties, StoreError> {
         let mut ties = Vec::new();
         if !logs.is_empty() {
@@ -225,6 +229,6 @@ fn remove_tied(logs: &mut BTreeSet<String>, ties: &Ties) {
     }
 }
 
-/// The uploads of one push share a scan.
+/// The minimum pause between runs, so that one scan covers all uploads of a push.
 const REST_MIN: Duration = Duration::from_millis(200);
 const TIES_AT_ONCE: usize = 512;

@@ -1,4 +1,4 @@
-//! Expires unused paths, and frees their space.
+//! Garbage collection on this node: expires unused paths, frees their disk space, and drops the logs of ended CI jobs.
 
 pub(crate) mod clock;
 pub(crate) mod collect;

@@ -1,4 +1,6 @@
-//! Has the store ask for a [`clearance`] before it evicts a path, and remembers that path's last use.
+//! Keeps the store from evicting a path whose copy the cluster still relies on.
+//!
+//! The store knows nothing of the cluster, so the node installs two callbacks in it at startup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +11,8 @@ use attic_store::{CacheName, Clearance, StorePathHash};
 use crate::cluster::paths::eviction::clearance;
 use crate::jobs::state::Jobs;
 
+/// Installs the callbacks. The first decides whether a path may be evicted, and if so remembers its last use for
+/// expiry. The second looks in the bucket for the paths that may be evicted only if they are there.
 pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
     let asked = Arc::downgrade(jobs);
     let confirming = Arc::downgrade(jobs);
@@ -35,7 +39,7 @@ pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
     );
 }
 
-/// Looks for paths in the bucket, which settles a [`Clearance::Unconfirmed`].
+/// Looks for paths in the bucket, which resolves a [`EvictionClearance::Unconfirmed`] for those that it finds. Blocks.
 fn confirm(jobs: &Jobs, paths: Vec<(CacheName, StorePathHash)>) {
     let Some(cluster) = jobs.cluster.get() else {
         return;

@@ -1,4 +1,4 @@
-//! The outcome of the last collections, and the time of the next.
+//! Remembers how the last garbage collections of the local store and of the bucket ended, and when the next are due.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::cluster::paths::retention::uses::ExpireError;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
-/// Results of the last collections.
+/// The results of the last collections, in memory only. The two collectors write them, and `status` shows them.
 #[derive(Default)]
 pub(crate) struct GcHistory(Mutex<GcStatus>);
 
@@ -39,7 +39,7 @@ impl GcHistory {
         }
     }
 
-    /// Why the last collection of the bucket left garbage there, if it did.
+    /// Returns why the last collection of the bucket has left garbage there, if it has.
     pub(crate) fn uncollected_reason(&self) -> Option<String> {
         let bucket = self.status().bucket?;
         let stops = bucket.last.map(|last| last.reply.stops.join("; "));

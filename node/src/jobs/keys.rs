@@ -1,4 +1,4 @@
-//! Signs paths again when a cache gets a new key, and retires the old one.
+//! The jobs that follow the rotation of a cache's signing key: they sign its paths again, and retire the old key.
 
 pub(crate) mod fetch_all;
 pub(crate) mod notes;

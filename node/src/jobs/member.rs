@@ -1,4 +1,4 @@
-//! Keeps this member's log, certificate and files up to date.
+//! The background jobs that run while this node is in a cluster, and keep its log, certificate and files up to date.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The state of the jobs that every node runs.
+//! Bundles the handles that the background jobs of every node share, such as garbage collection and key retirement.
 
 use std::sync::Arc;
 
@@ -10,13 +10,15 @@ use crate::jobs::history::GcHistory;
 use crate::local::Local;
 use crate::source::cluster_path::ClusterPaths;
 
+/// The context of the jobs that run for the node's entire life. `cluster` is set only while the node is a member, so a
+/// job reads it anew in each step.
 pub(crate) struct Jobs {
     pub(crate) local: Arc<Local>,
     pub(crate) cluster: Current<Arc<JobsCluster>>,
     pub(crate) history: Arc<GcHistory>,
 }
 
-/// The parts of the cluster that these jobs use.
+/// The cluster components that these jobs use while the node is a member.
 pub(crate) struct JobsCluster {
     pub(crate) owners: Owners,
     pub(crate) context: ClusterContext,

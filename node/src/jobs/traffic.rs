@@ -1,4 +1,4 @@
-//! Saves the traffic totals, so that a crash loses a minute of them at most.
+//! Saves the node's traffic totals to disk every minute, so that a crash loses at most a minute of them.
 
 use std::convert::Infallible;
 use std::sync::Arc;

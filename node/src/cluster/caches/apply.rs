@@ -1,4 +1,4 @@
-//! Applies the directory to this node: its caches, their keys and their pins.
+//! Updates this node's caches, keys and pins to match the directory, the state that follows from all members' logs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,11 @@ mod keys;
 mod private;
 mod rejoin;
 
-/// Its methods block.
+/// Brings the local caches, their keys and their pins in line with the directory.
+///
+/// The reactor (`service/members/reactor.rs`) calls it after each change of the directory. Commands and jobs call it to
+/// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed step stays due until it succeeds. The
+/// methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct Applier {
     local: Arc<Local>,
     view: DirectoryView,
@@ -36,12 +40,12 @@ pub(crate) struct Applier {
     /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
     /// newer one.
     adopting: Mutex<()>,
-    /// Whether the cluster's caches are adopted. Their names here are permanent, so a newcomer must
-    /// first know all of them, and free the names that its own caches have.
+    /// Whether local caches may be created for the cluster's caches. Their local names are permanent, so a new member
+    /// must first know all of the cluster's caches, and rename its own where the names clash.
     is_settled: AtomicBool,
-    /// The keys that have left the settings, and whose signatures the stored paths may still have.
+    /// The keys that were removed from each cache's settings. Stored paths may still carry their signatures.
     retired: Mutex<BTreeMap<CacheId, Vec<PublicKey>>>,
-    /// The steps that have failed, or have to wait.
+    /// The steps that have failed or have to wait. `became_due` is notified when one is added.
     due: Mutex<Steps>,
     became_due: Notify,
 }
@@ -63,8 +67,8 @@ impl Applier {
         }
     }
 
-    /// Changes a cache on all members, and returns when this one has followed. `secret` is the key to
-    /// which `change` rotates.
+    /// Changes a cache's configuration on all members, and returns once this node has applied the change. If `change`
+    /// rotates the signing key, `secret` is the new key.
     pub(crate) fn change_cache(
         &self,
         id: CacheId,
@@ -72,21 +76,21 @@ impl Applier {
         change: impl FnOnce(&mut CacheConfig),
     ) -> Result<(), ShareError> {
         let _editing = self.configs.editing.lock();
-        // The cache, or an earlier change, may have been announced just now.
+        // The record of the cache, or of an earlier change, may still be on its way to the log.
         self.writer.barrier().wait()?;
         self.configs.announce_change(id, secret, change)?.wait()?;
         self.follow(&[Step::Caches, Step::SigningKeys])
     }
 
-    /// Publishes the retention period of each owned cache if the cluster has another value, because
-    /// the default changed.
+    /// Publishes this node's default retention period for each owned cache that uses the default, if the cluster has
+    /// another value.
     pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
-        // A period that is in the log but not saved yet must not be taken for the default.
+        // Without the lock, a period that is in the log but not yet saved locally would be mistaken for the default.
         let _editing = self.configs.editing.lock();
         for cache in self.local.caches.shared() {
             let period = period(&self.local, &cache).map(|period| period.as_secs());
-            let differs = |config: CacheConfig| config.retention != period;
-            if self.view.cache(cache.id).is_some_and(differs)
+            let logged = self.view.cache(cache.id);
+            if logged.is_some_and(|config| config.retention != period)
                 && cache.settings.left.is_none()
                 && cache.settings.retention_period.is_none()
                 && self.writer.is_accepted(cache.id)

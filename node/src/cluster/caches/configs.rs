@@ -1,4 +1,4 @@
-//! Writes the configurations of the caches that this node owns, and the grants of their keys.
+//! Writes the configurations of the caches that this node owns to its log, and grants their keys to other members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,11 @@ mod escrow;
 pub(crate) mod grants;
 mod sharing;
 
-/// Its methods block.
+/// Announces new caches, changes of their configuration, and grants of their keys.
+///
+/// The `DirectoryApplier` and the cache commands in `service/` call it. Only an owner may change a cache: its creator,
+/// or an administrator. Each change has a higher version than the last, and its grants enter the log before it does.
+/// The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct CacheConfigs {
     pub(crate) local: Arc<Local>,
     pub(crate) view: DirectoryView,
@@ -29,7 +33,7 @@ pub(crate) struct CacheConfigs {
     /// The highest version announced for each owned cache since startup. The directory lags, and if
     /// a version were reused the newer record might not win.
     versions: Mutex<BTreeMap<CacheId, u64>>,
-    /// Held from reading a configuration until the log has the next one.
+    /// A caller holds this lock from reading a configuration until the log has the changed one.
     pub(crate) editing: ReentrantMutex<()>,
 }
 

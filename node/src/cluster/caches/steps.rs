@@ -1,4 +1,5 @@
-//! The steps by which a member's settings, keys and pins follow the logs, and what makes each due. Pure.
+//! Defines the steps that update a member's caches, keys and pins from the cluster's logs, and which change of the logs
+//! makes which step due. This module does no I/O; `apply` runs the steps.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -6,33 +7,33 @@ use std::fmt;
 use attic_p2p::directory::Change;
 use attic_p2p::ids::CacheId;
 
-/// Each step compares the directory with this node, so repeating it does no harm. They run in the
-/// order of the variants.
+/// One idempotent step that brings a part of this node in line with the directory. Steps run in variant order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
-    /// First, since local files follow the logs, and a member that has left cannot send its log again.
+    /// Flushes the logs to disk. It is first because local files must not get ahead of the logs, and a member that has
+    /// left cannot send its log again.
     SyncLogs,
-    /// Revocations and rights decide which keys and caches this node takes.
+    /// Applies revocations and rights, which decide which keys and caches this node accepts.
     Members,
-    /// A reader key unseals the records that all later steps read.
+    /// Installs the read keys of private caches, which unseal the records that all later steps read.
     ReaderKeys,
     /// Announces the caches that a crash has kept out of the log.
     AnnounceCaches,
     /// Creates, changes and destroys the local caches.
     Caches,
-    /// A signing key is taken only if the settings name it.
+    /// Installs signing keys. It follows `Caches` because a key is accepted only if the settings name it.
     SigningKeys,
-    /// Writes the configuration that ends concurrent changes, and grants its key.
+    /// Writes a configuration that merges concurrent changes, and grants its key.
     MergeConfigs,
-    /// Gives the members the keys that they lack.
+    /// Grants the members their missing keys.
     Grants,
     /// Remembers the paths and keys of private caches.
     PrivateHistory,
     /// Makes `Pins` due for each cache.
     AllPins,
-    /// Before the paths, since pins decide which of them are needed.
+    /// Copies a cache's pins to the store. It precedes `AllPaths` because pins decide which paths are needed.
     Pins(CacheId),
-    /// Has all stored paths compared with their records.
+    /// Requests a comparison of all stored paths with their records.
     AllPaths,
     /// Reconciles the paths of the caches that this node brings back into the cluster.
     Rejoin,
@@ -40,7 +41,7 @@ pub(crate) enum Step {
 
 pub(crate) type Steps = BTreeSet<Step>;
 
-/// The steps that a change makes due. The planner follows a single path.
+/// Returns the steps that a change makes due. A change of a single path needs none, since the planner handles it.
 pub(crate) fn steps_for(change: &Change) -> Steps {
     let settings = [
         Step::SyncLogs,
@@ -84,7 +85,7 @@ pub(crate) fn steps_for(change: &Change) -> Steps {
     steps
 }
 
-/// The steps that are due once the log is writable: what a crash or an older version has left undone.
+/// Returns the steps to run once the log is writable. They finish what a crash or an older version has left undone.
 pub(crate) fn steps_at_start() -> Steps {
     Steps::from([
         Step::ReaderKeys,

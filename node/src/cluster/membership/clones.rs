@@ -1,8 +1,8 @@
-//! Notices that a copy of this node runs, as on a cloned machine.
+//! Detects that a second process runs with this node's identity, as on a cloned machine.
 //!
-//! A member takes each copy's connection for a restart of the other, so neither stays connected.
-//! The proof comes in those handshakes: see [`Starts`]. Older members pass none on, so a node without
-//! a lasting connection also dials the addresses that it had before, where its original may be.
+//! Other members mistake each copy's connection for a restart of the other copy, so neither stays connected. Those
+//! repeated handshakes carry the proof of a clone: see [`StartTracker`]. Older members do not pass the proof on, so a node
+//! without a lasting connection also dials its own former addresses, where the original may run.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ use crate::sys::file::FileError;
 use crate::sys::random::random;
 use crate::sys::worker::Worker;
 
-/// Detects other machines that run with this node's identity.
+/// Collects the evidence of a clone. [`CloneGate`] feeds it each handshake; publishing and `status` query it.
 pub(crate) struct Clones {
     files: ClusterFiles,
     state: Mutex<CloneState>,
@@ -31,10 +31,10 @@ pub(crate) struct Clones {
 
 struct CloneState {
     starts: Starts,
-    /// The latest proof, until the clone is gone.
+    /// When the latest proof arrived. It is cleared when the clone is gone.
     proven_at: Option<Instant>,
     was_proven: bool,
-    /// Whether there was a handshake since the former addresses were last considered.
+    /// Whether there was a handshake since the last step of the [`CloneWatcher`].
     has_met: bool,
 }
 
@@ -49,13 +49,12 @@ impl Clones {
         Clones { files, state }
     }
 
-    /// Whether a clone runs now.
     pub(crate) fn is_running(&self) -> bool {
         self.state.lock().proven_at.is_some()
     }
 
-    /// Whether a clone ran at any time of this membership, so that another machine may still use
-    /// this node's id. Blocks on the disk.
+    /// Returns whether a clone ran at any time during this membership, so that another machine may still use this
+    /// node's id. Blocks on the disk.
     pub(crate) fn has_run(&self) -> bool {
         let was_proven = self.state.lock().was_proven;
         was_proven || self.files.path(CLONED).exists()
@@ -81,11 +80,10 @@ impl Clones {
     }
 }
 
-/// Looks for a clone, and notices when it is gone.
+/// The background worker that dials this node's former addresses to find a clone, and notices when it is gone.
 pub(crate) struct CloneWatcher {
     clones: Arc<Clones>,
     network: Network,
-    /// The addresses that this node has had.
     known: Vec<Multiaddr>,
     is_saved: bool,
     is_marked: bool,
@@ -123,7 +121,7 @@ impl Worker for CloneWatcher {
                 .known
                 .iter()
                 .filter(|address| is_vacated(address, &status));
-            // The handshake is all that matters.
+            // The results are ignored, because only the handshake matters.
             join_all(former.map(|address| self.network.dial(address.clone()))).await;
         }
         if !self.is_marked && clones.is_running() {
@@ -142,7 +140,7 @@ impl Worker for CloneWatcher {
     }
 }
 
-/// Adds the notes of [`Starts`] to the messages of another gate.
+/// Wraps the handshake of another gate, and exchanges the signed notes of [`StartTracker`] in its messages.
 pub(crate) struct CloneGate<G> {
     pub(crate) inner: G,
     pub(crate) clones: Arc<Clones>,
@@ -180,13 +178,11 @@ impl<G: Gate> Gate for CloneGate<G> {
     }
 }
 
-/// Puts the current addresses that other machines can dial first. Returns whether one is new.
+/// Puts the `current` addresses that other machines can dial at the front of the list. Returns whether one is new.
 fn remember(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
-    let is_routed =
-        |address: &&Multiaddr| ip_of(address).is_some() && Reach::of(address) == Reach::Routed;
     let current: Vec<Multiaddr> = current
         .iter()
-        .filter(is_routed)
+        .filter(|address| ip_of(address).is_some() && Reach::of(address) == Reach::Routed)
         .take(OWN_ADDRESSES_MAX)
         .cloned()
         .collect();
@@ -199,16 +195,16 @@ fn remember(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
     true
 }
 
-/// Whether neither this machine nor a connected peer is at an address.
+/// Returns whether neither this machine nor a connected peer has the IP address of `address`.
 fn is_vacated(address: &Multiaddr, status: &Status) -> bool {
     let of_peers = status.peers.iter().flat_map(|peer| &peer.addresses);
     let mut taken = status.listen_addresses.iter().chain(of_peers);
     taken.all(|other| ip_of(other) != ip_of(address))
 }
 
-/// Exists once a clone has run.
+/// This marker file exists once a clone has run.
 const CLONED: &str = "cloned";
-/// This node's latest addresses, one a line.
+/// This file lists the node's latest addresses, one per line.
 const OWN_ADDRESSES: &str = "own-addresses";
 const OWN_ADDRESSES_MAX: usize = 8;
 /// A clone is gone when a connection has lasted this long, and no proof has come meanwhile.

@@ -31,18 +31,17 @@ use crate::cluster::membership::responder::other_server;
 use crate::cluster::network::query::with_peer_id;
 use crate::sys::random::random;
 
+/// The result of a successful join, which `service/members/joining.rs` saves before it starts the cluster.
 pub(crate) struct Admitted {
     pub(crate) credentials: Credentials,
-    /// The admitting member.
     pub(crate) by: NodeId,
-    /// Addresses of members.
+    /// The addresses of members, taken from the ticket.
     pub(crate) addresses: Vec<Multiaddr>,
 }
 
-/// Asks the nodes that `ticket` names to let this node in.
+/// Dials the members that `ticket` names, and requests admission to their cluster.
 ///
-/// Dropping the future leaves nothing behind but, maybe, a counted use of the ticket, which a
-/// second attempt does not count again.
+/// Dropping the future is safe. At most it leaves a counted use of the ticket, and a second attempt is not counted.
 pub(crate) async fn request_admission(
     identity: &Identity,
     files: &ClusterFiles,
@@ -51,22 +50,23 @@ pub(crate) async fn request_admission(
     let members = newcomer(identity, files, ticket)?;
     let addresses = ticket.addresses();
     let gate = NewcomerGate::new(Admission(Arc::clone(&members)));
-    let through_relays = |address: &Address| address.multiaddr().contains("/p2p-circuit");
     let options = NetworkOptions {
         // A relay address in the ticket implies that the relay is needed.
-        relay_client: addresses.iter().any(through_relays),
+        relay_client: addresses
+            .iter()
+            .any(|address| address.multiaddr().contains("/p2p-circuit")),
         seed: u64::from_le_bytes(random()),
         ..NetworkOptions::default()
     };
-    // Events stay queued: this network serves no requests.
+    // The inbox is never read, because this network serves no requests.
     let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
     let asked = dial_all(&network, &members, addresses).await;
     network.shutdown().await;
     admitted(&members, ticket, asked?)
 }
 
-/// Listens for [`LISTEN_FOR`] until a member dials this node and lets it in. Meanwhile it repeats
-/// [`request_admission`], since the ticket's nodes may only be late. As safe to drop as that.
+/// Listens for up to [`LISTEN_FOR`] until a member dials this node and admits it. Meanwhile it repeats
+/// [`request_admission`], since the ticket's members may only be late. Dropping the future is safe.
 pub(crate) async fn await_admission(
     identity: &Identity,
     files: &ClusterFiles,
@@ -231,7 +231,7 @@ async fn dial_once(network: &Network, address: &Address) -> Result<NodeId, DialE
         .map_err(|_| unreachable(TIMED_OUT))?
 }
 
-/// Why a dial failed, without the address.
+/// Describes why a dial failed, without naming the address.
 async fn cause(address: &Address, error: &DialError) -> String {
     match error {
         DialError::Unreachable(text) | DialError::TurnedAway(text) => {
@@ -252,16 +252,15 @@ fn dialable(address: &Address) -> Option<Multiaddr> {
     with_peer_id(address.multiaddr(), &address.node())
 }
 
-/// Longer than a member pauses between two dials of an address in `mesh.bootstrap`.
+/// How long a newcomer listens. It is longer than a member's pause between two dials of a `mesh.bootstrap` address.
 pub(crate) const LISTEN_FOR: Duration = Duration::from_secs(60);
 const TIMED_OUT: &str = "timed out";
 const REDIAL_AFTER: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Delay before the next address is dialed as well.
+/// How long one address is dialed before the next is dialed as well.
 const HEAD_START: Duration = Duration::from_secs(1);
 
-/// Timeout per attempt.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long a busy member is dialed again.
@@ -271,10 +270,10 @@ const BACKOFF: Backoff = Backoff {
     max: Duration::from_secs(4),
 };
 
-/// Most addresses that are tried for one ticket.
+/// The maximum number of addresses that are tried for one ticket.
 const ADDRESSES_MAX: usize = 12;
 
-/// Why a node was not let in.
+/// The reason why this node was not admitted to a cluster.
 #[derive(Debug, Error)]
 pub(crate) enum JoinError {
     #[error(transparent)]
@@ -284,7 +283,7 @@ pub(crate) enum JoinError {
     /// A node refused with an unrecognized reason.
     #[error("refused: {0}")]
     Unclear(String),
-    /// Holds each address that was tried, with its error.
+    /// No member was reached. The list has each address that was tried, with its error.
     #[error("no member of the cluster answers at {}", .0.join(", "))]
     Nobody(Vec<String>),
     #[error("no member has connected")]

@@ -1,4 +1,5 @@
-//! Local membership state: backs the transport's gate and issues credentials.
+//! Keeps this node's certificate and its view of the members' rights. The transport's *gate* uses this state to admit
+//! or refuse peers in the handshake, and an administrator uses it to issue certificates, tickets and revocations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -37,26 +38,29 @@ use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 use crate::sys::random::random;
 
-/// This node's view of the membership, and its authority to change it.
+/// This node's credentials, the revocations and rights that it knows, and the tickets that it has issued.
+///
+/// The gate reads it through [`MemberGateState`]; the jobs in `jobs/member/` and the membership commands change it. A
+/// revocation or a change of rights takes effect here at once, even before a log has it. The node counts as an
+/// administrator only while it has the cluster key and no signed rights say otherwise.
 pub(crate) struct Members {
     pub(crate) files: ClusterFiles,
     pub(crate) clones: Arc<Clones>,
     cluster_key: RwLock<Option<ClusterKey>>,
     view: RwLock<Arc<GateView>>,
     invites: RwLock<Invites>,
-    /// Records that arose in handshakes and are not logged yet.
+    /// The records that arose in handshakes and are not in the log yet.
     unlogged: Mutex<Vec<Record>>,
-    /// Refusals of outgoing dials and the side that refused, newest last.
+    /// The refusals of outgoing dials, each with the side that refused, newest last.
     refusals: Mutex<VecDeque<(NodeId, Refusal, RefusedBy)>>,
-    /// Certificate details of the peers seen.
     met: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
-    /// Notified when this member's certificate is replaced.
+    /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
-    /// Notified when [`Members::take_unlogged`] has records to return.
+    /// Wakes the job that calls [`MembershipRegistry::take_unlogged`] when there are records for it.
     pub(crate) unlogged_added: Notify,
 }
 
-/// Details of the certificate that a peer presented.
+/// The role and the expiry time in the certificate that a peer presented in its handshake.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PresentedCertificate {
     pub(crate) role: Role,
@@ -76,7 +80,7 @@ impl Members {
         Ok(Members { invites, ..members })
     }
 
-    /// Writes nothing until the node is a member.
+    /// Creates the state in memory. Nothing is written to `files` until the node is a member.
     pub(crate) fn new(
         identity: &Identity,
         files: ClusterFiles,
@@ -110,7 +114,7 @@ impl Members {
         }
     }
 
-    /// The record that founded the cluster.
+    /// Returns the record that founded the cluster.
     pub(crate) fn genesis(&self) -> Genesis {
         self.view().genesis.clone()
     }
@@ -123,13 +127,13 @@ impl Members {
         Arc::clone(&self.view.read())
     }
 
-    /// The end of this node's certificate, in seconds since 1970.
+    /// Returns when this node's certificate expires, in Unix seconds, or 0 while the node is joining.
     pub(crate) fn certificate_expires(&self) -> u64 {
         let certificate = self.certificate();
         certificate.map_or(0, |signed| signed.value().not_after.0)
     }
 
-    /// This node's certificate; `None` while it is joining.
+    /// Returns this node's certificate, or `None` while it is joining.
     pub(crate) fn certificate(&self) -> Option<Signed<Certificate>> {
         match &self.view().membership {
             Membership::Member(certificate) => Some(certificate.clone()),
@@ -137,7 +141,7 @@ impl Members {
         }
     }
 
-    /// This node's certificate with the rights that are in force.
+    /// Returns this node's certificate with the latest signed change of its rights applied.
     pub(crate) fn in_force(&self) -> Option<Certificate> {
         let view = self.view();
         let certificate = self.certificate()?;
@@ -148,9 +152,9 @@ impl Members {
         ))
     }
 
-    /// Whether this node may write or create a cache with this name.
+    /// Returns whether this node may write or create a cache with this name.
     pub(crate) fn may_write(&self, name: &CacheName) -> bool {
-        // Peers go by the certificate, which may not have caught up with the rights.
+        // Both must allow it: peers check the signed certificate, which may be older than the rights.
         self.certificate()
             .is_some_and(|own| own.value().scopes.may_write(name))
             && self
@@ -158,7 +162,8 @@ impl Members {
                 .is_some_and(|own| own.scopes.may_write(name))
     }
 
-    /// Like [`Directory::is_keyless_in_logs`], with the statements that are not in a log yet.
+    /// Returns whether `node` must not get signing keys. Unlike [`Directory::is_keyless_member`], it also considers
+    /// rights and certificates that are not in a log yet.
     pub(crate) fn is_keyless(&self, directory: &Directory, node: NodeId) -> bool {
         let view = self.view();
         if let Some(rights) = view.rights_of(&node) {
@@ -170,17 +175,16 @@ impl Members {
         (node == view.node && is_certified_so) || directory.is_keyless_in_logs(node)
     }
 
-    /// Whether this node is an administrator.
     pub(crate) fn issues(&self) -> bool {
         self.view.read().issues
     }
 
-    /// The cluster key. A former administrator still has it until it has handed it over.
+    /// Returns the cluster key. A former administrator still has it until it has handed it over.
     pub(crate) fn cluster_key(&self) -> Option<ClusterKey> {
         self.cluster_key.read().clone()
     }
 
-    /// The cluster key, if this node is an administrator.
+    /// Returns the cluster key, if this node is an administrator.
     pub(crate) fn admin_key(&self) -> Result<ClusterKey, IssueError> {
         let key = self.cluster_key().ok_or(IssueError::NotAnIssuer)?;
         if !self.issues() {
@@ -200,10 +204,10 @@ impl Members {
         Ok(self.update_backup()?)
     }
 
-    /// Brings the backup beside the cluster key up to date, if this node has the key. Blocks on the disk.
+    /// Updates the backup file next to the cluster key, if this node has the key. Blocks on the disk.
     pub(crate) fn update_backup(&self) -> Result<(), ClusterFileError> {
         let genesis = self.genesis();
-        // Locked until the file is written, so that it cannot outlive the key.
+        // The key stays locked until the file is written, so that the backup cannot outlive the key.
         match &*self.cluster_key.upgradable_read() {
             Some(key) => self.files.write_backup(key.clone(), genesis),
             None => Ok(()),
@@ -222,7 +226,7 @@ impl Members {
         Ok(())
     }
 
-    /// Signs the next rights of `node`, which count here at once. The caller logs them.
+    /// Signs new rights for `node`. They take effect here at once, and the caller must append them to the log.
     pub(crate) fn sign_rights(
         &self,
         key: &ClusterKey,
@@ -258,14 +262,13 @@ impl Members {
         self.unlogged_added.notify_one();
     }
 
-    /// Refusals of outgoing dials, newest last.
+    /// Returns the refusals of outgoing dials, newest last.
     pub(crate) fn refusals(&self) -> Vec<(NodeId, Refusal)> {
         let refusals = self.refusals.lock().clone().into_iter();
         refusals.map(|(node, why, _)| (node, why)).collect()
     }
 
-    /// Nodes whose latest refusal claimed that this node is revoked. Their membership is not
-    /// checked.
+    /// Returns the nodes whose latest refusal claimed that this node is revoked. They are not checked to be members.
     pub(crate) fn revocation_reporters(&self) -> Vec<NodeId> {
         let mut refusals = self.refusals.lock().clone();
         refusals.retain(|(_, why, by)| *by == RefusedBy::Listener && *why == Refusal::Revoked);
@@ -273,7 +276,7 @@ impl Members {
         nodes.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The revocation that this node's certificate falls under.
+    /// Returns the revocation that applies to this node's certificate, if there is one.
     pub(crate) fn own_revocation(&self) -> Option<Revocation> {
         let view = self.view();
         let certificate = self.certificate()?;
@@ -281,20 +284,20 @@ impl Members {
         found.map(|revocation| revocation.value().clone())
     }
 
-    /// Details of the last certificate that `node` presented since startup.
+    /// Returns the details of the last certificate that `node` has presented since startup.
     pub(crate) fn met(&self, node: &NodeId) -> Option<PresentedCertificate> {
         self.met.lock().get(node).copied()
     }
 
-    /// This node's certificate, if it is due for renewal by another node.
+    /// Returns this node's certificate if it is due for renewal and another node has to renew it.
     pub(crate) fn wants_renewal(&self) -> Option<Signed<Certificate>> {
         let certificate = self.certificate()?;
         let due = self.view().renewal(certificate.value(), now()).is_some();
         (due && !self.issues()).then_some(certificate)
     }
 
-    /// Renews a connected member's certificate. `None` if it is ineligible or not due, or if this
-    /// node cannot issue.
+    /// Renews a connected member's certificate. Returns `None` if it is ineligible or not due, or if this node is not
+    /// an administrator.
     pub(crate) fn renew(
         &self,
         member: NodeId,
@@ -326,7 +329,7 @@ impl Members {
         is_new.unwrap_or(false)
     }
 
-    /// Takes in the directory's revocations, rights and departures.
+    /// Copies the revocations, rights, departures and used open tickets from the directory into the gate's view.
     pub(crate) fn follow(&self, directory: &Directory) {
         for revocation in directory.revocations() {
             self.revoke_known(revocation);
@@ -392,18 +395,18 @@ impl Members {
         })?
     }
 
-    /// The counted tickets that this node has printed.
+    /// Returns the counted tickets (those with a limited number of uses) that this node has printed.
     pub(crate) fn counted_tickets(&self) -> Vec<Invite> {
         self.invites.read().list().cloned().collect()
     }
 
-    /// Returns false unless it is a counted ticket of this node. Blocks on the disk.
+    /// Withdraws a counted ticket. Returns false if this node has none with this key. Blocks on the disk.
     pub(crate) fn withdraw_counted(&self, key: NodeId) -> Result<bool, ClusterFileError> {
         self.change_invites(|invites| Ok(invites.revoke(key)))?
     }
 
-    /// Issues a ticket for `uses` nodes, redeemable at this node. Without `uses`, any holder can
-    /// redeem it at any member. Blocks on the disk.
+    /// Issues a counted ticket, which `uses` nodes can redeem at this node. Without `uses` it issues an open ticket,
+    /// which any number of nodes can redeem at any member. Blocks on the disk.
     pub(crate) fn invite(
         &self,
         terms: Terms,
@@ -435,9 +438,9 @@ impl Members {
     /// first. Blocks on the disk.
     pub(crate) fn count_use(&self, invite: NodeId, node: NodeId) -> Result<(Terms, bool), Refusal> {
         let counted = self.change_invites(|invites| {
-            let has_used =
-                |known: &Invite| known.key() == invite && known.redeemed().contains(&node);
-            let is_first_use = !invites.list().any(has_used);
+            let is_first_use = !invites
+                .list()
+                .any(|known| known.key() == invite && known.redeemed().contains(&node));
             Ok((invites.redeem(invite, node, now())?.clone(), is_first_use))
         });
         counted.map_err(|error| {
@@ -496,8 +499,8 @@ impl Members {
         self.certify_self(now())
     }
 
-    /// Issues the certificate of a new administrator. When the log has it, the node takes the keys
-    /// of all caches.
+    /// Renews this node's certificate at once, after it has become an administrator. When the log has the new
+    /// certificate, the node installs the keys of all caches.
     pub(crate) fn renew_certificate(&self) -> Result<(), ClusterFileError> {
         self.certify_self(UnixTime(u64::MAX))
     }
@@ -512,7 +515,7 @@ impl Members {
         let rights = view.rights_of(&view.node);
         if due_at >= old.renew_after() || rights.is_some_and(|rights| rights.exceed(old)) {
             let holder = rights.map_or_else(|| old.holder(), |rights| rights.widen(old));
-            // The directory takes the certificate with the latest time of issue.
+            // The directory prefers the certificate that was issued last, so the time must increase.
             let issued_at = now().max(UnixTime(old.issued_at.0.saturating_add(1)));
             let next = certify(holder, self.cluster(), &key, issued_at);
             self.files.write_certificate(&next)?;
@@ -608,7 +611,7 @@ fn certify(
     Signed::new(certificate, key)
 }
 
-/// A ticket that any holder can redeem at any member.
+/// Creates an open ticket, which any number of nodes can redeem at any member.
 pub(crate) fn open_ticket(
     cluster_key: &ClusterKey,
     genesis: Genesis,
@@ -630,7 +633,7 @@ pub(crate) fn open_ticket(
     Ticket::new(genesis, addresses, key, kind)
 }
 
-/// The credentials of a cluster's founder: a keeper with all scopes.
+/// Creates the credentials of a cluster's founder, which is a keeper with all scopes.
 pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) -> Credentials {
     let holder = Holder {
         node: identity.node_id(),
@@ -649,7 +652,7 @@ pub(crate) fn now() -> UnixTime {
     UnixTime(unix_now())
 }
 
-/// Why no ticket or revocation was made.
+/// The reason why a ticket or a revocation was not issued, or a cluster key was not accepted.
 #[derive(Debug, Error)]
 pub(crate) enum IssueError {
     #[error("only an administrator of the cluster can do this")]
@@ -664,9 +667,9 @@ pub(crate) enum IssueError {
     File(#[from] ClusterFileError),
 }
 
-/// Most nodes whose certificate is remembered.
+/// The maximum number of peers whose certificate is remembered.
 const MET_MAX: usize = 1024;
-/// Most nodes whose refusal is remembered.
+/// The maximum number of nodes whose refusal is remembered.
 const REFUSALS_MAX: usize = 64;
 
 #[cfg(test)]

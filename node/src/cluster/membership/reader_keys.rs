@@ -4,8 +4,8 @@
 //! keys from the owner seed, grant the newest to every member with read or write scope, and
 //! rotate it when a recipient loses access. Members find their grants in the log, sealed to them.
 //!
-//! A key counts at once, so that a full disk hides no private path. It is then saved, so that records
-//! can be unsealed after a restart.
+//! A new key is used at once, so that a full disk cannot hide private paths. It is saved afterwards, so that records
+//! can be unsealed after a restart. Each rotation starts a new *epoch*, which numbers the keys of a cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,26 +29,28 @@ use crate::cluster::files::ClusterFileError;
 use crate::cluster::membership::members::Members;
 use crate::sys::random::random;
 
-/// The keys of the private caches that this node may read. All methods block.
+/// The read keys of the private caches that this node may read.
+///
+/// The `LogWriter` owns it and seals records with it. The `DirectoryApplier` installs granted keys, and the
+/// `CacheConfigWriter` creates grants. The replica always gets the same keyring. All methods block.
 pub(crate) struct PrivateKeys {
     pub(crate) opening_key: OpeningKey,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
-    /// Locked while keys change. The directory has the same keyring or is about to.
+    /// The write lock is held while a key is added, until the replica has the new keyring too.
     pub(crate) keyring: RwLock<Arc<Keyring>>,
-    /// Recipients of grants since startup, by cache and epoch. The log may not have them yet.
+    /// The recipients of grants since startup, by cache and epoch. The log may not have these grants yet.
     pub(crate) given: Mutex<BTreeMap<(CacheId, u32), BTreeSet<NodeId>>>,
     /// The caches whose newest key is not on disk yet.
     pub(crate) unsaved: Mutex<BTreeSet<CacheId>>,
 }
 
 impl PrivateKeys {
-    /// Whether this node has a key for the private cache.
     pub(crate) fn has(&self, cache: CacheId) -> bool {
         self.keyring.read().newest(cache).is_some()
     }
 
-    /// The epoch of this node's newest key, or 0 without a key, as for a public cache.
+    /// Returns the epoch of this node's newest key for the cache, or 0 if it has none, as for a public cache.
     pub(crate) fn epoch(&self, cache: CacheId) -> u32 {
         self.keyring.read().newest(cache).map_or(0, EpochKey::epoch)
     }
@@ -62,11 +64,13 @@ impl PrivateKeys {
         records: &[Record],
     ) -> Result<Vec<Record>, SealRecordError> {
         let keyring = Arc::clone(&self.keyring.read());
-        let seal = |record| keyring.seal(self.view.me, cache, record, random());
-        records.iter().map(seal).collect()
+        records
+            .iter()
+            .map(|record| keyring.seal(self.view.me, cache, record, random()))
+            .collect()
     }
 
-    /// Makes the first key of a cache that this node founds.
+    /// Derives and saves the first key of a cache that this node creates.
     pub(crate) fn found(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), PrivateKeyError> {
         let first = EpochKey::derive(seed, 1).ok_or(PrivateKeyError::UsedUp(cache))?;
         self.take(cache, first)?;
@@ -111,7 +115,7 @@ impl PrivateKeys {
         Ok(has_unsealed)
     }
 
-    /// The grants of epochs beyond those that this node has.
+    /// Returns the grants to the recipient `to` whose epoch is newer than this node's key.
     fn newer_grants(&self, to: NodeId, right: Right) -> Vec<Signed<Grant>> {
         let mut grants: Vec<_> = self
             .view
@@ -123,8 +127,8 @@ impl PrivateKeys {
         grants
     }
 
-    /// Creates the missing read grants of an owned cache. Rotates the key first if a holder of the
-    /// newest key has lost access.
+    /// Creates the missing read grants of an owned cache. It rotates the key first if a recipient of the newest key has
+    /// lost access.
     pub(crate) fn grants(
         &self,
         genesis: &CacheGenesis,
@@ -157,14 +161,14 @@ impl PrivateKeys {
         Ok(records)
     }
 
-    /// The key to grant to readers, rotated if necessary.
+    /// Returns the key to grant to readers, after rotating it if necessary.
     fn current_key(
         &self,
         genesis: &CacheGenesis,
         owner_seed: &[u8; 32],
     ) -> Result<EpochKey, PrivateKeyError> {
         let cache = genesis.cache_id();
-        // Every CI job has a grant, so only those are verified that decide something.
+        // Every CI job has a grant, so a grant's signature is verified only if it affects the result.
         let grantees = self.view.directory().grantees(cache, Right::Read);
         let is_signed = |epoch, node| self.view.has_grant(cache, node, Right::Read, epoch);
         let is_excluded = |node| self.is_excluded(node, &genesis.name);
@@ -207,8 +211,8 @@ impl PrivateKeys {
         nodes.clone()
     }
 
-    /// Whether a node definitely may not read a cache. A missing certificate is not enough, since
-    /// the node's log may not have arrived yet.
+    /// Returns whether a node definitely may not read a cache. A missing certificate is not enough, since the node's
+    /// log may not have arrived yet.
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
         let known = self.members.view();
         known.revocations.of(Subject::Node(node)).is_some()
@@ -227,7 +231,7 @@ pub(crate) enum PrivateKeyError {
     UsedUp(CacheId),
     #[error(transparent)]
     File(#[from] ClusterFileError),
-    /// The cluster must be restarted.
+    /// The node's cluster components must be restarted after this error.
     #[error("open sealed records")]
     Log(#[from] LogError),
 }

@@ -1,4 +1,5 @@
-//! Finds out what answers at an address where a member should.
+//! Identifies the kind of server that listens at a ticket's address when no member does, for the error of a failed
+//! join.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The kind of server there, in words. `None` if nothing answers, or nothing known.
+/// Describes the server at `address` in words. Returns `None` if nothing responds, or the protocol is unknown.
 pub(super) async fn other_server(address: &Multiaddr) -> Option<&'static str> {
     if is_circuit(address) {
         return None;
@@ -20,14 +21,14 @@ pub(super) async fn other_server(address: &Multiaddr) -> Option<&'static str> {
     let first = timeout(ANSWER_MAX, first_bytes(host, port.parse().ok()?));
     match &first.await.ok()?? {
         b"HTTP" => Some("a web server or proxy"),
-        // A TLS alert.
+        // These bytes begin a TLS alert.
         [0x15, 3, ..] => Some("a web server or proxy with TLS"),
         b"SSH-" => Some("an SSH server"),
         _ => None,
     }
 }
 
-/// Servers with TLS also answer a plain request, with an error.
+/// Sends a plain HTTP request and reads the start of the response. A TLS server responds to it too, with an error.
 async fn first_bytes(host: &str, port: u16) -> Option<[u8; 4]> {
     let mut stream = TcpStream::connect((host, port)).await.ok()?;
     stream.write_all(b"HEAD / HTTP/1.0\r\n\r\n").await.ok()?;

@@ -1,4 +1,4 @@
-//! The addresses at which this node and its peers can be reached.
+//! Remembers the addresses of peers, and selects the addresses that this node publishes in tickets and in its log.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,25 +18,28 @@ use crate::cluster::network::query::with_peer_id;
 use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, Rank};
 
-/// The address at which each node was last reached.
+/// The address at which each peer was last reached, for up to [`ADDRESSES_MAX`] peers. The reactor fills it, and a job
+/// saves it to `cluster/peers`, so that the peers can be dialed after a restart.
 pub(crate) struct AddressBook {
     addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
-    /// Addresses with a host name, which still lead to a node after its IP address has changed.
+    /// The addresses with a host name, which still lead to a node after its IP address has changed.
     named: Mutex<BTreeMap<NodeId, Multiaddr>>,
     pub(crate) added: Notify,
 }
 
 impl AddressBook {
-    /// `saved` is the result of [`AddressBook::remembered`] in an earlier run.
+    /// Restores the book from `saved`, which is the result of [`AddressBook::remembered`] in an earlier run.
     pub(crate) fn new(saved: &[Multiaddr]) -> AddressBook {
-        let split = |whole: &Multiaddr| {
-            let text = whole.to_string();
-            let (address, node) = text.rsplit_once("/p2p/")?;
-            Some((node.parse::<NodeId>().ok()?, address.parse().ok()?))
-        };
         let (named, addresses) = saved
             .iter()
-            .filter_map(split)
+            .filter_map(|whole| {
+                let text = whole.to_string();
+                let (address, node) = text.rsplit_once("/p2p/")?;
+                Some((
+                    node.parse::<NodeId>().ok()?,
+                    address.parse::<Multiaddr>().ok()?,
+                ))
+            })
             .partition(|(_, address)| is_named(address));
         AddressBook {
             addresses: Mutex::new(addresses),
@@ -61,7 +64,7 @@ impl AddressBook {
         self.addresses.lock().get(node).map(ToString::to_string)
     }
 
-    /// Older versions keep the last address of each node, so the names come first.
+    /// Returns all addresses for saving. Host names come first, since older versions keep only a node's last address.
     pub(crate) fn remembered(&self) -> Vec<Multiaddr> {
         let named = self.named.lock().clone();
         let all = named.into_iter().chain(self.all());
@@ -84,9 +87,9 @@ impl AddressBook {
     }
 }
 
-/// This node's addresses for tickets and contacts, which have room for only a few. The configured ones
-/// come first, then one public address of each IP version, then those that other machines most likely
-/// reach. Bridges of containers are left out while there are others.
+/// Returns this node's addresses, the best first, because tickets and contact records can carry only a few. The
+/// configured ones come first, then one public address of each IP version, then those that other machines most likely
+/// reach. The addresses of container bridges are left out if there are others.
 pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     let announced = parse_all(&context.local.config.cluster.announce);
     // The network's list includes the announced addresses.
@@ -94,7 +97,7 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     others.retain(|address| !announced.contains(address));
     let ranks = interfaces::ranks();
     let rank = |address: &Multiaddr| ip_of(address).and_then(|ip| ranks.get(&ip).copied());
-    // An address of no interface is on a relay or was confirmed by peers.
+    // An address that belongs to no interface is on a relay, or was confirmed by peers.
     others.sort_by_cached_key(|address| {
         (
             rank(address).unwrap_or(Rank::ELSEWHERE),
@@ -116,7 +119,7 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     all
 }
 
-/// The first name and the first public address of each IP version. Empty unless the member looks public.
+/// Picks the first host name and the first public address of each IP version, or none if no address is likely public.
 fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     if !addresses.iter().any(looks_public) {
         return Vec::new();
@@ -131,7 +134,7 @@ fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     by_kind.into_values().collect()
 }
 
-/// This node's current name and addresses, for its log.
+/// Returns this node's current name and addresses, as a record for its log.
 pub(crate) fn own_contact(context: &ClusterContext) -> Contact {
     let config = &context.local.config.cluster;
     let addresses = own_addresses(context);
@@ -145,8 +148,8 @@ pub(crate) fn own_contact(context: &ClusterContext) -> Contact {
     Contact::new(&agent(config.name.as_deref()), addresses, hub)
 }
 
-/// This node's best addresses, those of other members, and this node's other addresses. Any of these
-/// nodes can admit the holder of an open ticket. Members that outsiders can reach come first.
+/// Returns the addresses for a ticket: this node's best ones, those of other members, and this node's remaining ones.
+/// Any of these nodes can redeem an open ticket. Members that outsiders can reach come before other members.
 pub(crate) fn addresses_of_all(
     context: &ClusterContext,
     book: &AddressBook,
@@ -171,7 +174,7 @@ pub(crate) fn addresses_of_all(
         }
     }
     others.retain(|(_, node, _)| !context.view.is_temporary(*node));
-    // The public member may be restarting.
+    // One offline member with a public address is included too, because it may only be restarting.
     let away = context.view.members().into_iter().find_map(|member| {
         let node = member.node;
         if context.answers(&node) || context.view.is_temporary(node) {
@@ -196,8 +199,8 @@ pub(crate) fn addresses_of_all(
     let mut own = own_addresses(context);
     let first_own = public_addresses(&own).len().max(1).min(own.len());
     let later_own = own.split_off(first_own);
-    // The second address may be the only one in the newcomer's network, so it gets a place. It takes
-    // none from the first other member.
+    // This node's next address may be the only one in the newcomer's network, so it goes into the ticket's last slot.
+    // It never displaces an address of the first other member.
     let first_other = others.first().map_or(0, |(.., addresses)| addresses.len());
     let place = (first_own + first_other).max(Ticket::ADDRESSES_MAX - 1);
     let of_me = |address| (context.me, address);
@@ -210,19 +213,19 @@ pub(crate) fn addresses_of_all(
     all
 }
 
-/// How likely an address can be dialed from another network, the most likely first.
+/// How likely it is that a peer's address can be dialed from another network, the most likely first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Exposure {
-    /// It is public, and this node has dialed it from afar.
+    /// The address is public, and this node has dialed it from outside the peer's LAN.
     PublicFromAfar,
     PublicDialed,
     Public,
-    /// It is public, but its member is not connected.
+    /// The address is public, but its member is not connected.
     Away,
-    /// This node has dialed it from afar, as through a VPN.
+    /// The address is private, but this node has dialed it from outside the peer's LAN, as through a VPN.
     FromAfar,
     Local,
-    /// Its member is connected through a relay, so it has not worked from here.
+    /// The member is connected through a relay, so its address has not worked from here.
     Failed,
 }
 
@@ -246,12 +249,13 @@ impl Exposure {
     }
 }
 
-/// An IPv6 address proves nothing: machines behind a router's firewall have public ones too.
+/// Returns whether outsiders can probably dial `address`. A public IPv6 address does not count, because machines behind
+/// a router's firewall have those too.
 pub(crate) fn looks_public(address: &Multiaddr) -> bool {
     is_public(address) && !is_circuit(address) && ip_of(address).is_none_or(|ip| ip.is_ipv4())
 }
 
-/// The address at which a member in another network could dial this machine, if it listened.
+/// Returns the address at which a member in another network could dial this machine if it listened on `listen`.
 pub(crate) fn outside_address(
     config: &ClusterConfig,
     listen: Option<SocketAddr>,
@@ -273,23 +277,23 @@ pub(crate) fn outside_address(
         .ok()
 }
 
-/// Skips invalid addresses.
+/// Parses multiaddrs, and skips invalid ones.
 pub(crate) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
-/// Addresses at which others can reach a peer, the best first.
+/// Returns the addresses at which other nodes can reach a peer, the best first.
 pub(crate) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
-    // The first address is the connection's.
+    // The first address is that of the connection, which cannot always be dialed.
     let not_dialed = usize::from(!peer.is_dialable);
     let mut addresses: Vec<_> = peer.addresses.iter().skip(not_dialed).cloned().collect();
-    // Peers list their addresses by interface. The one that they connect from is no internal one.
+    // A peer lists the addresses of all its interfaces. The one that it connects from is known not to be internal.
     let seen_at = peer.addresses.first().and_then(ip_of);
     addresses.sort_by_cached_key(|address| ip_of(address) != seen_at);
     reachable(addresses)
 }
 
-/// The IP address of a direct connection.
+/// Returns the IP address in `address`, or `None` for a relayed address or a host name.
 pub(crate) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
     if is_circuit(address) {
         return None;
@@ -307,7 +311,7 @@ fn reachable(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     addresses
 }
 
-/// The scope of an address, widest first.
+/// How far an address is valid: across routers, on one link, or on one host. The widest scope comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reach {
     Routed,
@@ -329,5 +333,5 @@ impl Reach {
     }
 }
 
-/// Maximum nodes with a saved address.
+/// The maximum number of nodes with a saved address.
 const ADDRESSES_MAX: usize = 1024;

@@ -1,11 +1,11 @@
-//! The one way to ask another member.
+//! Sends requests to other members. All requests between members go through this module.
 //!
-//! Build a value from [`request`](super::request), and pass it to [`ClusterContext::call`]. To ask several
-//! members at once, use [`ClusterContext::call_each`]. To ask them one after the other, order them with
+//! Build a value from [`request`](super::request), and pass it to [`ClusterContext::call`]. To query several members at
+//! once, use [`ClusterContext::call_each`]. To query them one after the other, order them with
 //! [`ClusterContext::connected_first`].
 //!
-//! A call dials, waits for a slot and repeats as its [`Class`](super::request::Class) says. It then waits for as long as the link
-//! makes progress. A caller adds a time limit only if somebody is waiting, and never a retry.
+//! A call dials, waits for a slot and retries as its [`SendPolicy`](super::request::SendPolicy) says. It then waits for
+//! as long as the link makes progress. Callers never add a retry, and add a timeout only if a client is waiting.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::Reply;
 use crate::cluster::network::request::{Request, Retry};
 
-/// Why a call has no response. The member may have acted on the request all the same.
+/// The reason why a call has no response. The member may have acted on the request all the same.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum CallError {
-    /// An older member drops a request that it does not know, which shows as [`RequestError::Failed`].
+    /// An older member drops a request that it does not know, which shows as a failed request.
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("the reply is malformed, or does not fit the request")]
@@ -33,7 +33,7 @@ pub(crate) enum CallError {
 }
 
 impl ClusterContext {
-    /// Asks one member. Cancel safe.
+    /// Sends a request to one member and returns its response. Dropping the future is safe.
     pub(crate) async fn call<R: Request>(
         &self,
         node: NodeId,
@@ -59,7 +59,7 @@ impl ClusterContext {
         R::response(reply).ok_or(CallError::Reply)
     }
 
-    /// Asks all `nodes` at once, and yields their outcomes as they arrive. Dropping it ends the calls.
+    /// Sends a request to all `nodes` at once, and yields the results as they arrive. Dropping the stream cancels them.
     pub(crate) fn call_each<'a, R: Request + Clone + 'a>(
         &'a self,
         nodes: &[NodeId],
@@ -73,7 +73,7 @@ impl ClusterContext {
         calls
     }
 
-    /// The other ones of `nodes`. Those that need no dial come first.
+    /// Removes this node from `nodes`, and moves the members that are already connected to the front.
     pub(crate) fn connected_first(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         nodes.retain(|node| *node != self.me);
         nodes.sort_by_cached_key(|node| !self.answers(node));
@@ -81,7 +81,7 @@ impl ClusterContext {
     }
 }
 
-/// `None` if the request is not repeated.
+/// Returns the pause before the next attempt, or `None` if the request must not be retried.
 fn pause_before_retry(
     retry: Retry,
     error: RequestError,

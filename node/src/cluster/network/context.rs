@@ -1,4 +1,5 @@
-//! The handles that all parts of a member share, and which members may be asked for a path.
+//! Defines the handles that all components of a member share, and their queries about connected members: which ones are
+//! near, and which ones may learn of a private path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::cluster::directory::events::Events;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::local::Local;
 
-/// The network, the directory and the local node. Cheap to clone.
+/// Bundles the network, the directory and the local node for the cluster's jobs, sources and request handlers. It is
+/// cheap to clone, and all clones share their state.
 #[derive(Clone)]
 pub(crate) struct ClusterContext {
     pub(crate) me: NodeId,
@@ -22,12 +24,12 @@ pub(crate) struct ClusterContext {
     pub(crate) view: DirectoryView,
     pub(crate) events: Events,
     pub(crate) local: Arc<Local>,
-    /// The missing members that the last exchange of peers named, each with the peer that was asked.
+    /// The unconnected members that the last peer exchange reported, each with the peer that reported it.
     pub(crate) sightings: Arc<Mutex<BTreeMap<NodeId, NodeId>>>,
 }
 
 impl ClusterContext {
-    /// Leaves out older members over a circuit, which carry no paths.
+    /// Returns the connected members that can transfer paths. An older member behind a relay cannot.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let status = self.network.status();
         status
@@ -42,12 +44,12 @@ impl ClusterContext {
         self.tier(node).is_some()
     }
 
-    /// Whether a member takes requests, even if it carries no paths.
+    /// Returns whether there is any connection to a member, even one that cannot transfer paths.
     pub(crate) fn answers(&self, node: &NodeId) -> bool {
         self.network.status().peer(node).is_some()
     }
 
-    /// The number of standing members that do not answer; `None` in a full mesh.
+    /// Counts the members that this node should always be connected to, but is not. Returns `None` in a full mesh.
     pub(crate) fn standing_away(&self) -> Option<u64> {
         let standing = self.network.status().standing.clone()?;
         let away = standing
@@ -56,7 +58,7 @@ impl ClusterContext {
         Some(away.count() as u64)
     }
 
-    /// How far away a connected member is.
+    /// Returns the network distance of a connected member.
     pub(crate) fn tier(&self, node: &NodeId) -> Option<Tier> {
         let status = self.network.status();
         status
@@ -65,14 +67,14 @@ impl ClusterContext {
             .map(|peer| peer.tier)
     }
 
-    /// The time of the latest ping to a member; zero if there was none.
+    /// Returns the round-trip time of the latest ping to a member, or zero if there was none.
     pub(crate) fn round_trip(&self, node: &NodeId) -> Duration {
         let status = self.network.status();
         let latest = status.peer(node).and_then(|peer| peer.rtt);
         latest.unwrap_or_default()
     }
 
-    /// A peer that has lately been connected to a member that this node does not reach.
+    /// Returns a connected peer that was recently connected to `node`, which this node does not reach.
     pub(crate) fn seen_by(&self, node: &NodeId) -> Option<NodeId> {
         self.sightings
             .lock()
@@ -81,8 +83,8 @@ impl ClusterContext {
             .filter(|peer| self.answers(peer))
     }
 
-    /// The connected ones of `nodes`, each with its place among the sources of a NAR: its distance,
-    /// unless it is paused or on Wi-Fi.
+    /// Returns those of `nodes` that are connected, each with its rank as a source of NARs. The rank is the member's
+    /// network distance, made worse if it is paused or on Wi-Fi.
     pub(crate) fn source_tiers(&self, nodes: &[NodeId]) -> Vec<(NodeId, Tier)> {
         let mut tiers: Vec<_> = nodes
             .iter()
@@ -103,7 +105,7 @@ impl ClusterContext {
         self.source_tiers(&[*node]).pop().map(|(_, tier)| tier)
     }
 
-    /// The connected members whose place among the sources is `farthest` or better.
+    /// Returns the connected members whose rank as a source is `farthest` or better.
     pub(crate) fn sources_within(&self, farthest: Tier) -> Vec<NodeId> {
         self.source_tiers(&self.connected())
             .into_iter()
@@ -118,27 +120,27 @@ impl ClusterContext {
         keepers
     }
 
-    /// Whether this node may write the cache, and always needs another member to sign for it.
+    /// Returns whether this node may write the cache, but always needs another member to sign for it.
     pub(crate) fn is_keyless_writer(&self, cache: CacheId) -> bool {
         self.view.is_keyless_in_logs(self.me) && self.view.may_write(self.me, cache)
     }
 
-    /// Whether a member that may sign for the cache is connected.
+    /// Returns whether a member that may sign for the cache is connected.
     pub(crate) fn has_signer(&self, cache: CacheId) -> bool {
         self.connected()
             .into_iter()
             .any(|node| self.view.may_sign(node, cache))
     }
 
-    /// Whether this node has a bucket and may write it.
+    /// Returns whether this node has a bucket and may write to it.
     pub(crate) fn am_keeper(&self) -> bool {
         self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
     }
 
-    /// The `nodes` to which a path may be named in a message about its cache, in order. Blocks.
+    /// Returns those of `nodes` that may learn of a path in a message about its cache, in their order. Blocks.
     ///
-    /// Nix asks public caches for private paths too, so the path's own audience counts as well as the
-    /// cache's. This cannot hide a path that is requested before it is known to be private.
+    /// Nix queries public caches for private paths too, so a node must be allowed to read both the cache and the path.
+    /// This cannot hide a path that is requested before it is known to be private.
     pub(crate) fn audience(&self, (cache, hash): PathKey, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         self.view.retain_readers(&mut nodes, cache);
         if nodes.is_empty() {
@@ -155,7 +157,7 @@ impl ClusterContext {
         nodes
     }
 
-    /// Whether a member may read a private cache, or could if that still existed.
+    /// Returns whether a member may read a private cache, or could if that cache still existed.
     pub(crate) fn may_read(&self, node: NodeId, cache: &PrivateCache) -> bool {
         let directory = self.view.directory();
         cache.id.is_some()
@@ -178,7 +180,7 @@ impl ClusterContext {
         self.network.ban(node, REVOKED_BAN, "revoked").await;
     }
 
-    /// Number of members banned for misbehaviour. Revoked nodes are not counted.
+    /// Counts the members that are banned for misbehaviour. Revoked nodes are not counted.
     pub(crate) fn banned(&self) -> u64 {
         let status = self.network.status();
         let bans = status.bans.iter();
@@ -186,5 +188,5 @@ impl ClusterContext {
     }
 }
 
-/// A revoked node is refused by the gate anyway.
+/// How long a revoked node is banned. The ban may end, because the handshake refuses the node anyway.
 const REVOKED_BAN: Duration = Duration::from_secs(3600);

@@ -1,4 +1,4 @@
-//! Tells the network and the address book who the members are.
+//! Derives the list of members from the directory and passes it to the network, which decides from it whom to dial.
 
 use std::convert::Infallible;
 use std::env;
@@ -19,6 +19,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
+/// The background worker that updates the network's member list, and removes former members from the address book.
 pub(crate) struct MemberFollower {
     context: ClusterContext,
     book: Arc<AddressBook>,
@@ -47,7 +48,7 @@ impl Worker for MemberFollower {
         let book = Arc::clone(&self.book);
         let list = blocking(move || {
             let list = member_list(&view);
-            // A newcomer connects before its log arrives.
+            // Connected peers are kept too, because a newcomer connects before its log arrives.
             book.retain(|node| {
                 network.status().peer(node).is_some() || may_be_member(&view, &list, node)
             });
@@ -63,7 +64,7 @@ impl Worker for MemberFollower {
     }
 }
 
-/// Blocks.
+/// Builds the network's member list from the directory. Blocks.
 pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
     let mut list = MemberList {
         is_complete: view.has_caught_up(),
@@ -102,7 +103,8 @@ pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
     list
 }
 
-/// In a build for tests, a variable makes five members a large cluster.
+/// Returns the connection limits. In tests, an environment variable lowers them so that five members are a large
+/// cluster.
 pub(crate) fn peer_limits() -> PeerLimits {
     if cfg!(feature = "testing") && env::var_os("ATTIC_NODE_TEST_FEW_PEERS").is_some() {
         return PeerLimits {
@@ -114,7 +116,7 @@ pub(crate) fn peer_limits() -> PeerLimits {
     PeerLimits::default()
 }
 
-/// Whether `node` is a member, or its log may still arrive. Blocks.
+/// Returns whether `node` is a member, or its log may still arrive. Blocks.
 pub(crate) fn may_be_member(view: &DirectoryView, list: &MemberList, node: &NodeId) -> bool {
     if list.members.contains_key(node) {
         return true;
@@ -123,7 +125,7 @@ pub(crate) fn may_be_member(view: &DirectoryView, list: &MemberList, node: &Node
     !list.is_complete && directory.seq(*node) == 0 && !directory.is_revoked(*node)
 }
 
-/// Neither catching up nor a disconnect sends an event.
+/// The list is also rebuilt at this interval, because neither catching up nor a disconnect sends an event.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
-/// Lets several changes share a list.
+/// This pause lets one rebuild of the list cover several changes.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! Self-reported node names.
+//! Remembers the names and program versions that nodes report about themselves.
 //!
 //! Each node sends its name and version to its peers. Names are unverified and only for display;
 //! decisions use ids. Stored values are truncated and safe to print on a terminal.
@@ -13,22 +13,22 @@ use crate::api::cluster::is_first_version;
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
 use crate::sys::clock::unix_now;
 
-/// Names of nodes, including offline ones.
+/// The labels of all known nodes, including offline ones. Status output reads them, and a job saves them to a file.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     labels: Mutex<BTreeMap<NodeId, NodeLabel>>,
-    /// The contents of the file, without the times of the peers that were connected.
+    /// The last saved text, without the `last_seen` times of the peers that were connected then.
     written: Mutex<String>,
 }
 
 /// A node's self-reported name and version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeLabel {
-    /// At most [`NAME_LEN_MAX`] of `[0-9A-Za-z ._-]`.
+    /// The name has at most [`NAME_LEN_MAX`] characters from `[0-9A-Za-z ._-]`.
     pub(crate) name: Option<String>,
-    /// At most [`NAME_LEN_MAX`] of `[0-9A-Za-z._+-]`.
+    /// The version has at most [`NAME_LEN_MAX`] characters from `[0-9A-Za-z._+-]`.
     pub(crate) version: Option<String>,
-    /// When it was last connected.
+    /// When the node was last connected, in Unix seconds.
     pub(crate) last_seen: Option<u64>,
 }
 
@@ -51,8 +51,8 @@ impl Names {
         }
     }
 
-    /// Returns the new file contents if they changed, and marks them as written. The times of
-    /// `connected` peers alone are no change, so an idle node writes nothing.
+    /// Returns the new file contents if they changed, and marks them as written. A new `last_seen` time of a
+    /// `connected` peer does not count as a change, so that an idle node writes nothing.
     pub(crate) fn take_unwritten(&self, connected: &[NodeId]) -> Option<String> {
         let compared = self.text(connected);
         let written = std::mem::replace(&mut *self.written.lock(), compared.clone());
@@ -60,18 +60,23 @@ impl Names {
     }
 
     fn text(&self, without_time: &[NodeId]) -> String {
-        let line = |(node, label): (_, &NodeLabel)| {
-            let name = label.name.as_ref()?;
+        let mut lines = String::new();
+        for (node, label) in self.labels.lock().iter() {
+            let Some(name) = &label.name else {
+                continue;
+            };
             let version = label.version.as_deref().unwrap_or("");
-            let seen = label.last_seen.filter(|_| !without_time.contains(node));
-            let seen = seen.map(|at| at.to_string()).unwrap_or_default();
+            let seen = match label.last_seen {
+                Some(at) if !without_time.contains(node) => at.to_string(),
+                _ => String::new(),
+            };
             let line = format!("{node} {name}\t{version}\t{seen}");
-            Some(format!("{}\n", line.trim_end()))
-        };
-        self.labels.lock().iter().filter_map(line).collect()
+            lines.push_str(line.trim_end());
+            lines.push('\n');
+        }
+        lines
     }
 
-    /// Records the names of connected peers.
     pub(crate) fn note(&self, peers: &[PeerInfo]) {
         let mut labels = self.labels.lock();
         for peer in peers.iter().filter(|peer| !peer.agent.is_empty()) {
@@ -83,7 +88,7 @@ impl Names {
         }
     }
 
-    /// Forgets all but the `members`, and the [`FORMER_MAX`] other nodes that were seen last.
+    /// Forgets all nodes except the `members` and the [`FORMER_MAX`] others that were seen most recently.
     pub(crate) fn trim(&self, members: &BTreeSet<NodeId>) {
         let mut labels = self.labels.lock();
         let mut former: Vec<_> = labels
@@ -97,12 +102,12 @@ impl Names {
         }
     }
 
-    /// The nodes whose names are remembered, former members too.
+    /// Returns the nodes whose names are remembered, including former members.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
         self.labels.lock().keys().copied().collect()
     }
 
-    /// A node's own name for itself, or else its id.
+    /// Returns the name that a node has reported, or else its id.
     pub(crate) fn name_of(&self, network: &Network, node: NodeId) -> String {
         self.label_of(network, node)
             .name
@@ -114,7 +119,7 @@ impl Names {
         self.of(&node, status.peer(&node))
     }
 
-    /// A node's current or last known label.
+    /// Returns the label that a connected `peer` reports, or else the node's last known label.
     pub(crate) fn of(&self, node: &NodeId, peer: Option<&PeerInfo>) -> NodeLabel {
         match peer.filter(|peer| !peer.agent.is_empty()) {
             Some(peer) => NodeLabel::of(&peer.agent),
@@ -124,7 +129,7 @@ impl Names {
 }
 
 impl NodeLabel {
-    /// **Shape** of an agent: `attic-node/` version, a space, name.
+    /// Parses an agent string, which has the form `attic-node/VERSION NAME`.
     pub(crate) fn of(agent: &str) -> NodeLabel {
         let (program, name) = agent.split_once(' ').unwrap_or((agent, ""));
         NodeLabel {
@@ -140,24 +145,27 @@ impl NodeLabel {
 }
 
 fn version_of(text: &str) -> Option<String> {
-    let fits = |c: &char| c.is_ascii_alphanumeric() || "._+-".contains(*c);
-    let version: String = text.chars().filter(fits).take(NAME_LEN_MAX).collect();
+    let version: String = text
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || "._+-".contains(*c))
+        .take(NAME_LEN_MAX)
+        .collect();
     (!version.is_empty()).then_some(version)
 }
 
-/// This node's agent string.
+/// Returns the string with which this node reports its version and name to peers.
 pub(crate) fn agent(name: Option<&str>) -> String {
     let name = name.map_or_else(host_name, str::to_owned);
     format!("{PROGRAM}{} {name}", env!("CARGO_PKG_VERSION"))
 }
 
-/// The sanitized host name.
+/// Returns the sanitized host name.
 pub(crate) fn host_name() -> String {
     let name = rustix::system::uname();
     name_of(&name.nodename().to_string_lossy()).unwrap_or_else(|| "node".to_owned())
 }
 
-/// Sanitizes a name. `None` if nothing remains.
+/// Removes invalid characters from a name and truncates it. Returns `None` if nothing remains.
 fn name_of(text: &str) -> Option<String> {
     let chars = text.chars().filter(|c| is_name_char(*c));
     let name: String = chars.take(NAME_LEN_MAX).collect();
@@ -165,7 +173,7 @@ fn name_of(text: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// Former members whose name is remembered.
+/// The maximum number of former members whose names are remembered.
 const FORMER_MAX: usize = 1024;
 const PROGRAM: &str = "attic-node/";
 

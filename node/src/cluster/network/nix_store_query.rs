@@ -1,4 +1,5 @@
-//! The messages by which members share their Nix stores. A member of an older version drops them.
+//! Defines the messages with which a member fetches paths straight from the Nix store of another member, the *sharer*.
+//! NARs travel in *pieces* of 512 KiB. A member of an older version drops these messages.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;
@@ -13,42 +14,43 @@ use crate::nix_store::checked::Check;
 use crate::nix_store::filter::Summary;
 use crate::nix_store::rules::Scope;
 
+/// A request about a shared Nix store. Variants are encoded by position, so their order must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoreQuery {
-    /// The sender's offer may have changed.
+    /// Tells the receiver that the set of paths that the sender offers may have changed.
     Changed,
-    /// The sets of paths that are offered to the sender.
+    /// Requests summaries of the sets of paths that are offered to the sender.
     Offer,
-    /// A piece of the filter that a [`Summary`] names.
+    /// Requests a part of the filter that a [`Summary`] names.
     Filter { name: [u8; 32], piece: u64 },
-    /// A `PathInfo`, as JSON.
+    /// Requests a path's `PathInfo`, as JSON.
     Path { cache: CacheId, hash: StorePathHash },
-    /// A piece of a NAR, as one zstd frame.
+    /// Requests a piece of a NAR, as one zstd frame.
     Nar {
         cache: CacheId,
         hash: StorePathHash,
         nar: NarHash,
         piece: u64,
-        /// Allows [`StoreReply::Delta`]. Older versions ignore the fields from here on.
+        /// A base allows the reply [`NixStoreReply::Delta`]. Older versions ignore the fields from here on.
         #[serde(default, deserialize_with = "or_default")]
         base: Option<(BaseName, Region)>,
-        /// [`Check::Size`] allows [`StoreReply::Unhashed`].
+        /// [`CheckLevel::Size`] allows the reply [`NixStoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
         check: Check,
-        /// Allows [`StoreReply::PlacedDelta`].
+        /// If this is set, the reply may be [`NixStoreReply::RegionDelta`].
         #[serde(default, deserialize_with = "or_default")]
         takes_any_region: bool,
     },
-    /// Whether a path is offered, and why not.
+    /// Requests whether a path is offered, and if not, why.
     Explain { cache: CacheId, hash: StorePathHash },
-    /// The given paths that are offered, and some of their closure: see [`encode_paths`]. Only
-    /// for a member with that ability.
+    /// Requests those of the given paths that are offered, and some of their closure: see [`encode_paths`]. It is sent
+    /// only to a member that has announced this ability.
     Paths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Has the owner hash a path, and answer [`StoreReply::Intact`]. Only for a member that has sent
-    /// [`StoreReply::Unhashed`].
+    /// Makes the sharer hash a path and reply [`NixStoreReply::Intact`]. It is sent only to a member that has replied
+    /// [`NixStoreReply::Unhashed`].
     Hash {
         cache: CacheId,
         hash: StorePathHash,
@@ -56,25 +58,26 @@ pub(crate) enum StoreQuery {
     },
 }
 
+/// The sharer's reply to a [`NixStoreQuery`]. Variants are encoded by position, so their order must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoreReply {
     Nothing,
-    /// The store is still being read, or the upload limit is reached: ask again.
+    /// The sharer is still reading its store, or has reached its upload limit.
     Later,
     Offer(Vec<(Scope, Summary)>),
     Bytes(Bytes),
     Explanation(StoreOffer),
     /// A piece of a NAR, as a delta against the query's region.
     Delta(Bytes),
-    /// A piece of a path that its owner has not hashed, as one zstd frame.
+    /// A piece of a path that the sharer has not hashed, as one zstd frame.
     Unhashed(Bytes),
     Intact,
-    /// A piece of a NAR, as a delta against a region that the owner has chosen.
+    /// A piece of a NAR, as a delta against a region that the sharer has chosen.
     PlacedDelta(Region, Bytes),
 }
 
 impl StoreReply {
-    /// The bytes of a piece, if this answers [`StoreQuery::Nar`] with one.
+    /// Returns the bytes that this reply carries, such as the piece that a [`NixStoreQuery::Nar`] requested.
     pub(crate) fn frame(&self) -> Option<&Bytes> {
         match self {
             StoreReply::Bytes(frame)
@@ -90,7 +93,7 @@ impl StoreReply {
     }
 }
 
-/// A JSON list in one zstd frame. `None` if that is too long for a reply.
+/// Encodes paths as a JSON list in one zstd frame. Returns `None` if the list is too long for a reply.
 pub(crate) fn encode_paths(paths: &[&PathInfo]) -> Option<Bytes> {
     let json = serde_json::to_vec(paths).ok()?;
     let frame = zstd::bulk::compress(&json, 1).ok()?;
@@ -103,20 +106,20 @@ pub(crate) fn decode_paths(frame: &[u8]) -> Option<Vec<PathInfo>> {
     serde_json::from_slice(&json).ok()
 }
 
-/// About the bytes that a narinfo takes, in memory or as JSON.
+/// Estimates the bytes that a narinfo takes, in memory or as JSON.
 pub(crate) fn path_weight(info: &PathInfo) -> usize {
     let other_lines = serde_json::to_vec(&info.other_lines).map_or(0, |json| json.len());
     256 + 64 * info.references.len() + 128 * info.signatures.len() + other_lines
 }
 
-/// The query of an older version ends before this field.
+/// Deserializes a trailing field, or returns its default if the query comes from an older version and ends before it.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
-/// Of the JSON. It fits a reply even if it does not compress.
+/// The maximum length of the JSON list. It fits into a reply even if it does not compress.
 const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - (64 << 10);
 
 #[cfg(test)]

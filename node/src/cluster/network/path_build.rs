@@ -1,10 +1,10 @@
-//! Names what a promise is about.
+//! Identifies one particular NAR of a store path, for the requests in which members promise or confirm copies.
 
 use attic_p2p::record::{BuildTag, NarTag};
 use attic_store::{PathInfo, StorePathHash};
 use serde::{Deserialize, Serialize};
 
-/// One build of a path.
+/// A store path together with one of its NARs. A path that is not reproducible can have several versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Build {
     pub(crate) hash: StorePathHash,

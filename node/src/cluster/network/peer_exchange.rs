@@ -1,9 +1,9 @@
-//! Exchange of peer addresses between members.
+//! Finds the addresses of unconnected members through the connected ones.
 //!
-//! A ticket names only a few nodes, and mDNS covers one network. While some members are
-//! unconnected, a node asks its peers for the listen addresses of their peers: each new peer, and a
-//! random one after membership changes and with a backoff. The addresses are dialed like mDNS
-//! results, and saved on success. A member that they do not lead to is sought through relays.
+//! A ticket names only a few nodes, and mDNS covers one network. While some members are unconnected, a node requests
+//! the listen addresses of its peers' peers. It queries each new peer, and a random one after membership changes and
+//! with a backoff. The addresses are dialed like mDNS results, and saved on success. If they do not lead to a member,
+//! the network tries to reach it through relays.
 //!
 //! Replies are untrusted. Only members' addresses are accepted, up to a limit, and
 //! loopback or link-local ones only from a peer on this host. A false address costs an occasional
@@ -28,14 +28,14 @@ use crate::sys::random::random;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-/// Requests addresses from peers.
+/// The background worker that requests the addresses of unconnected members from peers.
 pub(crate) struct PeerExchange {
     context: ClusterContext,
     changes: Subscription,
     has_changed: bool,
     asked: BTreeMap<NodeId, Instant>,
     received: Received,
-    /// Rounds since the last change.
+    /// The number of rounds since the peers last changed, which sets the backoff.
     rounds: u32,
 }
 
@@ -79,7 +79,7 @@ impl Worker for PeerExchange {
     }
 }
 
-/// Waits until this node has tried all ways to the members that its oldest peer is connected to.
+/// Waits until this node has tried every way to reach the members that its oldest peer is connected to.
 ///
 /// CI jobs are not awaited: they hand their paths to other members, and often start together.
 pub(crate) async fn meet_members(context: &ClusterContext) {
@@ -93,13 +93,15 @@ pub(crate) async fn meet_members(context: &ClusterContext) {
     };
     let mut sought = ask(context, &peer, &mut Received::default()).await;
     sought.retain(|node| !context.view.is_temporary(*node));
-    let has_met = move |status: &Status| {
-        !status.is_seeking || sought.iter().all(|node| status.peer(node).is_some())
-    };
-    context.network.until(has_met).await;
+    context
+        .network
+        .until(move |status: &Status| {
+            !status.is_seeking || sought.iter().all(|node| status.peer(node).is_some())
+        })
+        .await;
 }
 
-/// Returns the missing members that `peer` is connected to, which are now sought.
+/// Requests the peers of `peer`, and has the network dial those that this node is missing. Returns those members.
 async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received) -> Vec<NodeId> {
     let all = context.clone();
     let missing = blocking(move || missing(&all)).await;
@@ -107,7 +109,7 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
         context.sightings.lock().clear();
         return Vec::new();
     }
-    // A node of an earlier version does not answer.
+    // A node of an earlier version does not reply.
     let Ok(listed) = context.call(peer.node, ListPeers).await else {
         return Vec::new();
     };
@@ -127,7 +129,7 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
     seen
 }
 
-/// The members that this node is not connected to and should be, or could not dial on demand.
+/// Returns the unconnected members that this node should be connected to, or has no address to dial on demand. Blocks.
 fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);
@@ -141,14 +143,14 @@ fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
         .collect()
 }
 
-/// The peers to ask: all that connected since the last call, or else one chosen by `index`.
+/// Selects the peers to query: all that have connected since the last call, or else one chosen by `index`.
 fn to_ask(
     asked: &mut BTreeMap<NodeId, Instant>,
     peers: &[PeerInfo],
     index: usize,
 ) -> Vec<PeerInfo> {
-    let is_new = |peer: &&PeerInfo| asked.get(&peer.node) != Some(&peer.since);
-    let mut to_ask: Vec<_> = peers.iter().filter(is_new).cloned().collect();
+    let mut to_ask = peers.to_vec();
+    to_ask.retain(|peer| asked.get(&peer.node) != Some(&peer.since));
     if to_ask.is_empty() && !peers.is_empty() {
         to_ask.push(peers[index % peers.len()].clone());
     }
@@ -156,7 +158,7 @@ fn to_ask(
     to_ask
 }
 
-/// The reply for `asker`: other peers and their known listen addresses. If there are more than
+/// Builds the reply for `requester`, which lists the other peers with their listen addresses. If there are more than
 /// [`PEERS_MAX`], `index` selects a subset.
 pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], index: usize) -> Vec<PeerAddresses> {
     let first = index % peers.len().max(1);
@@ -171,7 +173,7 @@ pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], index: usize) -> Vec<
     listening.take(PEERS_MAX).collect()
 }
 
-/// Truncates one node's addresses to the limit, reserving room for relayed ones.
+/// Truncates one node's addresses to the limit, but keeps up to [`CIRCUITS_MAX`] relayed ones.
 fn best(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     let (circuits, direct): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_circuit);
     let circuits: Vec<_> = circuits.into_iter().take(CIRCUITS_MAX).collect();
@@ -179,7 +181,6 @@ fn best(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     direct.chain(circuits).collect()
 }
 
-/// A random number.
 pub(crate) fn random_index() -> usize {
     usize::from(u16::from_le_bytes(random()))
 }
@@ -194,8 +195,8 @@ struct Report {
 }
 
 impl Received {
-    /// Returns a reply's addresses of `missing` members. Accepts at most [`RECEIVED_MAX`] in total and
-    /// [`FROM_ONE_MAX`] per peer.
+    /// Returns the addresses of `missing` members in a reply. It accepts at most [`RECEIVED_MAX`] addresses in total
+    /// and [`PER_PEER_MAX`] from each peer.
     fn take(
         &mut self,
         sender: &PeerInfo,
@@ -219,7 +220,7 @@ impl Received {
         taken
     }
 
-    /// Whether an address may be tried.
+    /// Records an address unless that exceeds a limit. Returns whether the address may be dialed.
     fn note(&mut self, address: &Multiaddr, member: NodeId, sender: NodeId) -> bool {
         if self.0.contains_key(address) {
             return true;
@@ -243,18 +244,18 @@ impl Received {
     }
 }
 
-/// The pauses while members are missing. At first a peer may not know a newcomer's address either.
+/// The pauses between rounds. They start short, because at first a peer may not know a newcomer's address either.
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(2),
     max: Duration::from_secs(60),
 };
-/// Delay after a change, so that several share a request.
+/// This pause after a change lets one request cover several changes.
 const SETTLE: Duration = Duration::from_millis(250);
-/// Maximum relayed addresses sent per node.
+/// The maximum number of relayed addresses that a reply has for one node.
 const CIRCUITS_MAX: usize = 2;
-/// Addresses taken from all peers.
+/// The maximum number of addresses that are accepted from all peers together.
 const RECEIVED_MAX: usize = 4 * FROM_ONE_MAX;
-/// Addresses taken from one peer: as many as are in one answer.
+/// The maximum number of addresses that are accepted from one peer, which is as many as one reply can have.
 const FROM_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
 
 #[cfg(test)]

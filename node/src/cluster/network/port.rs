@@ -1,5 +1,5 @@
-//! Chooses the port for members. A node that is run by hand may be the second on its machine, so it
-//! leaves the default port to whoever has it.
+//! Chooses the TCP port on which this node listens for members. A node that is run by hand may be the second on its
+//! machine, so it picks a free port if the default one is taken, and saves it for later starts.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -7,13 +7,13 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use crate::cluster::files::{ClusterFileError, ClusterFiles};
 use crate::local::Local;
 
-/// The address at which a node that enters a cluster listens for members. Blocks on the disk.
+/// Chooses the listen address of a node that is entering a cluster. Blocks on the disk.
 pub(crate) fn choose(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
     let Some(mut address) = replaceable(local) else {
         return Ok(local.config.cluster.listen);
     };
     address.set_port(kept(local).unwrap_or(address.port()));
-    // Without a free port, the error of the taken one says more.
+    // If no port is free, the taken one stays, because its bind error tells the user more.
     if is_taken(address)
         && let Some(port) = free_port(address)
     {
@@ -25,8 +25,8 @@ pub(crate) fn choose(local: &Local) -> Result<Option<SocketAddr>, ClusterFileErr
     Ok(Some(address))
 }
 
-/// Like [`choose`], for a later start. A member does not leave the default port, which firewalls
-/// and other members may name.
+/// Chooses the listen address at a later start. A member that has used the default port keeps it, because firewalls and
+/// other members may name it.
 pub(crate) fn resume(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
     match kept(local) {
         Some(_) => choose(local),
@@ -34,13 +34,13 @@ pub(crate) fn resume(local: &Local) -> Result<Option<SocketAddr>, ClusterFileErr
     }
 }
 
-/// The default port, if the node has chosen another. Blocks on the disk.
+/// Returns the default port if the node has chosen another one. Blocks on the disk.
 pub(crate) fn replaced(local: &Local) -> Option<u16> {
     kept(local)?;
     Some(replaceable(local)?.port())
 }
 
-/// The default address, unless the owner or a service manager counts on its port.
+/// Returns the default listen address, unless the operator or a service manager relies on its port.
 fn replaceable(local: &Local) -> Option<SocketAddr> {
     let config = &local.config.cluster;
     if config.is_listen_set || !config.announce.is_empty() || local.config.is_of_service() {
@@ -54,7 +54,7 @@ fn kept(local: &Local) -> Option<u16> {
 }
 
 fn is_taken(address: SocketAddr) -> bool {
-    // The machine may lack IPv6, or keep its ports apart from those of IPv4.
+    // IPv4 is tried too, because the machine may have no IPv6, or may keep the ports of the two apart.
     [address.ip(), Ipv4Addr::UNSPECIFIED.into()]
         .into_iter()
         .filter_map(|ip| TcpListener::bind((ip, address.port())).err())

@@ -1,6 +1,7 @@
-//! The bytes of the requests between members, and of their replies.
+//! Defines the wire format of the requests between members, and of their replies.
 //!
-//! **Shape**: postcard. An unknown request gets no reply, which the sender treats as a failure.
+//! **Shape**: postcard, which encodes variants and fields by position, so their order must not change. An unknown
+//! request gets no reply, which the sender treats as a failure. A *hash* of a path is the hash part of its name.
 
 use std::fmt::Display;
 
@@ -23,16 +24,17 @@ use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
 use crate::exchange::crowd::CrowdPlace;
 
+/// A request from one member to another, as it is sent. Callers use the typed wrappers in `request.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Query {
-    /// A log sync request for the replica.
+    /// Carries a message of the log replication protocol.
     Sync(Bytes),
-    /// Looks up paths by hash part. At most [`HASHES_MAX`].
+    /// Looks up at most [`HASHES_MAX`] paths.
     Paths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Asks the peer to fetch these paths. Only versions without promises in their logs send or get it.
+    /// Requests that the peer fetches these paths. Only older versions, whose logs have no promises, send or get it.
     Hold {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -48,60 +50,59 @@ pub(crate) enum Query {
     Pull(Pull),
     /// Requests the peer's time.
     Clock,
-    /// Asks the peer to keep paths that it has. Only versions without promises in their logs send or
-    /// get it. At most [`HASHES_MAX`].
+    /// Requests that the peer keeps at most [`HASHES_MAX`] paths that it has. Only older versions send or get it.
     Promise {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Asks the peer to sign and publish a path that was pushed to the sender.
+    /// Requests that the peer signs and publishes a path that was pushed to the sender.
     Sign(SignRequest),
-    /// Requests the paths that a subject pushed to the peer.
+    /// Requests the paths that the subject of a token has pushed to the peer.
     PushedBy(PushedBy),
-    /// Reports damaged bucket packs to a keeper. At most [`PACKS_MAX`].
+    /// Reports at most [`PACKS_MAX`] damaged packs of the bucket to a keeper.
     Damaged(Vec<PackId>),
-    /// Requests signatures by the cache's newest key. At most [`HASHES_MAX`].
+    /// Requests signatures by the cache's newest key, for at most [`HASHES_MAX`] paths.
     Vouch {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Requests a build log or a realisation. Older versions do not answer.
+    /// Requests a build log or a realisation. Older versions do not reply.
     Blob { cache: CacheId, key: String },
-    /// About the Nix store of a member.
+    /// Queries the Nix store that the peer shares.
     Store(StoreQuery),
-    /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not answer.
+    /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not reply.
     PathToSign([u8; 32]),
-    /// Requests the cluster key for a new administrator. Older versions answer none of the following.
+    /// Requests the cluster key for a new administrator. Older versions reply to none of the variants from here on.
     ClusterKey,
-    /// Asks whether the peer is an administrator and has the key.
+    /// Queries whether the peer is an administrator and has the cluster key.
     IsAdmin,
-    /// Asks an administrator to give the sender the rights of this ticket.
+    /// Requests that an administrator gives the sender the rights of this ticket.
     Redeem(SecretText),
-    /// Asks whether the peer is about to leave the cluster.
+    /// Queries whether the peer is about to leave the cluster.
     IsLeaving,
-    /// The sender's builds. The reply has those of the peer.
+    /// Reports what the sender is building. The reply reports what the peer is building.
     Claims(Report),
-    /// Asks the peer to keep paths, and to fetch those that it lacks.
+    /// Requests that the peer keeps paths, and fetches those that it is missing.
     Keep(KeepRequest),
-    /// Asks a peer with that ability to keep build logs and realisations. The reply is a `Keep`.
+    /// Requests that the peer keeps build logs and realisations, if it has that ability. The reply is a `Keep`.
     KeepAttachments(AttachmentRequest),
-    /// Asks a peer with that ability which of these paths are private. At most [`PRIVATE_MAX`].
+    /// Queries which of at most [`PRIVATE_MAX`] paths are private, if the peer has that ability.
     Private(Vec<StorePathHash>),
-    /// An administrator asks how the peer is. Older versions do not answer.
+    /// Requests the peer's health, for an administrator.
     Verdict,
-    /// Asks a keeper which of these builds it finds whole in the bucket. At most [`HASHES_MAX`]. Older
-    /// versions do not answer.
+    /// Queries which of at most [`HASHES_MAX`] path versions a keeper finds intact in the bucket.
     InBucket { cache: CacheId, builds: Vec<Build> },
-    /// Asks a peer with that ability to answer requests for a NAR's chunks from its bucket.
+    /// Requests that the peer serves a NAR's chunks from its bucket, if it has that ability.
     FromBucket(FromBucket),
-    /// Asks for a `Pushing` at the peer's next push. Older versions answer neither.
+    /// Requests a `Pushing` message when the peer receives its next push.
     WatchPushes,
-    /// The sender is taking pushes.
+    /// Reports that the sender is receiving pushes.
     Pushing,
-    /// The sender fetches publicly signed paths, and asks which neighbours do too. Older versions do not answer.
+    /// Reports that the sender is fetching publicly signed paths, and queries how many of its neighbours do so too.
     EnterCrowd,
 }
 
+/// Names a NAR whose chunks the receiver should read from its bucket and serve to the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FromBucket {
     pub(crate) cache: CacheId,
@@ -109,32 +110,34 @@ pub(crate) struct FromBucket {
     pub(crate) manifest: ManifestId,
 }
 
+/// A request that the receiver keeps copies of attachments, which are build logs and realisations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AttachmentRequest {
     pub(crate) cache: CacheId,
-    /// Each key with its path. At most [`HASHES_MAX`].
+    /// The path and the key of each attachment, for at most [`HASHES_MAX`] attachments.
     pub(crate) attachments: Vec<(StorePathHash, String)>,
-    /// Whether the sender is going away, so that the peer takes them even without their paths.
+    /// Whether the sender is going away. The peer then accepts attachments even if it does not have their paths.
     pub(crate) is_parting: bool,
 }
 
-/// A request for promises.
+/// A request that the receiver stores paths and *promises* them: it records in its log that it will keep them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeepRequest {
     pub(crate) cache: CacheId,
-    /// At most [`HASHES_MAX`].
+    /// The list has at most [`HASHES_MAX`] entries.
     pub(crate) builds: Vec<Build>,
     /// Whether the sender is about to give up its copies, so that the peer must check its own.
     pub(crate) is_handover: bool,
-    /// For a handover: the logs that the peer must have, so that it knows the pushes.
+    /// In a handover, the peer must have the logs up to these positions, so that it knows of the pushes.
     pub(crate) frontiers: Vec<Frontier>,
 }
 
+/// The reply to the [`PeerQuery`] of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// The replica's response, possibly empty.
     Sync(Bytes),
-    /// For each hash part a path record as a message, if there is one.
+    /// For each requested hash, the encoded path record, if there is one.
     Paths(Vec<Option<Bytes>>),
     /// The number of paths accepted for replication.
     Hold {
@@ -147,7 +150,7 @@ pub(crate) enum Reply {
     Peers(Vec<PeerAddresses>),
     /// The next chunks of the NAR.
     Pull(Pulled),
-    /// In seconds since 1970.
+    /// The peer's time, in Unix seconds.
     Clock(u64),
     /// For each path, whether it will be kept.
     Promise(Vec<bool>),
@@ -163,36 +166,36 @@ pub(crate) enum Reply {
     Store(StoreReply),
     ClusterKey(Option<SecretText>),
     IsAdmin(bool),
-    /// Whether the rights were changed. They are not by a ticket that the sender has used before.
+    /// Whether the rights were changed. A ticket that the sender has used before does not change them.
     Redeem(Result<bool, Refusal>),
     IsLeaving(bool),
     Claims(Report),
-    /// One answer for each path.
+    /// The peer's decision for each path.
     Keep(Vec<Answer>),
-    /// `None` if the peer cannot tell.
+    /// The value is `None` if the peer cannot tell.
     Private(Option<PrivateFacts>),
-    /// As JSON, so that it can gain fields. At most [`VERDICT_LEN_MAX`] bytes.
+    /// The health is JSON, so that it can gain fields. It has at most [`HEALTH_LEN_MAX`] bytes.
     Verdict(String),
-    /// The paths of those builds.
+    /// The paths whose requested version is intact in the bucket.
     InBucket(Vec<StorePathHash>),
-    /// Whether the peer will.
+    /// Whether the peer will serve the NAR.
     FromBucket(bool),
-    /// Whether the peer has lately taken a push.
+    /// Whether the peer has recently received a push.
     WatchPushes(bool),
     Pushing,
     EnterCrowd(CrowdPlace),
 }
 
-/// What a peer knows of the private caches that the sender of a query may read.
+/// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PrivateFacts {
-    /// The paths of the query that one of them has or had.
+    /// The requested paths that one of these caches has or had.
     pub(crate) paths: Vec<(StorePathHash, PrivateCache)>,
-    /// The keys that they have or had.
+    /// The public keys that these caches have or had.
     pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
 }
 
-/// A key or a ticket. `Debug` does not show it.
+/// A key or a ticket as text, which `Debug` does not show.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SecretText(pub(crate) String);
 
@@ -206,12 +209,12 @@ impl std::fmt::Debug for SecretText {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerAddresses {
     pub(crate) node: NodeId,
-    /// Binary multiaddrs without the peer id. At most [`PEER_ADDRESSES_MAX`].
+    /// At most [`PEER_ADDRESSES_MAX`] binary multiaddrs, without the peer id.
     addresses: Vec<Bytes>,
 }
 
 impl PeerAddresses {
-    /// A node and the first [`PEER_ADDRESSES_MAX`] of these addresses.
+    /// Keeps only the first [`PEER_ADDRESSES_MAX`] of `addresses`.
     pub(crate) fn new(node: NodeId, addresses: &[Multiaddr]) -> PeerAddresses {
         let addresses = addresses.iter().take(PEER_ADDRESSES_MAX);
         PeerAddresses {
@@ -220,7 +223,7 @@ impl PeerAddresses {
         }
     }
 
-    /// The valid node addresses, with the peer id appended.
+    /// Returns the valid addresses, with the peer id appended.
     pub(crate) fn multiaddrs(&self) -> impl Iterator<Item = Multiaddr> {
         self.addresses.iter().filter_map(|bytes| {
             let address = Multiaddr::try_from(bytes.to_vec()).ok()?;
@@ -268,7 +271,7 @@ impl Reply {
         postcard::to_stdvec(self).expect("plain data").into()
     }
 
-    /// A `Paths` reply. Records that no longer fit are left out.
+    /// Builds a `Paths` reply. Records that would exceed the size limit become `None`.
     pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> Reply {
         let mut room = PATHS_LEN_MAX;
         let message = |record: Option<PathRecord>| {
@@ -293,14 +296,14 @@ impl Reply {
     }
 }
 
-/// Asks for chunks of a NAR that an upstream has.
+/// A request for the next chunks of a NAR that the peer gets from an upstream, or wants the requester to sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) cache: CacheId,
     /// The path that the NAR belongs to.
     pub(crate) hash: StorePathHash,
     pub(crate) nar: NarHash,
-    /// Offset of the first chunk in the NAR.
+    /// The offset of the first requested chunk in the NAR.
     pub(crate) from: u64,
 }
 
@@ -310,13 +313,13 @@ pub(crate) enum Pulled {
     Nothing,
     /// Consecutive chunks. Empty if no chunk is ready yet.
     Chunks(Vec<PulledChunk>),
-    /// Like `Chunks`, but the peer has no more yet and is worth waiting for: it is still fetching for its
-    /// own clients, or its upload limit holds back a NAR that only it has.
+    /// Like `Chunks`, but the peer has no more yet and is worth waiting for. Either it is still fetching for its own
+    /// clients, or its upload limit delays a NAR that only it has.
     AllSoFar(Vec<PulledChunk>),
 }
 
 impl Pulled {
-    /// Bytes of its frames.
+    /// Returns the total length of the compressed chunks.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Pulled::Nothing => 0,
@@ -329,7 +332,7 @@ impl Pulled {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PulledChunk {
-    /// Uncompressed length in bytes.
+    /// The uncompressed length in bytes.
     pub(crate) raw_len: u32,
     /// The chunk's zstd frame.
     pub(crate) frame: Bytes,
@@ -344,7 +347,7 @@ pub(crate) struct PushedBy {
     pub(crate) after: Option<StorePathHash>,
 }
 
-/// Asks for a path to be signed and published.
+/// A request that a member with the cache's signing key signs and publishes a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SignRequest {
     pub(crate) cache: CacheId,
@@ -353,36 +356,36 @@ pub(crate) struct SignRequest {
     /// The path record as a message or, if that is too long for a request, its 32-byte BLAKE3 hash.
     /// The NAR can be pulled from the requester.
     pub(crate) path: Bytes,
-    /// Whether the path replaces different contents; see `Arrival`.
+    /// Whether the path replaces one that has different contents.
     pub(crate) replaces: bool,
 }
 
 /// The status of a signing request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SignReply {
-    /// In progress; ask again.
+    /// The signer is still working, so the request should be repeated.
     Working,
-    /// Published. Holds the signed record as a message.
+    /// The path is published. The bytes are its signed record, encoded as a message.
     Signed(Bytes),
-    /// Refused, with the reason.
+    /// The signer has refused the path for this reason.
     Refused(String),
     /// The node does not sign for this requester or token.
     NotHere,
-    /// A temporary failure, with the reason.
+    /// Signing has failed temporarily for this reason.
     Failed(String),
 }
 
-/// Maximum hash parts per request.
+/// The maximum number of paths in one request.
 pub(crate) const HASHES_MAX: usize = 128;
-/// Maximum hash parts in a [`Query::Private`].
+/// The maximum number of paths in a [`PeerQuery::FindPrivate`].
 pub(crate) const PRIVATE_MAX: usize = 1024;
-/// Maximum bytes of the records in one reply, which leaves room for their lengths.
+/// The maximum bytes of the records in one reply. The rest of the reply is for their length prefixes.
 const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;
 const _: () = assert!(PathRecord::LEN_MAX + 8 <= PATHS_LEN_MAX);
 const VERDICT_LEN_MAX: usize = 16 << 10;
-/// Maximum nodes per reply.
+/// The maximum number of nodes in one reply.
 pub(crate) const PEERS_MAX: usize = 64;
-/// Maximum addresses per node: as many as a dialer keeps.
+/// The maximum number of addresses for one node, which is as many as a dialer keeps.
 pub(crate) const PEER_ADDRESSES_MAX: usize = 8;
 
 #[cfg(test)]

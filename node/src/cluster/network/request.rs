@@ -1,6 +1,6 @@
-//! The requests that a member can send: the message of each, its response, and how it travels.
+//! Defines one type for each request that a member can send to another, with its response type and its send policy.
 //!
-//! [`call`](super::call) sends them, and [`query`](super::query) has their bytes.
+//! [`call`](super::call) sends the requests, and [`query`](super::query) defines their wire format.
 
 use attic_p2p::builds::claims::Report;
 use attic_p2p::copies::Answer;
@@ -20,6 +20,7 @@ use crate::cluster::network::query::{
 };
 use crate::exchange::crowd::CrowdPlace;
 
+/// A typed request, which converts itself to a [`PeerQuery`] and extracts its response from a [`PeerReply`].
 pub(crate) trait Request {
     type Response;
 
@@ -27,14 +28,14 @@ pub(crate) trait Request {
 
     fn into_query(self) -> Query;
 
-    /// `None` for the reply to another request.
+    /// Extracts the response. Returns `None` if `reply` belongs to another kind of request.
     fn response(reply: Reply) -> Option<Self::Response>;
 }
 
-/// How a request travels.
+/// How a request is sent: whether the member is dialed, how the request waits for a slot, and when it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Class {
-    /// Whether a large cluster connects to the member first. A small one is connected anyway.
+    /// Whether the member is dialed first. This matters only in a large cluster, since a small one is fully connected.
     pub(super) dials: bool,
     pub(super) slot: Slot,
     pub(super) retry: Retry,
@@ -43,30 +44,30 @@ pub(crate) struct Class {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retry {
     Never,
-    /// If a busy member has dropped it. Older members drop what they do not know in the same way.
+    /// Retries if a busy member has dropped the request. Older members drop unknown requests in the same way.
     IfTurnedAway,
-    /// After any failure, since a long piece of work would be lost.
+    /// Retries twice after any failure, because giving up would waste a lot of work.
     Twice,
 }
 
 impl Class {
-    /// For a command or a job that needs this very member.
+    /// This policy is for a command or a job that needs this particular member.
     const ERRAND: Class = Class {
         dials: true,
         slot: Slot::Any,
         retry: Retry::Never,
     };
-    /// For a caller that has a deadline, or that asks whoever is connected.
+    /// This policy is for a caller that has a deadline, or that queries only connected members.
     const PROMPT: Class = Class {
         dials: false,
         ..Class::ERRAND
     };
-    /// For a path that probably does not exist. Nix asks for many, so these must not fill a queue.
+    /// This policy is for a path that probably does not exist. Nix requests many, so they must not fill a queue.
     const MISS: Class = Class {
         slot: Slot::IfFree,
         ..Class::PROMPT
     };
-    /// For a path that a member probably has, so that a failure would make Nix build it.
+    /// This policy is for a path that a member probably has, where a failure would make Nix build it.
     const HIT: Class = Class {
         retry: Retry::IfTurnedAway,
         ..Class::PROMPT
@@ -86,7 +87,7 @@ impl Class {
     };
 }
 
-/// Implements [`Request`] for a type with one class.
+/// Implements [`PeerRequest`] for a type. `send` builds the query, and each `receive` matches an accepted reply.
 macro_rules! request {
     (
         $request:ty => $response:ty, $class:ident;
@@ -115,9 +116,7 @@ macro_rules! request {
     };
 }
 
-// Logs and members.
-
-/// A message of the replica.
+/// Carries a message of the log replication protocol.
 #[derive(Clone)]
 pub(crate) struct SyncLogs(pub(crate) Bytes);
 request! {
@@ -133,7 +132,7 @@ request! {
     receive Reply::Peers(peers) => peers;
 }
 
-/// The response is `None` if it is malformed.
+/// Requests a member's health. The response is `None` if it is malformed.
 pub(crate) struct ReadVerdict;
 request! {
     ReadVerdict => Option<HealthVerdict>, PROMPT;
@@ -141,7 +140,7 @@ request! {
     receive Reply::Verdict(json) => serde_json::from_str(&json).ok();
 }
 
-/// The response is in seconds since 1970.
+/// Requests a member's time, in Unix seconds.
 #[derive(Clone)]
 pub(crate) struct ReadClock;
 request! {
@@ -150,7 +149,7 @@ request! {
     receive Reply::Clock(time) => time;
 }
 
-/// The sender's signed certificate. The response is the next one, if that is due.
+/// Carries the sender's signed certificate. The response is the renewed one, if a renewal is due.
 pub(crate) struct Renew(pub(crate) Bytes);
 request! {
     Renew => Option<Bytes>, ERRAND;
@@ -158,7 +157,7 @@ request! {
     receive Reply::Renew(next) => next;
 }
 
-/// A ticket. The response tells whether the sender's rights have changed.
+/// Carries a ticket whose rights the sender requests. The response tells whether the sender's rights have changed.
 pub(crate) struct Redeem(pub(crate) SecretText);
 request! {
     Redeem => Result<bool, Refusal>, ERRAND;
@@ -180,8 +179,6 @@ request! {
     receive Reply::IsAdmin(is_admin) => is_admin;
 }
 
-// Paths.
-
 pub(crate) struct LookUpPaths {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
@@ -192,7 +189,7 @@ request! {
     receive Reply::Paths(messages) => records(messages);
 }
 
-/// Asks for a path's record with a signature by the cache's newest key.
+/// Requests a path's record with a signature by the cache's newest key.
 #[derive(Clone)]
 pub(crate) struct Countersign {
     pub(crate) cache: CacheId,
@@ -204,7 +201,7 @@ request! {
     receive Reply::Paths(messages) => records(messages).pop();
 }
 
-/// Asks for a build log or a realisation.
+/// Requests a build log or a realisation.
 #[derive(Clone)]
 pub(crate) struct FetchBlob {
     pub(crate) cache: CacheId,
@@ -216,7 +213,7 @@ request! {
     receive Reply::Blob(blob) => blob;
 }
 
-/// The response is `None` if the member cannot tell.
+/// Queries which of these paths belong to private caches. The response is `None` if the member cannot tell.
 pub(crate) struct FindPrivate(pub(crate) Vec<StorePathHash>);
 request! {
     FindPrivate => Option<PrivateFacts>, PROMPT;
@@ -242,7 +239,7 @@ request! {
     receive Reply::Sign(reply) => reply;
 }
 
-/// Asks for the path that a [`SignRequest`] names by its hash.
+/// Requests the path that a [`SignRequest`] names by its hash.
 pub(crate) struct FetchPathToSign(pub(crate) [u8; 32]);
 request! {
     FetchPathToSign => Option<PathRecord>, PROMPT;
@@ -296,8 +293,6 @@ impl Request for StoreQuery {
     }
 }
 
-// Copies.
-
 request! {
     KeepRequest => Vec<Answer>, PROMPT;
     send request => Query::Keep(request);
@@ -310,7 +305,7 @@ request! {
     receive Reply::Keep(answers) => answers;
 }
 
-/// The response has the paths of the builds that the keeper has just found whole in the bucket.
+/// Queries which of these path versions a keeper finds intact in the bucket now. The response lists their paths.
 #[derive(Clone)]
 pub(crate) struct FindInBucket {
     pub(crate) cache: CacheId,
@@ -329,9 +324,7 @@ request! {
     receive Reply::Damaged => ();
 }
 
-// Copies on members whose logs have no promises.
-
-/// Asks the member to fetch paths. The response is the number that it accepts, in their order.
+/// Requests that an older member fetches paths. The response is how many it accepts, counted from the first.
 pub(crate) struct Hold {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
@@ -342,7 +335,7 @@ request! {
     receive Reply::Hold { accepted } => accepted;
 }
 
-/// The response tells for each path whether the member keeps it.
+/// Requests that an older member keeps paths. The response tells for each path whether it will.
 pub(crate) struct Promise {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
@@ -353,7 +346,7 @@ request! {
     receive Reply::Promise(given) => given;
 }
 
-/// Asks which of these paths the member stores.
+/// Queries which of these paths an older member stores.
 pub(crate) struct ListStored {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,

@@ -1,5 +1,5 @@
-//! Writes the records about members: this node's certificate, its signs of life and its departure,
-//! and revoked tokens.
+//! Writes the records about this member to its log: its certificate, its periodic heartbeat, its
+//! departure, and the tokens that it has revoked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,10 @@ use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::local::Local;
 use crate::sys::interfaces;
 
-/// Its methods block.
+/// Publishes this node's membership records, and skips those that the log has already.
+///
+/// The reactor, the jobs in `jobs/member/` and the membership commands call it. After it has announced a departure, it
+/// announces no more presence. The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct MemberRecords {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) members: Arc<Members>,
@@ -45,13 +48,13 @@ impl MemberRecords {
         }
     }
 
-    /// Publishes this node's certificate if its log lacks it, and a sign of life if one is due.
-    /// Peers then count the node as a member, even if it had left.
+    /// Publishes this node's certificate if it is missing from the log, and a heartbeat if one is due. Peers then count
+    /// the node as a member, even if it had left.
     pub(crate) fn introduce(&self) {
         let Some(certificate) = self.members.certificate() else {
             return;
         };
-        // Until the log is writable, peers may have segments of it that this node lacks.
+        // Until the log is writable, peers may have segments of it that this node is missing.
         if self.has_left.load(Ordering::Relaxed) || !self.view.is_writable() {
             return;
         }
@@ -89,7 +92,7 @@ impl MemberRecords {
         self.writer.append(records).detach();
     }
 
-    /// Writes that this node has left. `introduce` does nothing afterwards.
+    /// Publishes that this node has left the cluster.
     pub(crate) fn announce_departure(&self) -> Commit {
         self.has_left.store(true, Ordering::Relaxed);
         self.writer.append(vec![Record::Left(Left { at: now() })])
@@ -126,5 +129,5 @@ impl Writes for MemberRecords {
     }
 }
 
-/// Tokens named in one record.
+/// The maximum number of tokens in one record.
 const TOKENS_MAX: usize = 512;

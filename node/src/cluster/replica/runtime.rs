@@ -1,8 +1,8 @@
-//! The task that drives the *replica*, the state machine that holds all logs: network events in, its actions out.
+//! Runs the *replica*, the state machine that stores and replicates the logs of all members. This task feeds it network
+//! events and new records, and performs the actions that it returns.
 //!
-//! The replica is a value behind a lock that queries take as well. Handling an event reads and
-//! writes files, so it runs on a blocking thread; one event at a time, in the order they came.
-//! The logs are synced (flushed to disk) on another thread, while events go on.
+//! The replica is behind a lock that queries take as well. Handling an event reads and writes files, so events run on a
+//! blocking thread, one at a time and in order. Another thread flushes the logs to disk meanwhile.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -39,7 +39,7 @@ pub(crate) enum RuntimeEvent {
     PeerDown(NodeId),
     /// A node was reached at this address.
     Reached(NodeId, attic_p2p::Multiaddr),
-    /// A peer request that the replica does not handle.
+    /// A peer has sent a request that is not for the replica.
     Asked {
         from: NodeId,
         query: Query,
@@ -49,19 +49,19 @@ pub(crate) enum RuntimeEvent {
     Writable,
 }
 
-/// The reactor's two queues.
+/// The receiving ends of the reactor's two event queues.
 pub(crate) struct News {
-    /// Events whose handling may wait for the disk.
+    /// The events that are handled in order, and may have to wait for the disk.
     pub(crate) in_order: mpsc::Receiver<RuntimeEvent>,
-    /// Peers' queries that only read, and so overtake the others.
+    /// The peers' queries that only read, and so may overtake the other events.
     pub(crate) reads: mpsc::Receiver<RuntimeEvent>,
 }
 
-/// Records for this node's log.
+/// Records that a [`LogWriter`](super::writer::LogWriter) sends to the replica, for this node's log.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) records: Vec<Record>,
-    /// Gets whether the log has them all.
+    /// The driver sends true once the log has all the records, and false if it has refused any.
     pub(crate) receipt: oneshot::Sender<bool>,
 }
 
@@ -69,38 +69,39 @@ pub(crate) struct Batch {
 #[derive(Debug)]
 pub(crate) struct FoundSegments {
     pub(crate) segments: Vec<Bytes>,
-    /// Signalled once the segments that fit are folded.
+    /// The driver signals this once the replica has applied the segments that fit its logs.
     pub(crate) folded: oneshot::Sender<()>,
 }
 
-/// Drives a replica until it is dropped.
+/// The task that connects the replica to the network, the log writer and the reactor.
+///
+/// `cluster::start` spawns one for each membership. It never waits for the reactor, which may itself be waiting to
+/// append records.
 pub(crate) struct Runtime {
     context: ClusterContext,
     exchange: Exchange,
     topic: Topic,
     pending: Pending,
     reads: mpsc::Sender<RuntimeEvent>,
-    /// Reply channels of requests that the replica has not answered yet.
+    /// The reply channels of the peers' requests that the replica has not replied to yet.
     responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
-    /// Receipts of batches that are not in the log yet.
+    /// The receipts of the batches that are not in the log yet.
     receipts: BTreeMap<u64, oneshot::Sender<bool>>,
     next_id: u64,
-    /// The replica's requests. Each ends with its response.
+    /// The replica's requests in flight. Each task returns the response as an event.
     requests: JoinSet<Event>,
     /// The flush of the logs to disk that is under way, if any.
     syncing: JoinSet<()>,
     wake: Option<Instant>,
     was_starting: bool,
-    /// Bytes of records that wait in the replica.
+    /// The bytes of the records that are queued in the replica.
     unwritten: usize,
     repairs: Repairs,
     clock: Clock,
     counters: watch::Sender<Counters>,
 }
 
-/// Events not yet delivered to the reactor.
-///
-/// The runtime never waits for the reactor, which may itself be waiting to submit records.
+/// The events that are not yet delivered to the reactor. Consecutive changes of the directory are merged.
 #[derive(Default)]
 struct Pending(VecDeque<RuntimeEvent>);
 
@@ -124,7 +125,7 @@ impl Pending {
     }
 }
 
-/// For metrics.
+/// The totals of log replication traffic and errors, which are exported as metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) gossip_sent: u64,
@@ -207,7 +208,8 @@ impl Runtime {
         }
     }
 
-    /// Producers go at the pace of the disk, so that records pile up only while the log fails.
+    /// Returns whether to accept more records. Producers are slowed to the pace of the disk, so that records pile up
+    /// only while writes to the log fail.
     fn takes_records(&self) -> bool {
         let max = if self.syncing.is_empty() {
             UNWRITTEN_MAX
@@ -377,10 +379,11 @@ impl Runtime {
                 }
             }
             Action::Changed(changes) => {
-                // Downloads learn of holders from here, as the reactor may be waiting for the disk.
-                let of_holders =
-                    |change| matches!(change, &Change::Holders(_) | &Change::Everything);
-                if changes.iter().any(of_holders) {
+                // Downloads learn of new holders here, because the reactor may be waiting for the disk.
+                if changes
+                    .iter()
+                    .any(|change| matches!(change, Change::Holders(_) | Change::Everything))
+                {
                     self.context.events.send(ClusterEvent::HoldersChanged);
                 }
                 self.pending.push(RuntimeEvent::Changed(changes));
@@ -411,7 +414,7 @@ impl Runtime {
         }
     }
 
-    /// Sends a request of the replica; the answer comes back as an event.
+    /// Sends a request of the replica. The reply comes back as an event.
     fn send(&mut self, to: NodeId, id: u64, bytes: Bytes) {
         self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
         let context = self.context.clone();
@@ -430,7 +433,7 @@ impl Runtime {
     }
 }
 
-/// Whether a query must wait until earlier changes of the directory are applied: it has this node
+/// Returns whether a query must wait until earlier changes of the directory are applied. Such a query makes this node
 /// store, sign or administer something, with caches, keys and rights that may have just arrived.
 fn follows_changes(query: &Query) -> bool {
     matches!(
@@ -447,17 +450,17 @@ fn follows_changes(query: &Query) -> bool {
     )
 }
 
-/// Maximum queued changes before they collapse into `Change::Everything`.
+/// When more changes than this are queued, they collapse into `DirectoryChange::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
-/// From here on the producers of records wait. The rest of the replica's queue fits any one batch.
+/// Producers wait once this many bytes of records are queued. Any one batch fits into the rest of the replica's queue.
 pub(crate) const UNWRITTEN_MAX: usize = Backlog::QUEUED_BYTES_MAX / 4;
-/// Bytes of records that are taken during a sync: enough to fill the next segments.
+/// During a flush to disk, this many bytes of records are accepted, which is enough to fill the next segments.
 const AHEAD_OF_DISK_MAX: usize = 32 << 10;
-/// Records that have queued up are handed to the replica together, until they are this many.
+/// Queued batches are handed to the replica together, until they have this many records.
 const BATCH_LEN: usize = 32;
-/// Queue length at which new requests are dropped.
+/// New requests are dropped when a queue has this many events.
 pub(crate) const PENDING_MAX: usize = 1024;
-/// Tick interval when the replica has requested no wake-up.
+/// The replica gets a tick at this interval if it has requested no wake-up.
 const IDLE: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Why a change to a cache of the cluster fails.
+//! Defines the error of operations that change a cache of the cluster, or its paths, through this node's log.
 
 use std::io;
 
@@ -12,12 +12,13 @@ use crate::cluster::membership::reader_keys::PrivateKeyError;
 use crate::cluster::replica::writer::Unlogged;
 use crate::sys::log::chain;
 
+/// Logs an error and discards it, for background work that has no caller to report to.
 pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {
     let log = |error: &E| tracing::error!(cause = chain(error), "apply a change from the cluster");
     outcome.inspect_err(log).ok()
 }
 
-/// Why a cache was not shared or changed.
+/// The reason why a cache was not shared with the cluster, or a change to it was not published or applied.
 #[derive(Debug, Error)]
 pub(crate) enum ShareError {
     #[error("only the node that made this cache, or an administrator, can change it")]

@@ -1,4 +1,4 @@
-//! Appends records to this node's log, and tells when they are in it.
+//! Appends records to this node's log, and lets the caller wait until they are on disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,18 +17,22 @@ use crate::cluster::replica::runtime::{Batch, FoundSegments, UNWRITTEN_MAX};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// The way into this node's log. Its methods block, unless async.
+/// The handle through which all components append to this node's log.
+///
+/// It queues records for the replica's task in the order of the calls, and returns a [`PendingCommit`] for each call.
+/// `append_for` seals the records of a private cache, so that only its readers can open them. The methods that are not
+/// async may block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct LogWriter {
-    /// Seals the records of private caches.
+    /// The keys with which the records of private caches are sealed.
     pub(crate) keys: PrivateKeys,
     records: mpsc::Sender<Batch>,
     segments: mpsc::Sender<FoundSegments>,
-    /// Read-locked by each [`Writes::blocking`], whose work outlives its cancelled task.
+    /// Each [`HasLogWriter::blocking`] call read-locks this, so that `drain` can wait for the work of cancelled tasks.
     working: Arc<RwLock<()>>,
 }
 
 impl LogWriter {
-    /// `records` and `segments` lead to the replica.
+    /// `records` and `segments` are the channels to the replica's task.
     pub(crate) fn new(
         keys: PrivateKeys,
         records: mpsc::Sender<Batch>,
@@ -67,23 +71,24 @@ impl LogWriter {
         }
     }
 
-    /// Announces that the bucket has the paths of these records. If that is lost, the keeper announces it again.
+    /// Announces that the bucket has the paths of the records that `dots` identify. It does not wait, because the
+    /// keeper repeats a lost announcement.
     pub(crate) fn append_durable(&self, dots: &[Dot]) {
         for dots in dots.chunks(DURABLE_MAX) {
             self.append(vec![Record::Durable(dots.to_vec())]).detach();
         }
     }
 
-    /// A commit that ends when the log has dealt with all records that were appended so far.
+    /// Returns a commit that completes when the log has handled all records that were appended so far.
     pub(crate) fn barrier(&self) -> Commit {
         self.send(Vec::new())
     }
 
-    /// Waits like [`barrier`](Self::barrier), without a time limit.
+    /// Waits, without a timeout, until the log has handled all records that were appended so far.
     pub(crate) async fn written(&self) {
         let (receipt, outcome) = oneshot::channel();
         let records = Vec::new();
-        // The channels close only when the runtime ends.
+        // The channels close only when the replica's task ends.
         if self.records.send(Batch { records, receipt }).await.is_ok() {
             let _ = outcome.await;
         }
@@ -91,12 +96,12 @@ impl LogWriter {
 
     fn send(&self, records: Vec<Record>) -> Commit {
         let (receipt, outcome) = oneshot::channel();
-        // If the runtime has ended, the dropped receipt says so.
+        // If the replica's task has ended, the receipt is dropped, and the commit reports that.
         let _ = self.records.blocking_send(Batch { records, receipt });
         Commit(vec![outcome])
     }
 
-    /// Folds log segments from the bucket into the replica, as far as they fit.
+    /// Passes log segments from the bucket to the replica, and waits until it has applied those that fit.
     pub(crate) async fn fold(&self, segments: Vec<Bytes>) {
         let (folded, done) = oneshot::channel();
         let found = FoundSegments { segments, folded };
@@ -105,36 +110,36 @@ impl LogWriter {
         }
     }
 
-    /// Whether records for a cache can be written, which takes the key of a private one.
+    /// Returns whether records for a cache can be written. For a private cache, this node needs its key.
     pub(crate) fn can_append_for(&self, cache: &SharedCache) -> bool {
         cache.settings.public || self.keys.has(cache.id)
     }
 
-    /// Whether peers accept this node's paths for the cache, which takes write access. True if the
-    /// cache is unknown.
+    /// Returns whether this node has write access to the cache, without which peers reject its records. Returns true if
+    /// the cache is unknown.
     pub(crate) fn is_accepted(&self, cache: CacheId) -> bool {
         let config = self.keys.view.cache(cache);
         config.is_none_or(|config| self.keys.members.may_write(&config.genesis.name))
     }
 
-    /// Whether `append` might wait for as long as the log cannot be written.
+    /// Returns whether the log cannot be written and the queue is filling up, so that `append` might wait indefinitely.
     pub(crate) fn is_stuck(&self) -> bool {
         self.records.capacity() < self.records.max_capacity() / 2
             && self.keys.view.replica().backlog().queued_bytes >= UNWRITTEN_MAX
     }
 
-    /// Whether the runtime has ended, so that no record is written any more.
+    /// Returns whether the replica's task has ended, so that no more records are written.
     pub(crate) fn has_stopped(&self) -> bool {
         self.records.is_closed()
     }
 
-    /// After the stop, waits until no change of the cluster can reach the local caches any more.
+    /// Waits during shutdown until all blocking work has ended, so that the cluster no longer changes local caches.
     pub(crate) async fn drain(&self) {
         drop(self.working.write().await);
     }
 }
 
-/// Records on their way into the log.
+/// Records that are queued for the log. The caller either waits for them, or detaches.
 #[must_use = "a change is done only when the log has it"]
 #[derive(Default)]
 pub(crate) struct Commit(Vec<oneshot::Receiver<bool>>);
@@ -162,41 +167,41 @@ impl Commit {
         outcome
     }
 
-    /// Like [`settled`](Self::settled), within the time that a command waits.
+    /// Waits until the records are on disk and in the directory, for at most [`WAIT_MAX`].
     pub(crate) async fn logged(self) -> Result<(), Unlogged> {
         timeout(WAIT_MAX, self.settled())
             .await
             .unwrap_or(Err(Unlogged::NotYet))
     }
 
-    /// Like [`logged`](Self::logged), on a thread of the blocking pool.
+    /// Blocks on [`wait_async`](Self::wait_async). It must be called on a thread of the blocking pool.
     pub(crate) fn wait(self) -> Result<(), Unlogged> {
         Handle::current().block_on(self.logged())
     }
 
-    /// Does not wait. Background work finds out from the directory what is left to do.
+    /// Drops the commit without waiting. Background jobs find out from the directory what is left to do.
     pub(crate) fn detach(self) {}
 }
 
-/// Why records are not in the log.
+/// The reason why appended records are not in the log.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum Unlogged {
     #[error("the cluster's log has refused the change: see `attic-node status` and the node's log")]
     Refused,
     #[error("the node has stopped or left its cluster before its log had the change")]
     Stopped,
-    /// The records are written if the log recovers before the node stops.
+    /// The wait has timed out. The records are still written if the log recovers before the node stops.
     #[error(
         "the cluster's log has not taken the change yet, so a restart would undo it: see `attic-node status`, and try again"
     )]
     NotYet,
 }
 
-/// A part of a member that writes to the log, and so works on the blocking pool.
+/// A component that writes to the log. Its methods block, and this trait lets async code call them.
 pub(crate) trait Writes: Send + Sync + Sized + 'static {
     fn writer(&self) -> &LogWriter;
 
-    /// Runs `work` on the blocking pool. It goes on if the future is dropped.
+    /// Runs `work` on the blocking pool. The work continues if the future is dropped.
     async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -217,6 +222,6 @@ impl Writes for LogWriter {
     }
 }
 
-/// Dots in one record.
+/// The maximum number of records that one `Durable` record names.
 const DURABLE_MAX: usize = 256;
 const WAIT_MAX: Duration = Duration::from_secs(20);

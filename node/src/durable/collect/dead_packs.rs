@@ -1,4 +1,4 @@
-//! The file that records when each pack in the bucket became garbage.
+//! Saves on the local disk when each pack in the bucket became garbage, so that its grace period survives a restart.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,13 @@ use attic_store::PackId;
 use crate::cluster::files::ClusterFiles;
 use crate::sys::file::FileError;
 
-/// A pack that nothing needs any more.
+/// The record of a pack that no live path needs any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DeadPack {
-    /// In seconds since 1970.
+    /// When the pack was first seen to be garbage, in Unix seconds.
     pub(super) since: u64,
-    /// Exempt from the safety limit: the operator forced it, or other packs hold all its data.
+    /// Whether the pack is exempt from the limit on how much one collection may delete. It is if the operator forced
+    /// the collection, or if other packs have all its data.
     pub(super) is_allowed: bool,
 }
 
@@ -33,18 +34,19 @@ pub(super) fn write_dead(
     files: &ClusterFiles,
     dead: &BTreeMap<PackId, DeadPack>,
 ) -> Result<(), FileError> {
-    let line = |(pack, dead): (&PackId, &DeadPack)| {
-        if dead.is_allowed {
+    let mut text = String::new();
+    for (pack, dead) in dead {
+        let line = if dead.is_allowed {
             format!("{pack} {} {ALLOWED}\n", dead.since)
         } else {
             format!("{pack} {}\n", dead.since)
-        }
-    };
-    files.write_list(DEAD, &dead.iter().map(line).collect::<String>())
+        };
+        text.push_str(&line);
+    }
+    files.write_list(DEAD, &text)
 }
 
 const DEAD: &str = "bucket/dead";
-/// Marks a dead pack as exempt from the safety limit.
 const ALLOWED: &str = "allowed";
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The contents of the bucket's journals, kept from one collection to the next.
+//! Caches what a garbage collection has read from the keepers' journals in the bucket. Journal entries never change, so
+//! the next collection has to read only the new ones.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -7,13 +8,14 @@ use attic_p2p::ids::NodeId;
 
 use crate::durable::missing_segments::MissingSegments;
 
-/// Journal state cached between runs. Locked for the duration of a run.
+/// The combined contents of all journal entries that were read so far. The `BucketCollector` locks it during a run.
 #[derive(Default)]
 pub(super) struct Journals {
+    /// The packs that each path record needs.
     pub(super) references: References,
-    /// Entries that were read.
+    /// The object keys of the entries that were read.
     pub(super) read: HashSet<String>,
-    /// Journal objects that are not valid entries.
+    /// The keys of the objects in the journals that are not valid entries.
     pub(super) damaged: BTreeSet<String>,
     /// The highest sequence number of each log in the journals.
     pub(super) journaled: BTreeMap<NodeId, u64>,

@@ -1,7 +1,7 @@
-//! One garbage collection of the bucket.
+//! Performs one garbage collection of the bucket.
 //!
-//! The [`Collector`] orders the requests; this module performs them. Journal entries are immutable,
-//! so their contents are cached between runs.
+//! The [`Collector`] state machine decides the order of the requests, and this module performs them. A keeper first
+//! *condemns* a pack by naming it in an object that all writers read, and deletes it only if it is then still unused.
 //!
 //! A pack whose last record died or was rewritten is condemned only after it has been seen
 //! unreferenced for `s3.grace` by the local clock, as reads may be in flight. Safety does not
@@ -47,8 +47,8 @@ use crate::sys::random::random;
 pub(crate) enum CollectError {
     #[error("this node is not a keeper of the bucket, or the bucket's contents are not known yet")]
     NotReady,
-    /// The bucket has log segments that do not fit the local replica. Liveness is then unknown: a
-    /// removed path may have been added again.
+    /// The bucket has log segments that do not fit the local replica. It is then unknown which paths are live, because
+    /// a removed path may have been added again.
     #[error("the bucket has segments of the log of {0} that this node cannot apply")]
     Behind(NodeId),
     #[error(transparent)]
@@ -63,7 +63,7 @@ pub(crate) enum CollectError {
     Left(usize),
 }
 
-/// Runs a collection. Records in `gone` count as dead, for use in dry runs.
+/// Runs a collection. The records in `gone` count as dead, which lets a dry run predict the effect of expiry.
 pub(super) async fn collect(
     writer: &Arc<WriteBehind>,
     journals: &mut Journals,
@@ -96,7 +96,7 @@ pub(super) async fn collect(
     let mut going = run.past_grace(&plan, &mut reply)?;
     if !request.dry_run {
         if plan.to_delete().is_err() {
-            // Condemn nothing new, but finish earlier deletions: they were safe to start.
+            // Nothing new is condemned, but earlier deletions are finished, because they were safe to start.
             going.clear();
         }
         run.drive(own, going, &plan, journals, &mut reply).await?;
@@ -117,7 +117,7 @@ pub(super) async fn collect(
     Ok(reply)
 }
 
-/// The durable paths that need a pack which is gone or damaged. Changes nothing in the bucket.
+/// Returns the durable paths that need a pack which is gone or damaged. It changes nothing in the bucket.
 pub(super) async fn find_broken(
     writer: &Arc<WriteBehind>,
     journals: &mut Journals,
@@ -134,7 +134,7 @@ pub(super) async fn find_broken(
     Ok(paths.await.into_keys().collect())
 }
 
-/// Why nothing was condemned, with a remedy if the user has one.
+/// Describes why nothing was condemned, with a hint if the user can do something about it.
 fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
     match stop {
         AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
@@ -159,17 +159,18 @@ fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
     }
 }
 
-/// Whether a durable record has lost packs.
+/// Returns whether a durable record needs packs that are gone.
 fn is_lost(plan: &Plan) -> bool {
     let mut stops = plan.abort_reasons.iter();
     stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
 }
 
+/// The inputs of one collection, which all its phases share.
 struct Run<'a> {
     writer: &'a Arc<WriteBehind>,
     shared: &'a Arc<SharedBucket>,
     request: CollectRequest,
-    /// Records that count as dead.
+    /// The records that count as dead even if the directory has them.
     gone: HashSet<Dot>,
 }
 
@@ -193,7 +194,7 @@ impl Run<'_> {
         Ok((others, own))
     }
 
-    /// Lists the journals, reads new entries and folds their log segments.
+    /// Lists the journals, reads the new entries, and passes their log segments to the replica.
     async fn read_journals(&self, journals: &mut Journals) -> Result<(), CollectError> {
         let mut keys = keys(&*self.shared.remote, JOURNALS).await?;
         // Damaged entries may have been repaired.
@@ -240,7 +241,7 @@ impl Run<'_> {
 
     async fn plan(&self, journals: &Journals, condemned: &[PackId]) -> Result<Plan, CollectError> {
         let listed = self.shared.list_packs().await?;
-        // Read after listing: damage is marked before its replacement pack is written.
+        // The damage marks are read after the listing, because damage is marked before a replacement pack is written.
         self.shared.read_marks().await?;
         let server = server_time(self.shared).await?;
         let mut limits = Limits::default();
@@ -267,7 +268,7 @@ impl Run<'_> {
         Ok(block_in_place(|| Plan::new(input, liveness)))
     }
 
-    /// A snapshot of the life of each record, from a replica at least as current as the journals.
+    /// Returns a function that tells whether a record is live. Fails if the local logs are behind the journals.
     async fn liveness(
         &self,
         journals: &Journals,
@@ -333,7 +334,7 @@ impl Run<'_> {
         Ok(past_grace)
     }
 
-    /// Runs the collector until it is idle with nothing left to condemn.
+    /// Runs the state machine until it is idle with nothing left to condemn.
     async fn drive(
         &self,
         mut collector: Collector,
@@ -345,7 +346,7 @@ impl Run<'_> {
         let lens: HashMap<_, _> = plan.packs.iter().map(|(of, _)| (of.pack, of.len)).collect();
         let mut going = going.into_iter().peekable();
         let mut looks = 0;
-        // The packs under review, until the outcome is written.
+        // These packs are checked against the journals. Those that are not doomed afterwards count as saved.
         let mut asked = BTreeSet::new();
         loop {
             collector = match collector {
@@ -420,9 +421,12 @@ impl Run<'_> {
         let small = plan.repack().filter(|(_, why)| *why == Repack::Small);
         // Replacing one small pack with another would never end.
         let are_small_many = small.count() >= SMALL_MIN;
-        let is_worth_it = |(_, why): &(PackId, Repack)| *why == Repack::Sparse || are_small_many;
-        let without = plan.repack().filter(is_worth_it);
-        let without: BTreeSet<PackId> = without.map(|(pack, _)| pack).take(REPACKED_MAX).collect();
+        let without: BTreeSet<PackId> = plan
+            .repack()
+            .filter(|(_, why)| *why == Repack::Sparse || are_small_many)
+            .map(|(pack, _)| pack)
+            .take(REPACKED_MAX)
+            .collect();
         if without.is_empty() {
             return Ok(0);
         }
@@ -467,7 +471,7 @@ impl Run<'_> {
         Ok((written, left.into_values().collect()))
     }
 
-    /// The paths of the first `most` records that have one of these `liveness`.
+    /// Returns the paths of the first `count_max` records in `dots` whose state is among `liveness`.
     async fn paths(
         &self,
         dots: Vec<Dot>,
@@ -495,7 +499,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The subset of `packs` that appears in a listing.
+    /// Returns those of `packs` that appear in a new listing of the bucket.
     async fn listed(&self, packs: &BTreeSet<PackId>) -> Result<BTreeSet<PackId>, CollectError> {
         let all = self.shared.list_packs().await?;
         Ok(packs & &all.iter().map(|listed| listed.pack).collect())
@@ -530,15 +534,15 @@ fn add(packs: &mut Packs, len: u64) {
     packs.bytes += len;
 }
 
-/// Most lost paths listed in a message.
+/// The maximum number of lost paths that a message names.
 const LOST_NAMED_MAX: usize = 8;
-/// Minimum number of small packs worth merging.
+/// Small packs are merged only if there are at least this many.
 const SMALL_MIN: usize = 8;
-/// Maximum packs repacked per run.
+/// The maximum number of packs that one run repacks.
 const REPACKED_MAX: usize = 64;
-/// Maximum paths repaired per run.
+/// The maximum number of paths that one run repairs.
 const REPAIRED_MAX: usize = 1024;
 const REPAIR_ROUNDS: usize = 3;
-/// Maximum checks that doomed packs are gone.
+/// A run fails if deleted packs are still listed after this many attempts.
 const LOOKS_MAX: u32 = 10;
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

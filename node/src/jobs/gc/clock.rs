@@ -1,4 +1,4 @@
-//! Compares this machine's clock with the bucket's or the peers' before paths expire.
+//! Compares this machine's clock with the bucket's or the peers', so that a fast clock does not expire paths too early.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReadClock;
 use crate::sys::clock::unix_now;
 
-/// How far the local clock is ahead of the bucket's (on a keeper), or else of the median of a
-/// few peers. `None` if there is no reply.
+/// Returns how far the local clock is ahead of the bucket's (on a keeper), or else of the median of a few peers.
+/// Returns `None` if there is no reply.
 pub(crate) async fn clock_ahead(
     context: &ClusterContext,
     bucket: Option<&SharedBucket>,
@@ -25,12 +25,12 @@ pub(crate) async fn clock_ahead(
     }
     let mut all = ahead_of_members(context, TIMEOUT).await;
     all.sort_unstable();
-    // Take the lower median: a peer with a slow clock makes this node look ahead.
+    // The lower median is used, because one peer with a slow clock would make this node seem ahead.
     let ahead = all[all.len().checked_sub(1)? / 2];
     Some(Duration::from_secs(ahead.try_into().unwrap_or(0)))
 }
 
-/// Seconds by which this node's clock is ahead of each of some members; negative if behind.
+/// Returns the seconds by which this node's clock is ahead of each of a few members. A negative value means behind.
 pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Duration) -> Vec<i64> {
     let mut some = context.network.peer_ids();
     some.truncate(PEERS_ASKED_MAX);
@@ -48,6 +48,5 @@ pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Durat
         .await
 }
 
-/// Maximum number of peers asked for the time.
 const PEERS_ASKED_MAX: usize = 5;
 const TIMEOUT: Duration = Duration::from_secs(5);

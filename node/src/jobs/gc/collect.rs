@@ -1,5 +1,5 @@
-//! Background housekeeping: path expiry, garbage collection (periodic and near the size cap), and
-//! store maintenance.
+//! The background workers that look after the local store. They expire paths, collect garbage (periodically and near
+//! the size cap), announce which paths were read, and run the store's maintenance.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,9 +25,10 @@ use crate::local::Local;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 
-/// Expires paths, then collects garbage. Also returns the paths that expired, or would.
+/// Expires paths, then collects garbage. Also returns the paths that have expired, or would in a dry run. With
+/// `only_on_turn`, it leaves work on shared caches to the member whose turn it is.
 ///
-/// **Errors**: store errors; work finished before the error stays consistent.
+/// **Errors**: the store or the log has failed. The work that was finished before the error stays consistent.
 pub(crate) async fn run(
     jobs: &Arc<Jobs>,
     options: CollectOptions,
@@ -95,7 +96,7 @@ async fn run_steps(
         if !expiry.dry_run {
             log_failure(detach_evicted(&jobs));
         }
-        // Collect garbage even if expiry failed.
+        // Garbage is collected even if expiry has failed.
         let report = match &expired {
             Ok(expired) if expiry.dry_run => {
                 jobs.local.store.collect_dry_run(&options, &expired.gone)
@@ -126,13 +127,13 @@ async fn until_gone(store: &Store, context: &ClusterContext, mut paths: Paths) {
     }
 }
 
-/// Collects every `gc.interval`, and when the store comes near its size cap.
+/// The worker that collects the local store every `gc.interval`, and when the store comes near its size cap.
 pub(crate) struct Collector {
     jobs: Arc<Jobs>,
     due: Instant,
-    /// Bytes above [`CapShare::Collection`] after the last run. Another run only helps after growth.
+    /// The bytes above [`CapThreshold::Collection`] after the last run. An early run helps only if the store has grown.
     left: u64,
-    /// Runs in a row that have left the store above its cap.
+    /// The number of consecutive runs that have left the store above its cap.
     runs_above_cap: u32,
 }
 
@@ -169,7 +170,7 @@ impl Worker for Collector {
             );
             self.left = excess();
             let mut pause = self.jobs.local.config.gc.interval;
-            // A cap was lowered, and paths become evictable only as members and the bucket answer.
+            // After a cap was lowered, paths become evictable only as members and the bucket confirm their copies.
             if self.jobs.local.store.bytes_above(CapShare::Whole) > 0 {
                 let rest = CpuShare::Unhurried.rest(begun.elapsed());
                 pause = pause.min(ABOVE_CAP.pause(self.runs_above_cap).max(rest));
@@ -185,8 +186,8 @@ impl Worker for Collector {
     }
 }
 
-/// Publishes local reads of caches with a retention period: at most hourly, or immediately when the
-/// period is new.
+/// The worker that announces which paths were read here, so that they do not expire on other members. It does so at
+/// least hourly for each cache with a retention period, and at once when the period changes.
 pub(crate) struct UsePublisher {
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) schedule: Arc<Mutex<TouchSchedule>>,
@@ -212,7 +213,7 @@ impl Worker for UsePublisher {
     }
 }
 
-/// Runs the store's pending merges, flushes and measurements.
+/// The worker that runs the store's pending merges, flushes and measurements.
 pub(crate) struct Maintainer(pub(crate) Arc<Local>);
 
 impl Worker for Maintainer {

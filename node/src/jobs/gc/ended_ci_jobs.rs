@@ -1,5 +1,6 @@
-//! On an administrator: repeats the live records of CI jobs that have ended, and has all members drop
-//! their logs.
+//! Removes the logs of CI jobs that have ended. Each job joins as a temporary member with its own log, so these logs
+//! would pile up. An administrator first *repeats* a job's live records in its own log, and then writes a record that
+//! makes all members drop the job's log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,8 @@ use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::state::JobsCluster;
 use crate::sys::log::chain;
 
-/// With `by_turn`, leaves the work to the first of the connected administrators. If two do it, records
-/// are only repeated twice.
+/// Drops the logs of ended jobs, if this node is an administrator. With `only_on_turn`, only the connected
+/// administrator with the lowest id does so. If two do it, records are merely repeated twice.
 pub(super) async fn forget_ended_ci_jobs(
     cluster: Arc<JobsCluster>,
     by_turn: bool,
@@ -97,7 +98,7 @@ fn forget(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<()
     Ok(())
 }
 
-/// The jobs that can go, and the records that the others wait for.
+/// Returns the jobs whose logs can be dropped now, and the records that must be repeated before the others can.
 fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, Repeats) {
     let view = &cluster.context.view;
     let mut inherited = Vec::new();
@@ -127,7 +128,7 @@ fn repeat(cluster: &JobsCluster, repeats: Repeats) -> Result<Commit, ShareError>
         else {
             continue;
         };
-        // Members trust an administrator's record with the chunks of private caches.
+        // Members trust an administrator's record to grant access to private chunks, so the NAR's origin is checked.
         if !cluster.paths.provenance.may_reuse(&AnnouncedNar::of(&path)) {
             continue;
         }
@@ -150,5 +151,5 @@ fn repeat(cluster: &JobsCluster, repeats: Repeats) -> Result<Commit, ShareError>
     Ok(commit)
 }
 
-/// As long as a job's log stays after its certificate has ended.
+/// How long a job's log stays after its certificate has expired.
 const CERTAIN_FOR: Duration = Duration::from_secs(2 * 24 * 60 * 60);

@@ -1,21 +1,19 @@
-//! Expiry of unused paths.
+//! Expires the paths that have not been used for their cache's retention period.
 //!
-//! A path expires when its last push and read are older than the cache's retention period and no
-//! pin needs it. A more recently used path also retains its references, unless the cache disables
-//! that. The cache's creator chooses, since a single node can neither expire paths that others
-//! retain nor retain paths that others expire. In a shared cache, a read on any node counts: nodes
-//! publish reads in their logs at most hourly (`Retention::announce_touches`), and one connected
-//! writer publishes the removals (`Retention::expire`). A removal names only the records its
-//! author knows, so a concurrent push survives. A node that knows the path is still needed, through
-//! a read, pin or referrer that the author had not seen, re-announces the path instead of deleting
-//! it (`Retention::is_needed_here`).
+//! A path expires when its last push and read are older than the period, and no pin needs it. A more recently used path
+//! also retains its references, unless the cache disables that. These settings belong to the cache and not to a node,
+//! since one node can neither expire paths that others retain nor retain paths that others expire.
 //!
-//! When a period is set or changed, nodes publish their reads at once. Nothing expires under the
-//! new period until those records have had time to arrive (`announce_lag`).
+//! In a shared cache, a read on any node counts. Nodes publish their reads in their logs about hourly, and one
+//! connected writer publishes the removals. A removal names only the records that its author knows, so a concurrent
+//! push survives. If a node knows that the path is still needed, through a read, pin or referrer that the author had
+//! not seen, it announces the path again instead of deleting it. `cluster/paths/retention/` implements these records.
 //!
-//! A lone node counts only time that has certainly passed
-//! ([`Store::time_before`](attic_store::Store::time_before)); in a cluster, peers confirm its
-//! clock.
+//! When a period is set or changed, nodes publish their reads at once. Nothing expires under the new period until those
+//! records have had time to arrive (`announce_lag`).
+//!
+//! A lone node counts only time that has certainly passed ([`Store::time_before`](attic_store::Store::time_before)). In
+//! a cluster, peers confirm its clock.
 //!
 //! Nothing here is needed for safety: expiry only applies the cache owner's policy.
 
@@ -36,9 +34,10 @@ use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::{Local, period};
 use crate::sys::clock::unix_now;
 
-/// Expires unused paths. With `by_turn`, skips shared caches unless it is this node's turn. Blocks.
+/// Expires the unused paths of all caches. `ahead` is how far this machine's clock is ahead of others, if known.
+/// Blocks.
 ///
-/// **Errors**: store errors; earlier removals stay in effect.
+/// **Errors**: the store or the log has failed. Earlier removals stay in effect.
 pub(crate) fn expire(
     jobs: &Jobs,
     options: ExpireOptions,
@@ -93,7 +92,7 @@ pub(crate) fn expire(
     Ok(expired)
 }
 
-/// The time after which a collection may expire a path with this last use.
+/// Returns the time after which a collection may expire a path that was last used at `used_at`.
 pub(crate) fn expires_at(cache: &Cache, period: Duration, used_at: u64) -> u64 {
     let end = used_at.saturating_add(period.as_secs());
     if cache.settings.shared_as.is_none() {
@@ -113,9 +112,9 @@ fn expiring(cache: &Cache, period: Duration, last_uses: &[u64]) -> Option<Expiri
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ExpireOptions {
-    /// Count, and change nothing.
+    /// Whether the run only counts, and changes nothing.
     pub(crate) dry_run: bool,
-    /// Leave a cache to the connected node whose turn it is.
+    /// Whether a shared cache is skipped unless it is this node's turn to expire it.
     pub(crate) by_turn: bool,
 }
 
@@ -125,26 +124,26 @@ pub(crate) struct Expired {
     pub(crate) paths: Vec<ExpiredPaths>,
     pub(crate) later: Vec<ExpiringPaths>,
     pub(crate) held_back: Vec<HeldBack>,
-    /// All expired paths.
+    /// All expired paths, whereas `paths` has a summary for each cache.
     pub(crate) gone: Paths,
 }
 
-/// Interval between publishing reads: at most an hour.
+/// Returns the interval at which reads are published, which is at most an hour.
 fn announce_every(period: Duration) -> Duration {
     (period / 4).clamp(SECOND, HOUR)
 }
 
-/// The longest time a use can go unpublished.
+/// Returns the longest time for which a use can stay unpublished.
 fn announce_lag(period: Duration) -> Duration {
     announce_after(period) + announce_every(period)
 }
 
-/// Paths last used before this time have expired, allowing for unpublished uses.
+/// Returns the time before which a path's last use makes it expire. It allows for unpublished uses.
 fn expires_before(now: u64, period: Duration) -> u64 {
     now.saturating_sub((period + announce_lag(period)).as_secs())
 }
 
-/// Full names of the first [`EXPIRED_LISTED_MAX`] paths, if known.
+/// Returns the full names of the first [`EXPIRED_LISTED_MAX`] paths, as far as they are known.
 fn names(
     jobs: &Jobs,
     cache: &Cache,
@@ -165,13 +164,15 @@ fn names(
     listed.filter_map(Result::transpose).collect()
 }
 
-/// Whether a shared cache has a retention period, so peers must confirm the clock.
+/// Returns whether any shared cache has a retention period, so that peers must confirm the clock.
 pub(crate) fn needs_clock_check(local: &Local) -> bool {
     let snapshot = local.caches.snapshot();
-    let mut shared = { snapshot.values() }.filter(|cache| cache.settings.shared_as.is_some());
-    shared.any(|cache| period(local, cache).is_some())
+    snapshot
+        .values()
+        .any(|cache| cache.settings.shared_as.is_some() && period(local, cache).is_some())
 }
 
+/// The result of expiry for one cache: its unused paths, and the reason if none may expire now.
 #[derive(Default)]
 struct Outcome {
     unused: Unused,
@@ -194,7 +195,7 @@ impl Outcome {
     }
 }
 
-/// Each cache's period when its uses were last published, and the time of that.
+/// Records for each cache when its uses were last published, and the retention period at that time.
 #[derive(Default)]
 pub(crate) struct TouchSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 
@@ -225,7 +226,7 @@ impl TouchSchedule {
     }
 }
 
-/// `ahead` is how far this machine's clock is ahead of others, if any other was asked.
+/// Expires the unused paths of one shared cache, unless it is another node's turn or expiry is blocked.
 fn expire_shared(
     JobsCluster {
         owners, context, ..
@@ -260,7 +261,7 @@ fn expire_shared(
     }
 }
 
-/// The time since which a path must have been used, or why this node may expire none now.
+/// Returns the time since which a path must have been used to stay, or the reason why this node may expire none now.
 fn cutoff(
     context: &ClusterContext,
     cache: &SharedCache,
@@ -290,8 +291,8 @@ fn cutoff(
     Ok(before)
 }
 
-/// Whether it is this node's turn, among connected writers, to expire a cache's paths. The turn
-/// rotates daily, so a stuck node does not block expiry for long.
+/// Returns whether it is this node's turn, among the connected writers, to expire a cache's paths. The turn rotates
+/// daily, so a stuck node does not block expiry for long.
 fn is_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
     let day = (now / DAY.as_secs()).to_le_bytes();
     let turn = [id.as_bytes().as_slice(), &day].concat();
@@ -303,7 +304,7 @@ fn is_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
     rank(&turn, writers).first() == Some(&context.me)
 }
 
-/// Paths, each with its cache.
+/// A set of paths, each with the name of its cache.
 pub(crate) type Paths = HashSet<(CacheName, StorePathHash)>;
 
 const NO_CLUSTER: &str = "it is a cluster's, and this node is not connected to it";

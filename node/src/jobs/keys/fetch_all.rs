@@ -1,4 +1,5 @@
-//! Brings paths of the cluster onto this node.
+//! Downloads a list of a shared cache's paths into the local store. A node needs their contents before it can announce
+//! them itself, as when it retires a key or founds the cluster anew.
 
 use std::sync::Arc;
 
@@ -10,15 +11,14 @@ use crate::download::spec::Purpose;
 use crate::source::cluster_path::ClusterPaths;
 use crate::sys::task::blocking;
 
-/// Stores the paths that are not stored yet. Returns those that the node has afterwards.
+/// Downloads the paths that are not stored yet, and skips failures. Returns the paths that are stored afterwards.
 pub(crate) async fn fetch_all(
     paths: &Arc<ClusterPaths>,
     cache: &SharedCache,
     mut hashes: Vec<StorePathHash>,
 ) -> Vec<StorePathHash> {
-    let fetch = |hash| fetch(paths, cache, hash);
     let fetches = stream::iter(hashes.clone())
-        .map(fetch)
+        .map(|hash| fetch(paths, cache, hash))
         .buffer_unordered(AT_ONCE);
     fetches.count().await;
     // A size cap may have evicted the first ones meanwhile.

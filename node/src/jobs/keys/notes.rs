@@ -1,4 +1,5 @@
-//! Adds signatures to the cluster's paths as notes, which need no bytes and publish nothing.
+//! Adds signatures to a shared cache's paths by writing *notes*, which are log records with only signatures. Unlike a
+//! new path record, a note does not require the node to have the NAR, and cannot bring back a removed path.
 
 use attic_p2p::record::{Note, Notes, PathRecord, Record};
 use attic_store::PathInfo;
@@ -8,8 +9,8 @@ use crate::caches::signatures::sign;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::replica::writer::{Commit, LogWriter};
 
-/// Signs live paths with all keys of the cache that this node has. The caller has checked that they
-/// deserve it. A path has one note, so all its builds must be there, side by side. Blocks.
+/// Signs live paths with all keys of the cache that this node has. The caller must have checked that they may be
+/// signed. A path has only one note, so all its versions must be in `paths`, next to each other. Blocks.
 pub(crate) fn write_notes(
     writer: &LogWriter,
     view: &DirectoryView,
@@ -20,7 +21,7 @@ pub(crate) fn write_notes(
     for mut info in paths {
         let hash = *info.path.hash();
         sign(cache, &mut info);
-        // A note replaces this node's earlier one, so it lacks only what every record has.
+        // A note replaces this node's earlier one, so it may omit only the signatures that every record has.
         let dots = view.dots(cache.id, &hash).into_iter();
         let records: Vec<PathRecord> = dots.filter_map(|dot| view.path_of(dot)).collect();
         let mut signatures = info.signatures;
@@ -51,5 +52,5 @@ pub(crate) fn write_notes(
     commit
 }
 
-/// Paths in one record. With a signature by each of 64 keys, they still fit.
+/// The maximum number of paths in one record. They fit even with a signature by each of 64 keys.
 const NOTES_MAX: usize = 8;

@@ -1,11 +1,10 @@
 //! Signs a cache's existing paths after this node receives a new key.
 //!
-//! A scan first signs the stored paths, and then adds [notes](crate::jobs::keys::notes) to the cluster's:
-//! an owner of the cache to all, and any other writer to those pushed to it. Until then, paths that
-//! it pushed during a partition that outlasted the old key are untrusted.
+//! A scan first signs the stored paths, and then adds [notes](crate::jobs::keys::notes) to the cluster's paths. An
+//! owner of the cache does so for all paths, and any other writer for those that were pushed to it. Until then, paths
+//! that it announced during a network partition that outlasted the old key are untrusted.
 //!
-//! Pending work is marked in the cache's settings, so it resumes after a restart. Without a marker
-//! nothing is read.
+//! Pending work is marked in the cache's settings, so it resumes after a restart. Without a marker, no paths are read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,19 +23,19 @@ use crate::jobs::state::{Jobs, JobsCluster};
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
 use crate::sys::worker::Worker;
 
-/// The re-signing worker, with its unfinished scans.
+/// The worker that signs paths with a cache's new key, one page at a time. It keeps one unfinished scan for each cache.
 pub(crate) struct Resigner {
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) scans: BTreeMap<CacheName, Scan>,
 }
 
-/// Progress of a scan over one cache.
+/// The progress of a scan over the paths of one cache.
 pub(crate) struct Scan {
-    /// The key being applied.
+    /// The key with which the paths are signed.
     key: PublicKey,
     stage: Stage,
     after: Option<StorePathHash>,
-    /// Whether another pass is needed: a path may have been pushed here, but is not in the log yet.
+    /// Whether a path was skipped because it may have been pushed here, but is not in the log yet.
     again: bool,
 }
 
@@ -112,10 +111,10 @@ impl Worker for Resigner {
     }
 }
 
-/// The key to sign with, if the cache needs a scan.
+/// Returns the key to sign with, if the cache needs a scan.
 fn due_key(cache: &Cache) -> Option<PublicKey> {
     let settings = &cache.settings;
-    // A re-shared cache must first drop the paths removed while this node was away.
+    // A reattached cache must first drop the paths that were removed while this node was away.
     let is_due = settings.left.is_none() && settings.signing.is_some();
     if !is_due {
         return None;
@@ -127,10 +126,9 @@ fn due_key(cache: &Cache) -> Option<PublicKey> {
 
 /// Signs the eligible stored paths of the next page.
 ///
-/// A path is eligible if another valid key signed it, or if it was pushed here and signed only
-/// with a key that this node held before. That signature is then dropped, as the cluster no longer
-/// trusts it. Paths that others pushed with a retired key are left alone: they may be why it was
-/// retired. Retrying after an error is safe.
+/// A path is eligible if another valid key has signed it, or if it was pushed here and is signed only with a former key
+/// of this node. That signature is then dropped, as the cluster no longer trusts it. Paths that others pushed with a
+/// retired key are skipped, because they may be why it was retired. Retrying after an error is safe.
 pub(crate) fn sign_page(
     cluster: &JobsCluster,
     cache: &SharedCache,
@@ -141,7 +139,7 @@ pub(crate) fn sign_page(
     scan.after = rows.last().map(|row| *row.info.path.hash());
     if scan.after.is_none() {
         scan.stage = Stage::Notes;
-        // Pushes that were signed before the key came are in the directory afterwards.
+        // After this barrier, the directory has all pushes that were signed before the key arrived.
         return Ok(cluster.owners.writer.barrier().wait()?);
     }
     let current = TrustedKeys::new([scan.key.clone()]);
@@ -244,7 +242,7 @@ fn held_keys(cache: &Cache) -> TrustedKeys {
     TrustedKeys::new(signing.flat_map(|signing| signing.held_keys.clone()))
 }
 
-/// Whether one of `keys` has signed a path.
+/// Returns whether one of `keys` has signed a path.
 pub(crate) fn is_by(keys: &TrustedKeys, cache: &Cache, info: &PathInfo) -> bool {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     keys.verify(&fingerprint, &info.signatures).is_some()

@@ -1,6 +1,7 @@
-//! Retires signing keys: drops them and their signatures.
+//! Retires a cache's old signing keys: removes them from its settings, and their signatures from its paths.
 //!
-//! In a cluster the cache's owners do that, and the other members follow the log.
+//! In a cluster, an owner of the cache does this, and the other members follow the log. The owner first signs the paths
+//! with the current key, by notes. Members of older versions cannot read notes, so they get new path records instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-/// Retires keys when they expire.
+/// The worker that retires old keys when their time is up.
 pub(crate) struct KeyRetirer(pub(crate) Arc<Jobs>);
 
 impl Worker for KeyRetirer {
@@ -42,7 +43,7 @@ impl Worker for KeyRetirer {
         for cache in caches.values() {
             let due = cache.settings.keys_due(now);
             let store = jobs.local.store.clone();
-            // Retiring is irreversible, so do not act on a suspect clock.
+            // Retiring is irreversible, so it waits while the clock is suspect.
             if due.is_empty()
                 || blocking(move || store.clock_jumped_within(JUMP_DISTRUSTED_FOR)).await
             {
@@ -65,15 +66,16 @@ impl Worker for KeyRetirer {
     }
 }
 
-/// What to do if paths cannot be fetched that older members need a new record of.
+/// What to do if older members need a new record of a path, but this node cannot fetch the path to write one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfUnreachable {
+    /// The keys are not retired.
     KeepKeys,
-    /// Such a path comes back when they are upgraded.
+    /// The keys are retired, and older members lose the path until they are upgraded.
     Lose,
 }
 
-/// Ends old keys of a cache now. Returns the number of paths that older members lose by that.
+/// Retires old keys of a cache now. Returns the number of paths that older members lose by that, or would lose.
 pub(crate) async fn retire(
     jobs: &Jobs,
     cache: &Arc<Cache>,
@@ -121,7 +123,7 @@ pub(crate) async fn retire(
     Ok(lost)
 }
 
-/// The end of keys of a shared cache.
+/// One retirement of `keys` from a shared cache. Its paths must first be signed with one of the `remaining_keys`.
 struct Ending {
     cluster: Arc<JobsCluster>,
     cache: SharedCache,
@@ -156,8 +158,7 @@ impl Ending {
             .await
     }
 
-    /// Writes notes for the paths of the next page that only the ending keys have signed. Returns
-    /// the page.
+    /// Writes notes for those paths of the next page that only the retiring keys have signed. Returns the page.
     fn sign_page(&self, after: Option<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
         let view = &self.cluster.context.view;
         let page =
@@ -176,8 +177,7 @@ impl Ending {
         Ok(page)
     }
 
-    /// Writes records for the paths that older members would lose, since they read no notes. Returns
-    /// how many are left.
+    /// Writes new records for the paths that older members would lose. Returns the number of paths that got none.
     async fn renew_page(self: &Arc<Self>, page: Vec<StorePathHash>) -> Result<u64, ShareError> {
         let left = self.blocking(move |ending| ending.renew(page)).await?;
         if left.is_empty() {
@@ -188,7 +188,8 @@ impl Ending {
         Ok(left.len() as u64)
     }
 
-    /// Returns the paths that have to be fetched first.
+    /// Writes new records for the paths that need one. Returns those that it could not renew, as when the NAR is
+    /// missing.
     fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
         let view = &self.cluster.context.view;
         let mut left = Vec::new();
@@ -209,7 +210,7 @@ impl Ending {
             if view.is_out_of_touch() {
                 return Err(ShareError::OutOfTouch);
             }
-            // A record tells others that its author was entitled to the bytes.
+            // A record tells others that its author was entitled to the NAR, so that is checked first.
             if !self
                 .cluster
                 .paths
@@ -239,7 +240,7 @@ impl Ending {
         self.writer()
             .append_for(&self.cache, vec![Record::Notes(notes)])
             .wait()?;
-        // First, so that old paths lose these signatures before clients see that the keys are gone.
+        // The signatures are dropped first, so that no path has them when clients see that the keys are gone.
         self.cluster
             .context
             .local
@@ -264,7 +265,7 @@ impl Writes for Ending {
     }
 }
 
-/// Ends old keys of a cache that no cluster has. A restart resumes the work. Blocks.
+/// Retires old keys of a cache that is not shared with a cluster. A restart resumes the work. Blocks.
 pub(crate) fn retire_local(
     local: &Local,
     cache: &Cache,
@@ -274,7 +275,7 @@ pub(crate) fn retire_local(
     local.publisher.sign_all(cache)?;
     let now = unix_now();
     let cache = local.caches.end_keys(&cache.name, keys, now)?;
-    // First, so that old paths lose these signatures before clients see that the keys are gone.
+    // The signatures are dropped first, so that no path has them when clients see that the keys are gone.
     local.publisher.drop_signatures(&cache, keys)?;
     let (cache, _) = local.caches.retire_keys(&cache.name, now)?;
     // The keys went on signing new paths during the first scan.

@@ -1,4 +1,5 @@
-//! Brings the log and the local caches into agreement, where that is too much work for a request.
+//! The workers that write records about this node's paths to its log, where that is too much work for a client's
+//! request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +16,12 @@ use crate::cluster::replica::writer::Writes;
 use crate::cluster::start::Owners;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// Announces the paths of the outbox, and whole caches page by page.
+/// The worker that announces the paths in the *outbox*, the persistent list of stored paths that may not be in the log
+/// yet. It also announces newly shared caches, page by page.
 pub(super) struct BacklogAnnouncer {
     announcer: Arc<PathAnnouncer>,
     configs: Arc<CacheConfigs>,
-    /// When the outbox is due. `None` until the log is writable.
+    /// When the outbox is next announced. It is `None` until the log is writable.
     retry_at: Option<Instant>,
 }
 
@@ -35,7 +37,7 @@ impl BacklogAnnouncer {
     async fn announce_outbox(&self) -> Result<(), ShareError> {
         let announcer = &self.announcer;
         let noted = announcer.blocking(PathAnnouncer::backlog).await;
-        // Records that are on their way must not be sent twice.
+        // Records that are still on their way to the log must not be sent twice.
         let _ = timeout(WRITTEN_MAX, announcer.writer.written()).await;
         announcer
             .blocking(move |announcer| announcer.announce_noted(&noted))
@@ -70,7 +72,7 @@ impl Worker for BacklogAnnouncer {
             .blocking(CacheConfigs::announce_next_pages)
             .await?
         {
-            // Leaves clients half of the time.
+            // The pause is about as long as the work, which leaves half of the time to clients.
             sleep(begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
             return Ok(Duration::ZERO);
         }
@@ -85,7 +87,8 @@ impl Worker for BacklogAnnouncer {
     }
 }
 
-/// Announces reads of paths that are not stored. Only memory has them, so they cannot wait.
+/// The worker that announces reads of paths that this node does not store. Such reads are recorded only in memory, so
+/// they cannot wait for the periodic announcement.
 pub(super) struct ReadAnnouncer(pub(super) Arc<Retention>);
 
 impl Worker for ReadAnnouncer {

@@ -1,4 +1,4 @@
-//! Makes this node hold the cluster key exactly while it is an administrator.
+//! Ensures that this node has the *cluster key*, which signs certificates, exactly while it is an administrator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,8 @@ use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
+/// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
+/// confirmed that it has the key. It also withdraws the tickets that revoked nodes have used.
 pub(super) struct RightsFollower {
     records: Arc<MemberRecords>,
     context: ClusterContext,
@@ -62,7 +64,7 @@ impl Worker for RightsFollower {
             }
             KeyStep::Release => {}
         }
-        // The other side may not have seen the change yet.
+        // The step is retried, because the other member may not have seen the change of rights yet.
         withdrawn.map(|_| RETRY_AFTER)
     }
 
@@ -86,6 +88,7 @@ fn next_step(records: &MemberRecords) -> Option<KeyStep> {
     Some(step)
 }
 
+/// Makes this node an administrator with the key that it has, as after it has founded the cluster.
 fn claim(records: &MemberRecords) -> Result<(), ClusterFileError> {
     if let Some(key) = records.members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
@@ -103,7 +106,7 @@ async fn fetch(
     records: &Arc<MemberRecords>,
     context: &ClusterContext,
 ) -> Result<(), ClusterFileError> {
-    // A former administrator may be the only holder.
+    // Former administrators are queried too, because one of them may be the only member with the key.
     let known = records.members.view();
     for node in context
         .network
@@ -130,7 +133,7 @@ async fn fetch(
     Ok(())
 }
 
-/// Whether another connected administrator confirms that it has the key.
+/// Returns whether another connected administrator confirms that it has the key.
 pub(crate) async fn has_other_holder(context: &ClusterContext) -> bool {
     for node in context.view.admins() {
         if node != context.me && is_admin(context, node).await {
@@ -140,7 +143,7 @@ pub(crate) async fn has_other_holder(context: &ClusterContext) -> bool {
     false
 }
 
-/// Whether a connected member confirms that it is an administrator and has the key.
+/// Returns whether a connected member confirms that it is an administrator and has the key.
 pub(crate) async fn is_admin(context: &ClusterContext, node: NodeId) -> bool {
     context.call(node, IsAdmin).await == Ok(true)
 }

@@ -1,5 +1,5 @@
-//! Keeps the addresses of this node in its log, once the cluster comes near the size at which members
-//! dial each other on demand.
+//! Publishes this node's name and addresses (its *contact*) in its log. This starts once the cluster comes near the
+//! size at which members no longer all stay connected, but dial each other on demand.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use crate::cluster::network::member_list::peer_limits;
 use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::sys::worker::Worker;
 
+/// The worker that appends a new contact record whenever this node's contact has changed.
 pub(super) struct ContactAnnouncer {
     writer: Arc<LogWriter>,
     context: ClusterContext,
@@ -47,7 +48,7 @@ impl Worker for ContactAnnouncer {
             writer.append(vec![record]).detach();
             true
         });
-        // The next contact is compared with the last one in the log.
+        // The next step compares with the contact in the log, so this record must be there first.
         if has_written.await {
             self.writer.written().await;
         }
@@ -55,13 +56,13 @@ impl Worker for ContactAnnouncer {
         Ok(LOOK_EVERY)
     }
 
-    /// A node that moves connects anew.
+    /// A change of peers wakes the worker, because a node that moves to another network reconnects.
     async fn woken(&mut self) {
         self.changes.next().await;
     }
 }
 
-/// Blocks.
+/// Returns the record to append, if this node's contact is needed and differs from the one in its log. Blocks.
 fn due_contact(context: &ClusterContext) -> Option<Record> {
     let view = &context.view;
     let last = view.directory().contact(view.me).cloned();

@@ -1,4 +1,4 @@
-//! Tells the members when this machine is paused, and the network which relays to spare.
+//! Announces that this machine is paused, and tells the network which members to avoid as relays.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -16,6 +16,7 @@ use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
+/// The worker that publishes a new presence record when this machine is paused or resumed.
 pub(super) struct PauseAnnouncer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
@@ -44,12 +45,12 @@ impl Worker for PauseAnnouncer {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let is_paused = self.context.local.nix_store.switch.is_paused();
         if is_paused != self.was_paused {
-            // The new sign of life is compared with the last one in the log.
+            // The new presence record is compared with the last one in the log, so queued records are awaited.
             self.records.writer.written().await;
             self.records.blocking(MemberRecords::introduce).await;
             self.was_paused = is_paused;
         }
-        // Neither the hook nor the end of a timed pause sends an event.
+        // The worker polls, because neither the build hook nor the end of a timed pause sends an event.
         Ok(until_next_second())
     }
 
@@ -58,6 +59,7 @@ impl Worker for PauseAnnouncer {
     }
 }
 
+/// The worker that tells the network which members have requested to be spared as relays.
 pub(super) struct PauseFollower {
     context: ClusterContext,
     changes: Subscription,

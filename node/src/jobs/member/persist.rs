@@ -1,4 +1,4 @@
-//! Saves the addresses and names of peers and the backup, and keeps this node's certificate and revocations in its log.
+//! Saves the membership state that would otherwise be lost in a restart, such as the addresses and names of peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,8 @@ use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
 
+/// The worker that saves peers' addresses and the cluster key's backup. It also keeps this node's certificate, its
+/// heartbeat, and the revocations from handshakes in its log.
 pub(super) struct MemberSaver {
     records: Arc<MemberRecords>,
     addresses: Arc<AddressBook>,
@@ -57,7 +59,7 @@ impl Worker for MemberSaver {
     }
 
     async fn step(&mut self) -> Result<Duration, ShareError> {
-        // A node that has just started has met no peer yet, and would count as absent.
+        // The first step is skipped, because a node that has just started has met no peer and would count as absent.
         if !std::mem::replace(&mut self.has_begun, true) {
             return Ok(SAVE_EVERY);
         }
@@ -91,13 +93,13 @@ fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
     Ok(records.members.update_backup()?)
 }
 
-/// Saves peers' names soon after they connect, as they may be offline when this node restarts.
+/// The worker that saves peers' names soon after they connect, as they may be offline when this node restarts.
 pub(super) struct NameSaver {
     records: Arc<MemberRecords>,
     context: ClusterContext,
     names: Arc<Names>,
     new_peers: Subscription,
-    /// The name of a new peer arrives shortly after the connection, so it is looked for several times.
+    /// The number of remaining polls. The name of a new peer arrives only shortly after its connection.
     tries_left: u32,
     unsaved: Option<String>,
 }
@@ -164,6 +166,6 @@ impl Worker for NameSaver {
 }
 
 const SAVE_EVERY: Duration = Duration::from_secs(15);
-/// Number and interval of polls for a new peer's name.
+/// The number of polls for a new peer's name, which are [`NAME_PAUSE`] apart.
 const NAME_TRIES: u32 = 10;
 const NAME_PAUSE: Duration = Duration::from_millis(200);

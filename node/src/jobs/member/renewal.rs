@@ -1,7 +1,7 @@
-//! Certificate renewal for nodes that stay connected and so never dial an issuer.
+//! Renews this node's membership certificate before it expires.
 //!
-//! A node that dials an issuer is renewed in the handshake. Otherwise it asks every peer once its
-//! certificate is due, because issuers of older versions are not announced; the others decline quickly.
+//! A node that dials an administrator is renewed in the handshake, but one that stays connected has to send a request.
+//! It tries every peer, because administrators of older versions are not announced. The other peers decline quickly.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::cluster::replica::writer::Writes;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-/// Keeps this node's certificate current.
+/// The worker that requests a renewal when one is due, and publishes each new certificate in the log.
 pub(super) struct Renewer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
     changes: Subscription,
-    /// Whether there is a new certificate that the log lacks.
+    /// Whether there is a new certificate that is not in the log yet.
     is_renewed: bool,
 }
 
@@ -66,13 +66,13 @@ impl Worker for Renewer {
     async fn woken(&mut self) {
         tokio::select! {
             () = self.records.members.renewed.notified() => self.is_renewed = true,
-            // A new peer may be an issuer.
+            // A new peer may be an administrator.
             () = self.changes.next() => {}
         }
     }
 }
 
-/// Time until the next check. Capped, because the clock may change.
+/// Returns the time until the next check. It is capped, because the clock may change.
 fn until_due(members: &Members) -> Duration {
     let due = members.certificate().filter(|_| !members.issues());
     let view = members.view();
@@ -83,7 +83,7 @@ fn until_due(members: &Members) -> Duration {
     left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
 }
 
-/// Asks each peer in turn for a renewal. Returns whether one succeeded.
+/// Requests a renewal from each administrator and peer in turn. Returns whether one has granted it.
 async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: Bytes) -> bool {
     let admins = context.view.admins();
     let mut others = context.network.peer_ids();
@@ -112,5 +112,5 @@ async fn take(members: &Arc<Members>, from: NodeId, renewed: Signed<Certificate>
 
 const LOOK_EVERY: Duration = Duration::from_secs(3600);
 const LOOK_SOON: Duration = Duration::from_secs(1);
-/// Retry interval while no new peer connects.
+/// A failed renewal is retried after this time, or when a new peer connects.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);

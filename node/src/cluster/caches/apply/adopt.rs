@@ -1,4 +1,5 @@
-//! Creates, updates and deletes local caches to match the cluster's.
+//! Creates, updates and deletes local caches to match the cluster's. To *adopt* a cache is to create or update the
+//! local cache that represents it on this node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +21,8 @@ impl Applier {
     /// A cache whose name is taken locally gets a permanent distinct name ([`fallback_names`]). A cache
     /// that was detached when this node left the cluster is reattached.
     ///
-    /// **Errors**: the first, after all caches were tried. Changed settings count even if they are not saved.
+    /// **Errors**: returns the first error, after it has tried all caches. Changed settings take effect even if they
+    /// cannot be saved.
     pub(super) fn adopt_caches(&self) -> Result<(), ShareError> {
         let adopting = self.adopting.lock();
         let mut outcome = Ok(());
@@ -31,7 +33,7 @@ impl Applier {
             outcome = outcome.and(self.follow_cache(id, &name));
         }
         let saved = self.local.caches.save_adopted();
-        // Not under the lock: this reads all paths.
+        // The next call reads all stored paths, so it runs without the lock.
         drop(adopting);
         let dropped = self.drop_retired_keys();
         outcome?;
@@ -39,28 +41,29 @@ impl Applier {
         dropped
     }
 
-    /// Runs `change` of the local settings, which no update from an older directory then undoes.
+    /// Runs a `change` of the local settings under the adoption lock, so that an update from an older state of the
+    /// directory cannot undo it.
     pub(crate) fn between_adoptions<T>(&self, change: impl FnOnce() -> T) -> T {
         let _adopting = self.adopting.lock();
         change()
     }
 
-    /// Destroys the local side of a deleted cache, freeing its name.
+    /// Destroys the local cache if the cluster has deleted it, which frees its name.
     fn destroy_if_gone(&self, cache: &SharedCache) -> Result<(), ShareError> {
         if !self.view.is_gone(cache.id) {
             return Ok(());
         }
         match self.local.caches.destroy(&cache.name, &self.local.store) {
-            // The caller that requested the deletion got there first.
+            // `Absent` means that the command that requested the deletion has destroyed the cache already.
             Ok(_) | Err(CacheError::Absent(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Applies the directory's settings to the local side of a cache.
+    /// Applies the directory's settings to one local cache, unless the local settings are newer.
     fn follow_cache(&self, id: CacheId, name: &CacheName) -> Result<(), ShareError> {
         let is_changing = self.configs.is_changing(id);
-        // Read afterwards, so that it has the last change by this node.
+        // The configuration is read after `is_changing`, so that it includes this node's last change.
         let Some(mut config) = self.view.cache(id) else {
             return Ok(());
         };
@@ -101,7 +104,7 @@ impl Applier {
     fn follow_key_ends(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut ended = cache.own_keys.keys().to_vec();
         if config.has_history() {
-            // A key can also be missing until concurrent rotations are merged.
+            // A key can also be missing while concurrent rotations are not merged yet, so only dropped keys count.
             ended.retain(|key| config.has_dropped_key(key));
         } else if cache.settings.left.is_none() {
             ended.retain(|key| !config.public_keys.contains(key));
@@ -112,7 +115,7 @@ impl Applier {
         self.configs.without_ended_keys(cache, config)
     }
 
-    /// The live caches that this node may read, with their cluster-wide names.
+    /// Returns the live caches that this node may read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let Some(me) = self.members.in_force() else {
             return Vec::new();
@@ -122,12 +125,12 @@ impl Applier {
         caches
     }
 
-    /// From now on the cluster's caches are adopted, under another name if theirs is taken here.
+    /// Allows local caches to be created for the cluster's caches from now on.
     pub(crate) fn settle(&self) {
         self.is_settled.store(true, Ordering::Relaxed);
     }
 
-    /// Returns `None` if every candidate name is taken locally.
+    /// Creates or updates the local cache for `id`. Returns `None` if every candidate name is taken locally.
     fn adopt(
         &self,
         id: CacheId,
@@ -144,7 +147,7 @@ impl Applier {
                 .last_changers(id)
                 .contains(&self.view.me);
         let follow = |here: &CacheName, settings: &mut Settings| {
-            // The node that set the period to its default keeps announcing that.
+            // If this node has announced its default period, the local setting stays unset and so follows the default.
             let has_default_period = is_own_change && settings.retention_period.is_none();
             settings.follow(config);
             settings.retention_period.take_if(|_| has_default_period);
@@ -197,7 +200,7 @@ impl Applier {
         Ok(left.into_iter().find(fits))
     }
 
-    /// Reattaches a detached cache. [`Applier::finish_rejoining`] reconciles its paths later.
+    /// Reattaches a detached cache. [`DirectoryApplier::finish_rejoining`] reconciles its paths later.
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
         let leads = self.configs.leads(config, true)?;
         let founded = &config.genesis.name;
@@ -212,7 +215,7 @@ impl Applier {
     }
 }
 
-/// Whether the cache is reattached but not yet reconciled.
+/// Returns whether the cache is reattached but its paths are not reconciled yet.
 pub(super) fn is_rejoining(cache: &Cache) -> bool {
     cache.settings.shared_as.is_some() && cache.settings.left.is_some()
 }

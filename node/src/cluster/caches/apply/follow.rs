@@ -1,4 +1,4 @@
-//! Runs the [steps](crate::cluster::caches::steps) that follow the logs, and repeats those that fail.
+//! Runs the [steps](crate::cluster::caches::steps) that apply the cluster's logs to this node, and retries failed ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// Repeats the steps that are still due.
+/// The background worker that retries the steps that have failed or had to wait.
 pub(crate) struct StepRepeater(pub(crate) Arc<Applier>);
 
 #[derive(Debug, Error)]
@@ -24,12 +24,11 @@ pub(crate) struct StepError {
     source: Box<ShareError>,
 }
 
-/// One pass over some steps, and over those that they make due.
+/// The state of one pass over a set of steps. A step can add further steps to the pass.
 #[derive(Default)]
 struct Pass {
-    /// The steps that have not run yet.
     ahead: Steps,
-    /// The steps that have run.
+    /// The steps that have run, with or without success.
     done: Steps,
     /// The steps that have run and failed, or have to wait.
     left: Steps,
@@ -53,9 +52,9 @@ impl Worker for StepRepeater {
 }
 
 impl Applier {
-    /// Runs these steps for a command.
+    /// Runs `steps` for a command that needs to know the result.
     ///
-    /// **Errors**: the first of these steps that has failed. It stays due, and the others have run.
+    /// **Errors**: returns the error of the first of `steps` that failed. That step stays due, and the others have run.
     pub(crate) fn follow(&self, steps: &[Step]) -> Result<(), ShareError> {
         let pass = self.run_pass(steps.iter().copied().collect());
         self.keep_due(pass.left);
@@ -66,14 +65,14 @@ impl Applier {
         }
     }
 
-    /// Runs these steps, and leaves their failures to the [`StepRepeater`]. Returns all that have run.
+    /// Runs `steps`, and leaves the failed ones to the [`StepRetrier`]. Returns all steps that have run.
     pub(crate) fn follow_or_repeat(&self, steps: Steps) -> Steps {
         let pass = self.run_pass(steps);
         self.keep_due(pass.left);
         pass.done
     }
 
-    /// Like [`follow_or_repeat`](Self::follow_or_repeat), with the steps that these changes make due.
+    /// Runs the steps that `changes` make due, in the same way as [`run_or_retry`](Self::run_or_retry).
     pub(crate) fn follow_changes(&self, changes: &[Change]) -> Steps {
         let done = self.follow_or_repeat(changes.iter().flat_map(steps_for).collect());
         if self.view.replica().log().has_unwritten() {
@@ -85,7 +84,7 @@ impl Applier {
         done
     }
 
-    /// Returns the time until it has to be called again.
+    /// Retries the due steps. Returns the time until the next attempt.
     fn follow_due(&self) -> Result<Duration, StepError> {
         let due = std::mem::take(&mut *self.due.lock());
         let pass = self.run_pass(due);
@@ -126,7 +125,7 @@ impl Applier {
         pass
     }
 
-    /// A step takes effect in memory as far as it can, so it makes later ones due even if it fails.
+    /// Runs one step. Even a step that fails may have changed state in memory, so it still adds its follow-up steps.
     fn run(&self, step: Step, pass: &mut Pass) -> Result<(), ShareError> {
         let events = &self.planner.context.events;
         let retention = &self.configs.retention;
@@ -189,5 +188,5 @@ impl Applier {
     }
 }
 
-/// While a step waits for this node to catch up, which no event reports.
+/// How often a waiting step is retried. It waits for this node to catch up with the logs, which no event reports.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Installs the keys that were granted to this node, and drops the signatures of ended ones.
+//! Installs the caches' signing keys that were granted to this node, and removes the signatures of retired keys.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::sealing::OpeningKey;
@@ -13,9 +13,9 @@ use crate::cluster::replica::share_error::ShareError;
 
 impl Applier {
     /// Installs the signing keys granted to this node, and deletes those that it may no longer use.
-    /// Existing paths are signed soon after: see [`resign`](crate::jobs::keys::resign).
+    /// The [`resign`](crate::jobs::keys::resign) job signs the existing paths soon after.
     ///
-    /// **Errors**: the first, after all caches were tried.
+    /// **Errors**: returns the first error, after it has tried all caches.
     pub(super) fn take_keys(&self) -> Result<(), ShareError> {
         let _adopting = self.adopting.lock();
         let mut outcome = Ok(());
@@ -53,8 +53,7 @@ impl Applier {
         Ok(())
     }
 
-    /// The cache's signing keys that were sealed to this node or, for an administrator, to the
-    /// cluster key.
+    /// Returns the cache's signing keys that were sealed to this node or, on an administrator, to the cluster key.
     fn keys_given(&self, cache: CacheId) -> impl Iterator<Item = SecretKey> {
         let own = (self.view.me, self.writer.keys.opening_key.clone());
         let of_cluster = self
@@ -64,18 +63,16 @@ impl Applier {
         std::iter::once(own)
             .chain(of_cluster)
             .flat_map(move |(recipient, opening_key)| {
-                let open = move |sealed: Vec<u8>| {
-                    let text =
-                        opening_key.open(&secret_context(&self.members, cache, recipient), &sealed);
+                let sealed_keys = self.view.keys_for(cache, recipient);
+                sealed_keys.into_iter().filter_map(move |sealed: Vec<u8>| {
+                    let context = secret_context(&self.members, cache, recipient);
+                    let text = opening_key.open(&context, &sealed);
                     std::str::from_utf8(&text.ok()?).ok()?.parse().ok()
-                };
-                self.view
-                    .keys_for(cache, recipient)
-                    .into_iter()
-                    .filter_map(open)
+                })
             })
     }
 
+    /// Remembers the keys that `before` has and `after` does not, for [`Self::drop_retired_keys`].
     pub(super) fn note_retired_keys(&self, id: CacheId, before: &Cache, now: &Cache) {
         for key in before.own_keys.keys() {
             if !now.own_keys.keys().contains(key) {

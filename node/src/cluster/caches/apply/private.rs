@@ -1,6 +1,6 @@
-//! Adds the paths and keys in the logs of private caches to this node's history of them.
+//! Copies the paths and keys of private caches from the cluster's logs to this node's persistent history of them.
 //!
-//! The logs forget an expired path at the next checkpoint, and an ended key at once.
+//! The history is needed because the logs forget an expired path at the next checkpoint, and an ended key at once.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,9 @@ impl Applier {
         })
     }
 
-    /// **Errors**: the history cannot be written; it has all in memory even so.
+    /// Adds each private cache to the history, with its keys and the paths that `paths_of` returns for it.
+    ///
+    /// **Errors**: the history file cannot be written. The history in memory is complete even then.
     fn remember_private(
         &self,
         mut paths_of: impl FnMut(CacheId) -> Vec<StorePathHash>,
@@ -52,7 +54,7 @@ impl Applier {
                 is_tenants: mark.map(|mark| mark.is_set),
             };
             let history = &self.local.caches.private_history;
-            // A write that succeeds includes those that have failed before.
+            // Only the last result matters, because a successful write includes the data of earlier failed ones.
             written = history.remember(&PrivateCache::logged(id, &config), contents);
         }
         Ok(written?)

@@ -6,9 +6,8 @@ use crate::cluster::paths::survey::left_long_ago;
 use crate::cluster::replica::share_error::ShareError;
 
 impl Applier {
-    /// Reconciles reattached caches once this node has caught up with a member: deletes removed
-    /// paths and announces unknown ones. Returns false if that has to wait. After an error the next
-    /// attempt begins again.
+    /// Reconciles reattached caches once this node has caught up with a member: it deletes removed paths and announces
+    /// unknown ones. Returns false if that has to wait. After an error, the next call starts over.
     pub(super) fn finish_rejoining(&self) -> Result<bool, ShareError> {
         let mut back = self.local.caches.shared();
         back.retain(|cache| is_rejoining(cache));

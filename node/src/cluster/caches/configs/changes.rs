@@ -20,8 +20,8 @@ use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Commit;
 
 impl CacheConfigs {
-    /// Merges concurrent changes, takes out ended keys that an older version has brought back, and
-    /// adds the history of keys to caches that such a version made here. Does not wait for the log.
+    /// Merges concurrent changes, removes ended keys that an older program version has brought back, and adds a key
+    /// history to caches that such a version created here. It does not wait for the log.
     pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), ShareError> {
         for cache in self.local.caches.shared() {
             let Some(config) = self.view.cache(cache.id) else {
@@ -47,21 +47,21 @@ impl CacheConfigs {
         Ok(())
     }
 
-    /// The configuration without the keys that this node has seen end.
+    /// Returns `config` without the keys that this node knows to have ended.
     pub(crate) fn without_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut config = config.clone();
         config.drop_ended_keys(|key| self.local.caches.ended_keys.contains(&cache.name, key));
         config
     }
 
-    /// Whether a change by this node is on its way to the log.
+    /// Returns whether a change by this node is still on its way to the log.
     pub(crate) fn is_changing(&self, id: CacheId) -> bool {
         let logged = self.view.cache(id).map(|config| config.version);
         self.versions.lock().get(&id).copied() > logged
     }
 
-    /// Whether the local settings are newer than `config`: this node has created the cache, and an
-    /// older version has announced it, or the node is back in a cluster where nobody else changed it.
+    /// Returns whether the local settings take precedence over `config`. They do only on the cache's creator: if an
+    /// older program version announced `config`, or if this node is rejoining and no other member changed it.
     pub(crate) fn leads(
         &self,
         config: &CacheConfig,
@@ -79,6 +79,8 @@ impl CacheConfigs {
             && self.members.files.owner_seed(&id)?.is_some())
     }
 
+    /// Appends the cache's next configuration to the log: the current one, merged and then modified by `change`. If
+    /// `change` rotates the signing key, `secret` is the new key.
     pub(crate) fn announce_change(
         &self,
         id: CacheId,
@@ -138,7 +140,7 @@ impl CacheConfigs {
             .any(|member| creators.contains(&member.node))
     }
 
-    /// Makes `config` say what the local settings say.
+    /// Updates `config` to match the local settings of `cache`, including its keys.
     pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
         let settings = &cache.settings;
         settings.copy_to(config, self.local.config.gc.default_retention_period);

@@ -1,4 +1,5 @@
-//! Grants the keys of caches to members.
+//! Grants the keys of caches to members. A grant is a log record with a key that is sealed (encrypted) to one
+//! recipient.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -15,7 +16,7 @@ use crate::sys::random::random;
 
 impl CacheConfigs {
     /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
-    /// readers, and both to the holder of the cluster key (see [`escrow`](super::escrow)).
+    /// readers, and both to the cluster key (see [`escrow`](super::escrow)).
     pub(in crate::cluster::caches) fn grant_to_all(&self) -> Result<(), ShareError> {
         for cache in self.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
@@ -30,8 +31,8 @@ impl CacheConfigs {
         Ok(self.writer.keys.save()?)
     }
 
-    /// Grants the read keys of destroyed private caches. Without them, a new member would take
-    /// their paths for public, and wait for keys that never come.
+    /// Grants the read keys of destroyed private caches. Without them, a new member would mistake their paths for
+    /// public ones, and wait for keys that never come.
     fn grant_destroyed(&self) -> Result<(), ShareError> {
         let destroyed: Vec<CacheGenesis> = self
             .view
@@ -68,7 +69,7 @@ impl CacheConfigs {
         // Escrow comes first, so that a keeper with an epoch's key has also seen its escrow record.
         self.put_into_escrow(&config.genesis, seed);
         self.writer.append(grants).detach();
-        // Grows with every key change. Other changes bump it too and grant the same key again.
+        // The version serves as the epoch because each key change raises it. Other changes only repeat the grant.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let lacks_it = |node| !self.view.has_grant(id, node, Right::Sign, epoch);
         if let Some(secret) = &cache.secret {
@@ -79,8 +80,8 @@ impl CacheConfigs {
         Ok(())
     }
 
-    /// Seals `secret`, if it is the signing key of `config`, to the writers that are due and to the
-    /// cluster key.
+    /// Seals `secret` to the cluster key and to each member that may sign, if `needs_grant` is true for that recipient.
+    /// Returns no grants unless `secret` is the current signing key of `config`.
     pub(super) fn signing_grants(
         &self,
         config: &CacheConfig,

@@ -1,4 +1,4 @@
-//! Shares caches with the cluster, and ends those that nobody can change.
+//! Turns a local cache into a cache of the cluster, and revokes orphaned caches, which no member can change any more.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -34,14 +34,14 @@ impl CacheConfigs {
         let commit = self.announce_cache(&shared, self.first_config(&shared, genesis), &seed)?;
         pages.announce_page(&shared, None, &|cache| self.retention.announce_pins(cache))?;
         drop(pages);
-        // After a restart, the log takes no records for some seconds. A crash before that is made up for.
+        // After a restart, the log takes no records for some seconds. `reannounce_caches` repairs a crash in that time.
         if self.view.is_writable() {
             commit.wait()?;
         }
         Ok(id)
     }
 
-    /// Goes on with the caches whose paths are being announced. Returns whether any are left.
+    /// Announces the next page of paths of each cache that is being announced. Returns whether pages remain.
     pub(crate) fn announce_next_pages(&self) -> Result<bool, ShareError> {
         self.announcer
             .pages()
@@ -88,16 +88,16 @@ impl CacheConfigs {
         Ok(())
     }
 
-    /// Whether this node may change the cache: it has created it, or is an administrator.
+    /// Returns whether this node may change the cache, because it has created it or is an administrator.
     pub(crate) fn owns(&self, id: &CacheId) -> Result<bool, ClusterFileError> {
         Ok(self.owner_seed(id)?.is_some())
     }
 
-    /// Revokes a cache with the cluster key. Meant for a cache that is not in escrow, and whose
-    /// creators are all revoked: no member can change it, yet they may still sign for it.
+    /// Revokes a cache with the cluster key. This is for a cache that is not in escrow and whose creators are all
+    /// revoked: no member can change it, yet the creators may still sign for it.
     ///
-    /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, [`ShareError::Orphaned`]
-    /// if this node lacks the cluster key.
+    /// **Errors**: [`CacheChangeError::NotOwner`] if the cache is not orphaned, and [`CacheChangeError::Orphaned`] if
+    /// this node does not have the cluster key.
     pub(crate) fn end_cache(&self, id: CacheId) -> Result<(), ShareError> {
         if !self.is_orphaned(id) {
             return Err(ShareError::NotOwner);
@@ -112,7 +112,7 @@ impl CacheConfigs {
             .wait()?)
     }
 
-    /// Whether no member can change the cache.
+    /// Returns whether no member can change the cache.
     fn is_orphaned(&self, id: CacheId) -> bool {
         let makers = self.view.directory().creators(id);
         // Local revocations may not be in the log yet.
@@ -125,7 +125,7 @@ impl CacheConfigs {
             && self.view.directory().escrows(id).is_empty()
     }
 
-    /// The error for changing a cache that this node does not own.
+    /// Returns the error for an attempt to change a cache that this node does not own.
     pub(crate) fn not_owner_error(&self, id: CacheId) -> ShareError {
         if self.is_orphaned(id) {
             ShareError::Orphaned

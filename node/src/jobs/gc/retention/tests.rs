@@ -1,3 +1,5 @@
+//! Tests when paths expire, and which requests count as a use of a path.
+
 use attic_store::PathInfo;
 use attic_store::record::PathRow;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
