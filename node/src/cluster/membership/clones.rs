@@ -1,8 +1,8 @@
 //! Detects that a second process runs with this node's identity, as on a cloned machine.
 //!
 //! Other members mistake each copy's connection for a restart of the other copy, so neither stays connected. Those
-//! repeated handshakes carry the proof of a clone: see [`StartTracker`]. Older members do not pass the proof on, so a node
-//! without a lasting connection also dials its own former addresses, where the original may run.
+//! repeated handshakes carry the proof of a clone: see [`StartTracker`]. Older members do not pass the proof on, so a
+//! node without a lasting connection also dials its own former addresses, where the original may run.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
