@@ -5,22 +5,22 @@
 //! password of `Basic` (any user name). A failure is an [`ErrorBody`].
 //!
 //! ```text
-//! GET    status?recent=<bool>         -> Status          `recent` reuses probes of two minutes
+//! GET    status?recent=<bool>         -> NodeStatus          `recent` reuses probes of two minutes
 //! GET    caches                       -> [CacheView]
-//! POST   caches            CacheCreate -> CacheView      201
+//! POST   caches            CacheCreateRequest -> CacheView      201
 //! GET    caches/{name}                -> CacheView
 //! PATCH  caches/{name}     CachePatch -> CacheView
 //! DELETE caches/{name}                -> CacheView       as it was
 //! POST   caches/{name}/key/import  KeyImport -> CacheView
-//! POST   caches/{name}/key/rotate  KeyRotate -> CacheView
-//! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<Elsewhere> -> PathPage
+//! POST   caches/{name}/key/rotate  KeyRotateRequest -> CacheView
+//! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<RemotePathMode> -> PathPage
 //! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
 //! POST   caches/{name}/pushed-by  PushedByRequest -> PushedByReply
 //! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
 //! GET    caches/{name}/pushed-by/{node}?since=<time> -> MemberPushes
-//! POST   caches/{name}/attic-nars  AtticNars -> 204
+//! POST   caches/{name}/attic-nars  AtticNarCompressions -> 204
 //! GET    caches/{name}/pins           -> [PinView]
-//! PUT    caches/{name}/pins/{pin}   PinPut   -> PinView
+//! PUT    caches/{name}/pins/{pin}   PinPutRequest   -> PinView
 //! POST   caches/{name}/pins/{pin}/rollback   -> PinView
 //! DELETE caches/{name}/pins/{pin}            -> 204
 //! GET    usage?reasons=<bool>         -> UsageReply
@@ -28,9 +28,9 @@
 //! POST   gc       GcRequest           -> GcReply
 //! POST   verify   VerifyRequest       -> VerifyReply
 //!
-//! POST   push                      PushPlan -> PushSession
-//! POST   push/uses                 PushUses
-//! POST   push/private              PrivateQuery -> PrivateReply
+//! POST   push                      PushPlan -> PushPlanReply
+//! POST   push/uses                 UsedPathsRequest
+//! POST   push/private              PrivatePathsQuery -> PrivatePathsReply
 //! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
@@ -38,8 +38,7 @@
 //! DELETE push/{session}            -> 204; releases what the session held
 //! ```
 //!
-//! The routes below `cluster` and `peers` are in [`cluster`]; see also [`insight`], [`own_builds`] and
-//! [`sharing`].
+//! The routes below `cluster` and `peers` are in [`cluster`]; see also [`inspect`], [`own_builds`] and [`sharing`].
 //!
 //! All times are seconds since the Unix epoch, all sizes bytes.
 
@@ -109,7 +108,7 @@ pub mod wire;
 /// Path prefix of every route described here.
 pub const PREFIX: &str = "/_node/v1/";
 
-/// The refusal of a token on a route for which there is no right.
+/// The error message for a token on a route that only the admin token may use.
 pub const ONLY_ADMIN: &str = "the token does not allow this: only the node's admin token does";
 
 /// Body of every error response.

@@ -22,7 +22,7 @@ pub(crate) mod pushers;
 pub(crate) mod token;
 pub(crate) mod token_store;
 
-/// Authenticates callers.
+/// Turns a request's credentials into a [`Caller`], using the admin token and the keys that verify other tokens.
 pub(crate) struct Authenticator {
     pub(crate) admin: AdminToken,
     pub(crate) keys: Arc<RwLock<TokenKeys>>,
@@ -47,7 +47,7 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    /// If not, the caches that the caller creates are a tenant's.
+    /// Whether the caller may create caches of any name. If not, the caches that it creates are a tenant's.
     pub(crate) fn may_create_any_name(&self) -> bool {
         match self {
             Caller::Admin => true,

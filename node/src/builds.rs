@@ -1,4 +1,5 @@
-//! Building once: advises the build hook of this machine's Nix, from the claims of the members.
+//! Implements `build-once`: tells Nix's build hook whether to build a derivation, wait for another member that is
+//! building it, or fetch its outputs. Members send each other a *claim* for each build that they start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use crate::sys::recent::{Recent, recent};
 
 pub(crate) mod own;
 
+/// Handles the requests and reports of this machine's build hook. There is one for each cluster membership.
 pub(crate) struct Builds {
     pub(crate) exchange: Arc<ClaimExchange>,
     pub(crate) own: Arc<OwnBuilds>,
@@ -31,11 +33,11 @@ pub(crate) struct Builds {
     context: ClusterContext,
     names: Arc<Names>,
     nix_stores: Arc<NixStores>,
-    /// By the id of their Nix command, with the time of its last request.
+    /// The wait state of each Nix command, by its process id, with the time of its last request.
     waiters: Mutex<BTreeMap<u32, (Waiter, Instant)>>,
     /// The main outputs of the builds that Nix waits for.
     awaited: Mutex<Recent<BuildId, StorePath>>,
-    /// Fetched builds. Several commands may have waited for one.
+    /// The fetched builds that the metrics have counted. Several commands may have waited for the same build.
     counted: Mutex<Recent<BuildId, ()>>,
 }
 
@@ -64,8 +66,8 @@ impl Builds {
         }
     }
 
-    /// Claims a build that would start, unless another member is first. If this is dropped, the
-    /// claim ends like one that is not renewed.
+    /// Advises the hook. A build that would start now is claimed, unless another member has claimed it first. If the
+    /// future is dropped, the claim expires like one that is not renewed.
     pub(crate) async fn advise(&self, request: BuildRequest) -> BuildAdvice {
         let BuildRequest {
             command, outputs, ..
@@ -86,10 +88,10 @@ impl Builds {
         advice
     }
 
-    /// Returns the offers for the builds that the command waits for.
+    /// Renews the claims of the running builds, and returns the offers for the builds that the command waits for.
     pub(crate) fn report(&self, report: HookReport) -> Vec<Offer> {
         let command = &report.command;
-        // Keeps the waiter while the command runs.
+        // This keeps the command's waiter from expiring while the command runs.
         self.with_waiter(command, |_| ());
         self.note_events(command, &report.events);
         for (outputs, millis) in &report.running {
@@ -122,7 +124,7 @@ impl Builds {
         }
     }
 
-    /// The longest first.
+    /// Returns the running builds of all members, the longest-running first.
     pub(crate) fn under_way(&self) -> Vec<BuildView> {
         let others = self
             .exchange
@@ -213,7 +215,7 @@ impl Builds {
     }
 }
 
-/// A hook reports several times a second.
+/// A short time is enough, because a waiting hook reports several times a second.
 const AWAITED_FOR: Duration = Duration::from_secs(2);
 const AWAITED_MAX: usize = 4096;
 const WAITER_KEPT_FOR: Duration = Duration::from_secs(60);

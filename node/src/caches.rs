@@ -1,4 +1,5 @@
-//! The caches of a node: their settings, their keys, and changes to both.
+//! The binary caches of a node: their settings, their signing keys, and changes to both. The submodules publish
+//! paths into a cache, and decide who may see them.
 //!
 //! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait;
 //! changes go through one writer, and replace the snapshot. They are durable before they are visible,
@@ -56,7 +57,7 @@ mod sharing;
 pub(crate) mod signatures;
 pub(crate) mod uploaded;
 
-/// All caches. Cheap to share behind an `Arc`.
+/// All caches of this node, by name. `LocalNode` has the only instance, and shares it behind an `Arc`.
 pub(crate) struct Caches {
     dir: DataDir,
     snapshot: RwLock<Arc<Snapshot>>,
@@ -64,7 +65,7 @@ pub(crate) struct Caches {
     pub(crate) private_history: PrivateHistory,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
-    /// The shared caches whose settings are ahead of their files.
+    /// The shared caches whose settings have changed in memory, and are not written to their files yet.
     unsaved: Mutex<BTreeSet<CacheId>>,
     next_serial: AtomicU32,
     generation: AtomicU64,
@@ -75,7 +76,7 @@ pub(crate) type Snapshot = BTreeMap<Box<str>, Arc<Cache>>;
 
 /// The writer's lock, a cache, and a copy of its settings to edit.
 type Change<'a> = (MutexGuard<'a, ()>, Arc<Cache>, Settings);
-/// A cache after a change.
+/// The result of a change: the new version of the cache.
 type Changed = Result<Arc<Cache>, CacheError>;
 
 impl Caches {
@@ -107,12 +108,12 @@ impl Caches {
         Arc::clone(&self.snapshot.read())
     }
 
-    /// Grows with every change of a cache.
+    /// Returns a counter that grows with every change of a cache.
     pub(crate) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// The view of `cache` with the keys that have ended in it.
+    /// Returns the API view of `cache`, including its retired keys.
     pub(crate) fn listed(&self, cache: &Cache) -> CacheView {
         let ended = self.ended_keys.of(&cache.name);
         CacheView {
@@ -121,7 +122,7 @@ impl Caches {
         }
     }
 
-    /// Refuses a key that has ended in any cache, or whose end date has passed.
+    /// Refuses a key that was retired in any cache, or whose end date has passed.
     pub(crate) fn refuse_ended(&self, key: &PublicKey) -> Result<(), CacheError> {
         let mut ended = self.ended_keys.all();
         for cache in self.snapshot().values() {
@@ -185,7 +186,7 @@ impl Caches {
     /// Changes settings.
     ///
     /// **Errors**: [`CacheError::NotEmpty`] for a new store directory once a path is published;
-    /// otherwise as [`Caches::create`]. Nothing is changed then.
+    /// otherwise as [`CacheRegistry::create`]. Nothing is changed then.
     pub(crate) fn patch(&self, name: &CacheName, patch: &CachePatch, store: &Store) -> Changed {
         let (_writer, old, _) = self.begin(name)?;
         let cache = self.save(&old, patched(&old, patch, store)?)?;
@@ -228,7 +229,7 @@ impl Caches {
         self.switch_key(&old, settings, &secret)
     }
 
-    /// Lets old keys expire at `until`.
+    /// Schedules the retirement of old keys for `until`, in seconds since 1970.
     pub(crate) fn end_keys(&self, name: &CacheName, keys: &[PublicKey], until: u64) -> Changed {
         let (_writer, old, mut settings) = self.begin(name)?;
         settings.retiring.retain(|old| !keys.contains(&old.key));
@@ -239,7 +240,7 @@ impl Caches {
     }
 
     /// Drops and returns the old keys that have expired at `now`. They stay due until
-    /// [`Caches::forget_retired`], so that an interrupted retirement is repeated.
+    /// [`CacheRegistry::forget_retired`], so that an interrupted retirement is repeated.
     ///
     /// **Errors**: file errors; the keys are then retained.
     pub(crate) fn retire_keys(
@@ -278,9 +279,8 @@ impl Caches {
         self.save(&old, settings).map(drop)
     }
 
-    /// Moves a cache, with its paths, pins and objects, to a free name: `<name>-local`, numbered if
-    /// needed. A cache left over from a cluster other than `joined` gets its id-disambiguated name
-    /// instead.
+    /// Moves a cache, with its paths, pins and objects, to a free name: `<name>-local`, numbered if needed. A cache
+    /// left over from a cluster other than `joined` gets a name that contains its id instead.
     ///
     /// **Errors**: file and store errors; both names may exist then, and a second attempt finishes
     /// the work.
@@ -299,7 +299,7 @@ impl Caches {
         Ok(to)
     }
 
-    /// Like [`Caches::rename`], to a given name that must be free.
+    /// Like [`CacheRegistry::rename`], to a given name that must be free.
     pub(crate) fn rename_to(
         &self,
         name: &CacheName,
@@ -329,7 +329,7 @@ impl Caches {
         self.find(name.as_str()).is_some() || self.sharing_files_with(name).is_some()
     }
 
-    /// The cache whose files a new one of this name would overwrite, on a disk that ignores case.
+    /// Finds the cache whose files a new one of this name would overwrite, on a disk that ignores case.
     fn sharing_files_with(&self, name: &CacheName) -> Option<CacheName> {
         let caches = self.snapshot();
         let other = caches
@@ -350,8 +350,7 @@ impl Caches {
             .ok_or_else(|| CacheError::Exists(name.clone()))
     }
 
-    /// Destroys a cache: closes it to readers and publishers, then deletes its paths, then its
-    /// files.
+    /// Destroys a cache: closes it to readers and publishers, then deletes its paths, then its files.
     ///
     /// **Errors**: file and store errors; the cache is then still there after a restart, and a
     /// second attempt finishes the work.
@@ -368,7 +367,7 @@ impl Caches {
         Ok(cache)
     }
 
-    /// The cache of this cluster-wide id.
+    /// Finds the shared cache that has this cluster-wide id.
     pub(crate) fn find_shared(&self, id: &CacheId) -> Option<SharedCache> {
         self.snapshot()
             .values()
@@ -460,7 +459,7 @@ impl Caches {
     }
 }
 
-/// The settings that [`Caches::patch`] would save.
+/// The settings that [`CacheRegistry::patch`] would save.
 pub(crate) fn patched(
     cache: &Cache,
     patch: &CachePatch,
@@ -481,7 +480,7 @@ fn parse_key(name: &CacheName, text: &str) -> Result<SecretKey, CacheError> {
     parsed.map_err(|source| CacheError::KeyFile { cache, source })
 }
 
-/// A key with a unique name: clients identify keys by name alone.
+/// Generates a signing key. Its name gets a random suffix, because clients identify keys by name alone.
 pub(crate) fn fresh_key(name: &CacheName) -> Result<SecretKey, CacheError> {
     let unique = HEXLOWER.encode(&random::<4>());
     SecretKey::generate(&format!("{name}-{unique}"), random()).map_err(CacheError::Key)

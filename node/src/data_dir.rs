@@ -15,7 +15,7 @@
 //! store/              packs and index
 //! queue/              paths that a post-build-hook left to be pushed
 //! cluster/            certificate, keys and logs of its cluster; absent while it is in none
-//! left/<cluster id>/  keys that own caches of a cluster that it left, for its return, 0600
+//! left/<cluster id>/  owner keys for the caches of a cluster that the node left, in case it rejoins, 0600
 //! ```
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
@@ -51,8 +51,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// With `fsGroup`, Kubernetes opens all files to a group at each mount, and marks the directories
-    /// with the set-group-ID bit. A secret that cannot be closed again is refused when it is read.
+    /// Removes the group's permissions. With `fsGroup`, Kubernetes opens all files to a group at each mount, and sets
+    /// the set-group-ID bit on directories. A secret whose permissions cannot be restored is refused when it is read.
     fn close_to_group(&self, dir: &Path) {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
@@ -99,7 +99,7 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened.map_err(|source| FileError::new("open", &path, source))?,
         };
-        // Shared, so concurrent probes do not mistake each other for the owner.
+        // The lock is shared, so that concurrent probes do not mistake each other for a running node.
         match file.try_lock_shared() {
             Ok(()) => Ok(false),
             Err(TryLockError::WouldBlock) => Ok(true),
@@ -141,7 +141,7 @@ impl DataDir {
         self.root.join("address")
     }
 
-    /// File that is there once a node has served.
+    /// The empty file that exists once a node has served from this directory.
     pub fn served(&self) -> PathBuf {
         self.root.join("served")
     }
@@ -151,7 +151,7 @@ impl DataDir {
         self.root().join("used-ticket")
     }
 
-    /// The choice whether to share the Nix store, and a pause.
+    /// File of the operator's choice whether to share the Nix store, and of the current pause.
     pub fn sharing(&self) -> PathBuf {
         self.root.join("sharing.json")
     }
@@ -226,8 +226,8 @@ impl DataDir {
         self.caches().join(format!("{name}.toml.copy"))
     }
 
-    /// Names of the caches that this machine's Nix used until they were destroyed, one a line. Root
-    /// writes it.
+    /// File that lists the caches which this machine's Nix used until they were destroyed, one per line. Root writes
+    /// it.
     pub fn dropped_caches(&self) -> PathBuf {
         self.root.join("dropped-caches")
     }
@@ -250,7 +250,7 @@ pub struct Lock {
 }
 
 const SET_GROUP_ID: u32 = 0o2000;
-/// Attempts to take the lock, in case its holder is only probing.
+/// The lock is tried this often, in case the process that has it is only probing.
 const LOCK_ATTEMPTS_MAX: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 

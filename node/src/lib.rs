@@ -5,19 +5,19 @@
 //! | type | in | owns |
 //! |---|---|---|
 //! | [`Node`](node::Node) | `node.rs` | the data directory's lock, the listeners, the workers, and `Services` |
-//! | `Services` | `service.rs` | what requests use: `Local`, `Jobs`, `Resolver`, tokens, push sessions, and the `Cluster`, if any |
-//! | `Local` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
-//! | `Jobs` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
-//! | `Resolver` | `resolve.rs` | the downloads and the upstreams |
-//! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `Owners`, `ClusterContext` |
-//! | `Owners` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
-//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `Local` |
+//! | `Services` | `service.rs` | what requests use: `LocalNode`, `JobContext`, `PathResolver`, tokens, push sessions, and the `Cluster`, if any |
+//! | `LocalNode` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
+//! | `JobContext` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
+//! | `PathResolver` | `resolve.rs` | the downloads and the upstreams |
+//! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogComponents`, `ClusterContext` |
+//! | `LogComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
+//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
 //!
 //! # A fetch
 //!
 //! 1. `http/serve.rs` accepts the connection, and `http.rs` routes the request and checks the right to read.
-//! 2. `http/narinfo.rs`, then `http/nar.rs`, answer from the store if the path is there.
-//! 3. Otherwise `resolve.rs` asks the sources in `source/`: `peers.rs`, `bucket.rs`, `nix_stores.rs`, `upstream.rs`.
+//! 2. `http/narinfo.rs`, then `http/nar.rs`, respond from the store if the path is there.
+//! 3. Otherwise `resolve.rs` queries the sources in `source/`: `peers.rs`, `bucket.rs`, `nix_stores.rs`, `upstream.rs`.
 //! 4. `download.rs` starts or joins the download. On another member, `provider.rs` sends the bytes.
 //! 5. `download/verify.rs` checks them, while `download/reader.rs` passes them to Nix.
 //! 6. `download/store_queue.rs` stores the NAR, and `download/publish.rs` publishes its path.
@@ -27,8 +27,8 @@
 //! 1. `http/push.rs` takes the requests.
 //! 2. `service/push/plan.rs` finds the missing paths, and stores their chunks.
 //! 3. `service/push/commit.rs` assembles and verifies the NARs.
-//! 4. `caches/publish.rs` signs and publishes the paths. Without the key, `service/push/signing.rs` asks a member.
-//! 5. `cluster/paths/announce.rs` tells the cluster.
+//! 4. `caches/publish.rs` signs and publishes the paths. Without the key, `service/push/signing.rs` has a member sign.
+//! 5. `cluster/paths/announce.rs` announces the paths to the cluster.
 //! 6. `jobs/copies.rs` has other members keep copies, and `durable.rs` writes to the bucket.
 //!
 //! `nix copy` passes `http/upload.rs` and `service/push/upload.rs` instead of the first three.
@@ -41,7 +41,7 @@
 //!   served to Nix under `/<name>/`;
 //! - a path is **published** when its narinfo is visible: after its NAR is stored, the claims about it
 //!   are checked against the bytes, and the cache has signed them;
-//! - a **push session** holds a client's uploads until they are published, and makes the client
+//! - a **push session** protects a client's uploads until they are published, and makes the client
 //!   prove possession of chunks it did not upload ([`api`]);
 //! - an **upstream** is an external binary cache queried for missing paths;
 //! - the **admin token**, created at the first start, authorizes every operation.
@@ -53,10 +53,10 @@
 //! | layer | |
 //! |---|---|
 //! | `node` | starts and stops everything |
-//! | `http` | parses a request, calls one function, renders the answer |
+//! | `http` | parses a request, calls one function, renders the response |
 //! | `service` | the operations: push, join, leave, status |
 //! | `durable`, then `jobs` | background work for the bucket, and for the node and its cluster |
-//! | `fetch_ahead` | downloads the NARs that Nix is about to ask for |
+//! | `fetch_ahead` | downloads the NARs that Nix is about to request |
 //! | `resolve`, `provider` | order the sources of a missing path; serve NARs to other members |
 //! | `source` | peers, bucket, members' Nix stores, upstreams |
 //! | `download` | verifies, serves and keeps what a source sends |

@@ -34,7 +34,7 @@ pub(crate) mod rows;
 mod seed;
 pub(crate) mod traffic;
 
-/// The state that a node has whether or not it is in a cluster.
+/// The state that a node has whether or not it is in a cluster. Nearly every other part shares it behind an `Arc`.
 pub(crate) struct Local {
     pub(crate) config: Config,
     pub(crate) data: DataDir,
@@ -98,7 +98,7 @@ impl Local {
         local
     }
 
-    /// Remembers what an earlier version has put into private caches, or removed from them.
+    /// Adds to the privacy history the paths that an earlier version has put into private caches, or removed from them.
     fn remember_private_paths(&self) -> Result<(), CacheError> {
         for cache in self.caches.snapshot().values() {
             if self.caches.may_lack_stored_paths(cache) {
@@ -117,7 +117,7 @@ impl Local {
         Some((Arc::new(part), format!("{name}{prefix}")))
     }
 
-    /// Writes a small file that must be written even on a full disk.
+    /// Writes a small file that must be written even on a full disk, using the space that the store reserves for that.
     pub(crate) fn write_with_ballast(
         &self,
         write: impl Fn() -> Result<(), FileError>,
@@ -146,7 +146,7 @@ impl Local {
         self.narinfos.find(key)
     }
 
-    /// Records a read error.
+    /// Logs a failed read of the store, and counts it in the metrics.
     pub(crate) fn read_failed(&self, what: &'static str, error: &StoreError) {
         tracing::error!(cause = chain(error), "read {what}");
         self.metrics.store.read_errors.inc();
@@ -168,7 +168,7 @@ impl Local {
         }
     }
 
-    /// Whether nothing new can be stored. Asks the file system for its free space; otherwise cheap.
+    /// Whether nothing new can be stored. Queries the file system for its free space; otherwise cheap.
     pub(crate) fn is_full(&self) -> bool {
         // An error is reported where the store is used.
         matches!(self.store.admits(1), Ok(false))

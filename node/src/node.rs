@@ -1,4 +1,4 @@
-//! Node startup and shutdown.
+//! Starts and stops a node: opens the data directory, binds the listeners, starts the workers and resumes the cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -134,7 +134,7 @@ impl Node {
             services: Arc::clone(&services),
         };
         let connections_max = http.connections_max.min(connections_possible(open_files));
-        // An `invite` or a `join` would take a member that is still loading its logs for a lone node.
+        // The lock keeps `invite` and `join` from mistaking a member that is still loading its logs for a lone node.
         let membership = services.membership.lock().await;
         services.set_starting();
         let server = Server::new(&services);
@@ -243,7 +243,7 @@ impl Node {
         Ok(())
     }
 
-    /// Serves at an address, at once or when it appears. `on_open` runs before its first request.
+    /// Serves at an address, now or as soon as it can be bound. `on_open` runs before the first request.
     fn serve<A: ListenAddress>(
         &mut self,
         binding: ListenerBinding<A>,
@@ -322,7 +322,7 @@ fn prepare(
     let tokens = TokenStore::open(data.tokens())?;
     let caches = Caches::load(data.clone())?;
     let store = Store::open(&data.store(), store_options(&config.store))?;
-    // An interrupted first start, or the owner, may have made a cache already.
+    // An interrupted first start, or the operator, may have made a cache already.
     if is_new && caches.snapshot().is_empty() {
         let name: CacheName = FIRST_CACHE.parse().expect("the name is well-formed");
         caches.create(&name, &CachePatch::default(), None)?;
@@ -336,7 +336,7 @@ fn prepare(
     let identity = Identity::load_or_create(&data.identity())?;
 
     let services = Services::new(config, identity, store, caches, authenticator, tokens);
-    // Before the first request.
+    // Caches that are declared private must be so before the first request.
     close_private_caches(&services.local)?;
     Ok((lock, Arc::new(services), first_start))
 }
@@ -398,7 +398,7 @@ fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Connections per listener (of two) that leave enough descriptors for the store.
+/// Returns how many connections each of two listeners may have while leaving enough descriptors for the store.
 fn connections_possible(open_files: Option<u64>) -> usize {
     let files = usize::try_from(open_files.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
     (files.saturating_sub(FILES_OF_THE_STORE) / 2).max(16)

@@ -1,4 +1,4 @@
-//! Working on a node's store while no node runs.
+//! Verifies, collects or re-indexes a node's store while the node is not running, for the command line.
 
 use std::time::Instant;
 
@@ -32,7 +32,7 @@ impl Offline {
     ///
     /// Access times are lost: every path counts as last used when it was published.
     ///
-    /// **Errors**: as [`Offline::open`]; a repeat is safe.
+    /// **Errors**: as [`OfflineStore::open`]; a repeat is safe.
     pub fn rebuild_index(config: &Config) -> Result<Offline, StartError> {
         let data = DataDir::new(&config.data_dir);
         let lock = data.lock()?;

@@ -108,8 +108,8 @@ pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
     }
 }
 
-/// Whether words stand before the key of this name on its line. They may have been meant as a part of
-/// the name, so the user has to be told.
+/// Whether other words precede the key of this name on its line. They may have been meant as a part of
+/// the name, so the user must be warned.
 pub fn has_text_before(name: &str, text: &str) -> bool {
     let visible: String = text
         .chars()
@@ -167,7 +167,7 @@ fn public_keys(words: &[String]) -> Vec<PublicKey> {
     find(words, begins_key, |text| text.parse().ok())
 }
 
-/// A text that is a key and nothing else is one word, whatever punctuation its name has.
+/// Splits text into words. A text that is exactly one key stays one word, whatever punctuation its name has.
 fn words_of_key(text: &str) -> Vec<String> {
     let whole = text.trim();
     if secret(whole).is_some() || whole.parse::<PublicKey>().is_ok() {
@@ -201,8 +201,8 @@ fn malformed<K: std::str::FromStr<Err = KeyError>>(words: &[String]) -> NoKey {
     error.map_or(NoKey::Missing, NoKey::Malformed)
 }
 
-/// All distinct values that `parse` accepts. Each candidate starts at a word's `begins` offset and
-/// is extended with the following words.
+/// Returns all distinct values that `parse` accepts. Each candidate starts at a word's `start_of` offset, and is
+/// extended with the following words, since it may have been wrapped.
 fn find<T: PartialEq>(
     words: &[String],
     begins: impl Fn(&str) -> Option<usize>,

@@ -1,7 +1,7 @@
 //! Checks what the configuration names outside the data directory: addresses, certificates and secrets.
 //!
-//! The node runs without the part that depends on one of these, and uses it once it works. So these
-//! checks only report. They need no running node, and block on the disk.
+//! If one of these is unavailable, the node runs without the part that needs it, and starts that part later. So these
+//! checks only report problems. They need no running node, and block on the disk.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -23,11 +23,11 @@ use crate::sys::tls::server::read_certified_key;
 pub struct UnmetPrerequisite {
     /// The key of the configuration.
     pub key: &'static str,
-    /// The cause and its remedy.
+    /// The cause, with a hint.
     pub problem: Problem,
 }
 
-/// All but the bucket's key, which the bucket's own status covers.
+/// Runs all checks except that of the bucket's key, which the bucket's own status covers.
 pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
     let http = &config.http;
     let mut all = Vec::new();
@@ -128,7 +128,7 @@ fn upstream_secret(config: &Config, upstream: &UpstreamConfig) -> Option<Problem
 }
 
 /// Turns this process's `fault` in reading `files` into the one that the node would have. The node
-/// runs as the owner of its data directory, and `config check` may run as somebody else.
+/// runs as the Unix owner of its data directory, and `config check` may run as another user.
 fn fault_for_node(config: &Config, files: &[&Path], fault: Option<String>) -> Option<String> {
     let user = rustix::process::geteuid().as_raw();
     let node_user = config.data_dir.metadata().map_or(user, |dir| dir.uid());

@@ -1,4 +1,4 @@
-//! The operations that requests ask for, independent of HTTP.
+//! The operations behind the HTTP routes, such as push, join and status, written independently of HTTP.
 //!
 //! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
@@ -61,7 +61,7 @@ pub(crate) mod savings;
 pub(crate) mod state;
 pub(crate) mod status;
 
-/// The parts that operations combine. Shared behind an `Arc`.
+/// Everything that the operations use. `Node` creates it once, and each request gets it behind an `Arc`.
 pub(crate) struct Services {
     pub(crate) local: Arc<Local>,
     pub(crate) jobs: Arc<Jobs>,
@@ -90,14 +90,14 @@ pub(crate) struct Services {
     pub(crate) recently_announced: Mutex<Recent<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
-    /// Ends the waits of the joins that have begun so far.
+    /// Cancelled to end the waits of all joins that have begun so far.
     join_waits: Mutex<CancellationToken>,
     /// Why parts of the configuration are not applied yet.
     unapplied: Mutex<Vec<String>>,
     pub(crate) started_at: u64,
     /// Listen addresses; set once bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
-    /// Whether the start is complete, and the stop has not begun.
+    /// Whether the start is complete, and the shutdown has not begun.
     running: AtomicBool,
 }
 
@@ -177,9 +177,8 @@ impl Services {
         self.resolver.cluster.set_starting();
     }
 
-    /// Hands the parts of a cluster to all that outlive a membership, and returns the previous one.
-    ///
-    /// The parts refer back to the store, so it stays open until they are taken away again.
+    /// Gives the cluster's parts to the publisher, jobs and resolver, which outlive a membership, and returns the
+    /// previous cluster. The parts refer back to the store, so it stays open until this is called with `None`.
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
         let parts = cluster.as_deref();
         let announcer = parts.map(|cluster| cluster.owners.announcer.clone() as Arc<dyn Announce>);
@@ -244,7 +243,7 @@ impl Services {
         self.resolver.downloads.flush(|_| true).await;
     }
 
-    /// Like `store_downloads`, so that a push does not send these paths again.
+    /// Like `store_downloads`, for these paths only, so that a push does not send them again.
     pub(crate) async fn store_downloads_of(&self, paths: BTreeSet<StorePathHash>) {
         self.resolver
             .downloads
@@ -252,7 +251,7 @@ impl Services {
             .await;
     }
 
-    /// Has this node's promises handed over if a push of `len` bytes needs their room. Blocks.
+    /// Hands promised paths over to other members if a push of `len` bytes needs their space. This call blocks.
     pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
         match self.cluster.get() {
             Some(cluster) if len > 0 => cluster.owners.promises.space.make_room(len),
@@ -265,8 +264,8 @@ impl Services {
         self.running.store(is_running, Ordering::Release);
     }
 
-    /// A join that waits to be dialed holds `membership`, even when its client is gone. It gives way
-    /// to a later command, and to the node's stop.
+    /// Cancels the joins that wait for a member to dial them. Such a join holds `membership` even when its client is
+    /// gone, and must yield to a later command or to the shutdown.
     pub(crate) fn end_join_waits(&self) {
         std::mem::take(&mut *self.join_waits.lock()).cancel();
     }
@@ -286,13 +285,13 @@ impl Services {
         blocking(move || work(&services)).await
     }
 
-    /// The cache as the cluster's, and the cluster; `None` for a local cache.
+    /// Returns the cache with its cluster-wide id, and the cluster. Returns `None` for a local cache.
     fn shared(&self, cache: &Cache) -> Option<(SharedCache, Arc<Cluster>)> {
         let shared = self.local.caches.find_shared(&cache.settings.shared_as?)?;
         Some((shared, self.cluster.get()?))
     }
 
-    /// Like `shared`, but during startup waits until membership is known.
+    /// Like `as_shared`, but during startup waits until membership is known.
     pub(crate) async fn shared_once_started(
         &self,
         cache: &Cache,
@@ -301,14 +300,14 @@ impl Services {
         Some((cache.settings.shared_as?, cluster))
     }
 
-    /// A path as the cluster's directory has it.
+    /// Looks a path up in the cluster's directory.
     fn announced(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
         let (shared, cluster) = self.shared(cache)?;
         Some(cluster.view.path(shared.id, hash)?.info)
     }
 
-    /// The pins of a cache, or those of one name. The logs decide, since the store's copy lags behind
-    /// them, and for long if the disk is full. Blocks.
+    /// Returns the pins of a cache, or those of one name. The cluster's logs take precedence, since the store's copy
+    /// lags behind them, for a long time if the disk is full. Blocks on the disk.
     pub(crate) fn pins(&self, cache: &Cache, name: Option<&str>) -> Result<Vec<Pin>, StoreError> {
         let cluster = self.cluster.get();
         let logged = cluster.and_then(|cluster| cluster.owners.retention.logged_pins(cache, name));
@@ -322,7 +321,7 @@ impl Services {
         }
     }
 
-    /// A path from the store, or else from the cluster's directory.
+    /// Looks a path up in the store, and then in the cluster's directory.
     fn info(&self, cache: &Cache, hash: &StorePathHash) -> Result<Option<PathInfo>, StoreError> {
         let here = self.local.store.path(&cache.name, hash)?;
         Ok(here

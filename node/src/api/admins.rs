@@ -1,14 +1,14 @@
-//! Administrators, the rights of members, and backups.
+//! Admin API types for changing administrators and the rights of members, and for backing a cluster up.
 //!
 //! ```text
-//! PUT    peers/{node}/admin                    -> RightsReply
-//! DELETE peers/{node}/admin                    -> RightsReply
-//! PATCH  peers/{node}/rights   RightsChange    -> RightsReply
-//! POST   cluster/redeem        JoinRequest     -> RedeemReply
-//! GET    cluster/backup                        -> BackupText
-//! POST   cluster/backup        Nothing         -> Nothing       the backup was saved
-//! POST   cluster/restore       BackupText      -> RestoreReply
-//! POST   cluster/refound       RefoundRequest  -> RefoundReply
+//! PUT    peers/{node}/admin                   -> RightsReply
+//! DELETE peers/{node}/admin                   -> RightsReply
+//! PATCH  peers/{node}/rights   RightsChange   -> RightsReply
+//! POST   cluster/redeem        JoinRequest    -> RedeemReply
+//! GET    cluster/backup                       -> BackupText
+//! POST   cluster/backup        EmptyBody      -> EmptyBody     the backup was saved
+//! POST   cluster/restore       BackupText     -> RestoreReply
+//! POST   cluster/refound       RefoundRequest -> RefoundReply
 //! ```
 
 use attic_p2p::membership::backup::Backup;
@@ -46,7 +46,7 @@ pub struct RightsReply {
     /// Whether it gets no signing keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_key: bool,
-    /// Whether the member has yet to take the change up.
+    /// Whether the member has not applied the change yet.
     pub pending: bool,
     /// Patterns that match no cache.
     pub unknown_caches: Vec<String>,
@@ -57,11 +57,11 @@ pub struct RightsReply {
 /// The effect of a ticket on a node that is a member already.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RedeemReply {
-    /// Whether the node has got the ticket's rights in place of others.
+    /// Whether the ticket's rights have replaced the node's previous ones.
     pub changed: bool,
-    /// Set if the node's rights still differ from the ticket's.
+    /// Why the node's rights still differ from the ticket's, if they do.
     pub ignored_because: Option<String>,
-    /// The caches that were renamed by a join whose end no client has seen.
+    /// The caches that an earlier join renamed, if no client has received that join's result.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renamed: Vec<RenamedCache>,
     /// The empty caches that such a join has replaced.
@@ -88,7 +88,7 @@ impl BackupText {
     }
 }
 
-/// This node is an administrator now.
+/// The result of restoring a backup, which makes this node an administrator.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RestoreReply {
     /// The cluster's display name.
@@ -97,7 +97,7 @@ pub struct RestoreReply {
     pub renamed: Vec<RenamedCache>,
 }
 
-/// Moves all caches into a new cluster.
+/// A request to move all caches into a new cluster with new keys, as after a theft of the cluster key.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RefoundRequest {
@@ -117,6 +117,6 @@ pub struct RefoundReply {
     pub caches: Vec<CacheName>,
     /// Paths that were carried over.
     pub paths: u64,
-    /// Paths that were not.
+    /// Paths that could not be carried over.
     pub lost: u64,
 }

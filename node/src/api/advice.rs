@@ -1,7 +1,7 @@
-//! Words the commands in a remedy for the shell in which they are typed.
+//! Rewrites the commands in a hint so that the user can paste them: adds `sudo` and the options that select the node.
 //!
-//! Make a command with [`Shell::command`]. A message that is made elsewhere, as by the node, marks
-//! its commands with backticks for [`Shell::fit`]:
+//! [`ShellContext::command`] builds one command. A message that is written elsewhere, such as on the node, puts its
+//! commands in backticks, and [`ShellContext::adapt_commands`] rewrites them:
 //!
 //! - `attic-node …` is for this machine, and for the node that the message is about.
 //! - `sudo attic-node …` is for another machine, or for a service. It gets none of this shell's options.
@@ -11,13 +11,13 @@ use crate::api::insight::Problem;
 /// How a user runs the program, and reaches one node with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shell {
-    /// The node.
+    /// Where the node runs.
     pub place: Place,
     /// The options that select the node, each after a space.
     pub options: String,
     /// The words that run the program as root.
     pub root_program: String,
-    /// Like `options`, for root, who has another home and other variables.
+    /// Like `options`, but for root, whose home directory and environment differ.
     pub root_options: String,
 }
 
@@ -35,7 +35,7 @@ pub enum Place {
 }
 
 impl Shell {
-    /// A shell that needs no options.
+    /// Creates a context in which commands need no options.
     pub fn new(place: Place) -> Shell {
         Shell {
             place,
@@ -52,7 +52,7 @@ impl Shell {
         } else {
             (PROGRAM, &self.options)
         };
-        // All after `--` belongs to another program.
+        // Everything after `--` belongs to another program.
         let (own, foreign) = arguments.split_at(arguments.find(" -- ").unwrap_or(arguments.len()));
         let own = match &self.place {
             _ if names_node(own) || !takes_node(own) => None,
@@ -66,7 +66,7 @@ impl Shell {
         }
     }
 
-    /// `text` with the commands in backticks as they are typed here.
+    /// Returns `text` with each command in backticks rewritten for this shell.
     pub fn fit(&self, text: &str) -> String {
         let mut spans: Vec<String> = text.split('`').map(str::to_owned).collect();
         for span in spans.iter_mut().skip(1) {
@@ -82,7 +82,7 @@ impl Shell {
         spans.join("`")
     }
 
-    /// Applies [`Shell::fit`] to the texts of each problem.
+    /// Applies [`ShellContext::adapt_commands`] to the detail and the hint of each problem.
     pub fn fit_problems(&self, problems: &mut [Problem]) {
         for problem in problems {
             problem.detail = self.fit(&problem.detail);
@@ -97,7 +97,7 @@ impl Shell {
     }
 }
 
-/// `None` if the command cannot name a login.
+/// Inserts the login's `name:` before the cache argument. Returns `None` if the command cannot name a login.
 fn with_login(arguments: &str, name: &str) -> Option<String> {
     if ["cache list", "doctor"].contains(&arguments) {
         return Some(format!("{arguments} {name}:"));
@@ -114,7 +114,7 @@ fn takes_node(arguments: &str) -> bool {
     !is_any(arguments, MACHINE_COMMANDS) && !is_any(arguments, ["ci finish", "login"])
 }
 
-/// True of a command that was fitted before, too.
+/// Whether the arguments already select a node, as those of a command that was adapted before do.
 fn names_node(arguments: &str) -> bool {
     [
         "--config",
@@ -139,9 +139,9 @@ fn is_any<const N: usize>(arguments: &str, commands: [&str; N]) -> bool {
 }
 
 const PROGRAM: &str = "attic-node";
-/// These change the machine, whichever node the user talks to.
+/// These subcommands change the machine, whichever node the user talks to.
 const MACHINE_COMMANDS: [&str; 4] = ["build-once off", "build-once on", "install", "uninstall"];
-/// These need the admin token. `exec` is left out, as it would build as root; its error names the
+/// These subcommands need the admin token. `exec` is left out, because it would build as root; its error names the
 /// token that it needs.
 const ADMIN_COMMANDS: [&str; 35] = [
     "admin",
@@ -180,7 +180,7 @@ const ADMIN_COMMANDS: [&str; 35] = [
     "token revoke",
     "verify",
 ];
-/// The first argument of these is a cache.
+/// The first argument of these subcommands is a cache.
 const CACHE_COMMANDS: [&str; 25] = [
     "cache configure",
     "cache create",

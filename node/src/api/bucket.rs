@@ -1,4 +1,5 @@
-//! The bucket that nodes of a cluster share.
+//! Admin API types for the cluster's S3 bucket: its status, its garbage collection, and the check of its server.
+//! A path is *durable* once it is in the bucket. Only *keepers*, the members with that role, write there.
 
 use attic_store::{CacheName, StorePathHash};
 use serde::{Deserialize, Serialize};
@@ -27,16 +28,16 @@ pub struct BucketView {
     /// This node's pushes that wait until it meets a member, since only keepers write the bucket.
     #[serde(default)]
     pub waiting_for_member: u64,
-    /// Whether the bucket was emptied or replaced, and is not known to be whole again.
+    /// Whether the bucket was emptied or replaced, and is not known to be complete again.
     #[serde(default)]
     pub lacks_objects: bool,
-    /// Paths that were durable, and that the bucket lacks. They count as waiting too.
+    /// Paths that were durable, and are now missing from the bucket. They count as waiting too.
     #[serde(default)]
     pub missing: u64,
     /// The names of the first few of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_paths: Vec<String>,
-    /// Whether it lacks objects, and this node has never seen the cluster's in it.
+    /// Whether objects are missing and this node has never seen the cluster's objects there: it may be another bucket.
     #[serde(default)]
     pub is_other: bool,
     /// Records of paths that this node made durable since the start.
@@ -78,7 +79,7 @@ pub struct BucketRequests {
     pub throttled: u64,
 }
 
-/// Waits until paths are durable.
+/// A request to wait until paths are in the bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DurableRequest {
@@ -90,14 +91,13 @@ pub struct DurableRequest {
     pub timeout_seconds: u64,
 }
 
-/// Most paths of a [`DurableRequest`].
+/// Most paths of a [`DurableWaitRequest`].
 pub const DURABLE_PATHS_MAX: usize = 1000;
 
-/// Result of a [`DurableRequest`].
+/// Result of a [`DurableWaitRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurableReply {
-    /// Paths not yet durable. Includes uploaded paths while the bucket lacks the key to their
-    /// cache.
+    /// Paths not yet durable. Includes uploaded paths while the key to their cache is missing from the bucket.
     pub left: Vec<StorePathHash>,
     /// Why this node cannot make them durable, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,7 +123,7 @@ pub struct Packs {
     pub bytes: u64,
 }
 
-/// Result of a [`CollectRequest`].
+/// Result of a [`BucketGcRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectReply {
     /// Whether this was a dry run.
@@ -153,9 +153,9 @@ pub struct CollectReply {
     /// Paths uploaded again because the bucket lost their packs.
     #[serde(default)]
     pub healed: u64,
-    /// Reasons that prevented condemning packs, if any.
+    /// The reasons why this run did not mark packs for deletion, if any.
     pub stops: Vec<String>,
-    /// See [`BucketCheck::keeps_versions`].
+    /// See [`BucketCheckReport::keeps_versions`].
     #[serde(default)]
     pub keeps_versions: bool,
     /// How long it took.
@@ -169,7 +169,7 @@ pub struct BucketCheck {
     pub name: String,
     /// Whether all required guarantees hold.
     pub holds: bool,
-    /// Whether the server answered every request.
+    /// Whether the server responded to every request.
     #[serde(default)]
     pub answered: bool,
     /// The individual checks.

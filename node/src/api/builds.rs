@@ -1,8 +1,8 @@
-//! Building once: what the build hook of this machine's Nix and its node tell each other.
+//! Messages between Nix's build hook and its node, with which `build-once` keeps members from repeating a build.
 //!
 //! ```text
-//! POST builds/advice    BuildRequest  -> BuildAdvice
-//! POST builds/report    HookReport    -> [Offer]       the awaited builds that have finished
+//! POST builds/advice    BuildAdviceRequest -> BuildAdvice
+//! POST builds/report    BuildHookReport    -> [BuildOffer]  the awaited builds that have finished
 //! ```
 
 use attic_store::{CacheName, StorePath};
@@ -14,7 +14,7 @@ use crate::api::path_filter::PathFilter;
 /// Names a build: its output paths, in the order of the derivation.
 pub type Outputs = Vec<StorePath>;
 
-/// The output that people know a build by: `out`, which adds nothing to the name.
+/// Returns the output with the shortest name. That is `out`, by which people know a build.
 pub fn main_output(outputs: &[StorePath]) -> Option<&StorePath> {
     outputs.iter().min_by_key(|path| path.name().len())
 }
@@ -44,25 +44,25 @@ impl NixCommand {
     }
 }
 
-/// Nix is ready to build a derivation.
+/// The hook's request for advice when Nix is ready to build a derivation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildRequest {
-    /// The Nix process that asks.
+    /// The Nix process that wants to build.
     pub command: NixCommand,
     /// The build.
     pub outputs: Outputs,
     /// Whether it starts at once if the advice is to build.
     pub would_start: bool,
-    /// As in a [`HookReport`], which Nix's next question would have to wait for.
+    /// The events since the last [`BuildHookReport`]. A separate report would delay Nix's next request.
     #[serde(default)]
     pub events: Vec<(Outputs, BuildEvent)>,
 }
 
-/// The answer to a [`BuildRequest`].
+/// The response to a [`BuildAdviceRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "advice", rename_all = "snake_case")]
 pub enum BuildAdvice {
-    /// Nobody will deliver it.
+    /// No member will deliver the outputs, so Nix should build them.
     Build,
     /// A member is building it.
     Wait(Builder),
@@ -92,7 +92,7 @@ pub struct Offer {
     pub seconds_left: u64,
 }
 
-/// Sent several times a second. A claim that is not renewed by one ends after three seconds.
+/// The hook's report, sent several times a second. A claim on a build ends three seconds after its last report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HookReport {
     /// The Nix process whose hook reports.
@@ -113,7 +113,7 @@ pub enum BuildEvent {
     Ended,
     /// The outputs are in the store.
     Fetched,
-    /// They did not arrive.
+    /// The fetch of the outputs failed.
     NotFetched,
 }
 

@@ -1,4 +1,4 @@
-//! Caches, their settings and their signing keys.
+//! Admin API types for caches, their settings and their signing keys.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::yes;
 
-/// One cache and its settings. Never holds a secret.
+/// One cache and its settings. It never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheView {
     /// The cache's name: the first segment of its URLs.
@@ -22,7 +22,7 @@ pub struct CacheView {
     pub public_key: String,
     /// Keys from before a rotation or import, newest first. Still valid for verification.
     pub old_public_keys: Vec<String>,
-    /// Keys that have ended, in the list of all caches. No client may trust them any more.
+    /// Retired keys, which no client may trust any more. They are filled in only in the list of all caches.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended_keys: Vec<String>,
     /// Clients leave out paths that carry a valid signature of one of these keys.
@@ -42,7 +42,7 @@ pub struct CacheView {
     /// The shared cache's original name, if that name is taken on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founded_as: Option<CacheName>,
-    /// In the response to [`CacheCreate`]: why the cache stayed local although the node is in a
+    /// In the response to [`CacheCreateRequest`]: why the cache stayed local although the node is in a
     /// cluster and the request did not ask for a local cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unshared_because: Option<String>,
@@ -152,7 +152,7 @@ pub struct CachePatch {
 pub struct KeyImport {
     /// The key. `Debug` does not show it.
     pub secret_key: String,
-    /// See [`KeyRotate::keep_old_seconds`].
+    /// See [`KeyRotateRequest::keep_old_seconds`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_old_seconds: Option<u64>,
 }
@@ -163,7 +163,7 @@ pub struct KeyImport {
 pub struct KeyRetire {
     /// The public key, or its name.
     pub key: String,
-    /// Also if paths that only it has signed cannot be fetched, and so vanish.
+    /// Retire the key even if paths that only it has signed cannot be fetched for re-signing, and so are lost.
     #[serde(default)]
     pub force: bool,
 }

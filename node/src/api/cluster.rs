@@ -1,13 +1,13 @@
 //! Admin API types for the node's cluster.
 //!
 //! ```text
-//! GET    cluster                          -> ClusterView    404 in none
-//! POST   cluster/init      ClusterInit    -> ClusterCreated    201
-//! POST   cluster/invites   InviteRequest  -> InviteReply    201
-//! POST   cluster/join      JoinRequest    -> JoinReply
-//! POST   cluster/leave     LeaveRequest   -> LeaveReply
-//! GET    peers                            -> [PeerView]     empty in none
-//! POST   peers/{node}/revoke  Nothing     -> RevokeReply
+//! GET    cluster                              -> ClusterView       404 outside a cluster
+//! POST   cluster/init      ClusterInitRequest -> ClusterInitReply  201
+//! POST   cluster/invites   InviteRequest      -> InviteReply       201
+//! POST   cluster/join      JoinRequest        -> JoinReply
+//! POST   cluster/leave     LeaveRequest       -> LeaveReply
+//! GET    peers                                -> [PeerView]        empty outside a cluster
+//! POST   peers/{node}/revoke  EmptyBody       -> RevokeReply
 //! ```
 //!
 //! Names that an [`ErrorBody`](super::ErrorBody) carries here, besides the general ones:
@@ -16,15 +16,15 @@
 //! |---|---|---|
 //! | 400 | `BadTicket` | no ticket, a damaged one, or one of a newer version |
 //! | 403 | `NotIssuer` | this node is no administrator |
-//! | 403 | `NotAdmitted` | a member answered and refused; the message has the reason |
-//! | 403 | `Revoked` | a member answered and refused: this node is out of the cluster for good |
+//! | 403 | `NotAdmitted` | a member replied and refused; the message has the reason |
+//! | 403 | `Revoked` | a member replied and refused: this node is out of the cluster for good |
 //! | 404 | `NoCluster` | this node is in no cluster |
 //! | 404 | `NoSuchPeer` | no member of the cluster has this id |
 //! | 409 | `InCluster` | this node is in a cluster already |
 //! | 409 | `HoldsClusterKey` | to leave might delete the last copy of the cluster key |
 //! | 410 | `TicketExpired` | the ticket has expired |
 //! | 410 | `TicketUsedUp` | the ticket admitted as many nodes as it may |
-//! | 504 | `NobodyReached` | no member answered; the message lists the addresses tried |
+//! | 504 | `NobodyReached` | no member replied; the message lists the addresses tried |
 //!
 //! These routes never report which member holds a path; paths are listed per cache.
 
@@ -60,7 +60,7 @@ pub struct ClusterInit {
     pub name: Option<String>,
 }
 
-/// The cluster that [`ClusterInit`] created.
+/// The cluster that [`ClusterInitRequest`] created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterCreated {
     /// The cluster's permanent id.
@@ -74,7 +74,7 @@ pub struct ClusterCreated {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InviteRequest {
-    /// The role granted to the ticket's holder.
+    /// The role that a node gets by joining with the ticket.
     pub role: Role,
     /// Caches it may read, as name patterns with `*`; at most [`PATTERNS_MAX`].
     pub read: Vec<String>,
@@ -113,7 +113,7 @@ pub struct JoinRequest {
     /// Whether the node leaves again soon, like that of a CI job. It then promises to keep nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub temporary: bool,
-    /// The only cache that the node will use, besides `pull`. The join then waits for the key of no other.
+    /// The only cache that the node will use, besides `pull`. If set, the join waits for no other cache's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheName>,
     /// Further caches that it will read.
@@ -127,7 +127,7 @@ impl Debug for JoinRequest {
     }
 }
 
-/// The cluster a ticket is for, even if the ticket is expired or used up, or the cluster is gone.
+/// Returns the cluster that a ticket is for, even if the ticket is expired or used up, or the cluster is gone.
 pub fn ticket_cluster(text: &str) -> Result<ClusterId, String> {
     let ticket = text.trim().parse::<Ticket>();
     let cluster = ticket.map(|ticket| ticket.genesis().cluster_id());
@@ -184,8 +184,8 @@ pub struct JoinReply {
     pub admitted_by: NodeId,
     /// Its caches that this node may read, ordered by name.
     pub caches: Vec<JoinedCache>,
-    /// Non-empty local caches renamed because a cluster cache has their name. Also caches of the
-    /// cluster that get back the name which a local cache had before this node left.
+    /// Non-empty local caches that were renamed because a cluster cache has their name. Also lists cluster caches
+    /// that got their own name back, which a local cache had taken before this node left.
     pub renamed: Vec<RenamedCache>,
     /// Empty local caches that a cluster cache replaced.
     pub dropped: Vec<CacheName>,
@@ -198,7 +198,7 @@ pub struct JoinReply {
     pub incomplete: bool,
 }
 
-/// What [`JoinReply::incomplete`] means to a user.
+/// The message that explains [`JoinReply::incomplete`] to a user.
 pub const JOIN_INCOMPLETE: &str = "this node was admitted, but no member sends the rest of the cluster's logs, so it lacks \
     the cluster's caches: check the network, and run this command again";
 
@@ -252,7 +252,7 @@ pub struct LeaveReply {
     /// Build logs that no member has taken over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub logs_only_here: u64,
-    /// If paths are only here: the names of the connected members with `mesh.copies = "own"`.
+    /// If `only_here` is not 0: the names of the connected members with `mesh.copies = "own"`, which take no copies.
     #[serde(default, skip_serializing_if = "is_default")]
     pub take_no_copies: Vec<String>,
 }
@@ -293,7 +293,7 @@ pub struct ClusterView {
     /// Multiaddrs at which other nodes reach this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// The default port for members, if it was taken and this node has chosen another.
+    /// The default port for members, if another process had it and this node has chosen a different one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_port: Option<u16>,
     /// Caches that this node may read, ordered by name.
@@ -321,7 +321,7 @@ pub struct ClusterCache {
     pub public: bool,
     /// Whether this node may write it.
     pub writable: bool,
-    /// Whether other members sign for it when it does.
+    /// Whether this node gets no signing key, so that other members sign its pushes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_key: bool,
     /// Members that may read it, this node included.
@@ -374,28 +374,28 @@ pub struct ClusterStatus {
     /// The paths that no second member keeps or is fetching, and no bucket or upstream has.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_with_one_copy: u64,
-    /// Whether a member with `mesh.copies = "all"` keeps each of those for which no copy is under way.
+    /// Whether each single-copy path that is not being copied is on a member with `mesh.copies = "all"`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub one_copy_is_on_server: bool,
-    /// Why no more copies are being made of some.
+    /// Why copying is stuck for some paths, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies_lack_because: Option<CopiesLack>,
-    /// For how many seconds their number has not fallen.
+    /// For how many seconds `paths_lacking_copies` has not fallen.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies_stalled_seconds: u64,
     /// Paths that this member does not keep, although `mesh.copies` is "all".
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_not_kept: u64,
-    /// The pushed ones among them for which it has no room.
+    /// The pushed paths among `paths_not_kept` for which this member has no space.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_without_room: u64,
-    /// Paths that it keeps, whose record the cluster has lost, and that it may not announce.
+    /// Paths that this member keeps and may not announce, and whose record the cluster has lost.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unrecorded_paths: u64,
     /// On an administrator: the paths of the cluster that have no copy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub without_copy: LostPaths,
-    /// Whether it is nearly full, and the members that have room may not write.
+    /// Whether this member is nearly full and cannot hand paths over, because the members with space may only read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub handover_lacks_writer: bool,
     /// Whether the membership goes on after the certificate has expired.
@@ -464,7 +464,7 @@ pub struct RevokeReply {
     /// Caches that it created, and whose keys no other node can replace.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<CacheName>,
-    /// Whether there are other members, and none has the revocation yet.
+    /// Whether there are other members, and none of them has received the revocation yet.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unheard: bool,
     /// The paths that have no copy now.
@@ -472,7 +472,7 @@ pub struct RevokeReply {
     pub without_copy: LostPaths,
 }
 
-/// The paths that no member has, on or off, and that neither the bucket nor an upstream has.
+/// The paths that no member has, whether online or not, and that neither the bucket nor an upstream has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostPaths {
     /// Their number.
@@ -509,10 +509,10 @@ pub struct PeerView {
     /// The side that opened the connection; absent if not connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direction: Option<Direction>,
-    /// How this node reaches it; absent if it is away for all that this node knows.
+    /// How this node reaches the peer; absent if the peer is offline as far as this node knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<Route>,
-    /// The id of its relay, or of a peer that sees it while it is out of reach.
+    /// The id of the peer's relay, or of a member that is connected to the peer while this node cannot reach it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
     /// The name of that member, or else its id.
@@ -535,7 +535,7 @@ pub struct PeerView {
     /// Whether it is an administrator.
     #[serde(default)]
     pub admin: bool,
-    /// Whether it has yet to take up wider rights.
+    /// Whether the peer was granted wider rights and has not applied them yet.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pending: bool,
     /// Whether it is this node, which only `peers?all=true` lists.
@@ -569,7 +569,7 @@ pub struct PeerView {
     /// Whether the peer's log exceeds this node's `mesh.log-max`. The excess is ignored.
     #[serde(default, skip_serializing_if = "is_default")]
     pub log_too_long: bool,
-    /// Whether the peer is the node of a CI job, which keeps no paths and may vanish without a word.
+    /// Whether the peer is the node of a CI job, which keeps no paths and may vanish without notice.
     #[serde(default, skip_serializing_if = "is_default")]
     pub temporary: bool,
     /// Whether it offers paths of its Nix store to this node now.
@@ -589,18 +589,18 @@ pub struct PeerView {
     pub state: PeerState,
     /// When the peer's certificate expires.
     pub certificate_expires: u64,
-    /// Its own word on its health. Only with `peers?verdicts=true` on an administrator, and if it has answered.
+    /// The peer's own health report, if it has replied. Only with `peers?verdicts=true` on an administrator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verdict: Option<HealthVerdict>,
 }
 
 impl PeerView {
-    /// Whether it is away only because it is not needed. An older node says so only in the reason.
+    /// Whether the peer is disconnected only because it is not needed. An older node says so only in the reason.
     pub fn is_dialed_on_demand(&self) -> bool {
         self.not_dialed || self.state == PeerState::not_dialed()
     }
 
-    /// The route in words.
+    /// Describes the route for a user.
     pub fn route_text(&self) -> Option<String> {
         let via = self.via_name.as_deref().unwrap_or("a member");
         Some(match self.route? {
@@ -611,7 +611,7 @@ impl PeerView {
     }
 }
 
-/// The way to another member.
+/// How this node reaches another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Route {
@@ -619,7 +619,7 @@ pub enum Route {
     Direct,
     /// Through another member.
     Relayed,
-    /// There is none, although a peer is connected to it.
+    /// This node has no route, although another member is connected to it.
     OutOfReach,
 }
 
@@ -650,7 +650,7 @@ pub enum PeerState {
 }
 
 impl PeerState {
-    /// The state of a member of a large cluster that may well be on, but is not needed.
+    /// The state of a member of a large cluster that may be online, but is dialed only when it is needed.
     pub fn not_dialed() -> PeerState {
         PeerState::Away {
             reason: Some("dialed only when needed".to_owned()),
@@ -688,7 +688,7 @@ pub enum Role {
     Keeper,
 }
 
-/// Whether a member of this version knows neither administrators nor lasting certificates.
+/// Whether this is version 0.1.0, which supports neither administrators nor lasting certificates.
 pub fn is_first_version(version: Option<&str>) -> bool {
     version == Some("0.1.0")
 }

@@ -1,8 +1,8 @@
-//! Where a path is, for `doctor PATH`.
+//! Admin API types with which `doctor PATH` explains where a store path is, and why it is or is not served.
 //!
 //! ```text
-//! GET caches/{name}/diagnosis/{hash}  -> Diagnosis  needs the right to pull
-//! GET caches/{name}/namesakes/{path}  -> [Namesake] the same; the newest first
+//! GET caches/{name}/diagnosis/{hash} -> PathDiagnosis   needs the right to pull
+//! GET caches/{name}/namesakes/{path} -> [SameNamePath]  the same; the newest first
 //! ```
 
 use attic_store::narinfo::PathInfo;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::own_builds::OwnBuilds;
 use crate::api::pushers::PusherView;
 
-/// The places of a path, as far as the node and the connected members know them.
+/// The locations of a path, as far as the node and the connected members know them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Diagnosis {
     /// Set if the node would serve it now.
@@ -21,7 +21,7 @@ pub struct Diagnosis {
     /// The absent holders that are running, each with the reason why it cannot send paths.
     #[serde(default)]
     pub unreachable_holders: Vec<String>,
-    /// The members that store it and are connected, but do not answer.
+    /// The members that store it and are connected, but do not reply.
     #[serde(default)]
     pub silent_holders: Vec<String>,
     /// Set if the bucket has it: the other members that would read it from there for this node.
@@ -32,7 +32,7 @@ pub struct Diagnosis {
     /// Whether the retention period has removed it. `None` if it was not removed, and from older nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<bool>,
-    /// Whether that was a quarantine.
+    /// Whether the removal was a quarantine.
     #[serde(default)]
     pub quarantined: bool,
     /// Whether this machine's Nix store offers the path.
@@ -42,9 +42,9 @@ pub struct Diagnosis {
     pub packages_only: bool,
     /// The offer of each connected member, by its name.
     pub stores: Vec<(String, StoreOffer)>,
-    /// The members that could not be asked.
+    /// The members that could not be queried.
     pub unasked: Vec<String>,
-    /// Set if the path, or one that it needs, is not with the team yet. `?brief=true` leaves it out.
+    /// Set if the path, or one that it needs, is not safe without this machine yet. `?brief=true` leaves it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_here: Option<OwnBuilds>,
 }
@@ -65,22 +65,22 @@ pub struct Served {
     /// The first two members that pushed it. Empty if that is unknown, or it was not pushed.
     #[serde(default)]
     pub pushers: Vec<PusherView>,
-    /// Whether the first of them is the node that answers.
+    /// Whether the first pusher is the responding node.
     #[serde(default)]
     pub was_pushed_here_first: bool,
-    /// The URL of the public cache that would deliver the path now, in place of the members.
+    /// The URL of the public cache that would deliver the path now, instead of the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_to: Option<String>,
-    /// A sentence on the other source that the path has beside the members.
+    /// A sentence for the user about the path's alternative source: the public cache, or the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_source: Option<String>,
-    /// In its place, why the cache that has signed the path is no such source now.
+    /// Set instead of `other_source`: why the public cache that has signed the path cannot deliver it now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_source_fault: Option<String>,
 }
 
 impl Served {
-    /// A path of which only the source and the narinfo are known.
+    /// Describes a path of which only the source and the narinfo are known.
     pub fn new(from: &str, info: PathInfo) -> Served {
         Served {
             from: from.to_owned(),

@@ -1,6 +1,6 @@
-//! A refused or failed operation.
+//! [`Failure`], the error that every operation of the service returns, and that becomes an HTTP error response.
 //!
-//! The caller gets a stable name and one line; causes and file paths go to the log.
+//! The client gets a stable name and one line; causes and file paths go only to the log.
 
 use std::error::Error;
 use std::fmt::{Display, Formatter, Result as FmtResult};
@@ -17,7 +17,7 @@ use crate::sys::log::{chain, io_causes};
 pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
     pub(crate) message: String,
-    /// For the log only.
+    /// The underlying error, which is logged and never sent to the client.
     cause: Option<Box<dyn Error + Send + Sync>>,
 }
 
@@ -64,7 +64,7 @@ impl Failure {
         )
     }
 
-    /// Out of space: under the size cap if `cap` is given, else on the disk.
+    /// Reports that the size cap is reached if `cap` is given, and else that the disk is full.
     pub(crate) fn no_space(cap: Option<u64>, cause: impl Error + Send + Sync + 'static) -> Failure {
         let (kind, message) = match cap {
             Some(cap) => (

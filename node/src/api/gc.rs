@@ -1,4 +1,4 @@
-//! Garbage collection and expiry.
+//! Admin API types for garbage collection, and for the expiry of unused paths.
 
 use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub struct GcRequest {
     pub dry_run: bool,
     /// Rewrite every pack that holds garbage, not only those that are worth it.
     pub full: bool,
-    /// See [`CollectRequest::force`](bucket::CollectRequest::force).
+    /// See [`BucketGcRequest::force`](bucket::BucketGcRequest::force).
     pub force: bool,
 }
 
@@ -35,7 +35,7 @@ pub struct GcReply {
     pub evicted_paths: u64,
     /// NARs that no path names any more.
     pub dropped_nars: u64,
-    /// Packs removed whole.
+    /// Packs that were deleted entirely.
     pub deleted_packs: u64,
     /// Packs whose live part was copied into a new one.
     pub rewritten_packs: u64,
@@ -103,7 +103,7 @@ pub struct BucketGcStatus {
     pub failed: Option<GcFailure>,
 }
 
-/// A collection.
+/// A finished garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRun<Reply> {
     /// When it ended.

@@ -1,4 +1,4 @@
-//! How a node is doing: its problems, and the work that it has saved.
+//! API types for a node's health: its current problems, and the builds and downloads that it has saved.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,14 +23,14 @@ pub struct Problem {
 pub enum Severity {
     /// Something fails until a person acts.
     Error,
-    /// The cache works with less than it should have.
+    /// The cache works, but is degraded.
     Warning,
-    /// Part of everyday life, like a closed laptop.
+    /// A normal event that is worth knowing, such as a closed laptop.
     Notice,
 }
 
 impl Severity {
-    /// A problem of this severity.
+    /// Creates a problem of this severity.
     pub fn of(
         self,
         title: impl Into<String>,
@@ -46,7 +46,7 @@ impl Severity {
     }
 }
 
-/// The work that a node has spared Nix. Each fetch of a whole path counts once.
+/// The builds and downloads that Nix has avoided by fetching from a node. Each complete fetch counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Savings {
@@ -73,7 +73,7 @@ impl Savings {
     }
 }
 
-/// A member's own report to an administrator.
+/// A member's report on its own health, which it sends to an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthVerdict {
@@ -81,7 +81,7 @@ pub struct HealthVerdict {
     pub problems: Vec<Problem>,
     /// The work that it has saved.
     pub savings: Savings,
-    /// As in [`Status`](super::Status).
+    /// As in [`NodeStatus`](super::NodeStatus).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_builds: Option<OwnBuilds>,
 }

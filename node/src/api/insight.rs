@@ -1,15 +1,15 @@
-//! The node as people see it: in the web page, `status` and `doctor`.
+//! API types of the read-only routes with which the web page, `status` and `doctor` inspect a node and its paths.
 //!
 //! ```text
-//! GET  about?clock=<bool>             -> About         needs no token
-//! POST caches/{name}/sample           -> StorePath     for readers of the cache
-//! GET  caches/{name}/search?q=<text>  -> Matches       needs the right to pull; pages with `after`
-//! GET  caches/{name}/paths/{hash}     -> PathReport    needs the right to pull
-//! GET  caches/{name}/lifetimes        -> Lifetimes     needs the right to pull
-//! GET  pushes                         -> [RecentPush]  of the caches that the token may pull
-//! GET  traffic                        -> [SentInHour]  the last 24 hours, oldest first
-//! GET  gc/next                        -> GcReply       a dry run on this node's disk
-//! GET  progress                       -> Progress      of `verify`, `cluster/join` or `cluster/rebuild`
+//! GET  about?clock=<bool>             -> NodeDescription    needs no token
+//! POST caches/{name}/sample           -> StorePath          for readers of the cache
+//! GET  caches/{name}/search?q=<text>  -> SearchResults      needs the right to pull; pages with `after`
+//! GET  caches/{name}/paths/{hash}     -> PathReport         needs the right to pull
+//! GET  caches/{name}/lifetimes        -> LifetimeTable      needs the right to pull
+//! GET  pushes                         -> [RecentPush]       of the caches that the token may pull
+//! GET  traffic                        -> [HourlyTraffic]    the last 24 hours, oldest first
+//! GET  gc/next                        -> GcReply            a dry run on this node's disk
+//! GET  progress                       -> OperationProgress  of `verify`, `cluster/join` or `cluster/rebuild`
 //! ```
 
 use std::collections::{BTreeSet, HashMap};
@@ -24,7 +24,7 @@ use crate::api::paths::Copies;
 use crate::api::pushers::PusherView;
 use crate::api::rights::Rights;
 
-/// The node, as far as the caller may know it.
+/// A description of the node, limited to what the caller may see.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct About {
     /// The version of the program.
@@ -49,7 +49,7 @@ pub struct About {
     pub cluster: Option<String>,
     /// The caches that the caller may read.
     pub caches: Vec<ReadableCache>,
-    /// The worst comes first. Only the admin gets details.
+    /// The current problems, worst first. Only the admin gets their details.
     pub problems: Vec<Problem>,
 }
 
@@ -84,11 +84,11 @@ pub struct SentBytes {
 /// The paths of a cache on this node, by the reason why they are here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReasons {
-    /// They were pushed to this node.
+    /// Paths that were pushed to this node.
     pub pushed: PathTotals,
-    /// Nix has fetched them through it.
+    /// Paths that Nix has fetched through this node.
     pub fetched: PathTotals,
-    /// It has promised the other members to keep them.
+    /// Paths that this node has promised the other members to keep.
     pub copies: PathTotals,
     /// Whether the figures are scaled up from a sample, as in a very large cache.
     pub is_estimate: bool,
@@ -99,10 +99,11 @@ pub struct UsageReasons {
 pub struct PathTotals {
     /// Their number.
     pub paths: u64,
-    /// Nothing is deduplicated.
+    /// The sum of their lengths, without deduplication.
     pub file_bytes: u64,
 }
 
+/// The bytes sent to clients in one hour.
 #[derive(Serialize)]
 pub(crate) struct SentInHour {
     /// When the hour began.
@@ -110,7 +111,7 @@ pub(crate) struct SentInHour {
     pub(crate) sent: SentBytes,
 }
 
-/// The state of long work.
+/// The progress of a long operation, such as a verification or a join.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Progress {
     /// The present step; empty while nothing runs.
@@ -121,15 +122,17 @@ pub struct Progress {
     pub total: u64,
 }
 
+/// A store path with the size of its NAR.
 #[derive(Serialize)]
 pub(crate) struct SizedPath {
     pub(crate) path: StorePath,
     pub(crate) nar_size: u64,
-    /// Whether the cache lacks it, and this machine's Nix store offers it to the cache's readers.
+    /// Whether the path is missing from the cache, and this machine's Nix store offers it to the cache's readers.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) from_nix_store: bool,
 }
 
+/// One page of the paths that match a search.
 #[derive(Serialize)]
 pub(crate) struct Matches {
     pub(crate) paths: Vec<SizedPath>,
@@ -138,6 +141,7 @@ pub(crate) struct Matches {
     pub(crate) next: Option<StorePathHash>,
 }
 
+/// Everything that the web page shows about one path.
 #[derive(Serialize)]
 pub(crate) struct PathReport {
     #[serde(flatten)]
@@ -153,7 +157,7 @@ pub(crate) struct PathReport {
     pub(crate) facts: PathFacts,
 }
 
-/// The part of a path's report that says who has it, why it is kept, and when it goes.
+/// The part of a path's report that says who stores it, why it is kept, and when it expires.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathFacts {
     /// Who has it.
@@ -178,29 +182,29 @@ pub struct Lifetime {
     /// The names of the pins of other paths whose closure has it.
     pub referrer_pins: BTreeSet<String>,
     /// Its last push or read on any member, in seconds since 1970. Members announce a read as the end
-    /// of its hour, which may be in the future. Older nodes do not tell.
+    /// of its hour, which may be in the future. Older nodes omit this field.
     #[serde(default)]
     pub last_used_at: Option<u64>,
     /// When it expires.
     pub expiry: Expiry,
 }
 
-/// The figures of a [`Lifetime`], for a listing.
+/// The figures of a [`PathLifetime`], for a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifetimeSummary {
-    /// See [`Lifetime::reference_count`].
+    /// See [`PathLifetime::reference_count`].
     pub reference_count: u64,
-    /// See [`Lifetime::last_used_at`].
+    /// See [`PathLifetime::last_used_at`].
     pub last_used_at: Option<u64>,
-    /// See [`Lifetime::expiry`].
+    /// See [`PathLifetime::expiry`].
     pub expiry: Expiry,
 }
 
-/// The answer to `GET caches/{name}/lifetimes`.
+/// The response to `GET caches/{name}/lifetimes`.
 pub type Lifetimes = HashMap<StorePathHash, LifetimeSummary>;
 
 impl Lifetime {
-    /// Leaves out the names.
+    /// Returns the figures, without the names of referrers and pins.
     pub fn summary(&self) -> LifetimeSummary {
         LifetimeSummary {
             reference_count: self.reference_count,
@@ -210,7 +214,7 @@ impl Lifetime {
     }
 }
 
-/// When a path expires if nobody uses it, or a path that keeps it.
+/// When a path expires, unless it or a path that refers to it is used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "when", rename_all = "snake_case")]
 pub enum Expiry {
@@ -218,24 +222,25 @@ pub enum Expiry {
     Never,
     /// It is in the closure of a pin.
     Pinned,
-    /// With the first collection after a time.
+    /// It expires in the first collection after this time.
     After {
         /// In seconds since 1970.
         at: u64,
     },
-    /// So many paths need it that only some were looked at.
+    /// A lower bound: so many paths need it that only some of them were examined.
     NotBefore {
         /// In seconds since 1970.
         at: u64,
     },
 }
 
+/// One of the latest pushes, for the web page.
 #[derive(Serialize)]
 pub(crate) struct RecentPush {
     #[serde(flatten)]
     pub(crate) path: SizedPath,
     pub(crate) cache: CacheName,
-    /// When the path, or the news of it, reached this node.
+    /// When the path, or its announcement, reached this node.
     pub(crate) at: u64,
     pub(crate) pushed_by: Option<PusherView>,
 }

@@ -15,7 +15,7 @@ use thiserror::Error;
 #[serde(try_from = "String")]
 pub struct NamePattern(String);
 
-/// The text matches no name, or begins with the hash of a path.
+/// The error for a pattern that can match no name, or that begins with the hash of a path.
 #[derive(Debug, Error)]
 #[error(
     "it can match no path: wanted one name without /nix/store/ and hash, of letters, digits, +-._?= and *; a pattern is no regular expression"
@@ -23,7 +23,7 @@ pub struct NamePattern(String);
 pub struct NamePatternError;
 
 impl NamePattern {
-    /// `Some` if it was probably written as a regular expression.
+    /// Returns a suggested correction if the pattern was probably written as a regular expression.
     pub fn regex_like(&self) -> Option<RegexLike> {
         RegexLike::find(&self.0)
     }
@@ -34,7 +34,7 @@ impl NamePattern {
     }
 }
 
-/// A pattern that was probably written as a regular expression. It stays valid, since it may be meant.
+/// A pattern that was probably written as a regular expression. It stays valid, since it may be intended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegexLike {
     written: String,
@@ -43,7 +43,7 @@ pub struct RegexLike {
 }
 
 impl RegexLike {
-    /// `None` for a plain pattern. In `*.tar.*`, `app.tar.*` and `python3.*` the dot is part of a name.
+    /// Returns `None` for a plain pattern. In `*.tar.*`, `app.tar.*` and `python3.*` the dot is part of a name.
     pub fn find(pattern: &str) -> Option<RegexLike> {
         let mut meant = pattern
             .trim_start_matches('^')

@@ -1,10 +1,11 @@
-//! Whether a node's builds are with the team: the bucket has them, or a server has promised to keep them.
+//! Reports the builds that would be lost with this machine. A build is safe, or *with the team*, once the bucket has it
+//! or a server has promised to keep it.
 //!
 //! A *server* is a member with `mesh.copies = "all"`. Where a cache has none, and on a server itself, any
 //! other member will do.
 //!
 //! ```text
-//! POST push/copies  CopiesQuery -> OwnBuilds  409 if no copy can ever be made
+//! POST push/copies  ReplicationQuery -> UnreplicatedBuilds  409 if no copy can ever be made
 //! ```
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
 
-/// The queued and pushed paths that are not with the team. Of other builds, the node knows nothing.
+/// Counts the queued and pushed paths that are not with the team. The node does not know of other builds.
 ///
 /// Paths that an upstream has, excluded paths and caches that are not shared do not count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,22 +34,22 @@ pub struct OwnBuilds {
     pub because: String,
     /// The number of paths that another member keeps, but no server. They do not count as only here.
     pub not_on_server_paths: u64,
-    /// The servers that lack them, by name.
+    /// The servers that do not have these paths yet, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, ServerState>,
 }
 
-/// Why a server lacks paths, from the most hopeful reason.
+/// Why a server does not have some paths yet. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServerState {
-    /// It is on, and has not refused them.
+    /// The server is online, and has not refused the paths.
     Copying,
-    /// It has no room for them.
+    /// The server has no space for the paths.
     Full,
-    /// It is out of reach, or paused.
+    /// The server is unreachable, or paused.
     Off,
-    /// A reason of a later version.
+    /// A state that only a later version knows.
     #[serde(other)]
     Other,
 }
@@ -61,30 +62,30 @@ pub enum OnlyHere {
     Queued,
     /// It is private or quarantined, or needs such a path.
     HeldBack,
-    /// No member with the cache's key is on.
+    /// No member with the cache's signing key is online.
     NoSigner,
     /// A member or the bucket is getting it.
     Copying,
-    /// No member that takes copies is on.
+    /// No member that takes copies is online.
     NobodyOn,
     /// The members that take copies are full.
     NoRoom,
     /// It has too many references to be announced.
     Unannounceable,
-    /// A path that was asked about is not in the cache at all.
+    /// A queried path is not in the cache at all.
     Absent,
-    /// A reason of a later version.
+    /// A reason that only a later version knows.
     #[serde(other)]
     Other,
 }
 
-/// Asks which pushed paths are not with the team.
+/// A request to find out which pushed paths are not with the team.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopiesQuery {
     /// The cache.
     pub cache: CacheName,
-    /// At most [`PLAN_PATHS_MAX`](super::PLAN_PATHS_MAX). What they need from the cache counts too.
-    /// `None` means all that was pushed to the node.
+    /// At most [`PLAN_PATHS_MAX`](super::PLAN_PATHS_MAX) paths. Their references in the cache count too.
+    /// `None` means all paths that were pushed to the node.
     pub paths: Option<Vec<StorePathHash>>,
 }
 
@@ -95,13 +96,13 @@ impl OwnBuilds {
             .saturating_add(self.not_on_server_paths)
     }
 
-    /// Whether a wait for copies goes on: a path is only here, or a server is getting one.
+    /// Whether a client should keep waiting for copies: a path is only here, or a server is copying one.
     pub fn is_worth_waiting(&self) -> bool {
         let mut states = self.servers.values();
         self.only_here_paths > 0 || states.any(|state| *state == ServerState::Copying)
     }
 
-    /// Adds the answer about other paths.
+    /// Adds the counts for another set of paths.
     pub fn merge(&mut self, more: OwnBuilds) {
         let mut bytes = more.only_here_bytes;
         for (reason, paths) in more.reasons {
@@ -114,13 +115,13 @@ impl OwnBuilds {
         }
     }
 
-    /// A server that is getting some paths and refuses others counts as copying.
+    /// Records a server's state. A server that is copying some paths and refuses others counts as copying.
     pub(crate) fn add_server(&mut self, name: String, state: ServerState) {
         let known = self.servers.entry(name).or_insert(state);
         *known = state.min(*known);
     }
 
-    /// For a caller who may not learn of members.
+    /// Replaces the servers' names, for a caller that may not learn about members.
     pub(crate) fn hide_names(&mut self) {
         for state in std::mem::take(&mut self.servers).into_values() {
             self.add_server("the server".to_owned(), state);

@@ -1,5 +1,5 @@
-//! Decides which paths a push leaves out: those of an upstream, and those that a [`PathFilter`]
-//! excludes. The pusher, build-once and `doctor` all ask here. Pure.
+//! Decides which paths a push leaves out: those that an upstream has, and those that a [`PathFilter`] excludes.
+//! The pusher, `build-once` and `doctor` all use this module, which does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::api::caches::CacheView;
 use crate::api::name_pattern::NamePattern;
 use crate::api::push::PushSession;
 
-/// `--exclude` and `--size-max`.
+/// The options `--exclude` and `--size-max` of a push.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathFilter {
     /// The names that are not pushed.
@@ -19,7 +19,7 @@ pub struct PathFilter {
     pub size_max: Option<u64>,
 }
 
-/// The file in which a worker tells the node what becomes of the paths in its queue.
+/// The file in which the push queue's worker tells the node where and how it pushes the queued paths.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueTarget {
     /// The cache that it pushes to.
@@ -43,7 +43,7 @@ pub enum Match {
 /// Why a path is left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exclusion {
-    /// The matching path that it needs; `None` if it matches itself.
+    /// The matching path that the excluded path needs; `None` if the excluded path itself matches.
     pub needs: Option<StorePath>,
     /// Why that path matches.
     pub cause: Match,
@@ -52,7 +52,7 @@ pub struct Exclusion {
 /// Where the readers of a cache can get a path before it is pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Availability {
-    /// They cannot.
+    /// The readers cannot get it.
     Nowhere,
     /// The node has it in the cache.
     Node,
@@ -73,7 +73,7 @@ impl PathFilter {
         self.exclude.iter().find(|pattern| pattern.matches(path))
     }
 
-    /// Why the filter matches this path, whatever it needs.
+    /// Returns why the filter matches this path itself. Its references are not considered.
     pub fn find_match(&self, info: &PathInfo) -> Option<Match> {
         if let Some(pattern) = self.pattern_for(&info.path) {
             return Some(Match::Name(pattern.clone()));
@@ -81,10 +81,10 @@ impl PathFilter {
         (info.nar_size > self.size_max?).then_some(Match::Size(info.nar_size))
     }
 
-    /// The paths of a closure that match, and all that need one of them.
+    /// Returns the paths of a closure that match, and all paths that need one of them.
     ///
-    /// A match that readers can get already leaves no gap, and keeps no other path out. Otherwise one
-    /// large compiler from cache.nixos.org would exclude most builds.
+    /// A matching path that readers can already get leaves no gap in the closure, so it excludes no other path.
+    /// Otherwise one large compiler from cache.nixos.org would exclude most builds.
     pub fn left_out<'a>(
         &self,
         closure: impl IntoIterator<Item = (&'a PathInfo, Availability)>,
@@ -133,15 +133,14 @@ impl PathFilter {
 /// The keys whose paths are not pushed to a cache, since Nix can fetch them from an upstream.
 #[derive(Clone, Debug, Default)]
 pub struct UpstreamKeys {
-    /// Their signatures must verify.
+    /// The fully known keys. A signature by one of them counts only if it verifies.
     pub keys: TrustedKeys,
-    /// Of these keys only the names are known.
+    /// The keys that are known only by name, whose signatures cannot be verified.
     names: Vec<String>,
 }
 
 impl UpstreamKeys {
-    /// From [`CacheView::skip_signed_by`] and [`CacheView::upstream_key_names`]. Malformed keys are
-    /// ignored.
+    /// Parses [`CacheView::skip_signed_by`] and [`CacheView::upstream_key_names`]. Malformed keys are ignored.
     pub fn new(keys: &[String], names: &[String]) -> UpstreamKeys {
         UpstreamKeys {
             keys: parse_keys(keys).collect(),
@@ -149,7 +148,7 @@ impl UpstreamKeys {
         }
     }
 
-    /// Those in force for a cache.
+    /// Returns the keys whose paths are skipped for a cache: none if it has `cache_everything`.
     pub fn of(cache: &CacheView) -> UpstreamKeys {
         if cache.cache_everything {
             return UpstreamKeys::default();
@@ -157,12 +156,12 @@ impl UpstreamKeys {
         UpstreamKeys::all_of(cache)
     }
 
-    /// Those of a cache, even if it takes their paths too.
+    /// Returns all upstream keys of a cache, even if it has `cache_everything`.
     pub fn all_of(cache: &CacheView) -> UpstreamKeys {
         UpstreamKeys::new(&cache.skip_signed_by, &cache.upstream_key_names)
     }
 
-    /// The keys by which the inputs of a push are judged: those of its cache, and the node's public ones.
+    /// Returns the keys for evaluating the inputs of a push: the cache's upstream keys, and the node's public ones.
     pub fn for_inputs(session: &PushSession) -> UpstreamKeys {
         UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names)
             .with_public(parse_keys(&session.public_upstream_keys))

@@ -1,4 +1,4 @@
-//! The paths of a cache: lists and removals.
+//! Admin API types for listing and removing the paths of a cache.
 
 use std::collections::BTreeMap;
 
@@ -24,14 +24,14 @@ pub struct AtticNars {
 pub struct PathPage {
     /// At most the requested number, and at most [`PATHS_PAGE_MAX`].
     pub paths: Vec<PathView>,
-    /// In place of `paths`, if the request has [`PageField::Names`], which older nodes ignore.
+    /// Set instead of `paths` if the request has [`PageField::Names`], which older nodes ignore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<StorePath>,
     /// The `after=` value for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<StorePathHash>,
     /// The number of paths in the page's range that only other members or the bucket store. Absent
-    /// unless the request has [`Elsewhere`], which older nodes ignore.
+    /// unless the request has [`RemotePathMode`], which older nodes ignore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub elsewhere: Option<u64>,
 }
@@ -40,9 +40,9 @@ pub struct PathPage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Elsewhere {
-    /// It counts them.
+    /// The page only counts them.
     Count,
-    /// It lists them too, and gives every path its [`Copies`].
+    /// The page lists them too, and gives every path its [`PathCopies`].
     List,
 }
 
@@ -67,22 +67,22 @@ pub struct PathView {
     /// The member or CI job that pushed it first; `None` if that is unknown.
     #[serde(default)]
     pub pushed_by: Option<pushers::PusherView>,
-    /// Only with [`Elsewhere::List`].
+    /// Only with [`RemotePathMode::List`].
     #[serde(flatten)]
     pub copies: Option<Copies>,
 }
 
-/// The places that store a path.
+/// Where a path is stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
-    /// Whether this node does.
+    /// Whether this node stores it.
     pub here: bool,
-    /// The names of the other members that do, connected or not.
+    /// The names of the other members that store it, connected or not.
     pub holders: Vec<String>,
     /// The holders that are off, or out of this node's reach.
     #[serde(default)]
     pub holders_off: Vec<String>,
-    /// Whether the bucket does.
+    /// Whether the bucket stores it.
     pub durable: bool,
 }
 
@@ -132,11 +132,11 @@ pub struct PushedByReply {
 /// with it, is in exactly one list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoveReply {
-    /// Gone from the cache.
+    /// The paths that are gone from the cache.
     pub removed: Vec<StorePath>,
-    /// Were not in the cache.
+    /// The requested paths that were not in the cache.
     pub absent: Vec<StorePathHash>,
-    /// Whether those are quarantined all the same. Older nodes do nothing about them.
+    /// Whether the absent paths are quarantined too. Older nodes do nothing about them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub absent_quarantined: bool,
     /// Kept, because they belong to the closure of a pin.
@@ -147,7 +147,7 @@ pub struct RemoveReply {
     /// A few of the remaining paths that refer to a removed one. Empty for a caller that may not pull.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needed_by: Vec<StorePath>,
-    /// Whether there are other members, and none has the removal yet.
+    /// Whether there are other members, and none of them has received the removal yet.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unheard: bool,
 }
@@ -157,7 +157,7 @@ pub struct RemoveReply {
 pub struct PinnedPath {
     /// The path.
     pub path: StorePath,
-    /// Name of one pin whose closure holds it. Empty if the caller may not see that pin.
+    /// The name of one pin whose closure contains it. Empty if the caller may not see that pin.
     pub pin: String,
 }
 

@@ -1,4 +1,4 @@
-//! Pins, which keep the closure of a path.
+//! Admin API types for pins. A pin is a name for a path, and protects its closure from expiry and eviction.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ pub struct PinView {
     pub keep: u32,
     /// When it was set.
     pub created_at: u64,
-    /// See [`PinPut::publish`].
+    /// See [`PinPutRequest::publish`].
     #[serde(default)]
     pub published: bool,
 }

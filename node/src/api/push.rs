@@ -1,4 +1,5 @@
-//! The steps of a push: plan, session and commit. Their binary bodies are in `wire.rs`.
+//! The JSON messages of a push: the client sends a plan, uploads the missing chunks in a session, and commits the
+//! paths. The binary bodies are in `wire.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +66,7 @@ pub struct PushSession {
     /// The session to push in. Absent when nothing is missing: then there is nothing to end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<SessionGrant>,
-    /// Paths the cache lacks or holds with another NAR, in the order of the plan.
+    /// Paths that are missing from the cache, or that it has with another NAR, in the order of the plan.
     pub missing: Vec<StorePathHash>,
     /// Missing paths that were once removed or quarantined. An import leaves them out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -77,7 +78,7 @@ pub struct PushSession {
     /// When they were quarantined, as far as that is known.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub quarantined_at: BTreeMap<StorePathHash, u64>,
-    /// Whether they have the very contents that were quarantined, as far as that is known.
+    /// For each quarantined path, whether the planned NAR is the one that was quarantined, if that is known.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub quarantined_contents: BTreeMap<StorePathHash, bool>,
     /// Missing paths that the cluster's cache has with the same contents.
@@ -117,13 +118,13 @@ pub struct PushSession {
     /// missing path is larger.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room: Option<u64>,
-    /// Why the node cannot make more room, with the remedy, if that is not just its size cap.
+    /// Why the node cannot free more space, with a hint, if the cause is not just its size cap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_because: Option<String>,
     /// NAR bytes left under the cache's quota, if any, for all missing paths together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_left: Option<u64>,
-    /// Whether this push could make private paths public. A [`PrivateQuery`] finds them.
+    /// Whether this push could make private paths public. A [`PrivatePathsQuery`] finds them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_private: bool,
     /// Whether the cache is private.
@@ -138,7 +139,7 @@ pub struct PushSession {
     /// The paths of the plan that no other member and no bucket has yet. Empty if no copies are wanted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only_here: Vec<StorePathHash>,
-    /// The other paths of the plan that are not with the team, since no server has them yet.
+    /// The other paths of the plan that no server (a member with `mesh.copies = "all"`) has yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_on_server: Vec<StorePathHash>,
     /// Whether build logs and realisations stay on this node, since it may not write the cache.
@@ -155,38 +156,38 @@ pub struct PushUses {
     pub paths: Vec<StorePathHash>,
 }
 
-/// Asks which paths come from a private cache, and are not public yet.
+/// A request to find the paths that come from a private cache, and are not public yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrivateQuery {
     /// Destination of the push.
     pub cache: CacheName,
     /// The paths with the signatures that the client's Nix has; at most [`PLAN_PATHS_MAX`].
     pub paths: Vec<PathInfo>,
-    /// Whether the client takes a [`PrivateReply::Report`]. An older node ignores this.
+    /// Whether the client takes a [`PrivatePathsReply::Report`]. An older node ignores this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report_unknown: bool,
-    /// The keys that the client's Nix trusts, which tell the tenants' caches that it uses. Without
-    /// them, the node goes by the Nix of its own machine.
+    /// The keys that the client's Nix trusts, which show the tenants' caches that it uses. Without
+    /// them, the node uses the keys that the Nix of its own machine trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted_keys: Option<Vec<PublicKey>>,
 }
 
-/// The answer to a [`PrivateQuery`].
+/// The response to a [`PrivatePathsQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum PrivateReply {
     /// The paths that are private, or may be.
     Paths(Vec<StorePathHash>),
-    /// Tells the two apart.
+    /// A report that separates the private paths from those that may be private.
     Report(PrivateReport),
 }
 
-/// The paths of a [`PrivateQuery`] that are not known to be public, in order.
+/// The paths of a [`PrivatePathsQuery`] that are not known to be public, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrivateReport {
-    /// They come from a private cache.
+    /// The paths that come from a private cache.
     pub private: Vec<StorePathHash>,
-    /// Neither the node nor a member that is on can tell.
+    /// The paths that neither the node nor an online member can classify.
     pub unknown: Vec<StorePathHash>,
     /// The private paths that a private cache has now.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -238,7 +239,7 @@ pub struct CommitPath {
     pub listed: u32,
     /// How many of the chunk ids that follow belong to it, after the listed ones, in NAR order.
     pub chunks: u32,
-    /// Possession proof (64 hexadecimal digits, see [`wire::Possession`](super::wire::Possession)) over the chunks which
+    /// The 64 hexadecimal digits of a [`PossessionHasher`](super::wire::PossessionHasher) over the chunks which
     /// this session did not upload; absent when it uploaded all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
@@ -278,9 +279,9 @@ pub enum CommitOutcome {
         #[serde(default, skip_serializing_if = "is_default")]
         untold: bool,
     },
-    /// The store lacks chunks: send these and commit again.
+    /// Chunks are missing from the store: the client must send these and commit again.
     MissingChunks {
-        /// Positions in this path's chunk list. Empty if only a reference in the same commit lacks some.
+        /// Indexes into this path's chunk list. Empty if only a reference in the same commit has missing chunks.
         missing: Vec<u32>,
     },
     /// Refused; sending it again changes nothing.

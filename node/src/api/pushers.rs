@@ -1,4 +1,4 @@
-//! The members that have pushed a path, and the paths that a member has pushed.
+//! API types that say which members have pushed a path, and which paths a member has pushed.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub struct PusherView {
     /// The member's id.
     #[serde(with = "text")]
     pub node: NodeId,
-    /// Its name for itself, which nobody checks.
+    /// The member's self-reported name, which is not verified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// Whether it was the node of a CI job.
@@ -40,23 +40,23 @@ pub struct Namesake {
     pub pushed_by: Option<PusherView>,
 }
 
-/// The paths of a cache in which one member has or may have had a part.
+/// The paths of a cache that one member has pushed, or may have pushed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct MemberPushes {
-    /// It has pushed these, and no other member has pushed the same contents.
+    /// Paths that the member has pushed, and that no other member has pushed with the same contents.
     pub pushed: Vec<StorePath>,
-    /// It has pushed these, and so has another member.
+    /// Paths that both this member and another have pushed.
     pub also_pushed_by_others: Vec<StorePath>,
-    /// Only its own word says that another member has pushed these.
+    /// Paths that another member has pushed, according to this member's records only.
     pub attributed_to_others: Vec<StorePath>,
-    /// No record says who has pushed these.
+    /// Paths whose pusher no record names.
     pub unknown_origin: Vec<StorePath>,
     /// Whether there are other members and none was reached, so that they may know of more pushes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub may_be_incomplete: bool,
 }
 
-/// A node that a name or the beginning of an id may mean.
+/// A candidate for resolving a node name or an id prefix that a user has typed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KnownNode {
     /// Its id.

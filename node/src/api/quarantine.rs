@@ -1,4 +1,5 @@
-//! A path's quarantine, for whoever is about to publish the path or a build from it.
+//! Describes a path's quarantine, a removal that automatic pushes must not undo, to code that is about to publish the
+//! path or something built from it.
 
 use attic_p2p::record::NarTag;
 use attic_store::StorePathHash;
@@ -9,12 +10,12 @@ use crate::api::push::PushSession;
 #[derive(Clone, Copy, Debug)]
 pub struct Quarantine {
     pub(crate) at: Option<u64>,
-    /// Whether it is about the contents that this machine has.
+    /// Whether the quarantined NAR is the one that this machine has.
     pub(crate) is_of_these_contents: Option<bool>,
 }
 
 impl Quarantine {
-    /// For a path among [`PushSession::quarantined`].
+    /// Reads the quarantine of a path that is listed in [`PushPlanReply::quarantined`].
     pub fn of(reply: &PushSession, hash: &StorePathHash) -> Quarantine {
         Quarantine {
             at: reply.quarantined_at.get(hash).copied(),
@@ -23,7 +24,7 @@ impl Quarantine {
     }
 }
 
-/// Whether `nar` is among the quarantined builds of a path, each with its time. `None` if none is known.
+/// Whether `nar` is among a path's quarantined versions, each given with its time. `None` if none is known.
 pub(crate) fn has_quarantined_contents<T>(builds: &[(T, NarTag)], nar: NarTag) -> Option<bool> {
     if builds.is_empty() {
         return None;

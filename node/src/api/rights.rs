@@ -1,4 +1,4 @@
-//! Per-cache rights of a token, in attic's claim format. Pure.
+//! The rights that a token grants on each cache, and their encoding in attic's JWT claim.
 
 use std::fmt::{Formatter, Result as FmtResult};
 
@@ -141,7 +141,7 @@ impl CacheRights {
         entry.map_or(Rights::default(), |(_, rights)| *rights)
     }
 
-    /// The same without any right but to read. Empty entries stay, since they hide later ones.
+    /// Returns a copy that grants only reading. Empty entries stay, because they hide later ones.
     pub fn only_pull(&self) -> CacheRights {
         let mut narrowed = self.clone();
         for (_, rights) in &mut narrowed.0 {

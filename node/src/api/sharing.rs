@@ -1,12 +1,12 @@
-//! Sharing the machine's Nix store.
+//! Admin API types for sharing this machine's Nix store, which lets other members fetch paths straight from it.
 //!
 //! ```text
-//! GET  nix-store                     -> SharingStatus
-//! POST nix-store        ShareChange  -> SharingStatus
-//! GET  nix-store/paths               -> [StorePath]    those that are offered, or would be (?builds=BOOL)
-//! GET  nix-store/missing             -> [MissingReference]
-//! POST nix-store/private  [hash]     -> 204            paths of this store that go to a private cache; also for guests
-//! POST queue/reservations  Reservations -> 204         also for guests
+//! GET  nix-store                             -> SharingStatus
+//! POST nix-store        ShareChange          -> SharingStatus
+//! GET  nix-store/paths                       -> [StorePath]         those that are offered, or would be (?builds=BOOL)
+//! GET  nix-store/missing                     -> [MissingReference]
+//! POST nix-store/private  [hash]             -> 204                 paths that go to a private cache; also for guests
+//! POST queue/reservations  BuildReservations -> 204                 also for guests
 //! ```
 
 use attic_store::StorePath;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::diagnosis::StoreOffer;
 
-/// Both directions of sharing. Bytes are those of plain NARs, in all runs of the node.
+/// What this node offers to members and takes from them. Byte counts are of plain NARs, over all runs of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharingStatus {
     /// This machine's store.
@@ -22,11 +22,11 @@ pub struct SharingStatus {
     pub offer: OfferStatus,
     /// Connected members that offer paths to this node.
     pub sources: u64,
-    /// Memory that their filters take.
+    /// The memory taken by the filters that describe those members' paths.
     pub filter_bytes: u64,
-    /// Sent to members from this machine's store.
+    /// Bytes sent to members from this machine's store.
     pub served_bytes: u64,
-    /// Taken from the stores of members instead of the internet.
+    /// Bytes taken from the stores of members instead of the internet.
     pub taken_bytes: u64,
     /// Chunks of pushes and downloads that this machine's store supplied.
     pub reused_bytes: u64,
@@ -38,18 +38,18 @@ pub struct OfferStatus {
     /// Whether it is shared.
     #[serde(flatten)]
     pub state: ShareState,
-    /// The pause that is in force. It spares the machine even if its store is not shared.
+    /// The current pause, which reduces the load on the machine even if its store is not shared.
     #[serde(default)]
     pub pause: Option<ShareState>,
     /// Paths that are offered now.
     pub paths: u64,
     /// Paths whose files do not have their NarHash.
     pub damaged: Vec<StorePath>,
-    /// The reason why neither database nor daemon list its paths.
+    /// Why neither Nix's database nor its daemon can list the store's paths.
     pub unreadable: Option<String>,
     /// Whether the Nix daemon refuses the node's user.
     pub shut_out: bool,
-    /// Whether local builds are shared too; `None` if the owner was not asked yet.
+    /// Whether local builds are shared too; `None` if the operator was not asked yet.
     #[serde(default)]
     pub builds: Option<bool>,
     /// Why the node could not sign local builds.
@@ -64,7 +64,7 @@ impl OfferStatus {
     }
 }
 
-/// Builds of an `exec` for a private cache, which the service is not to push.
+/// Reserves the builds of an `exec` for a private cache, so that the service does not push them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservations {
     /// A number that this `exec` has chosen.
@@ -90,7 +90,7 @@ pub struct MissingReference {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum ShareState {
-    /// Not shared, and the owner was not asked yet.
+    /// Not shared, and the operator was not asked yet.
     #[default]
     Undecided,
     /// Not shared.
@@ -106,7 +106,7 @@ pub enum ShareState {
     PausedByHook,
 }
 
-/// A change that outlasts restarts.
+/// A change to the sharing of the Nix store. It outlasts restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShareChange {
@@ -114,7 +114,7 @@ pub enum ShareChange {
     Share(bool),
     /// Includes local builds, or leaves them out.
     Builds(bool),
-    /// Spares this machine for a while.
+    /// Pauses sharing, to reduce the load on this machine.
     Pause {
         /// `None` means until it is resumed.
         seconds: Option<u64>,

@@ -1,4 +1,4 @@
-//! The status of a running node.
+//! The response to `GET status`: the state, counters and problems of a running node.
 
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
@@ -61,7 +61,7 @@ pub struct Status {
     /// Sharing of Nix stores.
     #[serde(default)]
     pub nix_store: sharing::SharingStatus,
-    /// Builds that members share the work of.
+    /// The state of `build-once`, with which members avoid repeating each other's builds.
     #[serde(default)]
     pub builds: builds::BuildsStatus,
     /// The time of the next garbage collection.
@@ -73,7 +73,7 @@ pub struct Status {
     /// The work that this node has spared its clients lately; `None` from an older node.
     #[serde(default)]
     pub savings: Option<health::Savings>,
-    /// Whether this node's builds are with the team; `None` if it pushes none, or no copies are wanted.
+    /// The builds that would be lost with this machine; `None` if the node pushes none, or needs no copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_builds: Option<own_builds::OwnBuilds>,
     /// The builds that were dropped from the queue in the last seven days.

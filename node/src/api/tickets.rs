@@ -1,8 +1,8 @@
 //! Admin API types for the tickets that are in circulation.
 //!
 //! ```text
-//! GET    cluster/tickets                       -> [TicketView]
-//! POST   cluster/tickets/revoke  TicketRevoke  -> TicketRevoked    404 `NoSuchTicket` for an unknown id
+//! GET    cluster/tickets                             -> [TicketView]
+//! POST   cluster/tickets/revoke  TicketRevokeRequest -> TicketRevokeReply  404 `NoSuchTicket` for an unknown id
 //! ```
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
@@ -25,14 +25,14 @@ pub struct TicketView {
     pub uses_left: Option<u32>,
     /// The role that it gives.
     pub role: Role,
-    /// Patterns of the caches that its holder may read.
+    /// Patterns of the caches that a node which joins with it may read.
     pub read: Vec<String>,
-    /// Patterns of the caches that its holder may write.
+    /// Patterns of the caches that such a node may write.
     pub write: Vec<String>,
-    /// Whether its holder gets no signing keys.
+    /// Whether such a node gets no signing keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_key: bool,
-    /// Its last second.
+    /// The last second in which it is valid.
     pub expires: u64,
     /// Whether it admits nobody any more.
     pub withdrawn: bool,
@@ -60,11 +60,11 @@ pub struct TicketRevoked {
     /// The ticket.
     #[serde(with = "text")]
     pub id: NodeId,
-    /// The members that may still admit its holders.
+    /// The members that may still admit nodes with this ticket.
     pub unheeding: Vec<Unheeding>,
 }
 
-/// A member that does not know of a withdrawal yet, or cannot follow it.
+/// A member that does not know of a ticket's withdrawal yet, or is too old to apply it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unheeding {
     /// Its id.

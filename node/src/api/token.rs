@@ -14,7 +14,7 @@ pub use crate::api::rights::{CacheRights, Rights};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenCreate {
-    /// Human-readable name of the holder; tokens can be revoked by subject.
+    /// A human-readable name for the token's user; tokens can be revoked by subject.
     pub subject: String,
     /// Lifetime in seconds.
     pub validity_seconds: u64,
@@ -32,7 +32,7 @@ pub struct TokenCreated {
     pub view: TokenView,
 }
 
-/// A token that may only pull, and ends with the one that asked for it.
+/// A token that may only pull, and that becomes invalid with the token from which it was derived.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct TokenDerived {
     /// The bearer token.
@@ -44,7 +44,7 @@ pub struct TokenDerived {
 pub struct TokenView {
     /// The token's id.
     pub id: TokenId,
-    /// The holder's name.
+    /// The name of the token's user.
     pub subject: String,
     /// Seconds since 1970.
     pub issued_at: u64,
@@ -92,7 +92,7 @@ pub struct TokenReport {
     /// Why the token is refused; absent if valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused_because: Option<String>,
-    /// The holder's name.
+    /// The name of the token's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     /// Seconds since 1970; never, if absent.

@@ -1,4 +1,4 @@
-//! The space that the store and each cache take.
+//! Admin API types for the disk space that the node's store and each cache take.
 
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};

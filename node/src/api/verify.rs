@@ -1,4 +1,4 @@
-//! Verification of the stored data.
+//! Admin API types for `verify`, which re-hashes the stored data and can repair it.
 
 use attic_store::NarHash;
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub struct VerifyReply {
     pub damaged_nars: u64,
     /// The first [`DAMAGED_LISTED_MAX`] damaged NARs.
     pub damaged: Vec<DamagedNar>,
-    /// NARs that were damaged and are whole again.
+    /// NARs that were damaged and are intact again.
     pub healed_nars: u64,
     /// How long it took.
     pub millis: u64,

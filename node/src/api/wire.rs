@@ -1,6 +1,6 @@
 //! Binary bodies of the push API: pure encoders and decoders, the same on both ends.
 //!
-//! | request | body | answer |
+//! | request | body | response |
 //! |---|---|---|
 //! | `missing` | chunk ids, 32 bytes each, or [`ChunkProof`]s, as the session's grant requires; at most [`IDS_MAX`] | bitmap, bit *i* of byte *i/8* (least significant first) is 1 when chunk *i* must be sent |
 //! | `chunks` | records, each a [`ChunkHeader`] and its frame | JSON |
@@ -81,9 +81,9 @@ pub fn parse_ids(body: &[u8]) -> Result<Vec<ChunkId>, WireError> {
     Ok(ids.iter().map(|id| ChunkId::from_bytes(*id)).collect())
 }
 
-/// A chunk that a client asks about, with the proof that it has the chunk's bytes.
+/// A chunk that a client queries, with the proof that the client has the chunk's bytes.
 ///
-/// A client pushing with a token must hold a chunk to find out that the node has it: ids are not
+/// A client pushing with a token must have a chunk to find out that the node has it: ids are not
 /// secret, and the chunk may belong to a cache the token cannot read. The node computes the proof
 /// over its own copy, and reports the chunk missing if it has no copy or the proofs differ.
 ///
@@ -126,14 +126,14 @@ pub fn parse_proofs(body: &[u8]) -> Result<Vec<ChunkProof>, WireError> {
     Ok(proofs.iter().map(read).collect())
 }
 
-/// The answer to a `missing` request: bit *i* is `missing[i]`.
+/// Encodes the response to a `missing` request: bit *i* is `missing[i]`.
 pub fn bitmap(missing: &[bool]) -> Vec<u8> {
     let push = |byte: u8, bit: &bool| byte << 1 | u8::from(*bit);
     let byte = |bits: &[bool]| bits.iter().rfold(0, push);
     missing.chunks(8).map(byte).collect()
 }
 
-/// Reads the answer to a `missing` request about `count` chunks.
+/// Reads the response to a `missing` request about `count` chunks.
 pub fn parse_bitmap(bytes: &[u8], count: usize) -> Result<Vec<bool>, WireError> {
     if bytes.len() != count.div_ceil(8) {
         return Err(WireError::BitmapLength(bytes.len(), count));
@@ -180,7 +180,7 @@ pub fn parse_commit(body: &[u8]) -> Result<(CommitRequest, Vec<Vec<ChunkId>>), W
     Ok((request, lists))
 }
 
-/// Proof that a client holds the bytes of chunks it did not upload.
+/// Computes the proof that a client has the bytes of chunks that it did not upload.
 ///
 /// BLAKE3 keyed with the session's challenge over the plain bytes, in NAR order, of every chunk
 /// that this session did not upload; a chunk that occurs twice counts twice. Knowing a hash is

@@ -1,4 +1,4 @@
-//! Reads the files of `auth.token-keys`. One that cannot be read is tried again until it can.
+//! Reads the keys that verify tokens from the files in `auth.token-keys`, and retries the unreadable files.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// Adds the keys of the configured files to a set.
+/// A worker that adds the key of each configured file to `keys`, and sleeps once it has read them all.
 #[derive(Clone)]
 pub(crate) struct KeyFileReader {
     pub(crate) keys: Arc<RwLock<TokenKeys>>,
@@ -58,7 +58,7 @@ impl Worker for KeyFileReader {
     }
 }
 
-/// Blocks on the disk. The error names the file and the cause.
+/// Reads the key in `file` into `keys`. Blocks on the disk. The error names the file and the cause.
 pub(crate) fn add_key(
     keys: &RwLock<TokenKeys>,
     config: &AuthConfig,

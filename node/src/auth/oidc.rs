@@ -145,7 +145,7 @@ impl Provider {
             return Ok(key);
         }
         if since.is_none_or(|since| since > FETCH_PAUSE) {
-            // A key that was withdrawn must not outlive a failure.
+            // The old keys go first, so that a withdrawn key does not stay valid if the fetch fails.
             keys.set.clear();
             // Set even if the fetch fails, so callers cannot trigger unlimited fetches.
             keys.fetched_at = Some(Instant::now());
@@ -207,7 +207,7 @@ fn claim_matches(claims: &Map<String, Value>, name: &str, pattern: &str) -> bool
     }
 }
 
-/// Asymmetric only: a published key cannot be a shared secret.
+/// Only asymmetric algorithms are accepted, because a published key cannot be a shared secret.
 const ALGORITHMS: &[Algorithm] = &[
     Algorithm::RS256,
     Algorithm::RS384,

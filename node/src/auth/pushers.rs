@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::clock::unix_now;
 
-/// Blocks on the disk.
+/// The files that list the paths which each token subject has pushed. All methods block on the disk.
 pub(crate) struct Pushers {
     /// The single file used by earlier versions. Shard names derive from it.
     pub(crate) file: PathBuf,
-    /// One writer at a time.
+    /// Held while a file is appended to or rotated.
     writing: Mutex<()>,
     /// The last result sent to a peer, with its subject and cache, as peers fetch it in pages.
     /// Locked while serving a peer, because scanning the files is CPU-heavy.
@@ -31,7 +31,7 @@ pub(crate) struct Pushers {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pushed {
     pub(crate) paths: BTreeSet<StorePathHash>,
-    /// Older entries may have been lost to rotation.
+    /// Whether older entries may have been lost to rotation.
     pub(crate) is_cut: bool,
 }
 
@@ -54,7 +54,7 @@ impl Pushers {
         }
     }
 
-    /// Records that `by` pushed these paths. A system crash may lose the last lines.
+    /// Records that `subject` pushed these paths. A system crash may lose the last lines.
     pub(crate) fn note(
         &self,
         by: &str,
@@ -62,7 +62,7 @@ impl Pushers {
         paths: Vec<StorePath>,
     ) -> io::Result<()> {
         let at = unix_now();
-        // A crash or a full disk may have left a part of a line.
+        // The leading newline ends a partial line that a crash or a full disk may have left.
         let mut lines = vec![b'\n'];
         for path in paths {
             let push = Push {
@@ -113,21 +113,19 @@ impl Pushers {
         Ok(pushed)
     }
 
-    /// The shard file for a subject.
     fn file_of(&self, by: &str) -> PathBuf {
         let number = blake3::hash(by.as_bytes()).as_bytes()[0] % FILES;
         self.file.with_extension(format!("{number}.jsonl"))
     }
 }
 
-/// The previous generation of `file`.
 fn earlier(file: &Path) -> PathBuf {
     file.with_extension("earlier.jsonl")
 }
 
-/// Files that subjects are spread over.
+/// The number of files that subjects are spread over.
 const FILES: u8 = 16;
-/// Bytes of a file: about two hundred thousand pushes.
+/// The size in bytes at which a file is rotated: about two hundred thousand pushes.
 const LEN_MAX: u64 = 32 << 20;
 /// Marks that an older generation was dropped.
 const CUT: &str = "\"cut\"";

@@ -1,11 +1,11 @@
-//! JSON Web Tokens carrying attic's claim.
+//! Issues and verifies client tokens, which are JSON Web Tokens that carry their rights in attic's claim.
 //!
 //! Three kinds are accepted: tokens signed with a configured key (attic's HS256 secrets and RS256
 //! keys), tokens signed with this node's key, and tokens from other cluster members. A member can
 //! delegate only the rights it has itself.
 //!
-//! A derived token may only pull, and ends with its parent. Its rights are in a claim of their own, so
-//! it grants nothing on older members, which would miss the end of the parent.
+//! A derived token may only pull, and becomes invalid with its parent. Its rights are in a separate claim, so it
+//! grants nothing on older members, which would not notice that the parent was revoked.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -48,7 +48,7 @@ impl Debug for TokenText {
     }
 }
 
-/// A token that was verified.
+/// A token whose signature and times were verified. It may still be revoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
     pub(crate) id: TokenId,
@@ -70,7 +70,7 @@ pub(crate) struct Parent {
     pub(crate) issuer: Issuer,
 }
 
-/// The signer of a token.
+/// The key that has signed a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Issuer {
@@ -93,6 +93,7 @@ struct TokenClaims {
     derived: Option<DerivedClaim>,
 }
 
+/// The claim that marks a token as derived: its parent, and its own rights.
 #[derive(Serialize, Deserialize)]
 struct DerivedClaim {
     parent: Parent,
@@ -108,7 +109,7 @@ struct DerivedClaims<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     iat: Option<u64>,
     exp: u64,
-    /// Tells it from the earlier ones, which were revoked.
+    /// Distinguishes the token from earlier derived ones, which were revoked.
     #[serde(skip_serializing_if = "Option::is_none")]
     jti: Option<String>,
     #[serde(rename = "attic-node/derived")]
@@ -210,14 +211,14 @@ impl Token {
         }
     }
 
-    /// Its issuer and its parent's. It allows no more than either may.
+    /// Returns the issuers of the token and of its parent. The token allows no more than each of them may.
     pub(crate) fn issuers(&self) -> impl Iterator<Item = Issuer> + use<> {
         [self.issuer]
             .into_iter()
             .chain(self.parent.map(|parent| parent.issuer))
     }
 
-    /// Its id and its parent's. Revoking either ends it.
+    /// Returns the ids of the token and of its parent. Revoking either one invalidates the token.
     pub(crate) fn ids(&self) -> impl Iterator<Item = TokenId> + use<> {
         [self.id]
             .into_iter()
@@ -248,14 +249,13 @@ pub(crate) fn issue(
     sign(identity, &claims)
 }
 
-/// Issues a token that may pull from the same caches as `token`, and do nothing else. Each `serial`
-/// gives another one.
+/// Issues a token that may only pull from the same caches as `token`. Each `serial` gives a different token.
 pub(crate) fn derive_pull_only(
     identity: &Identity,
     token: &Token,
     serial: u8,
 ) -> Result<String, IssueError> {
-    // A second link would outlive the revocation of the first.
+    // A token derived from a derived token would outlive the revocation of the original.
     if token.parent.is_some() {
         return Ok(token.text.0.clone());
     }
@@ -287,7 +287,7 @@ fn sign(identity: &Identity, claims: &impl Serialize) -> Result<String, IssueErr
     Ok(format!("{message}.{}", BASE64URL_NOPAD.encode(&signature)))
 }
 
-/// The key cannot sign.
+/// The error for a node key that cannot sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("this node's key cannot sign tokens")]
 pub(crate) struct IssueError;

@@ -18,7 +18,7 @@ use crate::api::token::{TokenId, TokenRevoke, TokenView};
 use crate::auth::token::Token;
 use crate::sys::file::{FileError, Secrecy, read_list, replace_file};
 
-/// Writes block on the disk; reads do not.
+/// The list of issued and revoked tokens, in memory and in one file. Writes block on the disk; reads do not.
 pub(crate) struct TokenStore {
     file: PathBuf,
     /// Why the file could not be parsed. If set, the revocations are unknown.

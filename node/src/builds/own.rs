@@ -1,4 +1,5 @@
-//! The builds that this machine has claimed, from their start until their outputs are on offer.
+//! Tracks the builds that this machine has claimed for `build-once`. Other members wait for a claimed build, so its
+//! claim must finish when they can fetch the outputs, and must be released when they never will.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,15 +25,17 @@ use crate::push_queue::{has_stopped_worker, may_push_any};
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
+/// The claimed builds. `BuildAdvisor` adds and renews them, and [`BuildWatcher`] ends them.
 pub(crate) struct OwnBuilds {
     local: Arc<Local>,
     context: ClusterContext,
     exchange: Arc<ClaimExchange>,
     builds: Mutex<BTreeMap<BuildId, OwnBuild>>,
-    /// A build has ended, or the first has begun.
+    /// Wakes the watcher when a build has ended, or the first one has begun.
     changed: Notify,
 }
 
+/// One build of this machine's Nix, and the cache through which members will get its outputs.
 #[derive(Clone)]
 struct OwnBuild {
     outputs: Vec<StorePath>,
@@ -42,10 +45,10 @@ struct OwnBuild {
     filter: PathFilter,
     /// Whether the outputs were found valid, and not left out by the filter.
     passes_filter: bool,
-    /// Whether members will not get its outputs; `None` until its inputs are judged. Such a build has
-    /// no claim, and is kept so that the next report does not claim it again.
+    /// Whether members will not get its outputs; `None` until its inputs are evaluated. A withheld build has
+    /// no claim, and stays in the table so that the hook's next report does not claim it again.
     is_withheld: Option<bool>,
-    /// The hook's last word on it, when it had run for `time`.
+    /// When the hook last reported the build. It had then run for `time`.
     renewed: Instant,
     time: Duration,
     has_ended: bool,
@@ -55,8 +58,8 @@ pub(super) fn build_id(outputs: &[StorePath]) -> Option<BuildId> {
     Some(BuildId::of(outputs.first()?.hash()))
 }
 
-/// Ends the claims of builds that are over. Nix kills its hook after the last build, so that
-/// one's end is never reported.
+/// A worker that ends the claims of builds that are over. It also checks builds that are no longer reported,
+/// because Nix kills its hook after the last build, whose end is therefore never reported.
 pub(crate) struct BuildWatcher(pub(crate) Arc<OwnBuilds>);
 
 impl Worker for BuildWatcher {
@@ -69,7 +72,7 @@ impl Worker for BuildWatcher {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let mut quiet = self.0.builds.lock().clone();
         for (build, own) in &quiet {
-            // Judging takes longer than Nix may wait for its hook, and nobody waits for a tiny build.
+            // This check takes longer than Nix may wait for its hook, and no member waits for a tiny build.
             if own.is_withheld.is_none() && own.time_now() >= BUILD_TIME_MIN {
                 let builds = Arc::clone(&self.0);
                 let build = *build;
@@ -107,7 +110,7 @@ impl OwnBuilds {
         }
     }
 
-    /// Notes a build that has run for `time`, and returns what to propose. `None` if members would
+    /// Registers a build that has run for `time`, and returns the claim to propose. Returns `None` if members would
     /// not get its outputs.
     pub(super) fn begin(
         &self,
@@ -185,7 +188,7 @@ impl OwnBuilds {
         self.exchange.change(|claims, _| claims.release(build));
     }
 
-    /// Also claims a build that began before this node did.
+    /// Records that a build is still running. Claims it if it is unknown, as when it began before the node started.
     pub(super) fn renew(&self, command: &NixCommand, outputs: &[StorePath], time: Duration) {
         let mut builds = self.builds.lock();
         if let Some(own) = build_id(outputs).and_then(|build| builds.get_mut(&build)) {
@@ -233,7 +236,7 @@ impl OwnBuilds {
             .collect()
     }
 
-    /// Ends the claim of a build whose outputs will be held back or left out. Blocks.
+    /// Releases the claim of a build whose outputs will be held back or left out. Blocks on the disk.
     fn judge(&self, build: BuildId) {
         let Some(own) = self.builds.lock().get(&build).cloned() else {
             return;
@@ -261,7 +264,7 @@ impl OwnBuilds {
         verdict.is_some_and(|verdict| verdict != Verdict::Send)
     }
 
-    /// Blocks.
+    /// Finishes a claim if members can fetch the outputs, and releases it if they never will. Blocks on the disk.
     fn settle(&self, build: BuildId, own: &OwnBuild) {
         let local = &self.local;
         let quiet = own.renewed.elapsed();
@@ -300,7 +303,7 @@ impl OwnBuilds {
         }
     }
 
-    /// Whether the outputs are valid, and the filter of the push lets all through that they need. Blocks.
+    /// Whether the outputs are valid, and the push's filter excludes nothing that they need. Blocks on the disk.
     fn can_be_pushed(&self, build: BuildId, own: &OwnBuild) -> bool {
         let store = &self.local.nix_store;
         if own.filter.is_empty() || own.passes_filter {
@@ -345,7 +348,7 @@ impl OwnBuilds {
         )
     }
 
-    /// Nix may have started the build again meanwhile.
+    /// Whether the hook has not reported the build since `seen`. Nix may have started it again meanwhile.
     fn is_unchanged(&self, build: BuildId, seen: &OwnBuild) -> bool {
         let builds = self.builds.lock();
         builds
@@ -368,7 +371,7 @@ impl OwnBuild {
     }
 }
 
-/// Longer than the pause between two reports of a hook.
+/// A build that is not reported for this long is checked. It exceeds the pause between two reports of a hook.
 const QUIET: Duration = Duration::from_millis(400);
 const RENEWED_WITHIN: Duration = Duration::from_secs(3);
 const PUSHED_WITHIN: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! The link from publishing to the cluster, which lies on a higher floor.
+//! The trait through which the caches announce their paths to the cluster, and query its logs. The cluster is a
+//! higher layer, which this one cannot import.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ pub(crate) struct LoggedCache {
     pub(crate) keys: Vec<PublicKey>,
 }
 
-/// Announces published paths to a cluster. All methods may block on the disk.
+/// The cluster's side of publishing a path. All methods may block on the disk.
 pub(crate) trait Announce: Send + Sync {
     /// Whether other members accept this node's records for the cache.
     fn is_accepted(&self, id: CacheId) -> bool;
@@ -30,7 +31,7 @@ pub(crate) trait Announce: Send + Sync {
     /// The reason why the cluster ignores this node, if it does.
     fn exclusion_reason(&self) -> Option<&'static str>;
 
-    /// Whether another member holds the path.
+    /// Whether another member stores the path.
     fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
     /// Whether any member has published the path, and it is still in the cache.
@@ -39,7 +40,7 @@ pub(crate) trait Announce: Send + Sync {
     /// Like [`is_announced`](Self::is_announced), for the path with these contents.
     fn has_build(&self, id: CacheId, info: &PathInfo) -> bool;
 
-    /// Whether the logs still tell that the path is or was in the cache.
+    /// Whether the logs still show that the path is or was in the cache.
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
     /// The quarantine of a path, unless a push of these contents has lifted it.
@@ -51,16 +52,16 @@ pub(crate) trait Announce: Send + Sync {
     /// The private caches whose records this node can read, destroyed ones included.
     fn private_caches(&self) -> Vec<LoggedCache>;
 
-    /// Whether this node may have the right to a private cache whose key has not come yet.
+    /// Whether this node may be entitled to a private cache whose key has not arrived yet.
     fn awaits_read_key(&self) -> bool;
 
-    /// The time that identifies a push of the path now.
+    /// Returns the timestamp that a push of the path would get now.
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64;
 
-    /// The members that first pushed this build of the path, as the live records say.
+    /// The members that first pushed this version of the path, according to the live records.
     fn pushers(&self, id: CacheId, info: &PathInfo) -> Pushers;
 
-    /// Durably notes paths before they are committed, so that a crash cannot leave them unannounced.
+    /// Durably records paths before they are committed, so that a crash cannot leave them unannounced.
     /// Returns the paths that need a new record.
     fn note(
         &self,
@@ -69,12 +70,11 @@ pub(crate) trait Announce: Send + Sync {
         cause: Cause,
     ) -> io::Result<Vec<StorePathHash>>;
 
-    /// Announces paths that were noted and committed.
+    /// Announces paths that were added to the outbox and then committed.
     fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: Cause);
 }
 
-/// The reason for announcing a path. A push outranks a repeat, since it must survive a concurrent
-/// removal.
+/// The reason for announcing a path. A push outranks a repeat, since it must survive a concurrent removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
     /// The path was pushed earlier or elsewhere, and the cluster may lack its record.
@@ -82,7 +82,7 @@ pub(crate) enum Cause {
     Pushed,
 }
 
-/// Holds the cluster while the node is in one. Clones share it.
+/// Contains the link while the node is in a cluster, and is empty otherwise. Clones share the slot.
 #[derive(Clone, Default)]
 pub(crate) struct AnnounceSlot(Arc<RwLock<Option<Arc<dyn Announce>>>>);
 
@@ -101,5 +101,5 @@ impl AnnounceSlot {
     }
 }
 
-/// Paths announced at a time: about a segment.
+/// The number of paths that are announced at a time: about one log segment.
 pub(crate) const GROUP: usize = 16;

@@ -1,15 +1,15 @@
-//! Decides who may see a path. Pure.
+//! Decides who may see a store path: everybody, or only the readers of the private caches that have had it. No I/O.
 //!
-//! [`Privacy`](super::privacy::Privacy) gathers the [`PathFacts`], and [`audience`] answers. No other
-//! code decides whether a path is private. Each caller says what it does if the answer is unknown:
+//! [`PrivacyChecker`](super::privacy::PrivacyChecker) gathers the [`AudienceInputs`] for [`decide_audience`]. No other
+//! code decides whether a path is private. Each caller has its own rule for an unknown audience:
 //!
 //! | caller | for [`Audience::Unknown`] |
 //! |---|---|
 //! | filters, and paths offered from the Nix store | leaves the path out |
-//! | look-ups, answers to members, bases of deltas | names it only to members that read all private caches that this node may read |
-//! | a path that a member offers, the claim of a build | goes on: the owner of the store decides |
-//! | unattended pushes | asks members that can tell. Without an answer, only what a CI job has made itself is sent |
-//! | signing for a CI job | signs, since the job has asked already; not after a read error |
+//! | lookups, replies to members, bases of deltas | names it only to members that read all private caches that this node may read |
+//! | a path that a member offers, the claim of a build | proceeds: the member that shares the store decides |
+//! | unattended pushes | queries members that may know. Without a reply, only a CI job's own builds are sent |
+//! | signing for a CI job | signs, since the job has checked already; refuses after a read error |
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
@@ -21,12 +21,12 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct PrivateCache {
     /// The name that rights refer to.
     pub(crate) name: CacheName,
-    /// `None` for a cache of this node alone, which no member may read.
+    /// `None` for a cache that exists only on this node, and that no member may read.
     pub(crate) id: Option<CacheId>,
 }
 
 impl PrivateCache {
-    /// The cluster's cache with this id and configuration.
+    /// Describes the cluster's cache with this id and configuration.
     pub(crate) fn logged(id: CacheId, config: &CacheConfig) -> PrivateCache {
         PrivateCache {
             name: config.genesis.name.clone(),
@@ -35,18 +35,17 @@ impl PrivateCache {
     }
 }
 
-/// What a node knows of a path.
+/// What this node knows about a path's privacy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PathFacts {
-    /// A public cache that is no tenant's has these contents now, or a key like that of
-    /// cache.nixos.org has signed them. A public cache's signature is not enough, since every shared
-    /// build gets one.
+    /// Whether a public cache that is not a tenant's has these contents now, or a key like that of cache.nixos.org
+    /// has signed them. A public cache's signature is not enough, since every shared build gets one.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
     pub(crate) held_by: Vec<PrivateCache>,
-    /// The same for tenants' caches that do not concern the machine. They make nothing private.
+    /// Likewise, the tenants' caches that this machine does not use. They do not make the path private.
     pub(crate) held_by_tenants: Vec<PrivateCache>,
-    /// The private caches that have signed it, also with a key that has ended.
+    /// The private caches that have signed the path, even with a key that is retired.
     pub(crate) signed_by: Vec<PrivateCache>,
     pub(crate) missing: Option<Missing>,
 }
@@ -54,11 +53,11 @@ pub(crate) struct PathFacts {
 /// Why a node may not know of a private cache that has a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Missing {
-    /// It may have the right to a private cache whose key no administrator has granted it yet.
+    /// The node may be entitled to a private cache whose key no administrator has granted it yet.
     Key,
-    /// It has not read its cluster's logs yet.
+    /// The node has not read its cluster's logs yet.
     Logs,
-    /// Its store cannot be read.
+    /// The node's store cannot be read.
     Store,
 }
 
@@ -66,7 +65,7 @@ pub(crate) enum Missing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
     Everybody,
-    /// Whoever may read one of these caches. Never empty.
+    /// Only the readers of one of these caches. The list is never empty.
     ReadersOf(Vec<PrivateCache>),
     Unknown(Missing),
 }
@@ -98,7 +97,7 @@ impl Audience {
         }
     }
 
-    /// Whether the path is known to be private to other caches than this one.
+    /// Whether the path is known to be private, and the readers of this cache may not see it.
     pub(crate) fn excludes(&self, cache: CacheId) -> bool {
         matches!(self, Audience::ReadersOf(_)) && !self.includes(cache)
     }

@@ -1,4 +1,4 @@
-//! Signs build traces, which say what path a content-addressed derivation has built. Pure.
+//! Signs build traces: JSON objects that say which path a content-addressed derivation has built. No I/O.
 //!
 //! Since 2.36, Nix ignores a trace that no trusted key has signed.
 
@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::caches::Cache;
 
+/// A parsed trace. The original JSON is kept, so that signing preserves unknown fields.
 pub(crate) struct BuildTrace {
     pub(crate) output: StorePath,
     fingerprint: Fingerprint,
@@ -32,9 +33,9 @@ impl BuildTrace {
         })
     }
 
-    /// The trace with the signatures of all the cache's keys that this node has.
+    /// Returns the trace's JSON with a signature by each of the cache's keys that this node has.
     ///
-    /// `None` if that adds none, or if the trace lacks a signature that the cache requires.
+    /// Returns `None` if that adds no signature, or if a signature that the cache requires is missing.
     pub(crate) fn signed(mut self, cache: &Cache) -> Option<Bytes> {
         let value = value_of(&mut self.json).as_object_mut()?;
         let listed = value
@@ -60,7 +61,7 @@ impl BuildTrace {
     }
 }
 
-/// The part with `outPath` and `signatures`, which stands alone or beside its key.
+/// Returns the object with `outPath` and `signatures`: the top level, or the `value` of a key-value pair.
 fn value_of(json: &mut Value) -> &mut Value {
     if json.get("outPath").is_none() && json.get("value").is_some() {
         return &mut json["value"];
@@ -68,7 +69,7 @@ fn value_of(json: &mut Value) -> &mut Value {
     json
 }
 
-/// Nix reads both `"NAME:BASE64"` and `{"keyName":…,"sig":…}`.
+/// Parses either form of a signature that Nix accepts: `"NAME:BASE64"` or `{"keyName":…,"sig":…}`.
 fn read_signature(json: &Value) -> Option<Signature> {
     if let Some(text) = json.as_str() {
         return text.parse().ok();

@@ -1,4 +1,4 @@
-//! One cache: a snapshot of its settings and keys, and the state that its versions share.
+//! One binary cache: an immutable snapshot of its settings and keys, and the locks that all its snapshots share.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(crate) struct Cache {
     /// Absent if this node never received the key, or deleted it on leaving the cluster. The node
     /// then serves the cache but signs nothing.
     pub(crate) secret: Option<SecretKey>,
-    /// See [`Cache::secrets`].
+    /// The secrets of old keys that are not retired yet. New paths are signed with them too.
     pub(super) old_secrets: Vec<SecretKey>,
     /// The body of `nix-cache-info`.
     pub(crate) info_text: Bytes,
@@ -31,7 +31,7 @@ pub(crate) struct Cache {
     pub(crate) known_keys: TrustedKeys,
     /// The cache's current and old keys.
     pub(crate) own_keys: TrustedKeys,
-    /// When not empty, a pushed path needs a signature of one of these.
+    /// When not empty, a pushed path needs a signature by one of these keys.
     pub(crate) required_keys: TrustedKeys,
     pub(crate) lifecycle: Arc<Lifecycle>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct SharedCache {
 }
 
 impl SharedCache {
-    /// `None` for a cache that only this node has.
+    /// Returns `None` for a local cache, which only this node has.
     pub(crate) fn of(cache: &Arc<Cache>) -> Option<SharedCache> {
         Some(SharedCache {
             id: cache.settings.shared_as?,
@@ -105,7 +105,7 @@ impl Cache {
         named.or_else(|| self.secret.as_ref().map(SecretKey::public))
     }
 
-    /// The current key, and the old ones that have not ended at `now`, in seconds since 1970.
+    /// Returns the current key, and the old ones that have not expired at `now`, in seconds since 1970.
     pub(crate) fn valid_keys(&self, now: u64) -> Vec<PublicKey> {
         let ended = self.settings.keys_due(now);
         let old = self
@@ -117,7 +117,7 @@ impl Cache {
         self.public_key().into_iter().chain(old).collect()
     }
 
-    /// `None` if the cache is public.
+    /// Returns the cache's identity for privacy decisions, or `None` if the cache is public.
     pub(crate) fn as_private(&self) -> Option<PrivateCache> {
         if self.settings.public {
             return None;
@@ -148,14 +148,14 @@ impl Cache {
 pub(crate) struct Lifecycle {
     /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
     ended: RwLock<bool>,
-    /// Serialise reading, merging and writing of one path.
+    /// These locks serialise reading, merging and writing one path.
     pub(crate) paths: PathLocks,
     /// In-flight publications counted against the quota.
     pub(crate) reservations: Reservations,
 }
 
 impl Lifecycle {
-    /// Runs `publish` unless the cache has ended; it does not end before `publish` returns.
+    /// Runs `publish` unless the cache was destroyed. A destruction waits until `publish` returns.
     pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
         let ended = self.ended.read();
         (!*ended).then(publish)
@@ -166,7 +166,7 @@ impl Lifecycle {
     }
 }
 
-/// The next version of a cache.
+/// Builds the version of a cache that replaces `old` after a change.
 pub(super) fn successor(old: &Cache, settings: Settings, secret: Option<SecretKey>) -> Cache {
     let old_secrets = old_secrets_after(old, secret.as_ref());
     let name = old.name.clone();
@@ -201,5 +201,5 @@ fn old_secrets_after(cache: &Cache, next: Option<&SecretKey>) -> Vec<SecretKey> 
     old
 }
 
-/// Each key adds a signature to every narinfo.
+/// The most old keys that sign new paths. Each one adds a signature to every narinfo.
 const OLD_SECRETS_MAX: usize = 7;

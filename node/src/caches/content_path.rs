@@ -1,4 +1,4 @@
-//! Checks that a content address matches its store path. Pure.
+//! Checks that a narinfo's content address (its `CA` field) matches its store path. No I/O.
 //!
 //! A content-addressed path needs no signature: clients recompute the path from the address and
 //! trust it. A mismatch makes some clients abort, so it is never published.
@@ -16,7 +16,6 @@ pub(crate) fn is_consistent(info: &PathInfo, store_dir: &StoreDir) -> bool {
     })
 }
 
-/// A parsed content address.
 struct Address<'a> {
     /// `text:`, `fixed:r:` for a NAR, `fixed:git:`, or `fixed:` for a flat file.
     method: &'a str,
@@ -45,8 +44,7 @@ impl Address<'_> {
         })
     }
 
-    /// The hash part of the path this address leads to; `None` if it allows no references and there
-    /// are some.
+    /// Computes the path's hash part. Returns `None` if the path has references that this kind of address forbids.
     fn path_hash(&self, info: &PathInfo, store_dir: &StoreDir) -> Option<StorePathHash> {
         let name = info.path.name();
         let digest = format!("{}:{}", self.algorithm, HEXLOWER.encode(&self.hash));

@@ -56,7 +56,7 @@ impl Settings {
         self.store_dir = config.store_dir.clone();
         self.retention_period = Some(config.retention.unwrap_or(0));
         self.keep_references = config.keep_references;
-        // Otherwise a limit that an older version has set on this node stays.
+        // Without this field, the requirement that an older version has set on this node stays.
         if let Some(required) = &config.required {
             self.require_signed_by = required.keys.clone();
         }

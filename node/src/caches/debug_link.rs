@@ -1,4 +1,4 @@
-//! The objects `debuginfo/<build id>`, which lead a debugger to a file in a NAR.
+//! Reads and rewrites debug links: the objects `debuginfo/<build id>`, which lead a debugger to a file in a NAR.
 
 use attic_store::{NarHash, Store, StoreError};
 use bytes::Bytes;
@@ -46,7 +46,7 @@ impl DebugLink {
         }
     }
 
-    /// The NAR to which the link points, if its name tells. Blocks.
+    /// Returns the hash of the NAR to which the link points, if its file name identifies one. Blocks on the disk.
     pub(crate) fn nar(&self, store: &Store, cache: &Cache) -> Result<Option<NarHash>, StoreError> {
         let Some(file) = self.file() else {
             return Ok(None);
@@ -66,8 +66,8 @@ impl DebugLink {
     }
 }
 
-/// Points a stored link at the plain NAR: dwarffs cannot read zstd, and nixseparatedebuginfod reads
-/// only the first frame. Blocks.
+/// Points a stored link at the plain NAR, because dwarffs cannot read zstd, and nixseparatedebuginfod reads
+/// only the first frame. Blocks on the disk.
 pub(crate) fn with_plain_archive(
     store: &Store,
     cache: &Cache,
@@ -94,5 +94,4 @@ fn plain_archive(nar: &NarHash) -> String {
     format!("../nar/{file}")
 }
 
-/// How the keys of these links begin.
 pub(crate) const DEBUG_LINKS: &str = "debuginfo/";

@@ -1,6 +1,6 @@
-//! The keys that have ended. No cache takes one of them again, under any name.
+//! Lists the signing keys that have *ended*, that is, were retired. No cache accepts one again, under any name.
 //!
-//! The list outlives the caches, because the configuration declares a destroyed cache again.
+//! The list outlives the caches, because a destroyed cache is created again if the configuration declares it.
 //!
 //! **Shape** of the file: lines with the name of a cache, a space and a public key.
 
@@ -13,10 +13,11 @@ use crate::data_dir::DataDir;
 use crate::sys::file::{FileError, Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
+/// The retired keys of all caches, in memory and in the file `ended-keys`.
 pub(crate) struct EndedKeys {
     file: PathBuf,
     keys: RwLock<Vec<EndedKey>>,
-    /// The keys in the file. Held while writing.
+    /// The keys that are in the file now. The lock is held while the file is written.
     saved: Mutex<Vec<EndedKey>>,
 }
 
@@ -59,7 +60,7 @@ impl EndedKeys {
             .any(|ended| ended.cache == *name && ended.key.as_bytes() == key.as_bytes())
     }
 
-    /// Records the end of keys in memory.
+    /// Records the end of keys in memory only; [`EndedKeys::save`] writes them.
     pub(crate) fn add(&self, name: &CacheName, keys: &[PublicKey]) {
         let mut all = self.keys.write();
         for key in keys {
@@ -82,7 +83,7 @@ impl EndedKeys {
         self.save()
     }
 
-    /// Call it before the settings file loses a key, so that a crash forgets none.
+    /// Writes the list if it has changed. Call this before a settings file drops a key, so that a crash forgets none.
     pub(crate) fn save(&self) -> Result<(), FileError> {
         let mut saved = self.saved.lock();
         let all = self.all();
@@ -98,7 +99,7 @@ impl EndedKeys {
     }
 }
 
-/// Damage is logged and does not keep the node from starting: the settings still lack these keys.
+/// Reads the list. Damage is only logged and does not prevent a start: the caches' settings still exclude these keys.
 fn read(dir: &DataDir) -> Result<Vec<EndedKey>, FileError> {
     let text = match read_list(&dir.ended_keys()) {
         Err(error) if error.is_not_found() => return Ok(Vec::new()),

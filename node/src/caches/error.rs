@@ -1,4 +1,4 @@
-//! Why a cache cannot be read or changed.
+//! The errors of loading, creating and changing a cache.
 
 use attic_store::signature::KeyError;
 use attic_store::store_path::StorePathError;
@@ -28,10 +28,10 @@ pub enum CacheError {
     /// The settings do not fit into a record of the cluster.
     #[error("the keys of cache {0} take more than 8 KiB: require fewer keys, or retire old ones")]
     TooLong(CacheName),
-    /// The node answers at that URL itself.
+    /// The name is that of one of the node's own endpoints.
     #[error("no cache can be called {0}: /{0} is an address of the node itself")]
     Reserved(CacheName),
-    /// The store directory of a cache with paths does not change.
+    /// The store directory cannot change, because the cache already has paths.
     #[error("cache {0} holds paths of its store directory")]
     NotEmpty(CacheName),
     /// A key given by the user is malformed.

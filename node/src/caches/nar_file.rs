@@ -1,4 +1,4 @@
-//! Names of NAR files: `<52 digits>.nar` and an ending, and their URLs. Pure.
+//! Parses and prints the names and URLs of NAR files: `<52 digits>.nar`, followed by the compression's extension.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
 
@@ -19,7 +19,7 @@ pub(crate) struct NarFile {
 /// The extension after `.nar`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NarSuffix {
-    /// Nothing: the plain NAR, or gzip, for which Nix has no ending.
+    /// No extension: the plain NAR, or gzip, for which Nix has none.
     Plain,
     Zstd,
     Xz,
@@ -40,7 +40,7 @@ impl NarSuffix {
 }
 
 impl NarFile {
-    /// The node's name for the frames of a NAR.
+    /// Returns the name under which the node serves a NAR: its NAR hash, with `.nar.zst`.
     pub(crate) fn canonical(hash: &NarHash) -> NarFile {
         NarFile {
             hash: *hash.as_bytes(),

@@ -1,8 +1,7 @@
 //! In-memory cache of rendered narinfos.
 //!
-//! A bounded map from (cache, path) to bytes. Changing a path invalidates its entry. To reject
-//! responses rendered before the change, [`NarinfoMemory::keep`] takes the [`Epoch`] from before
-//! the store was read.
+//! A bounded map from (cache, path) to bytes. Changing a path invalidates its entry. To reject responses rendered
+//! before the change, [`NarinfoMemoryCache::insert`] takes the [`InvalidationEpoch`] from before the store was read.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use parking_lot::RwLock;
 
-/// The answer to a narinfo request.
+/// The response to a narinfo request.
 pub(crate) struct Rendered {
     pub(crate) body: Bytes,
     /// Quoted strong entity tag.
@@ -35,7 +34,7 @@ impl Rendered {
         }
     }
 
-    /// Whether to touch the path in the store: once per [`TOUCH_INTERVAL_SECS`].
+    /// Returns true if the caller should update the path's access time in the store: once per [`TOUCH_INTERVAL_SECS`].
     pub(crate) fn due_for_touch(&self, now: u64) -> bool {
         let last = self.touched_at.load(Ordering::Relaxed);
         if now < last.saturating_add(TOUCH_INTERVAL_SECS) {
@@ -66,7 +65,7 @@ pub(crate) struct Epoch(u64);
 /// A size-bounded cache with approximate LRU eviction.
 pub(crate) struct NarinfoMemory {
     shards: [RwLock<Shard>; SHARDS],
-    /// For each shard.
+    /// The size limit of each shard, in bytes.
     weight_max: u64,
     /// The generation that the entries belong to.
     generation: AtomicU64,
@@ -108,7 +107,7 @@ impl NarinfoMemory {
         Some(Arc::clone(entry))
     }
 
-    /// To be taken before the store is read for `key`.
+    /// Returns the epoch to pass to `insert`. Call this before reading the store for `key`.
     pub(crate) fn epoch(&self, key: &Key) -> Epoch {
         Epoch(self.shard(key).read().epoch)
     }
@@ -156,8 +155,8 @@ impl Shard {
         }
     }
 
-    /// Second chance: the oldest key goes to the back if it was used since it last came to the
-    /// front, and out otherwise.
+    /// Evicts by second chance: the oldest key goes to the back of the queue if it was used since it was last at the
+    /// front, and is removed otherwise.
     fn make_room(&mut self) {
         let Some(key) = self.queue.pop_front() else {
             return;

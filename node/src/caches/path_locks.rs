@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 /// Locks on paths: striped, so that a batch takes a handful of them at once.
 pub(crate) struct PathLocks {
     stripes: [Mutex<()>; STRIPES],
-    /// The threads that have asked for a lock.
+    /// The threads that have requested a lock.
     #[cfg(test)]
     pub(crate) askers: Mutex<std::collections::HashSet<std::thread::ThreadId>>,
 }

@@ -1,12 +1,12 @@
-//! Gathers the facts from which [`audience`] decides who may see a path. Blocking.
+//! Gathers the inputs from which [`decide_audience`] decides who may see a path. All of it may block on the disk.
 //!
-//! Call [`Privacy::now`] once for a batch of paths, and then [`Knowledge::of_path`] for each, or
-//! [`Knowledge::of_hash`] if only the hash is known. The facts come from the store, from the
-//! cluster's logs, and from the [history](super::private_history) of what has left both.
+//! Call [`PrivacyChecker::snapshot`] once for a batch of paths, then [`PrivacySnapshot::audience_of_path`] for each,
+//! or [`PrivacySnapshot::audience_of_hash`] if only the hash is known. The inputs come from the store, from the
+//! cluster's logs, and from the [history](super::private_history), which remembers what both have dropped.
 //!
-//! A tenant can push any store path, and give her key any name. So her cache publishes nothing, and
-//! makes a path private only on a machine whose Nix uses that cache, has pushed the path, or has it
-//! with her verified signature.
+//! A tenant, an outsider with her own caches on this node, can push any store path and give her key any name. So her
+//! cache never makes a path public. It makes a path private only on a machine whose Nix uses that cache, has pushed
+//! the path, or has it with her verified signature.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use crate::config::NixStoreConfig;
 use crate::config::keys::NIXOS_KEY;
 use crate::nix_conf::trusted_keys;
 
+/// Creates the snapshots with which pushes, lookups and the shared Nix store check whether a path is private.
 pub(crate) struct Privacy {
     publisher: Publisher,
     /// The keys whose signature makes a path public.
@@ -45,7 +46,7 @@ pub(crate) struct Knowledge<'a> {
     pub(crate) version: PrivacyVersion,
 }
 
-/// Differs after a change that may make a path private, or end a doubt.
+/// A value that changes whenever a path may have become private, or an unknown audience may have become known.
 #[derive(Clone, PartialEq)]
 pub(crate) struct PrivacyVersion {
     caches: u64,
@@ -64,23 +65,23 @@ impl Privacy {
         }
     }
 
-    /// For the paths of this machine.
+    /// Takes a snapshot for checking the paths of this machine.
     pub(crate) fn now(&self) -> Knowledge<'_> {
         self.knowledge(|| trusted_keys(&self.nix_root))
     }
 
-    /// For the paths of a machine whose Nix trusts these keys.
+    /// Takes a snapshot for checking the paths of another machine, whose Nix trusts these keys.
     pub(crate) fn for_client(&self, trusted: &[PublicKey]) -> Knowledge<'_> {
         self.knowledge(|| trusted.to_vec())
     }
 
     fn knowledge(&self, trusted: impl FnOnce() -> Vec<PublicKey>) -> Knowledge<'_> {
-        // These come first, so that a change during this call leads to another version.
+        // The counters are read first, so that a change during this call leads to a different version.
         let generation = self.publisher.caches.generation();
         let history = self.publisher.caches.private_history.len();
         let caches = self.publisher.caches.snapshot();
         let cluster = self.publisher.cluster.get();
-        // Before the logs are read: a key that comes in between must not end the doubt unseen.
+        // This is read before the logs. Otherwise a key that arrives in between would hide that they were incomplete.
         let awaits_key = cluster
             .as_ref()
             .is_some_and(|cluster| cluster.awaits_read_key());
@@ -119,7 +120,7 @@ impl Privacy {
         }
     }
 
-    /// The private caches that are a tenant's, or were when they ended.
+    /// Returns the private caches that are a tenant's, or were when they were destroyed.
     fn tenants(&self, caches: &Snapshot, logged: &[LoggedCache]) -> Vec<PrivateCache> {
         let mut marks = self.publisher.caches.private_history.tenant_marks();
         marks.extend(
@@ -137,7 +138,7 @@ impl Privacy {
         marks.into_keys().collect()
     }
 
-    /// Takes out the tenants' caches that this machine's Nix does not use.
+    /// Removes from `caches` the tenants' caches that this machine's Nix does not use.
     pub(crate) fn retain_used(&self, caches: &mut Vec<Arc<Cache>>) {
         if caches.iter().any(|cache| cache.settings.tenant) {
             let trusted = trusted_keys(&self.nix_root);
@@ -148,7 +149,7 @@ impl Privacy {
         }
     }
 
-    /// Whether this node has ever had a private cache. Until then, no answer reads the disk.
+    /// Whether this node has ever had a private cache. If not, no privacy check reads the disk.
     pub(crate) fn has_private_history(&self) -> bool {
         let caches = &self.publisher.caches;
         caches.private_history.len() > 0
@@ -160,22 +161,22 @@ impl Privacy {
 }
 
 impl Knowledge<'_> {
-    /// Whether there is or was a private cache, if only in the logs so far.
+    /// Whether there is or was a private cache, even if only the logs show it so far.
     pub(crate) fn has_private_caches(&self) -> bool {
         !self.logged.is_empty() || self.privacy.has_private_history()
     }
 
-    /// Who may see a path whose signatures are known.
+    /// Decides who may see a path whose signatures are known.
     pub(crate) fn of_path(&self, info: &PathInfo) -> Audience {
         audience(self.facts(info))
     }
 
-    /// Who may be told a hash in a message about `cache`.
+    /// Decides who may be told a hash in a message about `cache`.
     pub(crate) fn of_hash(&self, cache: CacheId, hash: &StorePathHash) -> Audience {
         audience(self.facts_of_hash(cache, hash))
     }
 
-    /// The facts about a hash in a message about `cache`.
+    /// Gathers the inputs for a hash in a message about `cache`.
     pub(crate) fn facts_of_hash(&self, cache: CacheId, hash: &StorePathHash) -> PathFacts {
         let mut facts = self.holders(hash);
         if needs_publication(&facts) {
@@ -189,9 +190,8 @@ impl Knowledge<'_> {
         facts
     }
 
-    /// To whom a Nix store may offer a path that keys of these names have signed. Checking the
-    /// signatures of a whole store would take minutes, so `info` is called only where the name may
-    /// be a tenant's choice.
+    /// Decides to whom a Nix store may offer a path that has signatures under these key names. Verifying the signatures
+    /// of an entire store would take minutes, so `info` is called only where a tenant may have chosen the name.
     pub(crate) fn of_signers(
         &self,
         hash: &StorePathHash,
@@ -211,7 +211,7 @@ impl Knowledge<'_> {
         facts
             .signed_by
             .retain(|cache| !self.unused.contains(cache) || verified.contains(cache));
-        // A name proves nothing, so none outweighs that of a private key.
+        // A key name proves nothing, so the name of a public key never outweighs that of a private cache's key.
         if facts.signed_by.is_empty() && needs_publication(&facts) {
             facts.is_published = self.privacy.public_keys.keys().iter().any(has_signed)
                 || self.public_caches().any(|cache| self.has(cache, hash));
@@ -219,7 +219,7 @@ impl Knowledge<'_> {
         audience(facts)
     }
 
-    /// All facts about a path, for a caller that has more or may use fewer.
+    /// Gathers all inputs for a path, for a caller that adds to them or filters them before it decides.
     pub(crate) fn facts(&self, info: &PathInfo) -> PathFacts {
         let mut facts = self.holders(info.path.hash());
         facts.signed_by = self.owners_of(|key| self.has_signed(key, info));
@@ -227,7 +227,7 @@ impl Knowledge<'_> {
         facts
     }
 
-    /// Finds out whether the path is published, if the other facts make that matter.
+    /// Sets `is_published`, unless the other inputs make the path public anyway.
     pub(crate) fn add_publication(&self, facts: &mut PathFacts, info: &PathInfo) {
         if needs_publication(facts) {
             facts.is_published = self.is_published(info);
@@ -267,7 +267,8 @@ impl Knowledge<'_> {
         })
     }
 
-    /// The facts that a hash alone gives, without whether the path is published.
+    /// Gathers the inputs that need only the hash: the private caches that have had the path. Signatures and
+    /// publication are left out.
     pub(crate) fn holders(&self, hash: &StorePathHash) -> PathFacts {
         let Publisher { store, caches, .. } = &self.privacy.publisher;
         let mut facts = PathFacts {
@@ -343,14 +344,14 @@ impl Knowledge<'_> {
             .collect()
     }
 
-    /// The caches that publish a path.
+    /// Returns the caches whose paths count as published.
     fn public_caches(&self) -> impl Iterator<Item = &Arc<Cache>> {
         self.caches
             .values()
             .filter(|cache| cache.settings.public && !cache.settings.tenant)
     }
 
-    /// Like [`has`](Self::has), for the path with these contents.
+    /// Like [`is_in_cache`](Self::is_in_cache), for the path with these contents.
     fn has_build(&self, cache: &Cache, info: &PathInfo) -> bool {
         let Publisher { store, cluster, .. } = &self.privacy.publisher;
         let row = store.listed_path(&cache.name, info.path.hash());
@@ -370,7 +371,7 @@ impl Knowledge<'_> {
     }
 }
 
-/// Whether a path is public only if it is published. Finding that out is dear, and rarely needed.
+/// Whether a path is public only if it is published. Checking for publication is expensive, and rarely needed.
 fn needs_publication(facts: &PathFacts) -> bool {
     audience(facts.clone()) != Audience::Everybody
 }

@@ -1,4 +1,5 @@
-//! Adds what this node's private caches have to their [history](super::private_history).
+//! Records the paths and keys of this node's private caches in the [history](super::private_history), so that their
+//! paths stay private after a removal.
 
 use attic_store::{PublicKey, Store, StorePathHash};
 
@@ -10,7 +11,7 @@ use crate::sys::file::FileError;
 use crate::sys::log::chain;
 
 impl Caches {
-    /// Call it before paths enter a cache, so that a crash forgets none. A public cache needs nothing.
+    /// Records paths of a private cache. Call this before they enter the cache, so that a crash forgets none.
     pub(super) fn remember_paths(
         &self,
         cache: &Cache,
@@ -26,14 +27,14 @@ impl Caches {
         self.private_history.remember(&private, contents)
     }
 
-    /// Whether the store may have paths of a private cache that the history lacks, as after an upgrade.
+    /// Whether the store may have paths of a private cache that are missing from the history, as after an upgrade.
     pub(crate) fn may_lack_stored_paths(&self, cache: &Cache) -> bool {
         cache
             .as_private()
             .is_some_and(|private| !self.private_history.has_stored_paths(&private))
     }
 
-    /// Remembers `paths` and all that the store has of a private cache.
+    /// Records `paths`, and all paths that the store has in this cache, if the cache is private.
     pub(crate) fn remember_stored_paths(
         &self,
         cache: &Cache,
@@ -57,7 +58,7 @@ impl Caches {
     }
 
     /// Remembers the keys of a cache that is about to be destroyed, and whether it is a tenant's.
-    /// That must work on a full disk too.
+    /// A write error is only logged, because destroying a cache must work on a full disk too.
     pub(super) fn remember_last_state(&self, cache: &Cache) {
         let keys = self.keys_ever(cache);
         let mut names: Vec<_> = self.private_history.tenant_marks().into_keys().collect();
@@ -78,12 +79,12 @@ impl Caches {
         }
     }
 
-    /// The keys that private caches have or had. One that somebody has given to a public cache since
+    /// Returns the keys that private caches have or had. A key that was given to a public cache since then
     /// signs public paths, and is left out.
     pub(super) fn private_keys(&self, logged: &[LoggedCache]) -> Vec<(PrivateCache, PublicKey)> {
         let caches = self.snapshot();
         let mut keys = self.private_history.keys();
-        // The history follows the logs a moment later.
+        // The history lags a moment behind the logs, so their keys are added too.
         for entry in logged {
             keys.extend(
                 entry

@@ -1,12 +1,13 @@
-//! The paths and keys that private caches have ever had, as far as this node has seen. Blocking.
+//! Remembers the paths and keys that private caches have ever had, as far as this node has seen, so that such a path is
+//! never published by accident. Writes block on the disk.
 //!
 //! Nothing is dropped: a path stays in Nix stores long after its record, its key and its cache are
-//! gone. A path is kept as the first 8 bytes of its hash, so a collision only makes one more private.
+//! gone. A path is stored as the first 8 bytes of its hash, so a collision only makes one more path private.
 //!
-//! **Shape** of the file: lines of words, only appended. The name of a cache, its id or `-`, then
-//! public keys and paths in 16 hexadecimal digits. `all` ends a line that had all stored paths.
-//! `tenant` and `team` say whose the cache is from then on. A line that begins with `- -` has the
-//! paths that were pushed from this machine's Nix store, each after `own:`.
+//! **Shape** of the file: append-only lines of words. A line has the name of a cache, its id or `-`, then public keys,
+//! and paths as 16 hexadecimal digits. The word `all` says that all paths in the store were listed. The words `tenant`
+//! and `team` say who owns the cache from then on. A line that begins with `- -` has the paths that were pushed from
+//! this machine's Nix store, each after `own:`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -23,12 +24,13 @@ use crate::caches::audience::PrivateCache;
 use crate::data_dir::DataDir;
 use crate::sys::file::{FileError, Secrecy};
 
+/// The history of all private caches: complete in memory, and appended to the file `private-paths`.
 pub(crate) struct PrivateHistory {
     file: PathBuf,
     caches: RwLock<BTreeMap<PrivateCache, Remembered>>,
     /// The paths that were pushed from this machine's Nix store to any private cache.
     own_paths: RwLock<HashSet<u64>>,
-    /// The lines that could not be written yet. Held while writing.
+    /// The lines that could not be written yet. The lock is held while the file is written.
     unsaved: Mutex<String>,
 }
 
@@ -40,7 +42,7 @@ struct Remembered {
     is_tenants: bool,
 }
 
-/// What to remember of a cache.
+/// The paths, keys and flags to add to the history of one cache.
 #[derive(Default)]
 pub(crate) struct Contents<'a> {
     pub(crate) paths: &'a [StorePathHash],
@@ -51,7 +53,7 @@ pub(crate) struct Contents<'a> {
     pub(crate) is_tenants: Option<bool>,
 }
 
-/// The hash part is a cryptographic hash, so its first bytes stand for it.
+/// Returns the first 8 bytes of a hash part, which is a cryptographic hash, so that they identify the path.
 pub(crate) fn short_hash(hash: &StorePathHash) -> u64 {
     u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("8 of 20 bytes"))
 }
@@ -72,9 +74,9 @@ impl PrivateHistory {
         })
     }
 
-    /// Durable on return.
+    /// Adds to the history of a cache. The update is durable when this returns.
     ///
-    /// **Errors**: the contents count all the same, and the next call writes them.
+    /// **Errors**: the file cannot be written. The update still applies in memory, and the next call writes it.
     pub(crate) fn remember(
         &self,
         cache: &PrivateCache,
@@ -89,7 +91,7 @@ impl PrivateHistory {
             .add(contents);
         if !words.is_empty() {
             let id = cache.id.map_or("-".to_owned(), |id| id.to_string());
-            // The line begins with the break, since a crash may have cut off the one before.
+            // The newline comes first, since a crash may have cut off the previous line.
             *unsaved += &format!("\n{} {id}{words}", cache.name);
         }
         self.save(&mut unsaved)
@@ -190,7 +192,7 @@ impl PrivateHistory {
 }
 
 impl Remembered {
-    /// Returns the words for what is new, each after a space.
+    /// Applies an update, and returns the words to append to the file for its new parts, each after a space.
     fn add(&mut self, contents: Contents) -> String {
         let mut words = String::new();
         if let Some(is_tenants) = contents.is_tenants
@@ -218,7 +220,7 @@ impl Remembered {
     }
 }
 
-/// Damage costs only the words that it hits. Paths whose cache is illegible are private to nobody.
+/// Parses the file, skipping damaged words. Paths whose cache is illegible stay private, with no readers.
 fn parse(text: &str) -> BTreeMap<PrivateCache, Remembered> {
     let mut caches = BTreeMap::<PrivateCache, Remembered>::new();
     for line in text.lines() {

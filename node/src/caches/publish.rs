@@ -1,4 +1,4 @@
-//! Making paths visible: check, sign, commit.
+//! Publishes store paths: checks each path, signs it, commits it to the store, and announces it to the cluster.
 //!
 //! The last step of every push, however the NAR arrived. A path is published only if its NAR is
 //! stored with exactly the claimed hash and size. Existing signatures are preserved. A signature
@@ -24,7 +24,7 @@ use crate::caches::signatures::{
 use crate::caches::{Cache, Caches, content_path};
 use crate::sys::clock::unix_now;
 
-/// Publishes into caches.
+/// Publishes paths into caches, and changes their signatures. Pushes, downloads and key changes all go through it.
 #[derive(Clone)]
 pub(crate) struct Publisher {
     pub(crate) store: Store,
@@ -39,17 +39,17 @@ pub(crate) enum Arrival {
     /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
     /// identical contents. Its references must not have been recently evicted.
     Put,
-    /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when
+    /// From an upstream, on demand. Like [`PathArrival::Put`], but references are fetched only when
     /// requested.
     Pulled,
-    /// From a member's Nix store, on demand. Like [`Arrival::Pulled`], but no push: it never brings
+    /// From a member's Nix store, on demand. Like [`PathArrival::Pulled`], but no push: it never brings
     /// a removed path back.
     Offered,
-    /// As part of a batch, in a push session or from the cluster. Replaces different contents.
+    /// As part of a batch, in a push session or from the cluster. It replaces different contents.
     Pushed,
 }
 
-/// The push and the last use of a path, in seconds since 1970.
+/// The times of a path's push and of its last use, in seconds since 1970.
 #[derive(Clone, Copy)]
 pub(crate) struct Times {
     pub(crate) pushed_at: u64,
@@ -61,7 +61,7 @@ impl Publisher {
     /// and visible, failed paths changed nothing. If the batch exceeds the quota, no path is
     /// published.
     ///
-    /// The lease that holds the NARs must live until this returns.
+    /// The lease that protects the NARs from collection must live until this returns.
     pub(crate) fn publish(
         &self,
         cache: &Cache,
@@ -71,8 +71,7 @@ impl Publisher {
         self.publish_for(cache, infos, arrival, None)
     }
 
-    /// Like [`publish`](Self::publish), and names the pusher. A path that the node has fetched by
-    /// itself has none.
+    /// Like [`publish`](Self::publish), and records the pusher. `push` is `None` for a path that the node has fetched.
     pub(crate) fn publish_for(
         &self,
         cache: &Cache,
@@ -202,8 +201,8 @@ impl Publisher {
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
 
-    /// Adds `push` to the pushers of a row, after those that the cluster knows. Returns whether they
-    /// have changed. The path `is_of_cache` if it was there or had its signature before this push.
+    /// Adds `push` to the pushers of a row, after those that the cluster knows. Returns whether the pushers have
+    /// changed. `was_in_cache` says that the path was in the cache, or had its signature, before this push.
     fn name_pushers(
         &self,
         cache: &Cache,
@@ -220,8 +219,8 @@ impl Publisher {
         let hash = row.info.path.hash();
         let came_from_member = is_of_cache || !row.pushers.is_empty();
         match push {
-            // To build on a path does not vouch for it, so the member only repeats who pushed it. That
-            // is unknown for a build that was only shared.
+            // Building on a path does not vouch for it, so the member only repeats who pushed it. The pusher is
+            // unknown for a build that was only shared from a Nix store.
             Some(push) if push.references.contains(hash) && came_from_member => {
                 row.pushers = std::mem::take(&mut row.pushers).stated_by(&push.by.node);
             }
@@ -231,9 +230,9 @@ impl Publisher {
         row.pushers != before
     }
 
-    /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies
-    /// on the node pushed to. Another build of the path stays unless `replaces` says otherwise.
-    /// `push` is set if the peer did so for this node. True if the path is new here.
+    /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies only on the node that
+    /// was pushed to. Another version of the path stays unless `replaces` returns true. `push` is set if the peer
+    /// published the path on behalf of this node. Returns true if the path is new here.
     pub(crate) fn keep(
         &self,
         cache: &Cache,
@@ -269,9 +268,8 @@ impl Publisher {
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
 
-    /// Replaces a replica's signatures with those in the cluster's record. Any others were dropped,
-    /// or came from an older record. One by the cache's newest key stays, as the record may not
-    /// have it yet.
+    /// Replaces the signatures of a stored copy with those in the cluster's record. Any others were dropped, or came
+    /// from an older record. A signature by the cache's newest key stays, as the record may not have it yet.
     ///
     /// Does nothing if the contents differ, or if no valid cache signature would remain.
     pub(crate) fn follow(&self, cache: &Cache, announced: &PathInfo) -> Result<(), StoreError> {
@@ -390,8 +388,8 @@ impl Publisher {
         Ok(count)
     }
 
-    /// The cache with the keys that it has now. Read it while the paths are locked: the scan that follows
-    /// a change of keys then comes after the write, or the write uses the new keys.
+    /// Returns the cache with the keys that it has now. Call this while the paths are locked: then either the scan that
+    /// follows a change of keys comes after the write, or the write uses the new keys.
     fn latest(&self, cache: &Cache) -> Option<Arc<Cache>> {
         let found = self.caches.find(cache.name.as_str());
         found.filter(|latest| latest.serial == cache.serial)
@@ -410,7 +408,7 @@ impl Publisher {
         Ok(false)
     }
 
-    /// The time of the push by which a path arrives now.
+    /// Returns the push timestamp for a path that arrives now. It is 0 for an offered path, which nobody has pushed.
     pub(crate) fn push_time(&self, cache: &Cache, hash: &StorePathHash, arrival: Arrival) -> u64 {
         if arrival == Arrival::Offered {
             return 0;
@@ -482,12 +480,12 @@ impl Publisher {
         why.map_or(Ok(()), |why| Err(PublishError::Excluded(why)))
     }
 
-    /// Commits and announces the rows that passed.
+    /// Commits and announces the rows that passed the checks.
     fn commit_and_announce(&self, cache: &Cache, batch: &mut Batch, arrival: Arrival) -> Outcome {
         let Some((id, cluster)) = self.cluster.of(cache) else {
             return self.commit(cache, to_write(batch).cloned().collect(), arrival);
         };
-        // Its records still count, for the sake of its earlier ones.
+        // The cluster still accepts this node's records, so that its earlier ones stay valid. Refuse new paths here.
         if cluster.has_lost_right(id) {
             return Err(PublishError::NoKey(cache.name.clone()));
         }
@@ -532,7 +530,7 @@ impl Publisher {
     }
 }
 
-/// The row of a path that passed.
+/// The row of a path that passed the checks, and whether it must be written to the store.
 struct Checked {
     row: PathRow,
     needs_write: bool,

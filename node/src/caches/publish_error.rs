@@ -1,4 +1,4 @@
-//! The reasons why a path is not published.
+//! The errors of publishing a path into a cache.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(crate) enum PublishError {
         "it has no signature that this cache requires: sign it with `nix store sign` and the key {0}"
     )]
     Unsigned(String),
-    /// This node lacks the cache's key, and the path has no cache signature.
+    /// This node does not have the cache's key, and the path has no cache signature.
     #[error(
         "this node does not have the key of cache {0}: if it has left its cluster, join \
          again; otherwise the key has not come yet, or an administrator \
@@ -32,10 +32,10 @@ pub(crate) enum PublishError {
     /// This node is out of the cluster that has the cache.
     #[error("{0}")]
     Excluded(&'static str),
-    /// This node lacks the cache's key, and a key holder refused to sign.
+    /// This node does not have the cache's key, and a member that has it refused to sign.
     #[error("{0}")]
     NotSigned(String),
-    /// This node lacks the cache's key, and no key holder can sign right now.
+    /// This node does not have the cache's key, and no member that has it can sign right now.
     #[error("{0}")]
     SignerUnavailable(String),
     #[error("{0} signatures are too many")]

@@ -1,17 +1,17 @@
-//! Describes one push to the code that publishes its paths.
+//! Says who is pushing a batch of paths, so that publishing can record the pusher and the build time of each path.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::StorePathHash;
 use attic_store::pusher::Pusher;
 
-/// The member that pushes, and what it knows of its builds.
+/// The member that pushes, and what it knows about each path of the push.
 #[derive(Clone, Debug)]
 pub(crate) struct Push {
-    /// Without a build time.
+    /// The pusher. Its build time is unset, because that differs for each path.
     pub(crate) by: Pusher,
     pub(crate) build_seconds: BTreeMap<StorePathHash, u32>,
-    /// The paths that it has only fetched, and sends because others need them.
+    /// The paths that the pusher has only fetched, and sends because other paths need them.
     pub(crate) references: BTreeSet<StorePathHash>,
 }
 

@@ -21,10 +21,8 @@ pub(crate) struct Reservation<'a> {
 }
 
 impl Reservations {
-    /// Reserves `bytes` under `quota`, on top of the stored bytes that `held` reports. Waits for
-    /// concurrent publications if the outcome depends on them.
-    ///
-    /// `None` if there is no room.
+    /// Reserves `bytes` under `quota`, on top of `stored_bytes`. Waits for concurrent publications if the outcome
+    /// depends on them. Returns `None` if the bytes do not fit.
     pub(crate) fn admit(
         &self,
         bytes: u64,

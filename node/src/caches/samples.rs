@@ -1,4 +1,4 @@
-//! Tiny new paths that live in memory. If Nix can substitute one, it provably uses this node.
+//! Creates tiny random store paths that exist only in memory. If Nix can substitute one, it provably uses this node.
 
 use std::collections::VecDeque;
 
@@ -13,12 +13,12 @@ use crate::caches::content_path::store_path_hash;
 use crate::caches::signatures::sign;
 use crate::sys::random::random;
 
-/// Each with the id of its cache and its NAR.
+/// The most recent samples, each with its cache's `serial` and its NAR.
 #[derive(Default)]
 pub(crate) struct Samples(Mutex<VecDeque<(u32, PathInfo, Bytes)>>);
 
 impl Samples {
-    /// The caller chooses nothing about the path, so any reader may have one signed.
+    /// Creates and signs a sample. The caller chooses nothing about the path, so any reader may request one.
     pub(crate) fn make(&self, cache: &Cache) -> StorePath {
         let nar = nar_of_file(HEXLOWER.encode(&random::<16>()).as_bytes());
         let nar_hash = NarHash::of(&nar);
@@ -27,7 +27,7 @@ impl Samples {
         let path = StorePath::new(hash, NAME).expect("the name is well-formed");
         let address = format!("fixed:r:sha256:{}", nar_hash.nix32());
         let mut info = PathInfo {
-            // With a content address Nix wants no signature, and its trust in the key goes untested.
+            // A content address would leave Nix's trust in the key untested, so it is only for a node without the key.
             ca: if cache.secret.is_none() {
                 address.parse().ok()
             } else {

@@ -25,9 +25,9 @@ pub(crate) struct Settings {
     pub(crate) upstream_key_names: Vec<String>,
     pub(crate) cache_everything: bool,
     pub(crate) require_signed_by: Vec<PublicKey>,
-    /// The newest last.
+    /// The previous keys that are still valid, newest last.
     pub(crate) old_public_keys: Vec<PublicKey>,
-    /// The key others sign with, where this node has no secret key of its own.
+    /// The key with which other members sign, if this node does not manage the secret key itself.
     pub(crate) public_key: Option<PublicKey>,
     /// The cluster-wide id; `None` for a local cache.
     #[serde(skip_serializing_if = "Option::is_none", with = "optional_text")]
@@ -60,7 +60,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Signing {
-    /// Keys this node held before, newest last, whose paths may still lack a newer signature.
+    /// The keys that this node signed with before, newest last. Their paths may still need a newer signature.
     pub(crate) held_keys: Vec<PublicKey>,
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct Left {
     pub(crate) cluster: ClusterId,
     #[serde(with = "text")]
     pub(crate) cache: CacheId,
-    /// When the node left. Earlier versions did not say.
+    /// When the node left. Earlier versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) at: Option<u64>,
 }
@@ -160,7 +160,7 @@ impl Settings {
     /// Makes the cache local when the node leaves `cluster`.
     pub(super) fn leave(&mut self, cluster: ClusterId) {
         let cache = self.shared_as.take();
-        // A node that leaves again before it has caught up has been away since the first time.
+        // If the node leaves again before it has caught up, the time of its first departure still applies.
         let at = self.left.map_or(Some(unix_now()), |left| left.at);
         self.left = cache.map(|cache| Left { cluster, cache, at }).or(self.left);
         self.founded_as = None;

@@ -1,5 +1,5 @@
-//! Cache settings on disk. They exist nowhere else, so each file has a backup copy that is read if
-//! the file is damaged.
+//! Reads and writes the settings files of caches. The settings exist nowhere else, so each file has a backup copy
+//! that is read if the file is damaged.
 
 use std::path::Path;
 
@@ -59,7 +59,7 @@ impl Caches {
 fn read(path: &Path) -> Result<Settings, CacheError> {
     let settings = match read_file(path) {
         Err(error) if error.is_damage() => Err(toml::de::Error::custom(chain(&error))),
-        // All settings have a default, which would make a private cache public.
+        // An empty file would parse as the defaults, which would make a private cache public.
         Ok(text) if text.trim().is_empty() => Err(toml::de::Error::custom("it is empty")),
         text => toml::from_str(&text?),
     };

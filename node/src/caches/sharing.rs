@@ -1,4 +1,5 @@
-//! Changes to caches that a cluster causes: sharing, adopting, leaving, and granted keys.
+//! Changes a node's caches on behalf of its cluster: shares a local cache, adopts one of the cluster's, makes shared
+//! caches local again on leaving, and installs granted signing keys.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ impl Caches {
     /// Creates or updates the local side of a shared cache, leaving its key unchanged. A new cache
     /// takes `name`, or the first free name in `others`. Other caches are untouched.
     ///
-    /// An update counts at once, as an ended key must on a full disk too. [`Caches::save_adopted`] writes it.
+    /// An update applies at once in memory, because retiring a key must work on a full disk too.
+    /// [`CacheRegistry::save_adopted`] writes it.
     ///
     /// **Errors**: [`CacheError::Exists`] when all names belong to other caches; file errors.
     pub(crate) fn adopt(
@@ -59,7 +61,7 @@ impl Caches {
         Ok(self.insert(cache))
     }
 
-    /// Writes the settings that [`Caches::adopt`] has changed, and the keys that have ended.
+    /// Writes the settings that [`CacheRegistry::adopt`] has changed, and the keys that have ended.
     ///
     /// **Errors**: file errors; the next call writes the rest.
     pub(crate) fn save_adopted(&self) -> Result<(), CacheError> {
@@ -83,7 +85,7 @@ impl Caches {
     }
 
     /// Re-shares a cache with the cluster this node had left, under its local name. The `left`
-    /// marker stays until [`Caches::finish_resharing`].
+    /// marker stays until [`CacheRegistry::finish_resharing`].
     ///
     /// **Errors**: file errors; the cache then stays local.
     pub(crate) fn reshare(

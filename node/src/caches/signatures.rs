@@ -1,4 +1,4 @@
-//! Signs paths, and checks the signatures that they arrive with.
+//! Signs store paths with a cache's keys, and checks the signatures that they arrive with.
 
 use attic_store::{Fingerprint, PathInfo, PublicKey, SecretKey, Signature};
 
@@ -13,8 +13,8 @@ pub(crate) fn sign(cache: &Cache, info: &mut PathInfo) {
     }
 }
 
-/// Like [`sign`], for a path whose signatures were just verified. That is remembered, so finding a
-/// signature is much cheaper than making it again.
+/// Like [`sign`], for a path whose signatures were just verified. Verification results are cached, so finding an
+/// existing signature is much cheaper than making it again.
 pub(super) fn sign_verified(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     for secret in cache.secrets() {
@@ -39,8 +39,8 @@ pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), Pub
     Ok(())
 }
 
-/// Refuses a path without a signature that the cache requires. It holds where a push or a shared
-/// build gets the cache's signature: a copy has that already, and an upstream is trusted by its keys.
+/// Refuses a path without a signature that the cache requires. Only pushes and shared builds are checked, as they get
+/// the cache's signature here. A copy has that signature already, and an upstream is trusted by its own keys.
 pub(crate) fn check_required(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let required = &cache.required_keys;
@@ -58,7 +58,7 @@ pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-/// Adds this node's signatures to a cluster path, whose original signer may have been offline since
+/// Adds this node's signatures to a cluster path, since the member that signed it may have been offline since
 /// a key rotation. Paths without a valid cache signature are unchanged.
 pub(crate) fn countersigned(cache: &Cache, mut info: PathInfo) -> PathInfo {
     let own = cache.secret.as_ref().map(SecretKey::public);
@@ -70,8 +70,7 @@ pub(crate) fn countersigned(cache: &Cache, mut info: PathInfo) -> PathInfo {
     info
 }
 
-/// Whether a remote path may be served: a narinfo that would not be published must not be shown
-/// either.
+/// Whether a remote path may be served: a narinfo that would not be published must not be shown either.
 pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
     content_path::is_consistent(info, &cache.settings.store_dir)
         && check_signatures(cache, info).is_ok()

@@ -1,4 +1,4 @@
-//! Checks an uploaded narinfo against the file that it names.
+//! Checks a narinfo that `nix copy` has uploaded against the NAR file that it names.
 
 use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarHash, NarInfo};
@@ -10,10 +10,10 @@ use crate::caches::publish_error::PublishError;
 
 impl Publisher {
     /// Checks that a narinfo sent by `PUT` describes a body that was uploaded to this cache, or a
-    /// NAR that the cache holds already.
+    /// NAR that the cache has already.
     ///
     /// Knowing the hash of a NAR pushed to another cache is not enough. A NAR `fetched` for this
-    /// path from the cluster or an upstream counts as held.
+    /// path from the cluster or an upstream counts as one that the cache has.
     pub(crate) fn check_upload(
         &self,
         cache: &Cache,
@@ -72,7 +72,7 @@ impl Publisher {
     }
 }
 
-/// Whether a file of this name can be compressed like this. Nix has no ending for gzip.
+/// Whether the file's extension matches the compression. Nix has no extension for gzip.
 fn fits(compression: Compression, suffix: NarSuffix) -> bool {
     match compression {
         Compression::None | Compression::Gzip => suffix == NarSuffix::Plain,

@@ -1,4 +1,5 @@
-//! Finds the paths that uploaded build logs and realisations belong to.
+//! Tracks uploaded build logs, realisations and debug links until a background search (`jobs/attach.rs`) has found
+//! the store paths that they belong to.
 //!
 //! A realisation names its path. A log names only a derivation, so finding its paths takes a scan.
 
@@ -11,19 +12,19 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-/// Whether there are uploads that no path may have yet.
+/// Signals the background search that some uploads may not be attached to their paths yet.
 pub(crate) struct Unattached {
     is_due: AtomicBool,
     pub(crate) added: Notify,
-    /// Clients upload a debug link before its path.
+    /// When the last debug link arrived. Clients upload a link before its path.
     last_link_at: Mutex<Option<Instant>>,
-    /// The logs for which a scan has found no path, and the debug links that are announced, by [`Cache::serial`](crate::caches::Cache::serial).
-    /// Locked during the search.
+    /// The keys that the search skips, by [`Cache::serial`](crate::caches::Cache::serial): logs for which a scan has
+    /// found no path, and debug links that are already announced. The lock is held during the search.
     pub(crate) orphans: Mutex<BTreeSet<(u32, String)>>,
 }
 
 impl Unattached {
-    /// The first search is due at once: the node may have stopped before the last.
+    /// Starts with a search due, because the node may have stopped before its last one.
     pub(crate) fn new() -> Unattached {
         Unattached {
             is_due: AtomicBool::new(true),
@@ -38,13 +39,13 @@ impl Unattached {
         self.added.notify_one();
     }
 
-    /// A debug link was uploaded, perhaps for another path than before. Blocks during a search.
+    /// Records the upload of a debug link, which may now point at another path. Waits for a running search.
     pub(crate) fn link_added(&self, cache: u32, key: String) {
         self.orphans.lock().remove(&(cache, key));
         *self.last_link_at.lock() = Some(Instant::now());
     }
 
-    /// A path was published, for which a debug link may wait.
+    /// Requests a search after a path was published, if a recent debug link may be waiting for it.
     pub(crate) fn path_added(&self) {
         if self
             .last_link_at
@@ -72,9 +73,7 @@ pub(crate) fn is_attachment(key: &str) -> bool {
     key.starts_with(LOGS) || REALISATIONS.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// How the keys of build logs begin.
 pub(crate) const LOGS: &str = "log/";
-/// How the keys of realisations begin.
 pub(crate) const REALISATIONS: [&str; 2] = ["realisations/", "build-trace-v2/"];
-/// A link whose path takes longer is announced after the next upload or start.
+/// If a link's path arrives later than this, the link is announced only after the next upload or start.
 const LINK_WAIT_MAX: Duration = Duration::from_secs(6 * 60 * 60);

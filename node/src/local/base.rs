@@ -1,5 +1,5 @@
-//! An older version of a NAR that is open for making or decoding deltas. Blocking, and checks no
-//! rights: see [`bases`](crate::cluster::requests::bases).
+//! Opens the *base* of a delta: an older, similar NAR against which a newer one is encoded or decoded. Reads block on
+//! the disk. No rights are checked here: see [`delta_bases`](crate::cluster::requests::delta_bases).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use attic_store::{ChunkId, NarReader, PathInfo, Store};
 use crate::nix_store::checked::{Check, Checked, Outcome};
 use crate::nix_store::{NixStore, SEARCHED_LEN_MAX};
 
+/// An open base NAR, in the node's store or in the machine's Nix store.
 pub(crate) struct Base {
     pub(crate) name: BaseName,
     pub(crate) size: u64,
@@ -24,12 +25,12 @@ enum BasePlace {
     NixStore(Arc<Checked>),
 }
 
-/// Why there is no base.
+/// Why a base cannot be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoBase {
-    /// It is gone, damaged or too large, or the other side may not read it.
+    /// The NAR is gone, damaged or too large, or the other member may not read it.
     Unusable,
-    /// Another thread is checking it, or too many other paths.
+    /// Another thread is checking this path, or too many other paths are being checked.
     Later,
 }
 
@@ -50,7 +51,7 @@ impl Base {
         if info.nar_size > SEARCHED_LEN_MAX {
             return Err(NoBase::Unusable);
         }
-        // A delta against a damaged base fails its checksum.
+        // Checking the size is enough, because a delta against a damaged base fails its checksum.
         match nix_store.check(info, Check::Size) {
             Outcome::Good(checked) => Ok(Base::new(info, BasePlace::NixStore(checked))),
             Outcome::Later => Err(NoBase::Later),
@@ -69,7 +70,7 @@ impl Base {
         }
     }
 
-    /// `None` if the region is out of bounds or cannot be read.
+    /// Reads a region of the plain NAR. Returns `None` if it is out of bounds or cannot be read.
     pub(crate) fn read(&self, region: Region) -> Option<Vec<u8>> {
         let range = region.within(self.size)?;
         match &self.place {
@@ -85,7 +86,7 @@ impl Base {
         }
     }
 
-    /// The region of this base for a piece of a newer version. Only a Nix store knows the names of files.
+    /// Finds the region that matches a piece of a newer NAR. This needs file names, which only a Nix store knows.
     pub(crate) fn piece_region(&self, newer: &Checked, number: u64) -> Option<Region> {
         match &self.place {
             BasePlace::NixStore(checked) => newer.region_in(checked, number),
@@ -93,7 +94,7 @@ impl Base {
         }
     }
 
-    /// The region of this base for each chunk of a newer version.
+    /// Finds the region of this base that matches each chunk of a newer NAR.
     pub(crate) fn regions(&self, chunks: &[ManifestEntry]) -> Vec<Region> {
         match &self.place {
             BasePlace::NixStore(checked) => {
@@ -121,5 +122,5 @@ fn single_offsets(chunks: &[ManifestEntry]) -> HashMap<ChunkId, Option<u64>> {
     offsets
 }
 
-/// An open base takes about a thousandth of its size in memory.
+/// The largest stored NAR that can be a base. An open base takes about a thousandth of its size in memory.
 pub(crate) const STORED_LEN_MAX: u64 = 16 << 30;

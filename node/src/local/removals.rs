@@ -1,4 +1,5 @@
-//! Remembers removals from caches that have no cluster to remember them. Blocking.
+//! Remembers the paths that were removed or quarantined in caches outside a cluster, so that an import or an
+//! automatic push does not bring them back. In a cluster, the logs do that. All methods block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,12 +12,11 @@ use crate::sys::file::{FileError, Secrecy, make_dir, read_list, remove_file, rep
 
 /// Paths, each with the time of its quarantine in seconds since 1970.
 pub(crate) type Quarantines = BTreeMap<StorePathHash, u64>;
-/// For some paths, the builds that were quarantined, each with the time.
+/// For some paths, the NARs that were quarantined, each with the time.
 pub(crate) type QuarantinedBuilds = BTreeMap<StorePathHash, Vec<(u64, NarTag)>>;
 
-/// One file for each cache, with a hash part on each line, newest first. Another has the quarantined
-/// ones among them, each followed by its time. Further lines there also have the tag of a NAR, and older
-/// versions skip those.
+/// The files of removed paths. Each cache has one with a hash part on each line, newest first. A second file lists the
+/// quarantined paths as `HASH TIME`, and their NARs as `HASH TIME TAG`, which older versions skip.
 pub(crate) struct Removals {
     dir: PathBuf,
     writing: Mutex<()>,
@@ -57,7 +57,7 @@ impl Removals {
         self.prepend(&self.quarantines_file(cache), lines, 2 * PATHS_MAX)
     }
 
-    /// Includes paths that were pushed again since.
+    /// Reads the removed paths of a cache, including those that were pushed again since.
     pub(crate) fn of(&self, cache: &CacheName) -> Result<BTreeSet<StorePathHash>, FileError> {
         Ok(read(&self.file(cache))?
             .lines()
@@ -65,14 +65,14 @@ impl Removals {
             .collect())
     }
 
-    /// Includes paths that were pushed again since.
+    /// Reads the quarantined paths of a cache, including those that were pushed again since.
     pub(crate) fn quarantines(&self, cache: &CacheName) -> Result<Quarantines, FileError> {
         let parse = |line: &str| {
             let (hash, at) = line.split_once(' ')?;
             Some((hash.parse().ok()?, at.parse().ok()?))
         };
         let text = read(&self.quarantines_file(cache))?;
-        // From the oldest, so that the latest quarantine of a path stays.
+        // The oldest line is read first, so that the latest quarantine of a path wins.
         Ok(text.lines().rev().filter_map(parse).collect())
     }
 
@@ -103,7 +103,7 @@ impl Removals {
         remove_file(&self.file(cache))
     }
 
-    /// Beyond `len_max`, the oldest lines are dropped.
+    /// Puts `lines` at the start of a file, and drops the oldest lines beyond `len_max`.
     fn prepend(
         &self,
         file: &Path,
@@ -121,7 +121,7 @@ impl Removals {
         self.dir.join(cache.as_str())
     }
 
-    /// No cache has a dot in its name.
+    /// The name cannot collide with another cache's file, because no cache has a dot in its name.
     fn quarantines_file(&self, cache: &CacheName) -> PathBuf {
         self.dir.join(format!("{cache}.quarantined"))
     }
@@ -134,5 +134,5 @@ fn read(file: &Path) -> Result<String, FileError> {
     read_list(file)
 }
 
-/// The plan of each push reads the list.
+/// The list is limited, because the plan of each push reads all of it.
 const PATHS_MAX: usize = 1 << 16;

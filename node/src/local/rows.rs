@@ -1,4 +1,4 @@
-//! Walks the paths of caches, a page at a time.
+//! Iterates over the store's rows for a cache, one row for each path, reading a page at a time.
 
 use attic_store::StoreError;
 use attic_store::record::PathRow;

@@ -1,4 +1,4 @@
-//! Fills in chunks from this machine's Nix store, so that they need not cross the network. Blocking.
+//! Takes chunks of a push or download from this machine's Nix store, so that they need not cross the network.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,8 @@ use crate::caches::Cache;
 use crate::local::Local;
 
 impl Local {
-    /// Stores those chunks of `path` that the node lacks and the Nix store has. Stops at the first
-    /// failure, since the network can supply the rest.
+    /// Stores those chunks of `path` that are missing from the node and that the Nix store has. Stops at the first
+    /// failure, since the network can supply the rest. Blocks on the disk.
     pub(crate) fn seed(
         &self,
         cache: &Cache,
@@ -49,9 +49,9 @@ impl Local {
     }
 }
 
-/// Each download that searches holds so many chunks in memory.
+/// The number of chunks that each search keeps in memory.
 const BATCH_LEN: usize = 8;
-/// Fewer chunks arrive faster than they are found.
+/// Fewer missing chunks than this arrive faster over the network than a search finds them.
 const MISSING_MIN: usize = 4;
-/// Well below the time after which a client's download is answered 404.
+/// The time limit of a search, well below the time after which a client's download gets a 404.
 const TIME_MAX: Duration = Duration::from_secs(8);

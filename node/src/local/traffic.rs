@@ -1,5 +1,5 @@
-//! The bytes that the node has served and the work that it has saved, over all its runs; the bytes
-//! of each of the last 24 hours; and the savings of each of the last seven days.
+//! Keeps the traffic statistics that outlast restarts, in `traffic.json`: the total bytes served and work saved, the
+//! bytes of each of the last 24 hours, and the savings of each of the last seven days.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,14 +14,15 @@ use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
 use crate::sys::file::{FileError, Secrecy, read_file, replace_file};
 
+/// The counters that are summed over all runs of the node.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Traffic {
     /// When counting began.
     pub(crate) since: u64,
     pub(crate) sent: SentBytes,
-    /// Sent to members from the Nix store.
+    /// Bytes sent to members from the Nix store.
     pub(crate) served: u64,
-    /// Taken from the Nix store as chunks.
+    /// Bytes of chunks that the Nix store has supplied.
     pub(crate) reused: u64,
     /// Builds that were fetched from their builder.
     #[serde(default)]
@@ -49,6 +50,7 @@ struct History {
     days_since: Option<u64>,
 }
 
+/// Adds this run's metrics to the totals of earlier runs, and saves the sums.
 pub(crate) struct TrafficFile {
     file: PathBuf,
     before_start: Traffic,
@@ -57,7 +59,7 @@ pub(crate) struct TrafficFile {
 }
 
 impl TrafficFile {
-    /// Counts from now if the file is missing or damaged.
+    /// Reads the file. If it is missing or damaged, counting starts now.
     pub(super) fn open(file: PathBuf) -> TrafficFile {
         let saved = read_file(&file)
             .ok()
@@ -107,7 +109,7 @@ impl TrafficFile {
         }
     }
 
-    /// Oldest first. The last hour is the one that `now` is in.
+    /// Returns the bytes sent in each of the last 24 hours, oldest first. The last hour contains `now`.
     pub(crate) fn last_day(&self, metrics: &Metrics, now: u64) -> Vec<SentInHour> {
         let hours = self.record(metrics, now).hours;
         day_until(now)
@@ -182,13 +184,13 @@ impl TrafficFile {
     }
 }
 
-/// In hours since 1970.
+/// Returns the range in hours since 1970.
 fn day_until(now: u64) -> RangeInclusive<u64> {
     let hour = now / HOUR_SECONDS;
     hour.saturating_sub(23)..=hour
 }
 
-/// In days since 1970.
+/// Returns the range in days since 1970.
 fn week_until(now: u64) -> RangeInclusive<u64> {
     let day = now / DAY_SECONDS;
     day.saturating_sub(6)..=day

@@ -1,4 +1,4 @@
-//! Opens the sockets for clients. One whose address or folder is missing is opened when that appears.
+//! Opens the sockets for clients. A socket whose IP address or folder is missing is opened when that appears.
 
 use std::fmt::{Display, Formatter};
 use std::net::SocketAddr;
@@ -26,14 +26,14 @@ pub struct ListenError {
     pub source: io::Error,
 }
 
-/// A place at which the node can listen.
+/// A TCP address or unix socket path at which the node can listen.
 pub(super) trait ListenAddress: Display + Clone + Send + Sync + 'static {
     type Listener: Listener<Addr: ClientAddress>;
 
     /// Returns the listener with its address, in which the system may have chosen the port.
     fn bind(&self) -> impl Future<Output = io::Result<(Self::Listener, Self)>> + Send;
 
-    /// Whether `bind` has failed for the lack of something that may yet appear.
+    /// Whether `bind` has failed because something is missing that may still appear.
     fn may_appear(&self, error: &io::Error) -> bool;
 }
 
@@ -101,12 +101,12 @@ impl ListenAddress for SocketAddr {
     async fn bind(&self) -> io::Result<(Self::Listener, SocketAddr)> {
         let listener = TcpListener::bind(self).await?;
         let bound = listener.local_addr()?;
-        // Nagle's algorithm would hold small answers back.
+        // Nagle's algorithm would delay small responses.
         let undelay: fn(&mut tokio::net::TcpStream) = |stream| drop(stream.set_nodelay(true));
         Ok((listener.tap_io(undelay), bound))
     }
 
-    /// A port that the system chooses has to be known at the start.
+    /// Port 0 is not retried, because the port that the system chooses must be known at the start.
     fn may_appear(&self, error: &io::Error) -> bool {
         error.kind() == io::ErrorKind::AddrNotAvailable && self.port() != 0
     }
@@ -134,7 +134,7 @@ impl Display for SocketPath {
     }
 }
 
-/// Replaces a stale socket.
+/// Binds a unix socket, replacing a stale one that no process listens on.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     if UnixStream::connect(path).is_ok() {
         return Err(io::ErrorKind::AddrInUse.into());

@@ -55,7 +55,7 @@ impl Services {
             })
     }
 
-    /// The other nodes from which a token has its rights.
+    /// Returns the other nodes that have issued the token or its parent.
     fn other_issuers(&self, token: &Token) -> impl Iterator<Item = NodeId> + use<> {
         let me = self.local.identity().node_id();
         token.issuers().filter_map(move |issuer| match issuer {
@@ -92,8 +92,7 @@ impl Services {
         revoked.map_or(now, |at| now.max(at.saturating_add(1)))
     }
 
-    /// Downgrades the caller to a stranger if a non-member issued its token: anyone can generate a
-    /// node key.
+    /// Turns the caller into an invalid one if a non-member issued its token, since anyone can generate a node key.
     pub(crate) fn issuer_rights(&self, caller: Caller) -> Caller {
         if let Caller::Token(token) = &caller
             && !self.other_issuers(token).all(|issuer| {

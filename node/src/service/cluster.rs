@@ -1,4 +1,4 @@
-//! Puts the parts of a member together, and takes them apart when the node leaves or stops.
+//! Assembles and starts all that a node runs as a cluster member, and stops it when the node leaves or shuts down.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -65,13 +65,15 @@ use crate::sys::task::blocking;
 
 mod metrics;
 
-/// The parts of a member. Only operations see them together: each part is given those that it uses.
+/// This node's running cluster membership. Only the service layer sees all parts; each part gets just those it uses.
 pub(crate) struct Cluster {
     pub(crate) id: ClusterId,
     pub(crate) name: String,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
+    /// The parts that write this node's log or follow the directory, such as the announcer and the retention.
     pub(crate) owners: Owners,
+    /// Replies to other members' requests to keep a copy of a path.
     pub(crate) promiser: Arc<Promiser>,
     pub(crate) copier: Arc<AttachmentCopier>,
     pub(crate) context: ClusterContext,
@@ -84,11 +86,11 @@ pub(crate) struct Cluster {
     pub(crate) sources: Arc<ClusterSources>,
     pub(crate) providers: Providers,
     pub(crate) builds: Builds,
-    /// With a bucket.
+    /// The bucket's garbage collector and writer; `None` without a bucket.
     pub(crate) collector: Option<Arc<BucketCollector>>,
     pub(crate) tasks: ClusterTasks,
     pub(crate) join_state: watch::Sender<JoinState>,
-    /// Set if the join needs no other caches, like that of a CI job.
+    /// If set, the join waits only for the keys of these caches, as that of a CI job does.
     pub(crate) only_caches: OnceLock<Vec<CacheName>>,
     counters: watch::Receiver<Counters>,
     /// The queries that members have sent, encoded.
@@ -96,6 +98,7 @@ pub(crate) struct Cluster {
     pub(crate) queries: parking_lot::Mutex<Vec<bytes::Bytes>>,
 }
 
+/// The parts that serve NARs to other members, one for each kind of source.
 pub(crate) struct Providers {
     chunks: ChunkProvider,
     pub(crate) bucket: Option<Arc<BucketProvider>>,
@@ -104,9 +107,8 @@ pub(crate) struct Providers {
 }
 
 impl Cluster {
-    /// Starts all parts and their tasks. The caller handles the [`RuntimeEvent`].
-    ///
-    /// **Errors**: nothing is left running.
+    /// Starts all parts and their tasks, and returns the queues of runtime events, which the caller must handle.
+    /// After an error, nothing is left running.
     pub(super) async fn start(
         jobs: &Jobs,
         resolver: &Resolver,
@@ -232,7 +234,7 @@ impl Cluster {
             collector,
             tasks,
         };
-        // A CI job's runner has little disk, and its node is gone before anybody asks for a copy.
+        // A CI job's runner has little disk, and its node is gone before any member requests a copy.
         let is_job = cluster.members.files.is_temporary();
         resolver.downloads.set_of_job(is_job);
         cluster.start_jobs();
@@ -292,7 +294,7 @@ impl Cluster {
         Some(&self.collector.as_ref()?.writer.backlog)
     }
 
-    /// The collector, if this node is a keeper.
+    /// Returns the bucket's collector if this node is a keeper, a member that may write the bucket.
     pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
         let collector = self.collector.as_ref()?;
         if !self.context.am_keeper() {
@@ -321,7 +323,7 @@ impl Cluster {
         )
     }
 
-    /// See [`flush::is_unheard`]. Just after the start, the members get a moment to connect.
+    /// Whether no other member has received this node's latest records. Just after the start, it waits for connections.
     pub(crate) async fn is_unheard(&self) -> bool {
         self.finder.sync.wait().await;
         flush::is_unheard(&self.context).await
@@ -333,7 +335,7 @@ impl Cluster {
         flush::catch_up(&self.owners.writer, &self.context).await
     }
 
-    /// Before a stop: hands new paths over to the peers and to the bucket's journal.
+    /// Before a shutdown, hands newly pushed paths over to the peers and to the bucket's journal.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<Jobs>) {
         let repair = Repair::new(&self.owners.planner, &self.promiser);
         let _ = timeout(STOP_MAX, async {
@@ -380,7 +382,7 @@ impl Cluster {
     }
 }
 
-/// The bucket's index and the saved names. Blocks on the disk.
+/// Opens the bucket's index and reads the members' saved names. Blocks on the disk.
 fn open_files(
     local: &Local,
     id: ClusterId,
@@ -393,7 +395,7 @@ fn open_files(
     Ok((bucket.map(Arc::new), Names::read(&files.list(NAMES))))
 }
 
-/// The cluster's sources, and the progress of their downloads for the provider of chunks.
+/// Builds the cluster's sources of NARs, and a channel that reports download progress to the chunk provider.
 fn sources(
     started: &Started,
     bucket: Option<Arc<SharedBucket>>,

@@ -1,4 +1,4 @@
-//! Maps the errors of the lower floors to failures.
+//! Converts the errors of the lower layers into a [`Failure`], which has the status and message for the client.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::TicketError;
@@ -168,7 +168,7 @@ pub(super) fn ticket_failure(error: TicketError) -> Failure {
     }
 }
 
-/// Adds the machines on which a refused command would work.
+/// Appends the names of the administrators, on which a refused command would work.
 pub(crate) fn with_admins(cluster: &Cluster, mut failure: Failure) -> Failure {
     let describe = |node: &NodeId| {
         let away = if cluster.context.is_connected(node) {

@@ -1,4 +1,5 @@
-//! Guards the promise of `--no-key`: such a member never gets a signing key.
+//! Ensures that a *keyless* member, one invited with `--no-key`, never gets a cache's signing key. Administrators and
+//! cache owners grant those keys, and older versions of them ignore the flag.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +40,7 @@ pub(crate) fn check_owns_nothing(cluster: &Cluster, node: NodeId) -> Result<(), 
     Err(Failure::new(ErrorKind::Conflict, message))
 }
 
-/// Refuses an administrator that is keyless, or that would give the keys to those that are.
+/// Refuses a new administrator that is keyless, or that is so old that it would give keys to keyless members.
 pub(crate) fn check_new_admin(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
     let message = if cluster.is_keyless(node) {
         "an administrator has all keys: run `attic-node member set NODE --no-key=false` first"
@@ -51,12 +52,12 @@ pub(crate) fn check_new_admin(cluster: &Cluster, node: NodeId) -> Result<(), Fai
     Err(Failure::new(ErrorKind::Conflict, message))
 }
 
-/// The names of the members that would give a signing key to one of today's keyless members.
+/// Returns the names of the members that would give a signing key to a current keyless member.
 pub(crate) fn leaking_members(cluster: &Cluster) -> Vec<String> {
     keyless_scopes(cluster).map_or_else(Vec::new, |scopes| older_granters(cluster, &scopes))
 }
 
-/// The scopes of all keyless members together, and of this node's tickets for more.
+/// Returns the union of the scopes of all keyless members, and of this node's valid keyless tickets.
 fn keyless_scopes(cluster: &Cluster) -> Option<Scopes> {
     let mut tickets = cluster.members.counted_tickets();
     tickets.retain(|ticket| ticket.uses_left() > 0);
@@ -77,6 +78,7 @@ fn keyless_scopes(cluster: &Cluster) -> Option<Scopes> {
         .reduce(|all, scopes| all.union(&scopes))
 }
 
+/// Returns the names of the administrators, and of the creators of caches in `scopes`, that would ignore `--no-key`.
 fn older_granters(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     let view = &cluster.view;
     let mut granters: BTreeSet<NodeId> = view.admins().into_iter().collect();

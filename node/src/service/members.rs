@@ -1,4 +1,4 @@
-//! Operations on the membership: founding, joining, leaving, rights, and answers to peers.
+//! Operations on cluster membership: founding, joining, leaving, changing rights, and replying to peers' queries.
 
 pub(crate) mod admins;
 pub(crate) mod adopt;

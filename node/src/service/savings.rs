@@ -1,4 +1,4 @@
-//! Counts the work that a fetch has spared Nix.
+//! Counts the downloads and builds that Nix avoids by fetching a NAR from this node, for the savings in `status`.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use crate::service::state::fetches::{ClientIp, Counted};
 use crate::sys::clock::unix_now;
 use crate::sys::task::spawn;
 
-/// A response to Nix that ends with the last byte of a NAR.
+/// A response to Nix that ends with the last byte of a NAR. It adds to the savings once it is complete.
 pub(crate) struct Fetch {
     pub(crate) services: Arc<Services>,
     pub(crate) cache: Arc<Cache>,
@@ -36,9 +36,9 @@ impl Fetch {
         }
     }
 
-    /// Call this when the last byte is sent.
+    /// Counts the fetch in the background. Call this when the last byte is sent.
     pub(crate) fn complete(self) {
-        // Nix could have asked the upstream itself.
+        // Nothing was saved, because Nix could have fetched from the upstream itself.
         if self.outside == Some(Origin::Upstream) {
             return;
         }
@@ -49,7 +49,7 @@ impl Fetch {
         });
     }
 
-    /// Blocks.
+    /// Adds the fetch's bytes to the savings, and its build unless another output has counted it. Blocks on the disk.
     fn count(self) -> Result<(), StoreError> {
         let Services { fetches, local, .. } = &*self.services;
         let candidates = self.candidates()?;
@@ -73,7 +73,7 @@ impl Fetch {
             .builds
             .lock()
             .note(self.client, self.nar, derivers, Instant::now());
-        // Held to the end, since Nix fetches the outputs of a build at the same time.
+        // The lock is held to the end, since Nix fetches the outputs of a build at the same time.
         let mut counted = build.counted.lock();
         let output = build.deriver().and_then(|deriver| {
             candidates
@@ -118,8 +118,7 @@ impl Fetch {
                 .is_some()
     }
 
-    /// The paths that the client may have fetched. If several have the NAR, each fetch of it counts
-    /// for another of them.
+    /// Returns the paths that the client may have fetched. If several have this NAR, each fetch counts for another.
     fn candidates(&self) -> Result<Vec<PathInfo>, StoreError> {
         let at_source = self.info.as_ref().map(|info| *info.path.hash());
         let store = &self.services.local.store;

@@ -1,4 +1,4 @@
-//! Finds and describes the paths of a cache, on this node and in its cluster. Blocking.
+//! Searches and describes the paths of a cache, on this node and in its cluster. All functions block on the disk.
 //!
 //! The admin also finds the builds that this machine's Nix store offers for the cache. Its other
 //! readers may fetch those by hash, but not list them.
@@ -21,7 +21,7 @@ use crate::service::caches::lifetime;
 use crate::service::caches::listing::Listing;
 use crate::service::state::recent_pushes::LISTED_MAX;
 
-/// `query` is a store path, its hash, or words that the name must contain.
+/// Returns a page of the paths that match `query`: a store path, its hash, or words that the name must contain.
 pub(crate) fn search(
     services: &Services,
     caller: &Caller,
@@ -59,7 +59,7 @@ pub(crate) fn search(
     Ok(Matches { paths, more, next })
 }
 
-/// The first matches after `start` in the order of their hashes, and more than a page if there are.
+/// Returns the first matches after `start` in hash order. It returns more than a page if there is a next page.
 fn named(
     services: &Services,
     cache: &Cache,
@@ -81,7 +81,7 @@ fn named(
     let Some((shared, cluster)) = services.shared(cache) else {
         return Ok(found);
     };
-    // Beyond the rows that were read, the page is full anyway.
+    // If the local rows fill the page, the directory is searched only up to the last row that was read.
     let end = if found.len() > LISTED_MAX {
         after
     } else {
@@ -113,7 +113,7 @@ fn named(
     Ok(found)
 }
 
-/// Like [`named`], in this machine's Nix store.
+/// Like [`search_cache`], in this machine's Nix store.
 fn named_builds(
     services: &Services,
     cache: &Cache,
@@ -149,6 +149,7 @@ fn has_words(path: &StorePath, words: &str) -> bool {
     words.split_whitespace().all(|word| name.contains(word))
 }
 
+/// Describes one path: its closure, who stores it, who pushed it, and when it expires.
 pub(crate) fn report(
     services: &Services,
     caller: &Caller,
@@ -216,7 +217,7 @@ pub(crate) fn namesakes(
     Ok(found)
 }
 
-/// Up to `limit` paths of a cache, on whichever node they are. In a huge cache it gives up early.
+/// Returns up to `limit` matching paths of a cache, on any node. It gives up after [`SCAN_TIME_MAX`].
 pub(super) fn scan(
     services: &Services,
     cache: &Cache,
@@ -245,7 +246,7 @@ pub(super) fn scan(
     Ok(found)
 }
 
-/// Leaves out the paths that were refused, or removed since.
+/// Lists the latest pushes that the caller may see, without the paths that were refused or removed since.
 pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentPush> {
     let pushes = services.recent_pushes.0.lock().clone();
     let caches = services.local.caches.snapshot();

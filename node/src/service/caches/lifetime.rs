@@ -1,7 +1,7 @@
-//! Derives a path's reference count and its expiry, from the gossiped records and the store. Blocking.
+//! Computes a path's reference count and expiry time, from the cluster's records and the store. Blocks on the disk.
 //!
-//! For one path it follows the references backwards, so it reads only the paths that need it. For
-//! all paths it reads the cache once.
+//! For one path, the search follows references backwards, so it reads only the paths that need that one. For all
+//! paths, the cache is read once.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub(super) fn of_path(
     let mut walk = Walk::new(services, cache, path);
     let mut referrers = walk.step()?;
 
-    // Only the count is exact at any size, since nearly all paths of a cache may need this one.
+    // The direct referrers were counted in full. The rest has a deadline, as nearly all paths may need this one.
     walk.deadline = Some(Instant::now() + WALK_MAX);
     let last_used_at = walk.last_use(path.hash())?;
     let mut used_at = last_used_at;
@@ -136,7 +136,7 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<Uses, Failure> {
     Ok(uses)
 }
 
-/// Several revisions of one pin count once.
+/// Returns the distinct names, so that several revisions of one pin count once.
 fn names(pins: Vec<Pin>) -> BTreeSet<String> {
     pins.into_iter().map(|pin| pin.name).collect()
 }
@@ -167,7 +167,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Returns the new referrers of the frontier, which take its place.
+    /// Advances by one level: returns the new referrers of the frontier, which become the next frontier.
     fn step(&mut self) -> Result<Vec<StorePath>, StoreError> {
         let mut referrers = self.announced_referrers();
         let store = &self.services.local.store;

@@ -1,4 +1,4 @@
-//! Lists the paths of a cache, and the places that store them. Blocking.
+//! Lists the paths of a cache page by page, with the members and the bucket that store each. Blocks on the disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,11 +14,12 @@ use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
+/// Lists one cache for one request, merging this node's store with the cluster's directory.
 pub(crate) struct Listing<'a> {
     services: &'a Services,
     cache: &'a Cache,
     shared: Option<(SharedCache, Arc<Cluster>)>,
-    /// Each holder's name and whether it is off, which are slow to look up for each path.
+    /// A cache of each holder's name and whether it is offline, which are too slow to look up for every path.
     holders: RefCell<BTreeMap<NodeId, (String, bool)>>,
 }
 
@@ -32,7 +33,7 @@ impl<'a> Listing<'a> {
         }
     }
 
-    /// Looks at the next `limit` paths. If it only counts some of them, the page is shorter.
+    /// Builds a page from the next `limit` paths. Remote paths that are only counted make the page shorter.
     pub(crate) fn page(
         &self,
         after: Option<StorePathHash>,
@@ -101,7 +102,7 @@ impl<'a> Listing<'a> {
         })
     }
 
-    /// A listing serves nothing, so it spares the check of the signature.
+    /// Reads a path's record without checking its signature, which is safe because a listing serves nothing.
     fn record(&self, hash: &StorePathHash) -> Option<PathRecord> {
         let (shared, cluster) = self.shared.as_ref()?;
         cluster.view.unverified_path(shared.id, hash)
@@ -138,7 +139,7 @@ impl<'a> Listing<'a> {
         let mut holders = self.holders.borrow_mut();
         for node in cluster.view.holders(&info.nar_hash) {
             let (name, is_off) = holders.entry(node).or_insert_with(|| {
-                // In a large cluster, a member that is not connected may only not have been needed.
+                // In a large cluster, a disconnected member may be online, and merely not have been dialed.
                 let context = &cluster.context;
                 let may_be_on =
                     context.answers(&node) || context.network.status().is_on_demand(&node);

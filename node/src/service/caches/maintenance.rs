@@ -1,4 +1,4 @@
-//! Collects garbage and verifies the store on request.
+//! The maintenance operations of the admin API: garbage collection, verification, and waiting for the bucket.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,13 +21,13 @@ use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
 
-/// Collects the store, and on a keeper the bucket.
+/// Collects garbage in the store, and also in the bucket if this node is a keeper, a member that may write there.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
     let dry_run = request.dry_run;
     let full = request.full;
     let force = request.force;
     let options = CollectOptions { dry_run, full };
-    // A path that was just served has been used.
+    // Spooled downloads are stored first, so that a path that was just served counts as used.
     services.store_downloads().await;
     let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;
     if !(dry_run && full) {

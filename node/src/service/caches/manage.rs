@@ -24,7 +24,7 @@ pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Ca
     cache.ok_or_else(|| CacheError::Absent(name.clone()).into())
 }
 
-/// Creates a cache, and shares it if wanted and allowed. Blocks on the disk.
+/// Creates a cache, and shares it with the cluster if that is requested and allowed. Blocks on the disk.
 pub(crate) fn create_cache(
     services: &Services,
     caller: &Caller,
@@ -61,7 +61,7 @@ pub(crate) fn create_cache(
     })
 }
 
-/// Refuses a caller that asks to set or lift the mark of a tenant's cache.
+/// Returns the error for a caller that may not decide whether a cache is a tenant's.
 pub(crate) fn may_not_mark() -> Failure {
     let message = "only the node's operator decides whether a cache is a tenant's";
     Failure::new(ErrorKind::Forbidden, message)
@@ -94,7 +94,7 @@ pub(crate) fn patch_cache(
     let local = &services.local;
     let current = find_cache(services, name)?;
     let is_for_all = patch.is_for_all_members();
-    // The other settings are this node's.
+    // The other settings are local to this node, so changing them needs no ownership.
     let cluster = if !is_for_all && patch.public.is_none() && patch.shared.is_none() {
         None
     } else {
@@ -133,8 +133,8 @@ pub(crate) fn patch_cache(
     }
 }
 
-/// The names of the members that may write a cache, but would sign a push without a signature that
-/// it requires. Blocks.
+/// Returns the names of the members that may write a cache, but are too old to enforce its `require_signed_by`.
+/// Blocks on the disk.
 pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String> {
     let cache = services.local.caches.find(name.as_str());
     let Some((cache, cluster)) = cache.and_then(|cache| services.shared(&cache)) else {
@@ -245,7 +245,7 @@ pub(crate) fn replace_key(
         }
         None => services.local.caches.replace_key(name, secret, old_until)?,
     };
-    // The key is replaced by now, and a caller that saw a failure would replace it again.
+    // The key is already replaced, so a plain failure would make the caller replace it again.
     let signed = match services.local.publisher.sign_all(&cache) {
         Ok(signed) => signed,
         Err(error) if shared.is_some() => {
@@ -274,7 +274,7 @@ pub(crate) async fn journal_keys(services: &Services) {
     }
 }
 
-/// The cluster also knows the keys that ended before this node joined.
+/// Refuses a retired key. The cluster's logs are checked too, as they know keys retired before this node joined.
 fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> {
     if let Some(cluster) = services.cluster.get()
         && let Some(cache) = cluster
@@ -287,7 +287,7 @@ fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> 
     services.local.caches.refuse_ended(key)
 }
 
-/// Ends an old key, which `key` names or is. With `force` also if paths vanish with it.
+/// Retires the old key that `key` gives by name or in full. With `force`, it does so even if paths are lost.
 pub(crate) async fn retire_key(
     services: &Arc<Services>,
     name: &CacheName,
@@ -337,7 +337,7 @@ pub(crate) async fn retire_key(
     }
 }
 
-/// The cache's id and cluster, if it is shared and this node may change it; `None` for a local cache.
+/// Returns the id and cluster of a shared cache that this node owns, or `None` for a local cache.
 ///
 /// **Errors**: 403 for a cache that this node may not change.
 fn own_or_alone(
@@ -357,7 +357,7 @@ fn own_or_alone(
     }
 }
 
-/// The cluster, if the cache is shared; `None` for a local cache.
+/// Returns the cluster of a shared cache that this node may write, or `None` for a local cache.
 ///
 /// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, until
 /// its log shows the permission.

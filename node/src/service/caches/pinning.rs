@@ -1,4 +1,4 @@
-//! Sets, removes and looks up pins.
+//! Sets, removes and looks up pins. A pin is a name for a path, and protects its closure from expiry and eviction.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::service::caches::manage::shared_to_write;
 use crate::service::caches::remove::elsewhere;
 use crate::sys::clock::unix_now;
 
-/// Pins a path, and waits until the members that hold it have the pin.
+/// Pins a path, and waits until the members that store it have received the pin.
 pub(crate) async fn pin(
     services: &Arc<Services>,
     cache: Arc<Cache>,
@@ -42,7 +42,7 @@ pub(crate) async fn pin(
     set(services, cache, pin, None).await
 }
 
-/// Moves a pin back to its previous revision, and drops the present one. A token sees only published ones.
+/// Moves a pin back to its previous revision, and drops the current one. A token sees only published revisions.
 pub(crate) async fn roll_back(
     services: &Arc<Services>,
     caller: &Caller,
@@ -72,6 +72,7 @@ pub(crate) async fn roll_back(
     set(services, cache, pin, Some(present)).await
 }
 
+/// Makes `pin` the newest revision, removes the revision `dropped`, and waits for the members that store the path.
 async fn set(
     services: &Arc<Services>,
     cache: Arc<Cache>,
@@ -83,7 +84,7 @@ async fn set(
         None => "set it again",
     };
     let set = services.blocking(move |services| {
-        // First, since a path leaves the queue after it has entered the cache.
+        // The queue is checked before the store, since a path leaves the queue after it has entered the cache.
         let is_queued = is_about_to_be_pushed(&services.local.data.queue(), &pin.path);
         let row = services.local.store.path(&cache.name, pin.path.hash())?;
         let path = row
@@ -149,7 +150,7 @@ pub(crate) async fn unpin(
     }
 }
 
-/// The path of a pin's newest revision, if that is published and was not removed. Blocks.
+/// Returns the path of a pin's newest revision, if that is published and was not removed. Blocks on the disk.
 ///
 /// An older revision never stands in, since that would roll a deployment back.
 pub(crate) fn published_path(
@@ -165,7 +166,7 @@ pub(crate) fn published_path(
     }
 }
 
-/// The revisions of a pin, the newest first. Blocks.
+/// Returns the revisions of a pin, newest first. Blocks on the disk.
 fn revisions(services: &Services, cache: &Cache, name: &str) -> Result<Vec<Pin>, StoreError> {
     let mut pins = services.pins(cache, Some(name))?;
     // The hash makes all members choose the same of two concurrent revisions.
@@ -173,7 +174,7 @@ fn revisions(services: &Services, cache: &Cache, name: &str) -> Result<Vec<Pin>,
     Ok(pins)
 }
 
-/// A pin keeps its path from expiry and eviction, but not from `rm --force` or `quarantine --force`.
+/// Whether a pinned path was removed. A pin does not protect against `rm --force` or `quarantine --force`.
 fn was_removed(
     services: &Services,
     cache: &Cache,

@@ -26,8 +26,7 @@ use crate::service::caches::manage::shared_to_write;
 use crate::service::cluster::Cluster;
 
 impl Services {
-    /// Records the caller as pusher of the new or changed paths, before publishing. The admin is
-    /// not recorded.
+    /// Records the caller's token subject as the pusher of the new or changed paths. The admin is not recorded.
     pub(crate) fn note_pusher(
         &self,
         caller: &Caller,
@@ -46,7 +45,7 @@ impl Services {
                 let (shared, cluster) = self.shared(cache)?;
                 Some(cluster.finder.found_by_query(shared.id, hash)?.info.clone())
             });
-            // Compare fingerprints, since the references may be the bad part.
+            // Compare fingerprints, not only NAR hashes, since a bad push may change just the references.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
             {
                 new.push(info.path.clone());
@@ -159,8 +158,7 @@ async fn all_pages(
     Some(pushed)
 }
 
-/// Returns a page of the paths that a subject pushed here. `None` if the peer is not
-/// authorized.
+/// Returns a page of the paths that a subject pushed here. Returns `None` if the peer is not authorized.
 pub(crate) async fn answer_pushed_by(
     cluster: &Cluster,
     services: &Arc<Services>,
@@ -204,12 +202,12 @@ pub(crate) async fn answer_pushed_by(
     })
 }
 
-/// Members awaited at a time. A dial to one that is off outlasts the wait, so more would fill the
-/// dialer, and members that are on would count as silent.
+/// The most members that are dialed at a time. Dialing an offline member outlasts the request, so more would fill
+/// the dialer, and online members would count as silent.
 const DIALS_MAX: usize = 4;
 /// Least time for each dial, so that connections open no faster than the dialer closes them.
 const DIAL_PAUSE: Duration = Duration::from_millis(100);
-/// Paths in one answer.
+/// The number of paths in one reply.
 const PAGE_LEN: usize = 32 << 10;
 /// Maximum pages per node: more paths than its files can hold at 80 or more bytes per line.
 const PAGES_MAX: usize = 96;

@@ -1,4 +1,4 @@
-//! Names the member behind a push, and finds the pushes of a member. Blocking.
+//! Looks up which member has pushed a path, and which paths a member has pushed. All functions block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 impl Services {
-    /// A push by a client of this node, now.
+    /// Describes a push that a client of this node makes now.
     pub(crate) fn own_push(&self, caller: &Caller) -> Push {
         self.push_of(self.local.identity().node_id(), caller)
     }
 
-    /// A push by a client of `node`, now.
+    /// Describes a push that a client of `node` makes now.
     pub(crate) fn push_of(&self, node: NodeId, caller: &Caller) -> Push {
         let subject = match caller {
             Caller::Token(token) => token.subject.clone(),
@@ -47,7 +47,7 @@ impl Services {
         }
     }
 
-    /// The members that first pushed a build. The cluster's records decide, so that all members agree.
+    /// Returns the members that first pushed this version. The cluster's records decide, so that all members agree.
     pub(crate) fn pushers_of(&self, cache: &Cache, info: &PathInfo) -> Result<Pushers, StoreError> {
         let hash = *info.path.hash();
         let row = self.local.store.path(&cache.name, &hash)?;
@@ -58,7 +58,7 @@ impl Services {
     }
 
     pub(crate) fn pushers_of_row(&self, cache: &Cache, row: &PathRow) -> Pushers {
-        // Most paths have only the record of their pusher, and reading it would slow a listing down.
+        // Most paths have only their pusher's record. The row then says the same, and is faster to read.
         let is_complete = self.shared(cache).is_none_or(|(shared, cluster)| {
             let dots = cluster.view.dots(shared.id, row.info.path.hash());
             let first = row.pushers.first().map(|pusher| pusher.node);
@@ -79,7 +79,7 @@ impl Services {
         };
         let hash = info.path.hash();
         let recorded = cluster.view.pushers((shared.id, *hash), &info.nar_hash);
-        // A peer's answer may be ahead of the logs.
+        // A peer's reply may be ahead of the logs.
         match cluster.finder.found_by_query(shared.id, hash) {
             Some(found) if recorded.is_empty() && found.info.nar_hash == info.nar_hash => {
                 found.pushers.clone()
@@ -114,7 +114,7 @@ impl Services {
     }
 }
 
-/// The members, revoked ones too, and all that the records of a cache name. Reads every record.
+/// Lists all members, even revoked ones, and every node that a record of the cache names. Reads every record.
 pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<KnownNode>, Failure> {
     let (shared, cluster) = require_shared(services, cache)?;
     let mut nodes: BTreeSet<NodeId> = cluster.names.nodes().into_iter().collect();
@@ -137,7 +137,7 @@ pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<Know
     Ok(known.into_iter().collect())
 }
 
-/// Needs only this node's logs, so the member may be off or revoked.
+/// Lists a member's pushes since a time. Only local logs are read, so the member may be offline or revoked.
 pub(crate) fn pushes_of(
     services: &Services,
     cache: &Cache,

@@ -1,4 +1,4 @@
-//! Removes paths from a cache.
+//! Removes or quarantines paths of a cache, on all members if it is shared. Pinned paths stay unless that is forced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,6 +19,7 @@ use crate::service::caches::browse::scan;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
+/// Carries out a removal or its dry run, and reports what happened to each path. Blocks on the disk.
 pub(crate) fn remove_paths(
     services: &Services,
     caller: &Caller,
@@ -54,7 +55,7 @@ pub(crate) fn remove_paths(
         }
     }
     if request.quarantine {
-        // Nix stores may still have them.
+        // Absent paths are quarantined too, because Nix stores may still have them.
         doomed.extend(&reply.absent);
         reply.absent_quarantined = true;
     }
@@ -65,9 +66,9 @@ pub(crate) fn remove_paths(
             referrers(services, cache, &doomed.iter().copied().collect()).unwrap_or_default();
     }
     if !request.dry_run {
-        // Signing again must not write a row back.
+        // The locks keep a concurrent re-signing from writing a removed row back.
         let locks = cache.lifecycle.paths.lock(&doomed);
-        // The rows go first, so that a full disk gets room for the log.
+        // The rows go first, so that a full disk gets space for the log.
         services.local.store.remove(&cache.name, &doomed)?;
         drop(locks);
         for hash in &doomed {
@@ -96,7 +97,7 @@ pub(crate) fn remove_paths(
     Ok(reply)
 }
 
-/// Remembers a removal from a cache that has no cluster to remember it.
+/// Records a removal from a local cache, which has no cluster logs to record it.
 fn remember(
     local: &Local,
     cache: &Cache,
@@ -120,7 +121,7 @@ fn remember(
     })
 }
 
-/// The closure of `roots`, without what other paths of the cache need, on whichever node they are.
+/// Returns the closure of `roots`, without the paths that other paths of the cache need, on any node.
 fn removable(
     services: &Services,
     cache: &Cache,
@@ -181,7 +182,7 @@ fn referrers(
     Ok(found.into_iter().map(|info| info.path).collect())
 }
 
-/// A path of this node, even if it is damaged, or else of the cluster.
+/// Looks a path up in the store, even if it is damaged, and then in the cluster's directory.
 fn listed(
     services: &Services,
     cache: &Cache,
@@ -193,7 +194,7 @@ fn listed(
         .or_else(|| services.announced(cache, hash)))
 }
 
-/// A path of the cluster's cache that only other nodes hold.
+/// Looks up a path that only other members store. If a peer has just reported it, waits briefly for its record.
 pub(crate) fn elsewhere(
     services: &Services,
     cache: &Cache,
@@ -205,8 +206,7 @@ pub(crate) fn elsewhere(
         if let Some(record) = cluster.view.path(shared.id, hash) {
             return Some(record.info.path);
         }
-        // Only paths in the directory can be removed. A path that a peer reported will be there
-        // soon.
+        // Only paths in the directory can be removed. A path that a peer reported will be there soon.
         cluster.finder.found_by_query(shared.id, hash)?;
         if started.elapsed() > GOSSIP_WAIT_MAX {
             return None;
@@ -225,7 +225,7 @@ fn pinned_paths(
     let mut pinned = BTreeMap::new();
     let may_read = cache.settings.public || services.rights(caller, cache.name.as_str()).pull;
     let mut pins = services.pins(cache, None)?;
-    // Of several pins of a path, one that can be named comes first.
+    // Published pins come first, so that a path with several pins gets one whose name may be shown.
     pins.sort_by_key(|pin| !pin.published);
     for mut pin in pins {
         let may_see = *caller == Caller::Admin || (pin.published && may_read);

@@ -1,4 +1,4 @@
-//! The cluster's metrics.
+//! Gathers the current values of the cluster's Prometheus metrics from its parts.
 
 use crate::exchange::BanCause;
 use crate::metrics::Origin;

@@ -1,4 +1,4 @@
-//! Changes the rights of members, and makes and removes administrators.
+//! Changes the rights of members, and adds and removes administrators, the members that have the cluster key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::service::errors::with_admins;
 use crate::service::keyless;
 use crate::service::status::peers::patterns;
 
-/// Replaces those rights of an ordinary member that `change` names.
+/// Replaces those rights of an ordinary member that `change` names, and waits briefly for it to apply them.
 pub(crate) async fn set_rights(
     cluster: &Arc<Cluster>,
     node: &str,
@@ -49,7 +49,7 @@ pub(crate) async fn set_rights(
     let was_keyless = cluster.is_keyless(member.node);
     if change.no_key.unwrap_or(was_keyless) {
         scopes = scopes.keyless().map_err(Failure::bad_request)?;
-        // Taking rights away must always work.
+        // A change that only removes rights skips these checks, because it must always work.
         if change.no_key.is_some() || !scopes.within(&member.scopes) {
             keyless::check_granters(cluster, &scopes)?;
             keyless::check_owns_nothing(cluster, member.node)?;
@@ -99,7 +99,7 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
     Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
 }
 
-/// Makes an administrator a keeper with all scopes. It deletes the key when it learns of that.
+/// Demotes an administrator to a keeper with all scopes. It deletes the cluster key when it learns of that.
 pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
     let Certificate { node, .. } = find_changeable(cluster, node)?;
     let admins = cluster.view.admins();
@@ -122,7 +122,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
     Ok(reply(Role::Keeper, &Scopes::all(), pending))
 }
 
-/// Before leaving: a node that joins again must not be an administrator at once.
+/// Gives up this node's administrator rights before it leaves, so that it does not get them back by joining again.
 pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     let announced = cluster.owners.member_records.blocking(|records| {
         let key = records.members.admin_key().ok()?;
@@ -132,7 +132,7 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
             .admins()
             .iter()
             .all(|node| *node == records.view.me);
-        // The last one would make itself an administrator again.
+        // The last administrator does not step down, because it would make itself an administrator again.
         let rights = (!is_last).then(|| {
             records
                 .members
@@ -146,7 +146,7 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives a member the rights of a ticket, unless it has used that before. Blocks on the disk.
+/// Gives a member the rights of a ticket, unless it has used that ticket before. Blocks on the disk.
 pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Result<bool, Refusal> {
     let members = &cluster.members;
     let known = cluster.members.view();
@@ -169,7 +169,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
         TicketKind::Open(_) if now() > not_after => {
             return Err(Refusal::TicketExpired { not_after });
         }
-        // Its uses are not recorded, so it could undo `member set` at any time.
+        // An open ticket's uses are not recorded. So that it cannot undo `member set`, it never replaces set rights.
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
     if is_due {
@@ -177,7 +177,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
             terms.scopes = terms.scopes.keyless().map_err(|_| Refusal::Malformed)?;
         }
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
-        // The member waits until its own directory has them.
+        // There is no need to wait for the log: the member waits until its own directory has the rights.
         cluster
             .owners
             .writer
@@ -187,7 +187,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
     Ok(is_due)
 }
 
-/// The cluster key, if `node` is to have it.
+/// Returns the cluster key if `node` is an administrator that is still in the cluster.
 pub(crate) fn key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
     let is_named = cluster.members.view().names_admin(&node);
     let key = cluster.members.cluster_key()?;
@@ -204,6 +204,7 @@ pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
         .map_err(|error| with_admins(cluster, error.into()))
 }
 
+/// Signs a member's new role and scopes with the cluster key, and waits until they are in this node's log.
 pub(crate) async fn announce(
     cluster: &Cluster,
     node: NodeId,
@@ -222,8 +223,7 @@ pub(crate) async fn announce(
     Ok(commit.await.logged().await?)
 }
 
-/// Waits a few seconds for other members to act, and longer while their logs are arriving.
-/// Returns whether they have.
+/// Waits a few seconds for `condition`, and longer while other members' logs are arriving. Returns whether it is met.
 pub(crate) async fn until<F: Future<Output = bool>>(
     cluster: &Cluster,
     holds: impl Fn() -> F,

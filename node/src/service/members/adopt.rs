@@ -1,4 +1,4 @@
-//! Moves the cluster to another bucket.
+//! Implements `s3 adopt`, which moves the cluster to another bucket.
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
@@ -8,7 +8,7 @@ use crate::service::Services;
 use crate::service::members::admins::require_admin;
 use crate::sys::log::chain;
 
-/// Lets the keepers fill the configured bucket, though it lacks the cluster's objects.
+/// Lets the keepers (the members that write the bucket) fill the configured one, though it has no cluster objects.
 pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
     let cluster = services.require_cluster()?;
     require_admin(&cluster)?;

@@ -1,4 +1,5 @@
-//! Writes the backup of a cluster, and makes a node an administrator with it.
+//! Creates and restores a cluster's backup: its key, its founding record and its members' addresses. Restoring it makes
+//! a node an administrator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +59,7 @@ pub(crate) async fn note_backup(cluster: &Cluster) -> Result<(), Failure> {
     announce(cluster, me, all(), admin_with_backup).await
 }
 
-/// Makes this node an administrator. One that is in no cluster joins first.
+/// Makes this node an administrator. A node that is in no cluster joins first.
 pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<RestoreReply, Failure> {
     let backup: Backup = text.parse().map_err(|error| {
         Failure::bad_request(format!("this is no backup of a cluster: {error}"))
@@ -143,5 +144,5 @@ fn admin_with_backup(rights: MemberRights) -> MemberRights {
     }
 }
 
-/// Members whose clocks are ahead must admit it too.
+/// The lifetime is long, so that members whose clocks are ahead accept the ticket too.
 const TICKET_LIFETIME: Duration = Duration::from_secs(24 * 3600);

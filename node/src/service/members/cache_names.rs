@@ -1,4 +1,4 @@
-//! Gives the cluster's caches their names on a node that enters it.
+//! Resolves name conflicts when a node joins a cluster: a local cache gives its name up to the cluster's cache.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
 use crate::service::state::join_state::NameChanges;
 
-/// Adopts the cluster's known caches, freeing their names if local caches use them. This ends a
+/// Adopts the cluster's known caches, freeing their names if local caches use them. This is the last step of a
 /// join. After an error a second attempt finishes the work.
 pub(crate) async fn settle(
     services: &Arc<Services>,
@@ -27,7 +27,7 @@ pub(crate) async fn settle(
         applier.settle();
         applier.follow(&[Step::Caches, Step::SigningKeys, Step::Rejoin])?;
         cluster.members.files.finish_joining()?;
-        // The reactor has passed over the records of caches that were not adopted yet.
+        // The reactor has skipped the records of caches that were not adopted yet, so all are applied again.
         apply_changes(&cluster, vec![Change::Everything]);
         Ok(changes)
     });
@@ -49,7 +49,7 @@ fn make_room(services: &Services, cluster: &Cluster) -> Result<NameChanges, Fail
         }
         let returning = applier.left_behind(id, &config)?;
         if let Some(returning) = &returning {
-            // It gets its name back only if a cache that never was the cluster's had taken it.
+            // A cache from an earlier membership gets its name back only if a purely local cache had taken it.
             let was_displaced = fallback_names(&name, id).any(|other| other == returning.name);
             let left = namesake.as_ref().and_then(|cache| cache.settings.left);
             if !was_displaced || left.is_some_and(|left| left.cluster == cluster.id) {

@@ -1,4 +1,4 @@
-//! Applies what the configuration declares: a cluster to join, and caches. Never destroys anything.
+//! Applies what the configuration declares: a cluster to join, and caches to create or update. It destroys nothing.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::sys::file::{Secrecy, read_secret, replace_file};
 use crate::sys::log::chain;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// Tries until everything is applied, since a member or a secret may come up after this node.
+/// A worker that retries until everything is applied, since a member or a secret may appear after this node starts.
 pub(crate) struct Declared(pub(crate) Arc<Services>);
 
 impl Worker for Declared {
@@ -54,7 +54,7 @@ impl Worker for Declared {
 }
 
 impl Declared {
-    /// Returns whether all is applied. Otherwise the status has the causes.
+    /// Makes one attempt, and returns whether everything is applied. If not, the node's status shows the causes.
     pub(crate) async fn apply(&self) -> bool {
         let closed = self
             .0
@@ -63,7 +63,7 @@ impl Declared {
             tracing::error!(cause = chain(&error), "make a declared cache private");
         }
         let faults = match self.join_once().await {
-            // Caches made now would take the names of the cluster's.
+            // No caches are created before the join, because they would take the names of the cluster's.
             Err(cause) => ticket_faults(&cause),
             Ok(())
                 if self
@@ -90,7 +90,7 @@ impl Declared {
         *known = faults;
     }
 
-    /// A ticket is used once, so that `leave` lasts.
+    /// Joins with the configured ticket. Each ticket is used only once, so that the node does not rejoin after `leave`.
     async fn join_once(&self) -> Result<(), String> {
         let services = &self.0;
         let record = self.0.local.data.used_ticket();
@@ -126,8 +126,8 @@ impl Declared {
     }
 }
 
-/// Makes the caches private that are declared so, whatever else cannot be applied yet. A cache of the
-/// cluster stays as the cluster has it. Blocks on the disk.
+/// Makes the caches private that are declared private, even if the rest cannot be applied yet. A shared cache
+/// keeps the cluster's setting. Blocks on the disk.
 pub(crate) fn close_private_caches(local: &Local) -> Result<(), CacheError> {
     let private = CachePatch {
         public: Some(false),
@@ -166,7 +166,7 @@ fn apply_caches(services: &Services) -> Vec<String> {
         .collect()
 }
 
-/// Changes only what differs, so members that may not configure a cache can have the same table.
+/// Changes only what differs, so members that may not configure a cache can have the same `[[cache]]` table.
 fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> {
     let secret = || wanted.key_file.as_deref().map(read_key).transpose();
     let mut patch = CachePatch {
@@ -197,7 +197,7 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
     if patch != CachePatch::default() {
         patch_cache(services, &wanted.name, &patch).map_err(|failure| failure.message)?;
     }
-    // An old key was rotated away on purpose.
+    // A declared key that is among the old keys was rotated away on purpose, and is not installed again.
     if let Some(secret) =
         secret()?.filter(|secret| !cache.own_keys.keys().contains(&secret.public()))
     {

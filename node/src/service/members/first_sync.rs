@@ -1,6 +1,6 @@
-//! The second half of a join: fetches the logs, and then adopts the cluster's caches.
+//! The second half of a join, after admission: fetches the members' logs, and then adopts the cluster's caches.
 //!
-//! Any log may found a cache or grant a key, anywhere among its paths, so all logs are needed. The
+//! Any log may create a cache or grant a key, anywhere among its path records, so all logs are needed. The
 //! work has no deadline, does not depend on the client that asked for it, and resumes after a restart.
 
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use crate::service::members::cache_names::settle;
 use crate::service::state::join_state::{JoinState, NameChanges};
 use crate::sys::task::blocking;
 
+/// Runs the first sync in the background, and reports each stage in `join_state`. Retries the adoption until it works.
 pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     poll(&cluster, has_logs).await;
     let _ = timeout(KEYS_WAIT_MAX, poll(&cluster, has_rest)).await;
@@ -31,7 +32,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     let _ = timeout(MEETING_MAX, cluster.sources.nix_stores.fetch_offers()).await;
     cluster.join_state.send_replace(JoinState::Adopting);
     loop {
-        // `leave` must not meet caches that are half adopted.
+        // The lock keeps `leave` from seeing caches that are half adopted.
         let membership = services.membership.lock().await;
         let state = match settle(&services, &cluster).await {
             Ok(changes) => JoinState::Complete(changes),
@@ -46,7 +47,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     }
 }
 
-/// Waits for the end of the join, and shows its progress. `None` if that has stopped. Cancel safe.
+/// Waits for the end of the join, and shows its progress. Returns `None` if the sync has stalled. Cancel safe.
 pub(crate) async fn wait(
     services: &Services,
     cluster: &Cluster,
@@ -77,7 +78,7 @@ pub(crate) async fn wait(
         let view = cluster.view.clone();
         let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
         step.reached(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
-        // The network ends a request that makes no progress.
+        // A running request needs no timeout here, because the network ends one that makes no progress.
         if fetched > fetched_before {
             fetched_before = fetched;
             progressed_at = Instant::now();
@@ -105,7 +106,7 @@ fn patience(cluster: &Cluster) -> Duration {
     }
 }
 
-/// A comparison that finds nothing new causes no event.
+/// Polls until `condition` is met. It cannot wait for an event, as a sync that finds nothing new causes none.
 async fn poll(cluster: &Arc<Cluster>, holds: fn(&Cluster) -> bool) {
     let started = Instant::now();
     loop {
@@ -135,14 +136,14 @@ fn has_rest(cluster: &Cluster) -> bool {
     cluster.view.is_writable() && cluster.view.has_all_of_a_peer() && has_all_keys(cluster)
 }
 
-/// Members serve nothing to this node until they have the start of its log.
+/// Writes and sends the start of this node's log. Members serve nothing to this node until they have it.
 async fn introduce(cluster: &Cluster) {
     let records = &cluster.owners.member_records;
     records.blocking(MemberRecords::introduce).await;
     flush(&records.writer, &cluster.context).await;
 }
 
-/// Whether no private cache that this node needs can still be awaiting its key.
+/// Whether this node has the keys of all private caches that it needs.
 fn has_all_keys(cluster: &Cluster) -> bool {
     let Some(certificate) = cluster.members.in_force() else {
         return true;
@@ -156,14 +157,14 @@ fn has_all_keys(cluster: &Cluster) -> bool {
     has_only_caches || !directory.may_cover_unopened(&certificate.scopes)
 }
 
-/// How long to wait for keys once the logs are here. They may not be meant for this node, or their
-/// holder may be offline.
+/// How long to wait for keys once the logs are here. They may not be meant for this node, or the member that
+/// grants them may be offline.
 const KEYS_WAIT_MAX: Duration = Duration::from_secs(10);
-/// A member that has just fallen asleep is still named by its peers, and never answers.
+/// Limits each wait for other members. One that has just gone to sleep is still listed by its peers, and never replies.
 const MEETING_MAX: Duration = Duration::from_secs(10);
-/// Long enough to notice a lost connection and to dial again.
+/// Without peers, this is long enough to notice a lost connection and to dial again.
 const ALONE_MAX: Duration = Duration::from_secs(30);
-/// A member that stays connected may be busy with many that join at once.
+/// This is longer, because a connected member may be busy with many nodes that join at once.
 const BUSY_MAX: Duration = Duration::from_secs(180);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! Joins a cluster with a ticket.
+//! Joins a cluster with a ticket: gets admitted by a member, stores the credentials, and starts the membership.
 
 use std::sync::Arc;
 
@@ -61,6 +61,7 @@ pub(crate) async fn join(
     })
 }
 
+/// The result of an admission. The cluster is running, but its first sync may not have finished.
 pub(crate) struct Entered {
     pub(crate) cluster: Arc<Cluster>,
     admitted_by: NodeId,
@@ -73,7 +74,7 @@ pub(crate) struct Wait {
     ended: CancellationToken,
 }
 
-/// Like [`enter`]. If nobody answers and members could dial this machine, waits for one to do so.
+/// Like [`enter`]. If no member replies and members could dial this machine, waits for one to do so.
 /// Before that, `on_wait` gets the message with which the wait would fail.
 pub(crate) async fn enter_or_wait(
     services: &Arc<Services>,
@@ -121,7 +122,7 @@ pub(crate) async fn enter_or_wait(
     }
 }
 
-/// Another ticket is then no remedy.
+/// Whether the ticket names a public address, in which case another ticket would not help.
 fn names_public_address(ticket: &Ticket) -> bool {
     let mut addresses = ticket.addresses().iter();
     addresses.any(|address| {

@@ -1,4 +1,4 @@
-//! Founds, resumes and leaves a cluster, and revokes members.
+//! Founds a cluster, resumes the membership after a restart, leaves the cluster, and revokes members.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
-/// Founds a cluster.
+/// Founds a cluster, and shares this node's public caches with it.
 pub(crate) async fn init(
     services: &Arc<Services>,
     name: Option<String>,
@@ -87,7 +87,7 @@ pub(crate) async fn leave(
         .await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
-    // Paths that only this node has used would expire.
+    // Announce the latest reads, or paths that only this node has used would expire.
     let reads = cluster
         .owners
         .retention
@@ -254,7 +254,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
 
 /// Starts the node's part in its cluster, if any, and releases requests waiting for it.
 ///
-/// **Errors**: [`ClusterError`]; the node should then not run, as it would act as a standalone node.
+/// **Errors**: [`ClusterStartError`]; the node should then not run, as it would act as a standalone node.
 pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
     let files = ClusterFiles::new(&services.local.data);
     let (credentials, joining) = blocking(move || (files.load(), files.joining())).await;
@@ -275,7 +275,7 @@ pub(crate) fn check_alone(services: &Services) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a single-node cluster, and shares the caches that are wanted.
+/// Creates a single-node cluster, and shares the local caches that `should_share` selects.
 pub(crate) async fn found(
     services: &Arc<Services>,
     name: Option<String>,
@@ -306,6 +306,7 @@ pub(crate) async fn found(
     Ok(cluster)
 }
 
+/// Starts the membership with stored credentials. If that fails, deletes them, so that the node is in no cluster.
 pub(crate) async fn start(
     services: &Arc<Services>,
     credentials: Credentials,

@@ -1,4 +1,4 @@
-//! Answers the queries of peers.
+//! Dispatches each query from another member to the part of the node that replies to it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use crate::service::status::verdicts;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
+/// Handles one query of the member `from`. `None` means that it gets no reply, as when it is not authorized.
 pub(crate) async fn respond(
     services: &Arc<Services>,
     cluster: Arc<Cluster>,
@@ -86,6 +87,7 @@ pub(crate) async fn respond(
     })
 }
 
+/// Handles the queries that need no async work, on a blocking thread.
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Option<Reply> {
     match query {
         Query::Paths { cache, hashes } => {
@@ -142,7 +144,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
             let shared = &cluster.keeper()?.writer.bucket;
             shared.receive_suspects(packs).then_some(Reply::Damaged)
         }
-        // Answered above or by the replica.
+        // These are handled by `respond`, or by the replica.
         Query::FromBucket(_)
         | Query::Hold { .. }
         | Query::InBucket { .. }
@@ -157,5 +159,5 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
     }
 }
 
-/// The asker's Nix is waiting.
+/// The wait for spooled downloads is short, because the requester's Nix is waiting too.
 const STORE_WAIT_MAX: Duration = Duration::from_millis(100);

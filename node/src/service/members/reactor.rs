@@ -1,5 +1,5 @@
-//! Handles the events of the cluster: applies the records of other members, and passes their
-//! queries on.
+//! The cluster's event loop: applies the changes that other members' logs cause in the directory, and passes their
+//! queries to `peer_requests.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::sys::task::spawn;
 
 /// Handles runtime events until the channels close.
 pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, news: News) {
-    // The logs on disk may be those of an earlier version, or ahead of the history after a crash.
+    // Update the privacy history first: the logs may be from an earlier version, or ahead of it after a crash.
     follow(&cluster, Step::PrivateHistory).await;
     let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), news.reads);
     tokio::join!(reads, handle_queue(services, cluster, news.in_order));
@@ -86,7 +86,7 @@ async fn follow(cluster: &Cluster, step: Step) {
     cluster.owners.applier.blocking(follow).await;
 }
 
-/// Writes what has waited for the log to become writable.
+/// Writes the records that have waited for this node's log to become writable.
 fn write_due_records(services: &Services, owners: &Owners) {
     let records = &owners.member_records;
     records.introduce();
@@ -94,8 +94,7 @@ fn write_due_records(services: &Services, owners: &Owners) {
     owners.applier.follow_or_repeat(steps_at_start());
 }
 
-/// Applies directory changes locally. Caches and pins come first because they determine which paths
-/// are needed.
+/// Applies directory changes locally. Caches and pins come first because they determine which paths are needed.
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     let Owners {
         promises,
@@ -131,7 +130,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
                 }
             }
             Change::Cache(_) => {
-                // A rebuild must not bring back a key that has just ended.
+                // Journal the change now, so that a rebuild from the bucket cannot bring back a retired key.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal();
                 }

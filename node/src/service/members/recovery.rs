@@ -1,4 +1,5 @@
-//! Rebuilds a cluster from its bucket and its key.
+//! Rebuilds a cluster that has lost all members, from the cluster key and the bucket. Keepers, the members that write
+//! the bucket, copy the members' logs into *journals* there.
 
 use std::sync::Arc;
 
@@ -95,7 +96,7 @@ pub(crate) async fn rebuild(
     })
 }
 
-/// The cluster in the bucket that a key founded.
+/// Finds the founding record of the cluster in the bucket that `key` has founded.
 async fn find_genesis(
     remote: &dyn Bucket,
     name: &str,
@@ -128,8 +129,8 @@ async fn find_genesis(
     found.pop().ok_or(Failure::new(ErrorKind::NotFound, none))
 }
 
-/// All segments that keepers' journals carry, the records of paths that keepers wrote to the bucket, and how
-/// many entries are damaged.
+/// Reads the journals. Returns all log segments in them, the records of the paths that keepers wrote to the bucket,
+/// and the number of damaged entries.
 async fn read_journals(
     part: &Prefixed,
     cluster: ClusterId,
@@ -163,8 +164,7 @@ async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure>
     listed.map_err(|error| unanswered(&error))
 }
 
-/// Trusts paths that keepers wrote as if announced durable, since their last log records may be
-/// lost. Blocks.
+/// Treats the paths that keepers wrote as durable, since the log records that say so may be lost. Blocks on the disk.
 fn trust_written(cluster: &Cluster, written: &[Dot]) {
     let live_records = cluster.view.live_records();
     let is_unannounced = |dot: &&Dot| live_records.get(*dot) == Some(&false);

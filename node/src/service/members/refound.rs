@@ -1,4 +1,4 @@
-//! Moves the caches of a cluster whose key was stolen into a new cluster, under new keys.
+//! Implements `cluster refound`: moves the caches of a cluster whose key was stolen into a new one, with new keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use crate::service::cluster::Cluster;
 use crate::service::members::admins::require_admin;
 use crate::service::members::membership::{detach, found};
 
+/// Fetches all paths, leaves the old cluster, signs the paths with new keys, and founds a new cluster with the caches.
 pub(crate) async fn refound(
     services: &Arc<Services>,
     request: RefoundRequest,
@@ -68,7 +69,7 @@ pub(crate) async fn refound(
     })
 }
 
-/// Returns how many paths are stored here, and how many are not.
+/// Fetches every path of the cluster. Returns how many are then stored here, and how many are not.
 async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     let mut stored = 0;
     let mut lost = 0;

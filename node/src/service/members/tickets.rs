@@ -1,4 +1,4 @@
-//! Issues the tickets with which nodes join, and redeems those that members show.
+//! Issues the tickets with which nodes join, and applies a ticket's rights to a node that is already a member.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ pub(crate) async fn invite(
         }
     };
     if let Some(named) = public_address(services, &cluster) {
-        // Not first: the name may belong to a proxy on another machine.
+        // This address does not come first, because the name may belong to a proxy on another machine.
         addresses.insert(addresses.len().min(1), (cluster.context.me, named));
     }
     let addresses: Vec<Address> = addresses
@@ -82,7 +82,7 @@ pub(crate) async fn invite(
     Ok(InviteReply { ticket })
 }
 
-/// Has an administrator give this member the rights of a ticket.
+/// Requests that an administrator give this member the rights of a ticket.
 pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<RedeemReply, Failure> {
     let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
     let cluster = services.require_cluster()?;
@@ -136,8 +136,8 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     Ok(reply)
 }
 
-/// A newly started network reports its addresses one by one, loopback first. A ticket that is made
-/// too early names no address that another machine can reach.
+/// Waits until the listen addresses are stable. A newly started network reports them one by one, loopback first, so
+/// a ticket that is made too early names no address that another machine can reach.
 async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
     let listens_everywhere = listen.is_some_and(|address| address.ip().is_unspecified());
     let is_enough =
@@ -153,7 +153,7 @@ async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
     }
 }
 
-/// Newly connected peers report their listen addresses after a delay.
+/// Waits for the listen addresses of newly connected peers, which report them after a delay.
 async fn wait_for_introductions(cluster: &Cluster) {
     let is_introduced =
         |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;

@@ -1,4 +1,5 @@
-//! Lists the tickets that are in circulation, and withdraws them.
+//! Lists the tickets that are in circulation, and withdraws them. A *counted* ticket admits a set number of nodes,
+//! through the administrator that printed it. An *open* ticket admits any number, through any member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,8 +53,8 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
     Ok(tickets)
 }
 
-/// The open tickets with which the node of this certificate could join again. A certificate that an
-/// administrator has issued does not tell which one it has.
+/// Returns the open tickets with which the node of this certificate could join again. If an administrator has
+/// issued the certificate, it does not show which ticket the node has, so all are returned.
 pub(crate) fn open_to(cluster: &Cluster, certificate: Option<&Certificate>) -> Vec<String> {
     let used = certificate.and_then(Certificate::open_ticket);
     let tickets = list(cluster).unwrap_or_default().into_iter();
@@ -64,6 +65,7 @@ pub(crate) fn open_to(cluster: &Cluster, certificate: Option<&Certificate>) -> V
         .collect()
 }
 
+/// Withdraws a ticket, and reports the members that may still accept it.
 pub(crate) async fn withdraw(
     cluster: Arc<Cluster>,
     which: &TicketRevoke,
@@ -77,7 +79,7 @@ pub(crate) async fn withdraw(
         return Ok(TicketRevoked { id, unheeding });
     }
     log_withdrawal(&cluster, id).await?;
-    // Every member admits with an open ticket.
+    // Any member can admit a node with an open ticket, so all of them must learn of the withdrawal.
     let admitting = if is_open {
         let members = cluster.view.members();
         members.iter().map(|member| member.node).collect()
@@ -110,7 +112,7 @@ async fn unheeding(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<Un
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
         .partition(|node| cluster.context.answers(node));
-    // The node of a job does not come back.
+    // A disconnected CI job's node never comes back, so it is left out.
     admitting.retain(|node| !(away.contains(node) && cluster.view.is_temporary(*node)));
     away.extend(not_reached(&cluster.context, connected).await);
     let mut unheeding = Vec::new();

@@ -1,4 +1,4 @@
-//! Commits: assembles NARs from chunks, verifies the client's claims, and publishes the paths.
+//! The last step of a push: assembles NARs from uploaded chunks, verifies the client's claims, and publishes the paths.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::service::state::sessions::Session;
 use crate::service::state::sessions::commits::Committed;
 use crate::sys::log::chain;
 
-/// One commit of a push session.
+/// Carries out one commit request of a push session: call `assemble_all`, then `merge_results`.
 #[derive(Clone)]
 pub(crate) struct Committer {
     pub(crate) services: Arc<Services>,
@@ -40,9 +40,8 @@ pub(crate) struct Checked {
 type CheckedPath = Result<Committed, CommitOutcome>;
 
 impl Committer {
-    /// Assembles every path, then publishes the valid ones in one commit. A path that does not fit
-    /// also fails its referrers, but not earlier paths. The referrers of one that lacks chunks wait
-    /// for the client's next commit.
+    /// Assembles every path, then publishes the valid ones in one commit. A rejected path also fails its referrers,
+    /// but not earlier paths. The referrers of a path with missing chunks wait for the client's next commit.
     pub(crate) fn assemble_all(
         &self,
         paths: Vec<CommitPath>,
@@ -97,7 +96,7 @@ impl Committer {
         Ok((checked, publication))
     }
 
-    /// Only a client that knows of a quarantine may lift it.
+    /// Whether the path was quarantined after the plan. Only a client that knows of a quarantine may lift it.
     fn is_quarantined_since_plan(
         &self,
         check: &QuarantineCheck<'_>,
@@ -158,7 +157,7 @@ impl Committer {
         CommitResult { path, outcome }
     }
 
-    /// **Errors**: store errors other than lack of space.
+    /// Collects a path's chunk list, and assembles its NAR. Fails only on store errors other than a full disk.
     fn check(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<CheckedPath, Failure> {
         let session = &self.session;
         let hash = path.info.path.hash();
@@ -176,7 +175,7 @@ impl Committer {
         }
         all.extend_from_slice(chunks);
         if must_prove(&self.caller) {
-            // A commit must not reveal whether a chunk is stored either.
+            // Unproven chunks count as missing, so that a commit does not reveal whether a chunk is stored.
             let unshown = (0..).zip(&all).filter(|(_, id)| !session.has_shown(id));
             let missing: Vec<u32> = unshown.map(|(at, _)| at).collect();
             if !missing.is_empty() {

@@ -1,18 +1,20 @@
-//! Finds out whether a push would reach the team now. If not, builds wait in their queue.
+//! Finds out whether a push would reach the other members now. If not, automatic pushes wait in their queue.
 
 use crate::caches::Cache;
 use crate::service::Services;
 use crate::service::state::ticket_file::awaits_ticket;
 
+/// The reason why a push to a cache would not reach the other members now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hindrance {
-    /// The cache may give way to the cluster's, and its paths would then stay on this node.
+    /// The join is not complete. The cache may yield its name to the cluster's, and its paths would then stay local.
     NotJoined,
+    /// This member gets no signing key, and no member that has the key is connected.
     NoSigner,
 }
 
 impl Hindrance {
-    /// Blocks on the disk.
+    /// Returns `None` if nothing blocks a push to `cache`. Blocks on the disk.
     pub(crate) fn of(services: &Services, cache: &Cache) -> Option<Hindrance> {
         match (services.cluster.get(), cache.settings.shared_as) {
             (None, _) => awaits_ticket(&services.local).then_some(Hindrance::NotJoined),

@@ -1,7 +1,8 @@
-//! Finds the builds that are not with the team, and why. All of this blocks.
+//! Finds the builds that would be lost with this machine, and why. A build is safe, or *with the team*, once the
+//! bucket or a *server* (a member with `mesh.copies = "all"`) has it, or any other member if there is no server.
 //!
-//! A build goes from the queue to the outbox, and from there to the directory. They are read in that
-//! order, so one that moves on meanwhile is not missed.
+//! A build moves from the push queue to the outbox of announcements, and from there to the directory. They are read in
+//! that order, so a build that moves on meanwhile is not missed. All functions block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use crate::sys::clock::unix_now;
 
 type Queued<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
 
-/// `None` if this node pushes nothing that should have a copy on another member.
+/// Examines all queued and pushed paths. Returns `None` if this node pushes nothing that needs a copy elsewhere.
 pub(crate) fn all(
     services: &Services,
     queue: &BTreeMap<StorePath, QueueEntry>,
@@ -57,7 +58,7 @@ pub(crate) fn all(
     (pushes || findings.builds.paths() > 0).then_some(findings)
 }
 
-/// `None` if the path is with the team, and so is all that it needs from the cache.
+/// Examines the closure of one path. Returns `None` if all of it is with the team.
 pub(crate) fn of_path(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<Findings> {
     let queue = queue(services);
     let (cache, cluster) = services.shared(cache)?;
@@ -78,7 +79,7 @@ pub(crate) fn of_path(services: &Services, cache: &Cache, hash: StorePathHash) -
     (findings.builds.paths() > 0).then_some(findings)
 }
 
-/// For a client that waits until the closures of these paths, or all pushed ones, are with the team.
+/// Examines the closures of these paths, or all pushed paths, for a client that waits until they are with the team.
 ///
 /// **Errors**: no copy can ever be made.
 pub(crate) fn awaited(
@@ -122,7 +123,7 @@ pub(crate) struct NotWithTeam {
     pub(crate) not_on_server: Vec<StorePathHash>,
 }
 
-/// Finds none where the paths need no copy.
+/// Sorts out the paths of a push that are not with the team. Finds none if the cache needs no copies.
 pub(crate) fn not_with_team(
     services: &Services,
     cache: &Cache,
@@ -151,7 +152,7 @@ pub(crate) fn not_with_team(
     found
 }
 
-/// The service's queue counts as empty while pushing is turned off: its paths wait for nothing.
+/// Reads the push queue. The service's queue counts as empty while pushing is off, since nothing will push its paths.
 pub(crate) fn queue(services: &Services) -> Arc<QueueHealth> {
     let dir = services.local.data.queue();
     let queue = services.probes.queue(&dir);
@@ -172,18 +173,18 @@ pub(crate) fn count_stayed(services: &Services) -> u64 {
     builds.len() as u64
 }
 
-/// `None` until a worker has run.
+/// Returns where the queue is pushed to, or `None` until a worker has run.
 pub(crate) fn queue_target(services: &Services) -> Option<QueueTarget> {
     local_builds::queue_target(&services.local.data.queue())
 }
 
-/// Adds the paths of one cache.
+/// Counts the paths of one cache that are not with the team, and adds them to `findings`.
 struct Search<'a> {
     services: &'a Services,
     cluster: &'a Cluster,
     copies: SoleCopies<'a>,
     findings: &'a mut Findings,
-    /// A path stays in the queue until its whole batch is pushed.
+    /// The paths counted so far. A pushed path stays in the queue until its batch is done, and must not count twice.
     counted: BTreeSet<StorePathHash>,
 }
 
@@ -241,7 +242,7 @@ impl<'a> Search<'a> {
         );
         let named = self.add_not_on_server(&hashes, sole.unnamed_not_on_server);
         if sole.unnamed_not_on_server > 0 && named < SAMPLE_LEN {
-            // A server is catching up. No repair runs for these paths that would have them counted again.
+            // A server is catching up. No repair will recount these paths, so request a sweep that does.
             promises.queue.request_sweep(Depth::Copies);
         }
     }
@@ -251,7 +252,7 @@ impl<'a> Search<'a> {
         self.add_not_on_server(hashes, 0);
     }
 
-    /// There are about `unnamed` more paths like these. Returns the number of the others.
+    /// Counts the `hashes` that no server has, plus an estimated `unnamed` others. Returns how many it found by name.
     fn add_not_on_server(&mut self, hashes: &[StorePathHash], unnamed: u64) -> usize {
         let mut sample = self.copies.not_on_server(hashes);
         // A path may have got its first copy since it was found to be only here.
@@ -269,7 +270,7 @@ impl<'a> Search<'a> {
         named
     }
 
-    /// There are about `unnamed` more paths like these.
+    /// Counts the `hashes` that only this node has, plus an estimated `unnamed` others.
     fn add_only_here(&mut self, hashes: &[StorePathHash], unnamed: u64) {
         let announcer = &self.cluster.owners.announcer;
         let sample = self.copies.only_here(hashes);
@@ -326,7 +327,7 @@ impl<'a> Search<'a> {
         let mut hashes: Vec<StorePathHash> = sample.iter().map(|(path, _)| *path.hash()).collect();
         hashes.retain(|hash| self.copies.is_only_here(*hash));
         if reason == OnlyHere::HeldBack && !hashes.is_empty() {
-            // The next attempt drops these.
+            // Paths that are in a private cache do not count, because the queue's next attempt drops them.
             let knowledge = self.services.local.privacy.now();
             hashes.retain(|hash| !knowledge.is_held(hash));
         }
@@ -344,7 +345,7 @@ impl<'a> Search<'a> {
         self.add_sample(reason, (paths, bytes), rest.len() as u64);
     }
 
-    /// Takes the `more` paths to be as large as those of the sample.
+    /// Adds a sample and `more` further paths, which are assumed to have the sample's average size.
     fn add_sample(&mut self, reason: OnlyHere, (paths, bytes): (u64, u64), more: u64) {
         let more_bytes = (bytes / paths.max(1)).saturating_mul(more);
         let builds = &mut self.findings.builds;
@@ -362,7 +363,7 @@ impl<'a> Search<'a> {
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
         let stuck = self.cluster.owners.promises.shortage.lacking().stuck;
-        // Other members may be full while the server has taken all that it was asked for.
+        // Other members may be full while the server has accepted every request.
         let has_server_room =
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {

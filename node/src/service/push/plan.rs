@@ -1,4 +1,5 @@
-//! Plans a push, and stores its chunks.
+//! The first steps of a push: compares the client's plan with the cache to find the missing paths, opens a session,
+//! says which chunks to send, and stores them. `commit.rs` has the last step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read};
@@ -32,7 +33,7 @@ use crate::service::state::sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
 
-/// Finds the missing paths of a plan, and grants a session if there are any. Blocks.
+/// Finds the missing paths of a plan, and grants a session if there are any. Blocks on the disk.
 pub(crate) fn plan(
     services: &Services,
     caller: &Caller,
@@ -87,7 +88,7 @@ pub(crate) fn plan(
             let nars = paths.present.iter().map(|path| path.nar_hash);
             local.store.hold(&session.lease, nars);
             touch(&hashes(&paths.present));
-            // Also finds paths evicted before the hold.
+            // This also finds the paths that were evicted before the lease protected them.
             paths = reannounce(&hashes(&paths.present))?;
         }
     }
@@ -155,12 +156,12 @@ pub(crate) fn plan(
     })
 }
 
-/// The paths of a plan. One that the cache holds with another NAR is absent, and so is one that a
-/// quarantine has yet to delete.
+/// The paths of a plan, by whether they must be sent. A path is absent too if the cache has it with another NAR, or
+/// if a quarantine has yet to delete it.
 #[derive(Default)]
 struct Split<'a> {
     present: Vec<&'a PlanPath>,
-    /// Not stored here, and not wanted either: see [`JobCluster::has`].
+    /// Paths that are not stored here, and need not be sent: see [`CiJobCluster::is_fetchable`].
     with_members: Vec<&'a PlanPath>,
     absent: Vec<&'a PlanPath>,
 }
@@ -196,7 +197,7 @@ fn split<'a>(
 struct JobCluster {
     cluster: Arc<Cluster>,
     cache: CacheId,
-    /// The cache's servers that are on.
+    /// The online members that keep all paths of the cache.
     servers: Vec<NodeId>,
 }
 
@@ -216,9 +217,9 @@ impl JobCluster {
         })
     }
 
-    /// Whether a CI job's node could fetch this build now, from the bucket or a member that outlasts it.
-    /// A job that had to build a path because its holders are off still pushes it. Beside `servers`, no
-    /// other member counts: a laptop may close before they have their copy.
+    /// Whether a CI job's node could fetch this version now, from the bucket or from a member that outlasts the job.
+    /// A job that had to build a path because its holders are offline still pushes it. If there are `servers`, no
+    /// other member counts, because a laptop may close before the servers have their copy.
     fn has(&self, path: &PlanPath) -> bool {
         let cluster = &self.cluster;
         let view = &cluster.view;
@@ -242,7 +243,7 @@ fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
     paths.iter().map(|path| path.hash).collect()
 }
 
-/// The `absent` paths that somebody has removed. That includes a bad build whose path was
+/// Returns the `absent` paths that were once removed. That includes a bad version of a path that was
 /// pushed again with other contents.
 fn removed(
     services: &Services,
@@ -261,7 +262,7 @@ fn removed(
     let mut removed = Vec::new();
     for PlanPath { hash, nar_hash, .. } in absent {
         let in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
-            // A push gets a time after the path's tombstone.
+            // A push gets a time after the path's tombstone, so a time above 0 shows that there is one.
             let has_tombstone = cluster.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
             has_tombstone || is_removed(&cluster.view, shared.id, hash)
         });
@@ -325,7 +326,7 @@ fn quota_left(local: &Local, cache: &Cache, paths: &Split) -> Result<Option<u64>
     Ok(Some(left))
 }
 
-/// The session called `opened`, if it is one of this cache and has not ended; a new one otherwise.
+/// Continues the session `opened` if it belongs to this cache and has not ended. Otherwise opens a new one.
 fn grant(
     services: &Services,
     cache: &Cache,
@@ -348,8 +349,8 @@ fn grant(
     Ok((session, grant))
 }
 
-/// Whether the caller must prove it holds a chunk before the node confirms having it. The admin can
-/// read everything anyway.
+/// Whether the caller must prove that it has a chunk before the node confirms having it. The admin need not, as it
+/// can read everything anyway.
 pub(crate) fn must_prove(caller: &Caller) -> bool {
     !matches!(caller, Caller::Admin)
 }
@@ -392,7 +393,7 @@ fn is_shown(store: &Store, session: &Session, proof: &ChunkProof) -> Result<bool
     Ok(holds && session.proven(id))
 }
 
-/// Stores the records of a body as they come, a batch at a time.
+/// Stores the chunk records of a request body as they arrive, a batch at a time. Returns their number.
 pub(crate) fn store_chunks(
     services: &Services,
     session: &Session,
@@ -446,7 +447,7 @@ impl Batch {
             rest = after;
         }
         match services.local.store.put_frames(&session.lease, &records) {
-            // Abandoned and starved sessions may be holding space.
+            // Sessions that are abandoned, or have run out of space, may be keeping chunks that can go.
             Err(ImportError::Store(StoreError::NoSpace { .. }))
                 if services.sessions.evict_idle(Instant::now()) > 0 =>
             {
@@ -470,7 +471,7 @@ fn broken(_: io::Error) -> Failure {
 }
 
 /// Marks a session that ran out of space, so its chunks can be reclaimed for other pushes. Adds to
-/// the failure why no room was made.
+/// the failure's message why no space could be freed.
 pub(crate) fn flag_if_full(
     services: &Services,
     session: &Session,

@@ -1,7 +1,7 @@
-//! Finds the private paths that a push would make public.
+//! Finds the private paths that a push to a public cache would expose, so that the client can leave them out.
 //!
-//! The answer must not tell what a private cache has. So a caller that may not read the cache
-//! learns only of paths for which it shows the cache's signature.
+//! The response must not reveal what a private cache contains. So a caller that may not read that cache
+//! learns only of paths for which it presents the cache's signature.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -18,7 +18,7 @@ use crate::cluster::network::query::PrivateFacts;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Whether a push to `cache` may have private paths. Only the admin may know that there are none.
+/// Whether a client must check its push to `cache` for private paths. Only the admin may learn that there are none.
 pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -> bool {
     if !cache.settings.public {
         return false;
@@ -30,13 +30,13 @@ pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -
     knowledge.has_private_caches() || knowledge.missing.is_some()
 }
 
-/// Which paths are private, and which may be. Asks members where this node cannot tell.
+/// Finds the paths that are private, and those that may be. Queries members if this node cannot decide.
 pub(crate) async fn find_private(
     services: &Arc<Services>,
     caller: Caller,
     query: PrivateQuery,
 ) -> PrivateReport {
-    // Until then, the paths of other members are unknown.
+    // Until the cluster has started, the paths of other members are unknown.
     services.cluster.started().await;
     let query = Arc::new(query);
     let mut told = None;
@@ -56,8 +56,8 @@ pub(crate) async fn find_private(
         .await
 }
 
-/// The paths of which members may know more than this node. A CI job has no history of its own, so
-/// it asks even if it has all keys. Blocks.
+/// Returns the paths of which members may know more than this node. A CI job has no privacy history of its own, so
+/// it queries even if it has all keys. Blocks on the disk.
 fn to_ask_about(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
     let knowledge = cluster.context.local.privacy.now();
     let lacks_history = cluster.members.files.is_temporary() && knowledge.has_private_caches();
@@ -72,7 +72,7 @@ fn to_ask_about(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
         .collect()
 }
 
-/// Blocks.
+/// Decides the audience of each path, from this node's inputs and the members' reply. Blocks on the disk.
 fn report(
     services: &Services,
     caller: &Caller,
@@ -126,7 +126,7 @@ fn report(
     report
 }
 
-/// Adds the signatures by keys that members have named, which ends the doubt of a missing key.
+/// Adds the signatures by the private caches' keys that members have sent. A missing read key then no longer matters.
 fn complete(facts: &mut PathFacts, knowledge: &Knowledge, told: &PrivateFacts, info: &PathInfo) {
     for (cache, key) in &told.keys {
         if knowledge.has_signed(key, info) {
@@ -136,7 +136,8 @@ fn complete(facts: &mut PathFacts, knowledge: &Knowledge, told: &PrivateFacts, i
     facts.missing.take_if(|missing| *missing == Missing::Key);
 }
 
-/// A machine without a node keeps no record of its pushes, so the subject of its token stands for it.
+/// Whether the caller's token subject has pushed the path. It stands in for a machine without a node, which keeps no
+/// record of its pushes.
 fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &PathInfo) -> bool {
     let Caller::Token(token) = caller else {
         return false;
@@ -151,7 +152,7 @@ fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &Pa
         .any(|pusher| token.subject.as_ref() == Some(&pusher.subject))
 }
 
-/// Whether the caller may find out what a cache has. The plan of a push tells that too.
+/// Whether the caller may find out what a cache has. Push rights suffice, since the plan of a push reveals that too.
 fn may_ask(services: &Services, caller: &Caller, cache: &PrivateCache) -> bool {
     let here = cache
         .id

@@ -1,4 +1,5 @@
-//! Tells whether the push of a build would lift a quarantine. Blocking.
+//! Finds out whether a push would bring back a quarantined path: one that was removed as bad, and that automatic pushes
+//! must not restore. All methods block on the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::local::removals::Quarantines;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Looks at the paths of one request.
+/// Looks up the quarantines of one request's paths, in the cluster's logs and in the local removal lists.
 pub(super) struct QuarantineCheck<'a> {
     services: &'a Services,
     cache: &'a Cache,
@@ -44,8 +45,8 @@ impl<'a> QuarantineCheck<'a> {
         Ok(found)
     }
 
-    /// Whether the paths among `quarantines` have the contents that were quarantined. Leaves out those
-    /// whose latest quarantine names no contents.
+    /// For each path in `quarantines`, finds whether its planned NAR is one that was quarantined. Leaves out the paths
+    /// whose latest quarantine names no NAR.
     pub(super) fn contents(
         &self,
         paths: &[PlanPath],
@@ -79,14 +80,14 @@ impl<'a> QuarantineCheck<'a> {
         Ok(contents)
     }
 
-    /// When a path was quarantined, unless it was pushed with these contents since.
+    /// Returns when a path was quarantined, unless it was pushed with these contents since.
     pub(super) fn quarantined_at(
         &self,
         hash: StorePathHash,
         nar: &NarHash,
     ) -> Result<Option<u64>, StoreError> {
         if let Some((shared, cluster)) = &self.shared {
-            // Read first: a push stops waiting once the directory has its record.
+            // This is read before the directory, because a push stops waiting once the directory has its record.
             let awaits_record = cluster.owners.planner.awaits_record((shared.id, hash));
             let logged =
                 cluster

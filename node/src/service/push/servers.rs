@@ -1,7 +1,8 @@
-//! Finds out why servers lack paths: they are off, full, or still copying.
+//! Finds out why *servers*, the members with `mesh.copies = "all"`, do not have some pushed paths yet: they are
+//! offline, full, or still copying.
 //!
-//! Only a server knows whether a path fits, so it is asked for its promise. That starts no copy which it
-//! would not make by itself.
+//! Only a server knows whether a path fits, so it is sent a request to keep the paths. That starts no copy which the
+//! server would not make by itself.
 
 use std::time::Duration;
 
@@ -17,13 +18,14 @@ use crate::cluster::network::query::KeepRequest;
 use crate::cluster::paths::sole::SoleCopies;
 use crate::service::cluster::Cluster;
 
-/// The paths that are not with the team, before the servers that are on have been asked.
+/// The paths that would be lost with this machine, and the queries to online servers that will explain why.
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) builds: OwnBuilds,
     questions: Vec<Question>,
 }
 
+/// A request to keep some paths, prepared for one online server.
 struct Question {
     context: ClusterContext,
     server: NodeId,
@@ -32,7 +34,7 @@ struct Question {
 }
 
 impl Findings {
-    /// Notes that the servers of a cache lack these builds, which come with their sizes. Blocks.
+    /// Records that a cache's servers do not have these versions, each given with its size. Blocks on the disk.
     pub(super) fn add_servers(
         &mut self,
         cluster: &Cluster,
@@ -40,7 +42,7 @@ impl Findings {
         mut lacking: Vec<(Build, u64)>,
     ) {
         let members = &copies.members;
-        // A server that refuses the smallest has no room for the others either.
+        // The smallest paths are queried: a server that refuses those has no space for the others either.
         lacking.sort_unstable_by_key(|(_, size)| *size);
         let mut builds = Vec::new();
         for (Build { hash, nar }, _) in lacking.into_iter().take(ASKED_MAX) {
@@ -70,8 +72,8 @@ impl Findings {
         }
     }
 
-    /// A refusal comes at once, while a busy server delays its consent. So one that is silent for
-    /// `patience` beyond its round trips counts as copying. Cancel safe.
+    /// Queries the online servers. A refusal comes at once, while a busy server delays its consent. So a server that
+    /// is silent for `wait` beyond its round trips counts as copying. Cancel safe.
     pub(crate) async fn ask_servers(mut self, patience: Duration) -> OwnBuilds {
         let questions = self.questions.into_iter();
         for (name, state) in join_all(questions.map(|question| question.ask(patience))).await {
@@ -98,8 +100,8 @@ fn is_refusal(answers: &[Answer]) -> bool {
     answers.contains(&Answer::NoRoom) && !takes_any
 }
 
-/// For a command that is about these paths.
+/// How long a command that is about these paths waits for a server.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// Few, so that the answer is quick.
+/// The query is kept small, so that the reply is quick.
 const ASKED_MAX: usize = 32;

@@ -1,4 +1,4 @@
-//! Ends idle push sessions.
+//! A worker that ends idle push sessions, so that their chunks can be collected. It is stricter when space is short.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Signs a path that was pushed to a member without the cache's key.
+//! The signer's side of remote signing: signs and publishes a path that was pushed to a member without the cache's
+//! key. [`super::signing`] is the requester's side, and explains the protocol.
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -83,7 +84,7 @@ fn signing_task(
     Some(task)
 }
 
-/// Blocks until the path is published. An error is a reply too.
+/// Checks the rights, fetches the NAR and publishes the path, blocking until then. An error is a reply too.
 fn sign(
     cluster: &Arc<Cluster>,
     services: &Services,
@@ -151,7 +152,7 @@ fn sign(
     Ok(SignReply::Signed(record.into()))
 }
 
-/// This node's record would lift a quarantine of which the requester has not told its client.
+/// Refuses a path if publishing it would lift a quarantine that the requester and its client did not know of.
 fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<(), SignReply> {
     let Build { hash, nar } = Build::of(&record.info);
     let quarantine = cluster
@@ -166,8 +167,8 @@ fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<()
     Ok(())
 }
 
-/// Nobody asks for a CI job's pushes, so they must not publish a private path. A job of an older
-/// version relies on this. It learns only of caches that it may read, or whose signature it shows.
+/// Refuses a private path from a CI job, whose pushes no person confirms. A job of an older version relies on this.
+/// The job learns only of caches that it may read, or whose signature it presents.
 fn refuse_private(
     cluster: &Cluster,
     cache: &Cache,
@@ -195,7 +196,7 @@ fn refuse_private(
     }
 }
 
-/// The path of a request. A long one is fetched from the requester, which blocks.
+/// Decodes the path of a request. A long one is sent as a hash, and this blocks to fetch it from the requester.
 fn path_of(
     cluster: &Cluster,
     from: NodeId,
@@ -284,7 +285,7 @@ impl<E: Into<Failure>> From<E> for SignReply {
 
 const _: () = assert!(WAIT_MAX.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
 
-/// How long an answer waits for the work to be done.
+/// How long a reply waits for the signing, before it says that the work is still going on.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Paths that are signed for one node at a time.
+/// The most paths that are signed for one node at a time.
 const TASKS_MAX: usize = 2 * AT_ONCE;

@@ -7,9 +7,9 @@
 //! requester must have every byte: knowing the hash of a NAR on the signer is not enough. The key
 //! never moves.
 //!
-//! A member that may write gets the key only from an owner of the cache, which may be off. Until then
-//! it has the pushes of its admin signed in the same way, by its own right and without a token. A member
-//! with `--no-key` does so for good.
+//! A member that may write gets the key only from an owner of the cache, which may be offline. Until then, its admin's
+//! pushes are signed in the same way, by the member's own right and without a token. A member with `--no-key` always
+//! works like this.
 //!
 //! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
 //!
@@ -72,7 +72,7 @@ impl Publishing {
 }
 
 impl Services {
-    /// Like [`Publishing::results`]. When it returns, far members find the paths too.
+    /// Like [`PublishProgress::results`], and also notifies distant members, so that they find the paths at once.
     pub(crate) async fn finish_push(
         &self,
         publishing: Publishing,
@@ -97,7 +97,7 @@ impl Services {
         self.publish_as(caller, cache, infos, arrival, self.own_push(caller))
     }
 
-    /// Like [`publish`](Self::publish), for a client that says more about its push.
+    /// Like [`publish`](Self::publish), for a client that has sent build times and marked fetched references.
     pub(crate) fn publish_as(
         self: &Arc<Services>,
         caller: &Caller,
@@ -164,7 +164,7 @@ fn needs_signer(
     }
 }
 
-/// Signers must not see a token with other rights, so a keyless writer then asks by its own right.
+/// Returns the token to forward. Signers must not see a wider one, so a keyless writer then uses its own right.
 fn token_to_show(caller: &Caller, cache: &SharedCache, cluster: &Cluster) -> Option<Box<Token>> {
     let Caller::Token(token) = caller else {
         return None;
@@ -181,7 +181,7 @@ fn token_to_show(caller: &Caller, cache: &SharedCache, cluster: &Cluster) -> Opt
 pub(crate) struct RemoteSigning {
     cluster: Arc<Cluster>,
     cache: SharedCache,
-    /// `None` if this node asks by its own right.
+    /// `None` if this node requests the signatures by its own right.
     token: Option<Box<Token>>,
     replaces: bool,
     push: Push,
@@ -270,7 +270,7 @@ impl RemoteSigning {
                     Some(signed) => return self.store(signed).await,
                     None => outage = outage.or(Some(self.unanswered())),
                 },
-                // The first version signs only for a token. Only this text tells its refusal from others.
+                // Version 0.1.0 signs only for a token. Only this text distinguishes its refusal from others.
                 Some(SignReply::Refused(why)) if issuer.is_none() && why == WRONG_TOKEN => {}
                 // A refusal by the token's issuer is final.
                 Some(SignReply::Refused(why)) if issuer == Some(Issuer::Node(signer)) => {
@@ -296,8 +296,7 @@ impl RemoteSigning {
         }))
     }
 
-    /// The signing request for a path. A long path stays with the returned handle, and the
-    /// signer fetches it.
+    /// Builds the signing request. A path too long for it is served for as long as the returned handle lives.
     async fn request(
         &self,
         info: &PathInfo,
@@ -356,7 +355,8 @@ impl RemoteSigning {
         let connected = self.cluster.context.connected();
         let (mut signers, away): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|node| connected.contains(node));
-        // CI jobs may still wait for the key themselves. A signer downloads the NAR.
+        // CI jobs come last, as they may still wait for the key. A signer downloads the NAR, so members that take no
+        // copies or are paused come late too.
         let view = &self.cluster.view;
         signers.sort_by_cached_key(|&node| {
             (
@@ -444,7 +444,7 @@ impl RemoteSigning {
     }
 }
 
-/// Accepts a signer's record if it matches `asked` and is signed by a key of the cache. Different
+/// Accepts a signer's record if it matches `requested` and is signed by a key of the cache. Different
 /// contents could expose another cache's NAR to this cache's readers.
 fn signed(cache: &Cache, asked: &PathInfo, record: &[u8]) -> Option<PathInfo> {
     let record = PathRecord::from_message(record)?;
@@ -531,11 +531,11 @@ fn record_of(
 const PAUSE: Duration = Duration::from_millis(50);
 /// Base time limit for signing one request's paths. The transfer time at [`RATE_MIN`] is added.
 const TIME_MIN: Duration = Duration::from_secs(300);
-/// Nodes that are asked, one after the other.
+/// The most signers that are tried for a path, one after the other.
 const SIGNERS_MAX: usize = 3;
-/// Paths that are asked for at a time.
+/// The most paths whose signatures are requested at a time.
 pub(crate) const AT_ONCE: usize = 4;
-/// Requesters know this text from older signers, so it must stay.
+/// Requesters recognise this text in the replies of older signers, so it must not change.
 pub(crate) const WRONG_TOKEN: &str = "the node with the key does not take the token";
 pub(crate) const TOO_LONG: &str = "it has too many references";
 

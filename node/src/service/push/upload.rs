@@ -115,7 +115,7 @@ pub(crate) fn store_nar(
     Ok(())
 }
 
-/// How a body is compressed: by its first bytes, since Nix names gzip files like plain ones.
+/// Detects a body's compression by its first bytes, since Nix names gzip files like plain ones.
 fn recognise(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
     if let Some(encoding) = Encoding::sniff(start) {
         return Ok(encoding);
@@ -151,6 +151,6 @@ impl Read for Hashing<'_> {
     }
 }
 
-/// Spelled as in `?compression=`.
+/// The supported compressions, for error messages, spelled as in Nix's `?compression=`.
 pub(crate) const COMPRESSIONS: &str = "zstd, xz, bzip2, br, gzip and none";
 const READ_LEN: usize = 128 << 10;

@@ -1,4 +1,4 @@
-//! Counts building with a path as a use of it, like a download.
+//! Records that a client has used paths as inputs of a build. That counts like a download, and delays their expiry.
 
 use attic_store::{StoreError, StorePathHash};
 
@@ -6,7 +6,7 @@ use crate::auth::Caller;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
 
-/// Renews the paths in each cache that has them, and that the caller may use. Blocks.
+/// Updates the paths' time of last use in each cache that has them, and that the caller may use. Blocks on the disk.
 pub(crate) fn note_uses(
     services: &Services,
     caller: &Caller,

@@ -1,4 +1,5 @@
-//! Remembers Nix's latest fetches, so that its retries and ranges count as one.
+//! Remembers Nix's latest fetches, so that the savings statistics count retries and range requests as one fetch, and
+//! the outputs of one derivation as one build.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -10,11 +11,12 @@ use parking_lot::Mutex;
 
 use crate::sys::recent::{Recent, recent};
 
-/// `None` for a unix socket.
+/// The client's address; `None` for a unix socket.
 pub(crate) type ClientIp = Option<IpAddr>;
 
+/// The fetches of the last ten minutes, by client. `service/savings.rs` checks them to count nothing twice.
 pub(crate) struct Fetches {
-    /// The NARs whose first byte a client has asked for.
+    /// The NARs whose first byte a client has requested.
     begun: Mutex<Recent<(ClientIp, NarHash), ()>>,
     /// The paths that were counted.
     counted: Mutex<Recent<(ClientIp, StorePathHash), ()>>,
@@ -30,8 +32,7 @@ impl Fetches {
         }
     }
 
-    /// Notes a request for a NAR from `offset` to its end. Returns whether the client will then have
-    /// all of it.
+    /// Records a request for a NAR from `offset` to its end. Returns whether the client will then have all of it.
     pub(crate) fn begin(&self, client: ClientIp, nar: NarHash, offset: u64, now: Instant) -> bool {
         let mut begun = self.begun.lock();
         let is_whole = offset == 0 || begun.find(&(client, nar), now).is_some();
@@ -41,7 +42,7 @@ impl Fetches {
         is_whole
     }
 
-    /// Returns false if this path was counted for the client a moment ago.
+    /// Marks a path as counted. Returns false if it was counted for this client recently.
     pub(crate) fn count(&self, client: ClientIp, hash: StorePathHash, now: Instant) -> bool {
         let mut counted = self.counted.lock();
         let is_new = counted.find(&(client, hash), now).is_none();
@@ -52,29 +53,30 @@ impl Fetches {
     }
 }
 
-/// The builds whose outputs were fetched. A build may have several.
+/// The builds that clients have recently avoided by fetching one or more of their outputs.
 #[derive(Default)]
 pub(crate) struct SavedBuilds {
     /// By rising number, so the oldest is first.
     builds: BTreeMap<u64, SavedBuild>,
-    /// The numbers of the builds that may be of a derivation.
+    /// For each client and derivation, the numbers of the builds that may belong to it.
     by_deriver: HashMap<(ClientIp, StorePathHash), Vec<u64>>,
     last_number: u64,
 }
 
+/// One build that a client has avoided, with the outputs that it has fetched so far.
 #[derive(Clone)]
 pub(crate) struct SavedBuild {
     client: ClientIp,
     at: Instant,
-    /// It is one of these derivations. A NAR does not tell which, if several have built it.
+    /// The build is of one of these derivations. A NAR does not show which, if several produce the same one.
     derivers: BTreeSet<StorePathHash>,
     /// The outputs that were fetched.
     nars: BTreeSet<NarHash>,
-    /// Has its own lock, so that reading a build's time holds up only the other outputs of that build.
+    /// This has its own lock, so that reading a build's time blocks only the other outputs of that build.
     pub(crate) counted: Arc<Mutex<Counted>>,
 }
 
-/// How far a build is in the savings.
+/// Whether a build was added to the savings yet, and with its build time or without.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Counted {
     #[default]
@@ -84,7 +86,7 @@ pub(crate) enum Counted {
 }
 
 impl SavedBuilds {
-    /// Notes a fetch of an output of one of the `derivers`, and returns its build.
+    /// Records a fetch of an output of one of the `derivers`, and returns its build.
     pub(crate) fn note(
         &mut self,
         client: ClientIp,
@@ -134,7 +136,7 @@ impl SavedBuilds {
             .filter_map(|deriver| self.by_deriver.get(&(client, *deriver)))
             .flatten()
             .copied()
-            // All checks with an empty output have one NAR, and each fetch of it saves another build.
+            // Many derivations, such as checks, have the same empty output. Each fetch of it saves another build.
             .filter(|number| derivers.len() == 1 || !self.builds[number].nars.contains(&nar))
             .max()
     }
@@ -162,7 +164,7 @@ impl SavedBuilds {
 }
 
 impl SavedBuild {
-    /// `None` while it could be any of several.
+    /// Returns the build's derivation, or `None` while it could be any of several.
     pub(crate) fn deriver(&self) -> Option<&StorePathHash> {
         if self.derivers.len() == 1 {
             self.derivers.first()
@@ -172,7 +174,7 @@ impl SavedBuild {
     }
 }
 
-/// Nix gives a silent download up after five minutes, and then tries again.
+/// Nix abandons a silent download after five minutes and then retries, so entries must last longer than that.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
 const LEN_MAX: usize = 4096;
 

@@ -1,24 +1,25 @@
-//! How long the cluster's logs have gone without progress. Pure.
+//! Detects that writing this node's log, or fetching another member's, has stopped making progress. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 
-/// For each wait, how much was left at the last look, and since when that has not fallen.
+/// For each wait, the amount of work left at the last observation, and the time since which it has not fallen.
 #[derive(Default)]
 pub(crate) struct LogWaits(BTreeMap<LogWait, (u64, Instant)>);
 
+/// Outstanding work on a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LogWait {
     /// Records wait to be appended to this node's log, which ends with this segment.
     Append(u64),
-    /// This connected member has segments that this node lacks.
+    /// This connected member has log segments that this node is missing.
     Fetch(NodeId),
 }
 
 impl LogWaits {
-    /// Notes how much is left of each wait. Those that are not named have ended.
+    /// Records how much is left of each wait. Waits that are not listed have ended.
     pub(crate) fn observe(&mut self, waits: Vec<(LogWait, u64)>, now: Instant) {
         let earlier = std::mem::take(&mut self.0);
         for (wait, left) in waits.into_iter().filter(|(_, left)| *left > 0) {
@@ -39,7 +40,7 @@ impl LogWaits {
     }
 }
 
-/// Several rounds of syncing.
+/// A wait without progress for this long, which is several rounds of syncing, is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(90);
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! What the next collection would do, for `status` and the page.
+//! Predicts what the next garbage collection would do, for `status` and the web page.
 //!
-//! That takes a dry run. A small store gets a new one. For a large one the last result is shown, and
-//! renewed in the background at most once for each collection.
+//! That takes a dry run. A small store gets a new one for each request. For a large store the last result is
+//! returned, and renewed in the background at most once for each collection interval.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use crate::jobs::gc::collect;
 use crate::jobs::state::Jobs;
 use crate::sys::task::{blocking, joined, spawn};
 
+/// Runs the dry runs, one at a time, and keeps the last result with its time.
 pub(crate) struct NextCollection {
     jobs: Arc<Jobs>,
     /// Held during a dry run, also when its client has given up.
@@ -34,6 +35,7 @@ impl NextCollection {
         }
     }
 
+    /// Returns the prediction. Fails as busy if a large store has none yet, or a running dry run takes too long.
     pub(crate) async fn get(self: &Arc<Self>) -> Result<GcReply, Failure> {
         let busy = || {
             Failure::new(
@@ -54,7 +56,7 @@ impl NextCollection {
         }
         let running = timeout(WAIT_MAX, Arc::clone(&self.running).lock_owned()).await;
         let running = running.map_err(|_| busy())?;
-        // A slow run is reused, so that watchers take at most a thirtieth of a processor.
+        // A slow run is reused, so that polling clients take at most a thirtieth of a processor.
         if let Some((at, reply)) = &*self.last.lock()
             && reply.millis >= 1000
             && at.elapsed() < 30 * Duration::from_millis(reply.millis)
@@ -64,7 +66,7 @@ impl NextCollection {
         joined(spawn(Arc::clone(self).run(running)).await)
     }
 
-    /// Takes the result of an ordinary dry run, or `None` after a collection.
+    /// Stores the result of an ordinary dry run. Pass `None` after a real collection, which makes it stale.
     pub(crate) fn set(&self, reply: Option<GcReply>) {
         *self.last.lock() = reply.map(|reply| (Instant::now(), reply));
     }
@@ -78,7 +80,7 @@ impl NextCollection {
     }
 }
 
-/// The paths that a dry run reads, here and in the directory.
+/// Counts the paths that a dry run reads, in the store and in the cluster's directory.
 fn paths(jobs: &Jobs) -> Result<u64, StoreError> {
     let cluster = jobs.cluster.get();
     let mut paths = cluster.map_or(0, |cluster| cluster.context.view.sizes().0.paths as u64);
@@ -88,6 +90,6 @@ fn paths(jobs: &Jobs) -> Result<u64, StoreError> {
     Ok(paths)
 }
 
-/// A dry run of so many takes a tenth of a second.
+/// A store is small up to this many paths, whose dry run takes a tenth of a second.
 const SMALL_PATHS_MAX: u64 = 5000;
 const WAIT_MAX: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! Requests and reads that the node makes only to report its health.
+//! Probes the bucket, the members' clocks and the push queue for the node's health report, and caches the results.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,27 +13,28 @@ use crate::jobs::gc::clock::ahead_of_members;
 use crate::push_queue::QueueHealth;
 use crate::sys::clock::unix_now;
 
-/// The latest results.
+/// The latest result of each probe.
 #[derive(Default)]
 pub(crate) struct Probes {
-    /// Whether the bucket was silent.
+    /// When the bucket was last probed, and whether it failed to respond.
     bucket: Mutex<Option<(Instant, bool)>>,
     clocks: Mutex<Option<Clocks>>,
-    /// With the time until which it is used.
+    /// The state of the push queue, with the time until which it is reused.
     queue: Mutex<Option<(Instant, Arc<QueueHealth>)>>,
 }
 
 /// How old a result may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
-    /// For somebody who asks once.
+    /// For a single request, such as one `status` command.
     Current,
-    /// For a display that asks every few seconds. Providers bill each request to a bucket.
+    /// For a display that polls every few seconds. Providers bill each request to a bucket.
     Recent,
-    /// For an answer that must not wait: neither the bucket nor the clocks are probed.
+    /// For a response that must not wait: neither the bucket nor the clocks are probed.
     Known,
 }
 
+/// The last comparison with the members' clocks: its time, the number of peers, and this clock's lead in seconds.
 #[derive(Clone, Copy)]
 struct Clocks {
     compared_at: Instant,
@@ -42,7 +43,7 @@ struct Clocks {
 }
 
 impl Probes {
-    /// Whether the bucket fails to answer within [`BUCKET_TIMEOUT`]. A node that only reads may not
+    /// Whether the bucket fails to respond within [`BUCKET_TIMEOUT`]. A node that only reads may not
     /// have noticed an outage otherwise.
     pub(crate) async fn is_bucket_silent(
         &self,
@@ -66,7 +67,7 @@ impl Probes {
         is_silent
     }
 
-    /// Anybody may ask, so reading a long queue takes a tenth of the time at most. Blocks.
+    /// Reads the push queue from disk. Anybody can trigger this, so it is limited to a tenth of the time.
     pub(crate) fn queue(&self, dir: &Path) -> Arc<QueueHealth> {
         let mut last = self.queue.lock();
         let start = Instant::now();
@@ -80,7 +81,7 @@ impl Probes {
         health
     }
 
-    /// Seconds by which this node's clock is ahead of that of at least half of the members asked.
+    /// Returns the seconds by which this node's clock is ahead of that of at least half of the queried members.
     pub(crate) async fn clock_ahead(
         &self,
         context: &ClusterContext,

@@ -1,13 +1,14 @@
-//! The state of the node's long work, for the progress bar of the command that waits for it.
+//! Publishes the progress of a long operation, such as a join, for the progress bar of the command that waits for it.
 
 use parking_lot::Mutex;
 
 use crate::api::insight::Progress;
 
+/// The progress that `GET progress` returns. There is one for the node, so concurrent operations overwrite each other.
 #[derive(Default)]
 pub(crate) struct ProgressBoard(Mutex<Progress>);
 
-/// Clears the board when it is dropped.
+/// One named step of an operation. It updates the board, and clears it when it is dropped.
 pub(crate) struct Step<'a>(&'a ProgressBoard, String);
 
 impl ProgressBoard {

@@ -1,6 +1,5 @@
-//! Keeps the paths of upstreams that a pusher takes to be here.
-//!
-//! `nix copy --to` sends nothing for a path whose narinfo the cache serves.
+//! Downloads and stores an upstream's path after a pushing client has looked it up. `nix copy --to` sends nothing for
+//! a path whose narinfo the cache serves, even from an upstream, so the cache would otherwise never store it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use crate::caches::Cache;
 use crate::resolve::{RemotePath, Resolver};
 use crate::sys::task::spawn;
 
-/// Paths that are downloaded in the background.
+/// A bounded queue of these background downloads.
 pub(crate) struct PusherDownloads {
     resolver: Arc<Resolver>,
     /// Running and queued downloads, by cache and path.
@@ -30,7 +29,7 @@ impl PusherDownloads {
         }
     }
 
-    /// Does nothing if the queue is full: the upstream still has the path.
+    /// Queues a download. Does nothing if the queue is full, as the upstream still has the path.
     pub(crate) fn start(self: &Arc<Self>, cache: &Cache, path: RemotePath) {
         let key = (cache.serial, *path.info.path.hash());
         let mut open = self.open.lock();
@@ -52,5 +51,5 @@ impl PusherDownloads {
 }
 
 const RUNNING_MAX: usize = 8;
-/// The paths of a few systems.
+/// The queue has space for the closures of a few systems.
 const QUEUE_MAX: usize = 16 << 10;

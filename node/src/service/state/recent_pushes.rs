@@ -1,4 +1,4 @@
-//! The pushes that the web page lists.
+//! Remembers the latest pushed paths in memory, for the list on the web page.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::caches::Cache;
 use crate::sys::clock::unix_now;
 
-/// The paths that last arrived, newest first: cache id, path and time.
+/// The paths that arrived last, newest first: the cache's `serial`, the path, and the time of arrival.
 #[derive(Default)]
 pub(crate) struct RecentPushes(pub(crate) Mutex<VecDeque<(u32, StorePathHash, u64)>>);
 

@@ -1,4 +1,4 @@
-//! Push sessions, which hold a client's uploads until its paths are published.
+//! Push sessions, which protect a client's uploaded chunks until its paths are published.
 //!
 //! A session's lease protects the chunks it queried or sent from collection. For every chunk of a
 //! path that it did not upload, the client must prove possession, keyed by the session's challenge.
@@ -24,19 +24,19 @@ use crate::sys::random::random;
 pub(crate) mod commits;
 mod planned;
 
-/// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new
-/// sessions are refused.
+/// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new ones are refused.
 ///
-/// A client may hold no more sessions or memory than remain free, so however many tokens it has, it
+/// A client may use no more sessions or memory than remain free, so however many tokens it has, it
 /// cannot starve other clients.
 pub(crate) struct Sessions {
     max: usize,
     idle: Duration,
     open: Mutex<Open>,
-    /// Chunk ids that all sessions hold.
+    /// The number of chunk ids in all sessions.
     ids: Arc<AtomicUsize>,
 }
 
+/// The part of the table that its lock protects: the sessions by id, and each client's usage.
 #[derive(Default)]
 struct Open {
     sessions: BTreeMap<String, Arc<Session>>,
@@ -49,9 +49,9 @@ type Client = Option<(Issuer, Option<String>)>;
 
 /// Usage of one client's sessions.
 struct Share {
-    /// Chunk ids.
+    /// The number of chunk ids in this client's sessions.
     ids: AtomicUsize,
-    /// Chunk ids held by all clients.
+    /// The number of chunk ids in the sessions of all clients.
     all: Arc<AtomicUsize>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Session {
     pub(crate) planned: Mutex<Planned>,
     pub(crate) commits: Commits,
     used_at: Mutex<Instant>,
-    /// The session ran out of space. It may commit chunks already stored, then yields to others.
+    /// Whether the session ran out of space. It may commit chunks already stored, then yields to others.
     lacks_space: AtomicBool,
 }
 
@@ -74,11 +74,11 @@ pub(crate) struct Session {
 #[derive(Default)]
 struct Lists {
     of: BTreeMap<StorePathHash, Vec<ChunkId>>,
-    /// Ids in all lists.
+    /// The number of ids in all lists.
     len: usize,
 }
 
-/// Chunks whose bytes a session has shown, by the first 16 bytes of their ids.
+/// The chunks that a session has uploaded or proven to have, by the first 16 bytes of their ids.
 ///
 /// Half an id suffices: finding a second chunk with the same half is as hard as breaking the hash.
 #[derive(Default)]
@@ -167,7 +167,7 @@ impl Sessions {
         self.open.lock().end_idle(|_| time_limit, now)
     }
 
-    /// Ends abandoned and starved sessions to free space for another push. Returns how many.
+    /// Ends the sessions that are abandoned or out of space, to free space for another push. Returns how many.
     pub(crate) fn evict_idle(&self, now: Instant) -> usize {
         let time_limit = |session: &Session| {
             if session.lacks_space.load(Ordering::Relaxed) {
@@ -185,7 +185,7 @@ impl Sessions {
 }
 
 impl Open {
-    /// The caller's share. `all` is the total over all clients.
+    /// Finds or creates the caller's usage counter. `all` is the total over all clients.
     fn share_of(&mut self, caller: &Caller, all: &Arc<AtomicUsize>) -> Arc<Share> {
         let client = match caller {
             Caller::Token(token) => Some((token.issuer, token.subject.clone())),
@@ -206,7 +206,7 @@ impl Open {
     /// Ends sessions with no request in flight that were idle for `time_limit`. Returns how many.
     fn end_idle(&mut self, time_limit: impl Fn(&Session) -> Duration, now: Instant) -> usize {
         let before = self.sessions.len();
-        // A session in use by a request has a second owner.
+        // A session that a request is using has a second reference.
         self.sessions.retain(|_, session| {
             Arc::strong_count(session) > 1
                 || now.saturating_duration_since(*session.used_at.lock()) < time_limit(session)
@@ -234,7 +234,7 @@ impl Share {
 }
 
 impl Session {
-    /// Notes that the client sent a chunk in full.
+    /// Records that the client sent a chunk in full.
     pub(crate) fn uploaded(&self, id: &ChunkId, frame_len: u32) -> Result<(), SessionError> {
         let mut uploads = self.uploads.lock();
         if uploads.frames.len() >= UPLOADS_MAX {
@@ -252,8 +252,7 @@ impl Session {
         self.uploads.lock().frames.get(&half(id)).copied()
     }
 
-    /// Records a proof of possession. `false` if there is no room; the client must then send the
-    /// chunk.
+    /// Records a proof of possession. Returns false if a limit is reached; the client must then send the chunk.
     pub(crate) fn proven(&self, id: &ChunkId) -> bool {
         let mut uploads = self.uploads.lock();
         if uploads.proven.contains(&half(id)) {
@@ -317,15 +316,13 @@ impl Session {
         }
     }
 
-    /// Records a committed path and drops its chunk list. If there is no room for the result, a
-    /// retried commit redoes the work.
+    /// Records a committed path and drops its chunk list. At the memory limit, a retried commit redoes the work.
     pub(crate) fn committed(&self, path: StorePathHash, committed: Committed) {
         self.unlist(&path);
         let has_room = || self.share.take(IDS_PER_COMMITTED).is_ok();
         self.commits.note(path, committed, has_room);
     }
 
-    /// Marks the session as having run out of space.
     pub(crate) fn starve(&self) {
         self.lacks_space.store(true, Ordering::Relaxed);
     }
@@ -358,7 +355,7 @@ const IDS_PER_COMMITTED: usize = 4;
 /// Most chunk ids that all sessions hold, whether sent, proven or listed: a GB of memory at most.
 const IDS_MAX: usize = 1 << 24;
 
-/// A session cannot be used.
+/// Why a session cannot be opened or used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum SessionError {
     #[error("the push session does not exist or has ended")]

@@ -1,4 +1,4 @@
-//! The ticket that `mesh.ticket-file` names.
+//! Reads the ticket in `mesh.ticket-file`, with which a node joins its cluster by itself, and checks if it was used.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ pub(crate) fn awaits_ticket(local: &Local) -> bool {
 }
 
 pub(crate) fn read_ticket(file: &Path) -> Result<String, String> {
-    // The error of opening it would put the ticket into the log.
+    // The user may have given the ticket instead of a file name. The error of opening that would log the secret.
     if ticket_cluster(&file.to_string_lossy()).is_ok() {
         return Err("this is a ticket: put it into a file, and name that file".to_owned());
     }

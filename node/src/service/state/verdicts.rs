@@ -1,4 +1,4 @@
-//! The latest verdicts of the other members.
+//! Caches the health reports that an administrator requests from the other members, and tracks pending requests.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use crate::api::health::HealthVerdict;
 
+/// For each member, its latest report and whether a request is pending. `status/health_reports.rs` fills it.
 #[derive(Default)]
 pub(crate) struct Verdicts(Mutex<BTreeMap<NodeId, VerdictEntry>>);
 
@@ -19,12 +20,13 @@ struct VerdictEntry {
 }
 
 impl Verdicts {
-    /// Returns false if the member still owes an answer, so that a silent one is waited for only once.
+    /// Marks a request as pending. Returns false if one already is, so that a silent member is waited for only once.
     pub(crate) fn begin_asking(&self, node: NodeId) -> bool {
         let mut entries = self.0.lock();
         !std::mem::replace(&mut entries.entry(node).or_default().is_awaited, true)
     }
 
+    /// Ends a request with the member's report, or with `None` if it failed. Also drops the reports that are too old.
     pub(crate) fn end_asking(&self, node: NodeId, verdict: Option<HealthVerdict>) {
         let mut entries = self.0.lock();
         match verdict {
@@ -52,5 +54,5 @@ impl VerdictEntry {
     }
 }
 
-/// An answer that came too late for one look serves the next.
+/// Reports are kept this long, so that one that came too late for one listing serves the next.
 const AGE_MAX: Duration = Duration::from_secs(15);

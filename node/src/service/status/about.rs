@@ -1,4 +1,4 @@
-//! Describes the node to a caller, as far as the caller's rights go.
+//! Builds the response to `GET about`: the node's version, caches and problems, limited by the caller's rights.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Finds out where a path is, and why it is not served.
+//! Finds out for `doctor PATH` where a store path is, and why it is or is not served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
+/// Looks for a path on this node's disk and at its sources. If none has it, queries the members for the reason.
 pub(crate) async fn diagnose(
     services: &Arc<Services>,
     caller: &Caller,
@@ -85,7 +86,7 @@ pub(crate) async fn diagnose(
         own_store,
         ..Diagnosis::default()
     };
-    // The narinfo of a member's Nix store is remembered for a while after that member has fallen asleep.
+    // A narinfo from a member's Nix store stays cached for a while after the member goes offline, so check again.
     if (diagnosis.served.is_none() || origin == Some(Origin::NixStore))
         && let Some((shared, cluster)) = services.shared(&cache)
     {
@@ -115,7 +116,7 @@ pub(crate) async fn diagnose(
     Ok(diagnosis)
 }
 
-/// Outside a cluster, only removals on request are remembered. Blocks.
+/// Finds out why a path was removed. Outside a cluster, only removals on request are remembered. Blocks on the disk.
 fn removal_reason(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<DelReason> {
     if let Some((shared, cluster)) = services.shared(cache) {
         return cluster.view.removal_reason(shared.id, &hash);
@@ -124,7 +125,7 @@ fn removal_reason(services: &Services, cache: &Cache, hash: StorePathHash) -> Op
     removed.contains(&hash).then_some(DelReason::Removed)
 }
 
-/// The paths in the closure of a diagnosed path that are not with the team, if there are any.
+/// Counts the paths in the closure of a diagnosed path that would be lost with this machine, if there are any.
 pub(crate) async fn not_with_team(
     services: &Arc<Services>,
     caller: &Caller,
@@ -139,7 +140,7 @@ pub(crate) async fn not_with_team(
         .blocking(move |services| own_builds::of_path(services, &cache, hash))
         .await?;
     let held_back = findings.builds.count(&[OnlyHere::HeldBack]);
-    // The queue may have private builds.
+    // A token learns nothing about held-back paths, because they may be private builds.
     if held_back > 0 && matches!(caller, Caller::Token(_)) {
         return None;
     }
@@ -154,12 +155,13 @@ pub(crate) async fn not_with_team(
     Some(findings.ask_servers(PATIENCE).await)
 }
 
-/// Whether the caller is not of the team, and so learns nothing of members and their Nix stores.
+/// Whether the caller is a tenant or uses a tenant's cache, and so may learn nothing of members and their Nix stores.
 pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
     let is_limited = matches!(caller, Caller::Token(_)) && !caller.may_create_any_name();
     caller.is_tenant() || (is_limited && cache.settings.tenant)
 }
 
+/// Adds to `diagnosis` the holders that are unreachable, and whether each member's Nix store offers the path.
 async fn ask_members(
     cluster: &Arc<Cluster>,
     cache: CacheId,
@@ -198,8 +200,8 @@ async fn ask_members(
         if !cluster.context.is_connected(&node) {
             return None;
         }
-        // A member that must not learn of a private path is asked about one that nobody has. Leaving
-        // it out would tell the caller that a private cache has the path.
+        // A member that must not learn of a private path is queried about a random one instead. Leaving
+        // the member out would show the caller that a private cache has the path.
         let hash = if audience.contains(&node) {
             hash
         } else {
@@ -245,7 +247,7 @@ async fn bucket_readers(
     Some(readers.map(|node| cluster.name_of(node)).collect())
 }
 
-/// The name of a member that is on but exchanges no paths with this node, with the reason.
+/// Returns the name of a member that is online but exchanges no paths with this node, with the reason.
 fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
     let context = &cluster.context;
     if context.is_connected(&node) {
@@ -296,7 +298,7 @@ async fn describe_public_cache(served: &mut Served, sides: &Sides) {
     let url = sides.public_cache.public_url().map(ToString::to_string);
     let public_cache = url.as_deref().unwrap_or(in_words(Origin::Upstream));
     let found = timeout(TIMEOUT, sides.at_public_cache()).await;
-    // The narinfo may be a remembered one, so a fault counts first.
+    // The narinfo may be a cached one, so a current fault takes precedence over finding it.
     served.other_source_fault = match (sides.public_cache.public_fault(), found) {
         (Some(fault), _) => Some(format!("the node cannot use {public_cache}: {fault}")),
         (None, Ok(None)) => Some(format!(

@@ -1,4 +1,4 @@
-//! Finds the problems in a node's status, each with its remedy. Pure.
+//! Turns a node's status into a list of problems, each with a severity and a hint for the user. No I/O.
 
 use attic_store::clock_offset::ClockOffset;
 
@@ -14,6 +14,7 @@ use crate::api::{
 use crate::config::ConfigError;
 use crate::service::state::join_state::JoinState;
 
+/// Runs the checks that need only these inputs. `overview.rs` calls the other functions of this file itself.
 pub(crate) fn problems(
     status: &Status,
     peers: &[PeerView],
@@ -141,7 +142,7 @@ pub(crate) fn joining(state: &JoinState) -> Option<Problem> {
     })
 }
 
-/// A local cache has the name of one of the cluster's.
+/// Reports that a local cache has the name of one of the cluster's.
 pub(crate) fn shadowed(RenamedCache { from, to }: &RenamedCache) -> Problem {
     // Every node starts with a `main`. Other local caches were made on purpose.
     let severity = if from.as_str() == "main" {
@@ -239,7 +240,7 @@ fn copies(cluster: &ClusterStatus) -> Option<Problem> {
         let remedy = "Check that another member is on, or lower `mesh.replicas`.";
         return Some(severity.of("Paths lack their copies on other members", detail, remedy));
     }
-    // Every push lacks its copies for a moment.
+    // Every push is without its copies for a moment, so only a backlog is reported.
     let is_backlog = paths >= COPIES_BACKLOG_MIN || stalled >= COPIES_STALLED_AFTER / 10;
     let title = "Paths are waiting for their copies on other members";
     is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
@@ -410,6 +411,7 @@ fn waiting_for_member(bucket: &BucketView) -> Option<Problem> {
     (bucket.waiting_for_member > 0).then(|| Notice.of(title, detail, remedy))
 }
 
+/// Reports an upstream whose requests are failing.
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
     let remedy = if upstream.refuses_node {
@@ -437,7 +439,7 @@ pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
     Warning.of(format!("Background work fails: {name}"), cause, remedy)
 }
 
-/// A part of the configuration that could not be applied.
+/// Reports a part of the configuration that could not be applied.
 pub(crate) fn unapplied(cause: &String) -> Problem {
     let remedy = "Correct `mesh.ticket-file` or the `[[cache]]` table. The node keeps trying.";
     Warning.of("The configuration is not applied in full", cause, remedy)
@@ -507,5 +509,5 @@ const FREE_MIN: u64 = 1 << 30;
 const LOST_NAMED_MAX: usize = 5;
 const COPIES_STALLED_AFTER: u64 = 10 * 60;
 const COPIES_BACKLOG_MIN: u64 = 1000;
-/// About one request of a push.
+/// The free bytes that about one request of a push needs.
 const PUSH_NEEDS: u64 = 32 << 20;

@@ -1,4 +1,4 @@
-//! Describes the node, its cluster and its bucket.
+//! Builds the responses that describe the node (`GET status`), its cluster (`GET cluster`) and its bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::file::read_file;
 use crate::sys::task::blocking;
 
-/// The state of this node.
+/// Gathers the node's status, including all its problems.
 pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
     let metrics = &services.local.metrics;
     let mut stalls = Stalls::find(services).await;
@@ -55,7 +55,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     if let Some(cluster) = &mut cluster
         && let Some(own) = &own_builds
     {
-        // These come from the last count, which lacks the latest pushes.
+        // The summary's figures come from the last count of copies, which misses the latest pushes.
         let pushed = own.count(&[OnlyHere::Copying, OnlyHere::NobodyOn, OnlyHere::NoRoom]);
         cluster.paths_lacking_copies = cluster.paths_lacking_copies.max(pushed);
         cluster.paths_with_one_copy = cluster.paths_with_one_copy.max(pushed);
@@ -134,7 +134,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     status
 }
 
-/// Blocks on the disk.
+/// Reports the caches that Nix stopped using when they were destroyed, and that exist again. Blocks on the disk.
 fn dropped_caches(services: &Services) -> Vec<Problem> {
     let local = &services.local;
     let names = read_file(&local.data.dropped_caches()).unwrap_or_default();
@@ -249,7 +249,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     })
 }
 
-/// The status without names and causes, which may be private.
+/// Removes the names and causes, which may be private, for a local user without a token.
 pub(crate) fn for_guest(mut status: Status) -> Status {
     for problem in &mut status.problems {
         problem.detail.clear();
@@ -284,7 +284,7 @@ fn is_lasting(cluster: &Cluster) -> bool {
         .is_some_and(|own| own.issuer == Issuer::Cluster)
 }
 
-/// The members that need a renewal by now, if no administrator is there to make it.
+/// Returns the members whose certificates are due for renewal, if no administrator is online to renew them.
 fn lapsing(cluster: &Cluster) -> Vec<String> {
     let status = cluster.context.network.status();
     let may_be_present = |node: &NodeId| {
@@ -325,7 +325,7 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
     renamed.collect()
 }
 
-/// The [`renamed`] caches whose name a local cache has.
+/// Returns the [`renamed_caches`] whose original name a local cache has.
 fn shadowed(services: &Services) -> Vec<RenamedCache> {
     let mut caches = renamed(services);
     caches.retain(|cache| {
@@ -397,7 +397,7 @@ fn known(services: &Services) -> Option<BucketView> {
         name: shared.map_or(name, |shared| shared.name.clone()),
         writes: cluster.is_some_and(|cluster| cluster.context.am_keeper()),
         reachable: shared.is_none_or(|shared| shared.is_reachable()),
-        // Outside a cluster, no request shows a missing key.
+        // Outside a cluster no request is made that would reveal a missing access key, so its files are checked.
         last_error: health
             .last_error
             .or_else(|| bucket_key_fault(&services.local.config)),

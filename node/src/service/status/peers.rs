@@ -1,4 +1,4 @@
-//! The peer list of the admin API.
+//! Builds the admin API's peer list, by combining the cluster's logs with the state of the network.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -19,7 +19,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
-/// The other nodes; empty in no cluster.
+/// Lists the other nodes. The list is empty outside a cluster.
 pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     let Some(cluster) = services.cluster.get() else {
         return Vec::new();
@@ -50,7 +50,7 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     nodes.into_iter().map(view).collect()
 }
 
-/// This node, in the form of the others.
+/// Describes this node in the same form as its peers.
 pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     let cluster = services.cluster.get()?;
     let entries = Entries {
@@ -74,7 +74,7 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     })
 }
 
-/// A node's entries in the logs and in the network.
+/// What the logs and the network know about one node.
 #[derive(Default)]
 struct Entries<'a> {
     member: Option<Certificate>,
@@ -194,7 +194,7 @@ fn route(
     }
 }
 
-/// A refusal, or an expired certificate on either side.
+/// Explains why a member is disconnected, if the cause is a refusal or an expired certificate on either side.
 fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) -> Option<String> {
     let has_lapsed =
         |certificate: &Certificate| cluster.members.view().has_lapsed(certificate, now());

@@ -1,4 +1,5 @@
-//! Finds work that makes no progress: builds to push, Nix's use of the node, and the cluster's logs.
+//! Finds work that makes no progress, for `status` and the metrics: queued builds that are not pushed, settings that
+//! have vanished from nix.conf, and cluster logs that are not written or fetched.
 
 use std::cell::LazyCell;
 use std::convert::Infallible;
@@ -25,13 +26,17 @@ use crate::sys::service_manager::restart_command;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
+/// The stalled work at one moment. `find` gathers it; `problems` and `update_metrics` report it.
 pub(crate) struct Stalls {
     queue: Arc<QueueHealth>,
     held_back: Option<Problem>,
     hindrance: Option<Hindrance>,
+    /// Whether this node is in a cluster, and no other member is connected.
     is_cut_off: bool,
+    /// Whether this node is in no cluster.
     is_alone: bool,
     logs: Vec<Problem>,
+    /// The lines that `install` wrote to nix.conf, and that are gone.
     lost: Lost,
     pub(crate) own_builds: Option<Findings>,
     pub(crate) dropped: Dropped,
@@ -117,7 +122,7 @@ fn lost_lines(lost: Lost) -> Vec<Problem> {
     problems
 }
 
-/// A notice, since nothing can be done that would end it.
+/// Reports builds that were dropped from the queue. It is only a notice, since no action would clear it.
 fn dropped(dropped: Dropped) -> Option<Problem> {
     let causes = [
         (
@@ -145,7 +150,7 @@ fn dropped(dropped: Dropped) -> Option<Problem> {
     ))
 }
 
-/// Any user can reserve a build, and an `exec` may be killed before it has pushed one.
+/// Reports reserved builds that were never pushed. Any user can reserve one, and an `exec` may be killed early.
 fn reserved(builds: u64) -> Option<Problem> {
     if builds == 0 {
         return None;
@@ -157,7 +162,7 @@ fn reserved(builds: u64) -> Option<Problem> {
     ))
 }
 
-/// A path that was pushed by hand stays in the queue until its next attempt, and does not count.
+/// Reports the first held-back path. One that was pushed by hand is queued until its next attempt, and does not count.
 fn held_back(services: &Services, queue: &QueueHealth) -> Option<Problem> {
     let target = own_builds::queue_target(services);
     let knowledge = LazyCell::new(|| services.local.privacy.now());
@@ -218,7 +223,7 @@ fn unpushed(
     })
 }
 
-/// In a cluster, the line on the team's builds counts these.
+/// Reports a queued build whose push has failed. In a cluster, the status of unreplicated builds covers that.
 fn failed_once(queue: &QueueHealth) -> Option<Problem> {
     let mut waiting = queue
         .entries
@@ -270,8 +275,8 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
     problems
 }
 
-/// Looks at the logs regularly, so that the first `status` knows for how long they have stood still.
-/// Also prunes the roots of the queue, which may have no worker.
+/// A worker that checks the logs regularly, so that the first `status` knows how long they have been stalled.
+/// It also prunes the garbage collector roots of the push queue, which may have no worker.
 pub(crate) struct LogWatcher(pub(crate) Arc<Services>);
 
 impl Worker for LogWatcher {
@@ -293,7 +298,7 @@ impl Worker for LogWatcher {
     }
 }
 
-/// Members that are away do not count, so a node that is alone waits for nobody.
+/// Measures the outstanding log work. Disconnected members do not count, so a node that is alone waits for nobody.
 fn log_waits(cluster: &Cluster) -> Vec<(LogWait, u64)> {
     let unwritten = cluster.view.replica().backlog().queued_bytes;
     let mut waits = vec![(LogWait::Append(cluster.view.log_end()), unwritten as u64)];

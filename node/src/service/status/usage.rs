@@ -1,4 +1,4 @@
-//! Tells what takes the node's disk. Blocking.
+//! Reports the disk usage of each cache, and why its paths are stored on this node. Blocks on the disk.
 
 use attic_p2p::record::PathOrigin;
 use attic_store::StoreError;
@@ -10,7 +10,7 @@ use crate::api::{CacheUsage, UsageReply};
 use crate::caches::Cache;
 use crate::service::Services;
 
-/// The reasons take a scan of the paths.
+/// Reports the usage of the store and of each cache. `with_reasons` is slower, because it scans the paths.
 pub(crate) fn of_node(services: &Services, with_reasons: bool) -> Result<UsageReply, StoreError> {
     let local = &services.local;
     let mut caches = Vec::new();
@@ -32,6 +32,7 @@ pub(crate) fn of_node(services: &Services, with_reasons: bool) -> Result<UsageRe
     })
 }
 
+/// Why this node stores a path: it was pushed here, fetched for Nix, or copied to keep it for the cluster.
 enum Reason {
     Pushed,
     Fetched,

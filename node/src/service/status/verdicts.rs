@@ -1,6 +1,6 @@
-//! Lets an administrator see how each connected member judges itself.
+//! Collects each connected member's report on its own health for an administrator, and replies to such requests.
 //!
-//! Members are asked only when somebody looks, so an idle cluster sends nothing for this.
+//! Members are queried only when a user lists the peers, so an idle cluster sends nothing for this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::service::state::probes::Freshness;
 use crate::service::status::overview;
 use crate::sys::task::spawn;
 
-/// Adds the verdicts that arrive in time. Does nothing on a member that is no administrator.
+/// Adds to `peers` the reports that arrive in time. Does nothing unless this node is an administrator.
 pub(crate) async fn add_to(services: &Arc<Services>, peers: &mut [PeerView]) {
     let Some(cluster) = services
         .cluster
@@ -57,7 +57,7 @@ pub(crate) async fn add_to(services: &Arc<Services>, peers: &mut [PeerView]) {
     }
 }
 
-/// `None` for a member that is no administrator.
+/// Replies with this node's report. Returns `None` if the requester is not an administrator.
 pub(crate) async fn answer(
     services: &Arc<Services>,
     cluster: &Cluster,
@@ -84,6 +84,6 @@ async fn own(services: &Arc<Services>) -> HealthVerdict {
 }
 
 const PROBLEMS_MAX: usize = 8;
-/// A person waits for the list.
+/// The wait is short, because a person is waiting for the list.
 const WAIT_MIN: Duration = Duration::from_millis(300);
 const WAIT_MAX: Duration = Duration::from_millis(1500);

@@ -1,4 +1,4 @@
-//! Tracks a session's commits, so a client can retry after a lost response.
+//! Tracks the commits of one push session, so that a client can retry after a lost response.
 //!
 //! A proxy may time out a slow commit while the node continues. The retry waits for the first
 //! commit and reuses its result, so chunks are not listed, nor NARs read, twice.
@@ -10,7 +10,7 @@ use attic_store::{NarHash, StorePathHash};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-/// The commits of one session.
+/// The running commits of a session, and the results of its finished ones.
 #[derive(Default)]
 pub(crate) struct Commits {
     /// Commits in flight, by their first path.
@@ -50,7 +50,7 @@ impl Commits {
         done.filter(|done| done.nar_hash == *nar)
     }
 
-    /// Records a path's result. A new entry is only added if `has_room` allows it.
+    /// Records a path's result. A new entry is only added if `has_capacity` allows it.
     pub(super) fn note(
         &self,
         path: StorePathHash,

@@ -1,4 +1,4 @@
-//! The quarantines and references in a session's plans, which its commits need.
+//! Remembers from the plans of a push session what its commits need: the known quarantines, and the fetched references.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +7,7 @@ use attic_store::StorePathHash;
 use crate::api::PushPlan;
 use crate::local::removals::Quarantines;
 
+/// The sum of all plans of one session. A large closure is sent as several plans.
 #[derive(Default)]
 pub(crate) struct Planned {
     /// The quarantines that the client was told of.
@@ -23,5 +24,5 @@ impl Planned {
     }
 }
 
-/// Beyond that, the client counts as a pusher of its references.
+/// Further references are not remembered, so the client counts as their pusher.
 const REFERENCES_MAX: usize = 1 << 17;
