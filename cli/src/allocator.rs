@@ -1,10 +1,10 @@
-//! Settings of glibc's allocator.
+//! Tunes glibc's allocator, to bound the node's memory use and to reuse large buffers.
 
 use std::env;
 use std::hint::black_box;
 use std::thread::available_parallelism;
 
-/// Limits the number of arenas, unless the user has. Call it before the first thread starts.
+/// Limits the number of arenas, unless `MALLOC_ARENA_MAX` is set. Call it before the first thread starts.
 ///
 /// glibc makes eight arenas for each processor, and reuses freed memory only within an arena. A scan
 /// of the index moves the whole page cache into the arena of its thread, so in time every arena

@@ -531,7 +531,7 @@ fn parse_period(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Bytes; 0 for no quota.
+/// Parses a quota into bytes. `none` becomes 0, which means no quota.
 fn parse_quota(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);

@@ -1,8 +1,8 @@
 //! Nix's `build-hook`: postpones a build while another member of the cluster runs it.
 //!
-//! A hook that crashes or hangs fails every build. So this thread only passes requests on to Nix's
-//! own hook, and asks the `adviser`, on its own thread, with a time limit. A script runs this
-//! program as `build-hook ID HOOK… VERBOSITY`, with the process id and the own hook of Nix.
+//! A hook that crashes or hangs fails every build. So the main thread only relays requests to Nix's own hook, and
+//! queries the `adviser`, which runs on another thread, with a time limit. A wrapper script runs this program as
+//! `build-hook ID HOOK… VERBOSITY`, where ID is Nix's process id and HOOK is the command of Nix's own hook.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -24,7 +24,7 @@ mod relay;
 mod running;
 mod slots;
 
-/// Whether the first argument is `build-hook`. The verb is for the script alone, and has no help.
+/// Whether the first argument is `build-hook`. Only the wrapper script uses this subcommand, so it has no help.
 pub(crate) fn is_called() -> bool {
     env::args_os()
         .nth(1)
@@ -49,7 +49,7 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// **Errors**: Nix has gone.
+/// Replies to Nix's requests until a remote build begins or the input ends. Fails if Nix has exited.
 fn serve(id: u32, hook: &[OsString]) -> io::Result<ExitCode> {
     let mut input = Input::new(io::stdin());
     let settings = input.settings();
@@ -81,12 +81,12 @@ fn serve(id: u32, hook: &[OsString]) -> io::Result<ExitCode> {
 
 struct Hook {
     line: Option<Line>,
-    /// When each derivation was last postponed on advice.
+    /// The time at which the adviser last had each derivation postponed.
     postponed: HashMap<String, Instant>,
 }
 
 impl Hook {
-    /// A remote build is never claimed: its builder may be a member, which would wait for the claim.
+    /// Decides the reply. A remote build is never claimed: its builder may be a member, which would await the claim.
     fn reply(&mut self, request: &Request, bytes: &[u8], relay: &mut Relay) -> io::Result<Reply> {
         if relay.may_accept() {
             if self.must_wait(request, false)? {
@@ -128,5 +128,5 @@ impl Hook {
 /// The system of the derivation with which `doctor` checks that Nix calls this hook.
 pub(crate) const CHECK_SYSTEM: &str = "attic-node-check";
 pub(crate) const CHECK_PASSED: &str = "Nix has called the build hook of attic-node";
-/// One late answer, or a restart of the node, must not waste a long wait.
+/// How long a build stays postponed without advice. One late reply or a node restart must not waste a long wait.
 const UNADVISED_WAIT_MAX: Duration = Duration::from_secs(5);

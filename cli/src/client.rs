@@ -48,7 +48,7 @@ pub struct Client {
     owner: Option<Owner>,
     /// Set if the endpoint is the port of the machine's service.
     service_port: Option<ServicePort>,
-    /// Asked for what the token may not read.
+    /// A client without a token, which repeats the GET requests that the token is not allowed to make.
     guest: Option<Arc<Client>>,
     is_of_login: bool,
     retries: RetryPolicy,
@@ -60,7 +60,7 @@ impl Client {
         Client::trusting(Authorities::default(), endpoint, token)
     }
 
-    /// Like [`Client::new`], for a node whose certificate `authorities` may have signed.
+    /// Like [`Client::new`], but also trusts `certificates`.
     pub(crate) fn trusting(
         authorities: Authorities,
         endpoint: Endpoint,
@@ -89,20 +89,19 @@ impl Client {
         })
     }
 
-    /// Makes the client check before each request that `owner` is running, and send nothing
-    /// otherwise.
+    /// Makes the client check before each request that `local_node` is running, and send nothing otherwise.
     pub(crate) fn only_to(mut self, owner: Owner) -> Client {
         self.owner = Some(owner);
         self
     }
 
-    /// Makes the client check before each request with a token that the service has its port.
+    /// Makes the client check, before it sends its token, that the service itself listens on `port`.
     pub(crate) fn only_to_service(mut self, port: ServicePort) -> Client {
         self.service_port = Some(port);
         self
     }
 
-    /// Makes the client read through `guest` what its token may not.
+    /// Makes the client repeat through `guest` any GET request that is forbidden to its token.
     pub(crate) fn or_as_guest(mut self, guest: Client) -> Client {
         self.guest = Some(Arc::new(guest));
         self
@@ -117,7 +116,7 @@ impl Client {
         self.is_of_login
     }
 
-    /// Whether advice may take the node for this machine's.
+    /// Whether hints to the user may assume that the node is this machine's own.
     pub(crate) fn is_of_machine(&self) -> bool {
         self.endpoint.is_loopback() && !self.is_of_login
     }
@@ -139,7 +138,7 @@ impl Client {
         &self.endpoint
     }
 
-    /// The token that this client shows.
+    /// The token that this client sends.
     pub(crate) fn token_text(&self) -> Option<&str> {
         self.token
             .as_ref()?
@@ -271,8 +270,8 @@ impl Client {
         }
     }
 
-    /// Follows redirects to other origins without the token. Any request but a download would get
-    /// a stranger's answer there, or has a body that may be secret.
+    /// Follows redirects to other origins, without the token. Only downloads are followed: any other request would get
+    /// its response from an unknown server, or has a body that may be secret.
     async fn follow(&self, call: &Call, mut response: Response) -> Result<Response> {
         let needs_no_token = self.token.is_none() || call.prefix != PREFIX;
         for _ in 0..redirect::HOPS_MAX {
@@ -318,7 +317,7 @@ impl Client {
             return Ok(body.freeze());
         }
         let mut error = error_body(status, response.headers(), &call.describe(), &body);
-        // A cache's URL as the endpoint makes the node take the request for one of that cache.
+        // If the endpoint is a cache's URL, the node mistakes the API request for a file of that cache.
         let is_misplaced = call.prefix == PREFIX && matches!(status.as_u16(), 404 | 405);
         if is_misplaced && self.endpoint.has_path() && error.error == PLAIN {
             error.message = format!("no node is at {}; leave out a cache's name", self.endpoint);
@@ -360,7 +359,7 @@ struct Call {
     /// [`PREFIX`], or `/` for an object of a cache.
     prefix: &'static str,
     path: String,
-    /// The content type, and the bytes in segments.
+    /// The content type, and the body in segments.
     body: Option<(&'static str, Vec<Bytes>)>,
     written: Written,
     content_encoding: Option<&'static str>,
@@ -368,7 +367,7 @@ struct Call {
     repeatable: bool,
     fails_fast: bool,
     idle_timeout: Option<Duration>,
-    /// The rest of the response is dropped once so many bytes have come.
+    /// The rest of the response is dropped once this many bytes have arrived.
     enough_len: Option<usize>,
     /// A small request sent before each retry. The large one is not resent while this fails.
     probe: Option<Box<Call>>,
@@ -444,7 +443,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUTS_MAX: u32 = 3;
-/// About three seconds, as long as Nix tries.
+/// Attempts for a request that fails fast: about three seconds, which is as long as Nix tries.
 const FAST_ATTEMPTS_MAX: u32 = 8;
 /// Attempts while a node starts: about three seconds.
 const STARTING_MAX: u32 = 8;

@@ -25,14 +25,14 @@ mod shell;
 pub(crate) struct Context {
     pub(crate) ui: Ui,
     pub(crate) sources: Sources,
-    /// It may be that of the user who ran sudo, if that user has logins.
+    /// The directory of the stored logins. It may be that of the user who ran sudo, if that user has logins.
     logins_dir: Option<PathBuf>,
     args: GlobalArgs,
     reads_token_variable: bool,
     /// Whether the endpoint is that of a login, which never gets the admin token.
     is_login: bool,
     login_token: Option<Token>,
-    /// Read again for each client, so that a command that runs for long takes up a new login.
+    /// The login is read again for each client, so that a long-running command picks up a renewed one.
     stored_login: Option<StoredLogin>,
     /// Whether these are the service's settings, even if it is not installed yet.
     is_service: bool,
@@ -68,7 +68,7 @@ impl Context {
         }
     }
 
-    /// The settings of the system's service, which sees neither this user's files nor variables.
+    /// A context with the settings of the system's service, which sees neither this user's files nor variables.
     pub(crate) fn of_service(&self) -> Result<Context> {
         if self.sources.file.is_some() || !self.sources.flags.is_empty() {
             return Err(CliError::Usage(format!(
@@ -140,14 +140,14 @@ impl Context {
         Ok(self.layers()?.config()?)
     }
 
-    /// The service's configuration leads every reader to the service's data, whatever its `HOME`.
+    /// Reads the configuration. With the service's file, the data directory is the service's, whatever `HOME` is.
     pub(crate) fn layers(&self) -> Result<Layers> {
         let mut layers = Layers::read(&self.sources)?;
         if layers.file().is_some_and(service::is_config)
             && (self.is_service || service::is_set_up())
         {
             let dir = service::data_dir();
-            // A unit of the owner's may run the node with another home, where its data is then.
+            // The operator's own systemd unit may run the node with another home, which then has its data.
             let has_own_data = || {
                 layers
                     .config()
@@ -162,8 +162,8 @@ impl Context {
 
     /// A node client with the given token, or else the data directory's admin token, if any.
     ///
-    /// A given token may be for pushing only, or for another node. It never yields to the admin token,
-    /// but on this machine's node it reads at least what a guest may.
+    /// A given token may be for pushing only, or for another node. The admin token never replaces it, but on this
+    /// machine's node the client can still read all that a guest may.
     pub(crate) fn client(&self) -> Result<Client> {
         if self.is_login {
             let current = self.with_current_login();
@@ -221,7 +221,7 @@ impl Context {
         Ok(Client::new(endpoint, token)?.only_to(owner))
     }
 
-    /// A client for looking only. An ordinary user without a token gets the service's socket for guests.
+    /// A client for read-only requests. An ordinary user without a token gets the service's socket for guests.
     pub(crate) fn viewer(&self) -> Result<Client> {
         let is_guest =
             !self.names_endpoint() && self.is_guest(&DataDir::new(self.config()?.data_dir))?;
@@ -264,7 +264,7 @@ impl Context {
         data_dir(self) == data_dir(&self.service())
     }
 
-    /// Other users of the machine reach its service like clients from elsewhere.
+    /// Whether this user cannot enter the service's data directory, and so must reach it like a remote client.
     fn is_guest(&self, data: &DataDir) -> Result<bool> {
         Ok(service::is_closed(data.root()) && self.has_service_settings()?)
     }

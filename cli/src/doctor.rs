@@ -1,4 +1,4 @@
-//! Finds out why Nix does not use a cache.
+//! Checks of the node and of Nix's settings that find out why Nix does not use a cache. Each yields [`Problem`]s.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -75,7 +75,7 @@ pub(crate) fn examine(
     problems
 }
 
-/// Whether the user can change nothing about the node.
+/// Whether the user is an outside client, who can change nothing about the node.
 pub(crate) fn is_tenant(client: &Client, about: &About) -> bool {
     !about.admin && !client.is_of_machine()
 }
@@ -96,11 +96,11 @@ pub(crate) async fn prove(
 pub(crate) enum Trial {
     Fetched,
     Failed(Problem),
-    /// The reason why the trial proves nothing. Nothing speaks against the cache.
+    /// The trial proves nothing, for this reason. No problem with the cache was found.
     Undecided(String),
 }
 
-/// Like [`prove`], without Nix's other substituters, which may be slow or off.
+/// Like [`fetch_test_path`], but without Nix's other substituters, which may be slow or down.
 pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Trial {
     let name = &cache.name;
     if cache.store_dir != store_dir() {
@@ -130,7 +130,7 @@ pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Trial {
             "Determinate Nix takes the token when its daemon starts; restart that, and run `attic-node doctor {name}`"
         ));
     }
-    // Only the node that has made the test path has it.
+    // Only the node that made the test path has it, so mixed responses reveal a load balancer.
     let mut is_there = BTreeSet::new();
     for _ in 0..BALANCER_PROBES {
         match client.narinfo(name, sample.hash()).await {
@@ -194,7 +194,7 @@ pub(crate) fn unchecked(client: &Client, about: &About, settings: &Settings) -> 
     settings.substituters().filter_map(notice).collect()
 }
 
-/// For `status`: the caches whose paths this machine's Nix rejects, or does not ask for.
+/// For `status`: the caches whose paths this machine's Nix rejects, or which it does not query.
 pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
     let settings = client.is_of_machine().then(Settings::of_user);
     let is_of_node = |url: &str| {
@@ -309,7 +309,7 @@ pub(crate) fn unused_private(client: &Client, about: &About, settings: &Settings
     unused.map(notice).collect()
 }
 
-/// The short form, with which other commands end. It prints nothing without problems.
+/// Runs the short form of the checks, with which other commands end. Prints nothing if there are no problems.
 pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {
@@ -380,7 +380,7 @@ fn restart_advice(shell: &Shell) -> String {
     }
 }
 
-/// The problem and its remedy, a line each.
+/// Formats a problem and its hint, as one line each.
 pub(crate) fn describe(problem: &Problem) -> [String; 2] {
     let title = &problem.title;
     let detail = &problem.detail;

@@ -1,4 +1,4 @@
-//! Exit codes, errors and their hints.
+//! The error type of all commands, with the exit code and the hint for each error.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use crate::shell::quote;
 
 pub(crate) type Result<T, E = CliError> = std::result::Result<T, E>;
 
-/// Why a command did not do all it was asked.
+/// Why a command did not do all of its work.
 #[derive(Debug, Error)]
 pub(crate) enum CliError {
     /// Arguments that contradict each other or mean nothing here.
@@ -34,7 +34,7 @@ pub(crate) enum CliError {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The node refuses a push for want of a token that allows it.
+    /// The node refuses a push because no token allows it.
     #[error("{1}")]
     MayNotPush(CacheName, ClientError),
     #[error("only root may ask the service for this")]
@@ -50,7 +50,7 @@ pub(crate) enum CliError {
     /// This machine's Nix cannot be made to call the build hook.
     #[error("building once cannot be turned on: {0}")]
     NoBuildOnce(String),
-    /// The node asks an unattended push to wait.
+    /// The node tells an unattended push to wait.
     #[error("builds wait in the queue, because {0}")]
     Postponed(String),
     #[error(transparent)]
@@ -85,7 +85,7 @@ pub(crate) enum CliError {
     /// Part of the work was not done; each part has been reported already.
     #[error("{0}")]
     Incomplete(String),
-    /// The machine was changed as far as this program can, and its owner must do the rest.
+    /// The machine was changed as far as this program can, and its operator must do the rest.
     #[error("{0}")]
     LeftToOwner(String),
     /// Paths were not pushed; each has been named with its reason.
@@ -147,7 +147,7 @@ impl CliError {
         }
     }
 
-    /// Names the cache in the error of a push that lacks a token.
+    /// Adds the cache's name to the error of a push that failed for a missing or insufficient token.
     pub(crate) fn of_push_to(self, cache: &CacheName) -> CliError {
         match self {
             CliError::Push(PushError::Client(error))
@@ -159,7 +159,7 @@ impl CliError {
         }
     }
 
-    /// Beside the service, a missing token means a missing `sudo`.
+    /// Turns a missing token into a missing `sudo`, if the command was for this machine's service.
     pub(crate) fn fit(self, shell: &Shell) -> CliError {
         match self {
             CliError::Client(error)
@@ -199,7 +199,7 @@ impl CliError {
         }
     }
 
-    /// A suggested remedy, if one is known.
+    /// What the user can do about the error, if that is known.
     pub(crate) fn hint(&self, shell: &Shell) -> Option<String> {
         if let Place::Login(name) = &shell.place
             && let Some(hint) = self.of_client().and_then(|error| login_hint(error, name))
@@ -366,7 +366,7 @@ fn refusal_hint(error: &ClientError, shell: &Shell) -> Option<String> {
     Some(hint.to_owned())
 }
 
-/// The other remedies for a refusal are for the node's operator.
+/// The hints for the user of a login. The usual ones do not fit, since they address the node's operator.
 fn login_hint(error: &ClientError, name: &str) -> Option<String> {
     let renew = format!(
         "ask the node's operator for a token, and run `attic-node login {name} ENDPOINT TOKEN`"
@@ -387,7 +387,7 @@ fn login_hint(error: &ClientError, name: &str) -> Option<String> {
     })
 }
 
-/// `otherwise` is a second way out for a node that is run by hand.
+/// `otherwise` is an alternative to suggest for a node that is run by hand.
 fn no_node_hint(shell: &Shell, otherwise: &str) -> String {
     if shell.place == Place::Service {
         let start = start_command(SERVICE);

@@ -1,4 +1,4 @@
-//! Replaces files that belong to people, changing nothing but the contents, and writes secrets.
+//! Edits users' files while preserving their links, owner and permissions, and writes files with secrets safely.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
@@ -43,12 +43,12 @@ pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Puts a new file in place of whatever is at `path`, a link too.
+/// Replaces whatever is at `path`, even a link, by a new file.
 pub(crate) fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     rename_over(path, contents, mode, None)
 }
 
-/// Puts a link in place of whatever is at `path`, in one step.
+/// Atomically replaces whatever is at `path` by a link.
 pub(crate) fn link(path: &Path, target: &Path) -> io::Result<()> {
     let dir = directory_of(path);
     fs::create_dir_all(dir)?;
@@ -88,7 +88,7 @@ pub(crate) fn write_secret(path: &Path, secret: &[u8], readers: Readers) -> io::
     write(path, secret, PRIVATE_MODE)
 }
 
-/// Refuses a device, a pipe, and a file or link of another user as the place for a secret.
+/// Refuses to put a secret into a device, a pipe, or a file or link of another user.
 pub(crate) fn check_secret_file(path: &Path) -> io::Result<()> {
     writable_target(path)?;
     let me = geteuid().as_raw();
@@ -153,7 +153,7 @@ pub(crate) fn root_home() -> &'static Path {
     }
 }
 
-/// Whether this is root, and another user decides what is at `path`, or that cannot be told.
+/// Whether this process is root, and another user controls what is at `path`, or that cannot be determined.
 pub(crate) fn is_foreign_to_root(path: &Path) -> bool {
     geteuid().is_root() && !controller(path).is_ok_and(|user| user.is_none())
 }
@@ -233,7 +233,7 @@ fn temporary_in(dir: &Path) -> PathBuf {
     dir.join(format!("{TEMPORARY_PREFIX}{}", std::process::id()))
 }
 
-/// Removes the temporary files of processes that were killed. They may hold a token.
+/// Removes the temporary files of processes that were killed. They may contain a token.
 fn remove_leftovers(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name();

@@ -9,13 +9,13 @@ pub(crate) fn bytes(bytes: u64) -> String {
     BinaryBytes(bytes).to_string()
 }
 
-/// `1 path`, `2 paths`.
+/// Formats a number with its noun: `1 path`, `2 paths`.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{number} {noun}{plural}")
 }
 
-/// An optional part of a line.
+/// Returns the text or an empty string, for an optional part of a line.
 pub(crate) fn suffix(text: Option<impl Into<String>>) -> String {
     text.map(Into::into).unwrap_or_default()
 }

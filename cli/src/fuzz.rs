@@ -9,7 +9,7 @@ use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs
 use crate::build_hook::protocol::Input;
 use crate::nix::daemon_proxy::Builds;
 
-/// However much the build hook understands, Nix's own hook can get every byte.
+/// Checks that the build hook keeps every byte of its input for Nix's own hook, however much of it parses.
 pub fn hook_input(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let mut kept = Vec::new();
@@ -26,7 +26,7 @@ pub fn hook_input(bytes: &[u8]) {
     assert_eq!(kept, bytes);
 }
 
-/// The builds that `exec` sees do not depend on how the daemon's bytes are cut.
+/// Checks that the builds that `exec` sees do not depend on how the daemon's bytes are split into reads.
 pub fn daemon_output(bytes: &[u8]) {
     let scan = |piece_len: usize| {
         let mut builds = Builds::default();
@@ -39,7 +39,7 @@ pub fn daemon_output(bytes: &[u8]) {
     assert_eq!(scan(13), scan(usize::MAX));
 }
 
-/// An output is a quoted part of the derivation's first list.
+/// Checks that each output that is parsed from a derivation is a quoted string in its text.
 pub fn derivation(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     is_substitutable_by_inputs(&text);

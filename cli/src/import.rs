@@ -25,7 +25,7 @@ use crate::nix::LocalPath;
 pub(crate) mod attic;
 pub(crate) mod static_cache;
 
-/// NARs that are not made from the local store.
+/// Provides NARs from somewhere other than the local Nix store.
 pub(crate) trait NarSource: Debug + Send + Sync {
     /// Checks that the NAR of `path` exists, as far as possible without reading it. Blocks.
     fn check_exists(&self, path: &LocalPath) -> Result<(), ImportError>;
@@ -37,12 +37,12 @@ pub(crate) trait NarSource: Debug + Send + Sync {
     fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<(), ImportError>;
 }
 
-/// Receives a NAR in pieces, and breaks to stop the reading.
+/// Receives a NAR in parts, and returns `Break` to stop the reading.
 pub(crate) type Sink<'a> = dyn FnMut(&[u8]) -> ControlFlow<()> + 'a;
 
 type Result<T, E = ImportError> = std::result::Result<T, E>;
 
-/// The entries of a source, each once.
+/// The paths that were read from a source, each once, and the entries that cannot be imported.
 #[derive(Debug, Default)]
 pub(crate) struct Entries {
     pub(crate) paths: Vec<LocalPath>,
@@ -68,7 +68,7 @@ pub(crate) enum ImportError {
         has_log: bool,
         source: rusqlite::Error,
     },
-    /// The database is damaged, or lacks attic's schema of 2023 or later.
+    /// The database is damaged, or does not have attic's schema of 2023 or later.
     #[error("read the database of attic")]
     Database(#[from] rusqlite::Error),
     #[error("attic has no valid NAR for it")]

@@ -148,7 +148,7 @@ fn has_width() -> bool {
     io::stdout().is_terminal() || io::stderr().is_terminal() || env::var_os("COLUMNS").is_some()
 }
 
-/// clap repeats the argument that it refuses.
+/// Removes passwords from a clap error, which repeats the argument that it refuses.
 fn without_passwords(mut error: clap::Error) -> clap::Error {
     use ContextKind::{InvalidArg, InvalidSubcommand, InvalidValue};
     for kind in [InvalidArg, InvalidSubcommand, InvalidValue] {

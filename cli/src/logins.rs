@@ -1,4 +1,4 @@
-//! The nodes that a user has logged in to.
+//! The user's stored logins: named endpoints and tokens of remote nodes, which `NAME:CACHE` refers to.
 //!
 //! **Shape** of `logins.toml`: an optional `default`, and a table `[logins.NAME]` for each login.
 
@@ -19,12 +19,12 @@ use crate::files::{self, Readers};
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Logins {
-    /// The login that a bare cache name means.
+    /// The login that is used for a cache name without `NAME:`.
     pub(crate) default: Option<LoginName>,
     pub(crate) logins: BTreeMap<LoginName, Login>,
 }
 
-/// It has a secret, so there is no `Debug`.
+/// The endpoint and credentials of one node. It contains a secret, so it does not implement `Debug`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Login {
@@ -33,12 +33,12 @@ pub(crate) struct Login {
     pub(crate) ca_file: Option<PathBuf>,
 }
 
-/// Where a command has its login from.
+/// Where a command's login is stored, so that it can be read again.
 #[derive(Clone, Debug)]
 pub(crate) struct StoredLogin {
     pub(crate) dir: PathBuf,
     pub(crate) name: LoginName,
-    /// From `--ca-file`, which takes the place of the login's.
+    /// The value of `--ca-file`, which overrides the login's.
     pub(crate) ca_file: Option<PathBuf>,
 }
 
@@ -47,7 +47,7 @@ impl Logins {
         dir.join(FILE).exists()
     }
 
-    /// A file that this user cannot reach, as in the home of another, counts as missing.
+    /// Reads the logins in `dir`. A file that this user cannot reach, as in another's home, counts as missing.
     pub(crate) fn read(dir: &Path) -> Result<Logins> {
         if !Logins::exist_in(dir) {
             return Ok(Logins::default());
@@ -67,7 +67,7 @@ impl Logins {
         })
     }
 
-    /// Saves the logins as `change` leaves them, unless it fails.
+    /// Reads the logins under a lock, applies `change`, and saves the result unless `change` fails.
     pub(crate) fn change(dir: &Path, change: impl FnOnce(&mut Logins) -> Result<()>) -> Result<()> {
         fs::create_dir_all(dir).map_err(CliError::file("create", dir))?;
         let lock = File::open(dir).map_err(CliError::file("open", dir))?;

@@ -1,13 +1,13 @@
-//! The one owner of Nix's settings, netrc entries, hooks and services on this machine.
+//! The only module that changes Nix's settings, netrc entries, hooks and services on this machine.
 //!
-//! A command locks the [`Machine`], changes fields of its [`Setup`], and applies that:
+//! A command takes a [`LockedMachine`], changes fields of its [`MachineSetup`], and applies the result:
 //!
 //! ```text
-//! observe: files and facts -> Setup      plan: what differs -> steps      apply: takes the steps
+//! observe: files, system state -> setup      plan: differences -> steps      apply: runs the steps
 //! ```
 //!
-//! The files are the only state. So a second run plans nothing, and a run that was killed is finished by
-//! the next. A line that something else took out stays out until `install` restores it from a record.
+//! The files are the only state. So a second run plans nothing, and a run that was killed is finished by the next. A
+//! line that something else has removed stays out until `install` restores it from its record of the lines.
 
 use attic_node_core::api::RenamedCache;
 use rustix::process::geteuid;
@@ -58,7 +58,7 @@ mod tests;
 pub(crate) mod token;
 pub(crate) mod unit;
 
-/// The machine as it is now. No other command changes it for as long as this exists.
+/// The machine's current state, with a lock that keeps other commands from changing it while this value exists.
 pub(crate) struct Machine<'a> {
     changes: Changes<'a>,
     lock: Lock,
@@ -66,7 +66,7 @@ pub(crate) struct Machine<'a> {
 }
 
 impl<'a> Machine<'a> {
-    /// Waits for other commands, and observes. A dry run waits for nobody.
+    /// Waits for the lock, and reads the machine's state. A dry run takes no lock.
     pub(crate) fn lock(changes: Changes<'a>, scope: Scope) -> Result<Machine<'a>> {
         let lock = Lock::take(changes, &scope)?;
         Ok(Machine {
@@ -85,15 +85,15 @@ impl<'a> Machine<'a> {
         self.observed.facts.services.of(&unit::NODE).is_enabled
     }
 
-    /// Makes the machine as `wanted`.
+    /// Changes the machine to match `desired`.
     ///
-    /// **Errors**: [`CliError::LeftToOwner`] after all steps that this program can take.
+    /// **Errors**: [`CliError::LeftToOperator`] after all steps that this program can take.
     pub(crate) fn apply(self, wanted: &Setup, restart: Restart) -> Result<()> {
         let steps = plan::plan(&self.observed, wanted);
         apply::apply(self.changes, self.lock, &steps, restart)
     }
 
-    /// Like [`Machine::apply`], and has the node revoke the tokens that Nix loses by it.
+    /// Like [`LockedMachine::apply`], and has the node revoke the tokens that this removes from Nix's netrc.
     pub(crate) async fn apply_with_tokens(
         self,
         wanted: &Setup,
@@ -112,7 +112,7 @@ impl<'a> Machine<'a> {
     }
 }
 
-/// The steps that would give Nix the node's present keys.
+/// Plans the steps that would give Nix the node's current keys, without taking them.
 pub(crate) fn outdated(scope: Scope, node: &NodeCaches) -> Result<Vec<Step>> {
     let observed = Observed::now(scope)?;
     let mut wanted = observed.setup();
@@ -120,8 +120,8 @@ pub(crate) fn outdated(scope: Scope, node: &NodeCaches) -> Result<Vec<Step>> {
     Ok(plan::plan(&observed, &wanted))
 }
 
-/// Corrects this user's lines after the node has joined or left a cluster, and for root the system's
-/// too. For other users, `doctor` names the command.
+/// Updates the caches and keys in this user's nix.conf after the node has joined or left a cluster, and for root in the
+/// system's too. For other users, `doctor` names the command that does so.
 pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let mut scopes = Vec::new();
     scopes.extend(home::nix_conf().map(Scope::User));
@@ -147,7 +147,7 @@ pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) 
             machine.apply(&wanted, Restart::AfterBuilds)
         };
         match refreshed.await {
-            // It may be a generated file, and must not keep the system's from being corrected.
+            // The user's file may be generated. That must not keep the system's file from being updated.
             Err(error) if is_of_user => ui.warn(format_args!(
                 "your nix.conf still has old keys: {}",
                 chain(&error)

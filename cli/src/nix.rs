@@ -1,7 +1,7 @@
 //! Queries the local Nix: resolves arguments to store paths and computes closures.
 //!
-//! Uses Nix's command line, or else its database where starting Nix would take most of the time. Only `installable` fetches or builds;
-//! invalid paths are reported separately.
+//! Uses Nix's command line, or else its database where starting Nix would take most of the time. Only `installable`
+//! fetches or builds. Invalid paths are reported separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -41,14 +41,14 @@ pub struct LocalPath {
     /// The physical location, which differs from the store path in a chroot store. For an imported
     /// path, the name of its NAR in the source cache.
     pub location: PathBuf,
-    /// How it came into the store.
+    /// How the path came into the store.
     pub registration: Registration,
-    /// Whether it was asked for, and not only needed by such a path.
+    /// Whether the user named the path, as opposed to it being only a reference of a named one.
     pub is_named: bool,
 }
 
 impl LocalPath {
-    /// A path that is asked for, and is in no Nix store.
+    /// A path that counts as named, and has no registration in a Nix store.
     pub fn new(info: PathInfo, location: PathBuf) -> LocalPath {
         LocalPath {
             info,
@@ -82,7 +82,7 @@ pub struct Closure {
     pub store_dir: StoreDir,
     /// Ordered by path, each once.
     pub paths: Vec<LocalPath>,
-    /// Paths that were asked for and are not valid in the local store.
+    /// Paths that were requested and are not valid in the local store.
     pub invalid: BTreeSet<StorePath>,
 }
 
@@ -264,7 +264,7 @@ impl LocalStore {
         })
     }
 
-    /// Asks about the `named` paths, which must all be valid.
+    /// Queries Nix about the `named` paths, which must all be valid.
     fn query_valid(
         &self,
         named: &BTreeSet<StorePath>,
@@ -339,7 +339,7 @@ impl LocalStore {
         }
     }
 
-    /// The place of a path in the file system.
+    /// The location of a path in the file system.
     pub(crate) fn location(&self, path: &StorePath) -> PathBuf {
         self.physical_dir.join(path.to_string())
     }
@@ -363,7 +363,7 @@ fn parse_name(name: &str, argument: &Path) -> Result<StorePath, NixError> {
     })
 }
 
-/// `failed` makes the error from Nix's message.
+/// Runs `command`, and returns its standard output. `failed` makes the error from Nix's message.
 fn printed_by(
     command: &mut Command,
     failed: impl FnOnce(String) -> NixError,
@@ -376,5 +376,5 @@ fn printed_by(
     }
 }
 
-/// Paths of one command line: far below Linux's 2 MiB with the longest names.
+/// The most paths on one command line, which stays far below Linux's 2 MiB even with the longest names.
 const ARGUMENTS_MAX: usize = 2000;

@@ -43,9 +43,9 @@ enum Part {
     Block(Block),
 }
 
-/// A block of settings that belong to no single cache.
+/// Identifies a kind of block whose settings belong to no single cache.
 pub(crate) struct SettingsBlock {
-    /// Stands for the cache in the markers; no cache can have this name.
+    /// Takes the place of the cache's name in the markers. No cache can have this name.
     pub(crate) name: &'static str,
     /// Whether some version writes this line, given with single spaces and no line break.
     pub(crate) is_ours: fn(&str) -> bool,
@@ -267,7 +267,7 @@ impl NixConf {
         self.take(at, foreign);
     }
 
-    /// Replaces the block at `at` by the lines that a person put into it.
+    /// Replaces the block at `index` by the lines that a person put into it.
     fn take(&mut self, at: usize, foreign: Vec<u8>) {
         let removed = self.block(at).adjustment;
         self.keep(at, foreign);
@@ -281,7 +281,7 @@ impl NixConf {
         }
     }
 
-    /// Puts a person's lines below the block at `at`.
+    /// Puts a person's lines below the block at `index`.
     fn keep(&mut self, at: usize, foreign: Vec<u8>) {
         let kept =
             |line: Line| format!("kept, since it is not attic-node's: {}", line.normalised());

@@ -112,7 +112,7 @@ impl FilterArgs {
     }
 }
 
-/// Why a path is left out, in terms of the options. `name` writes the path that it needs.
+/// Explains why a path is left out, in terms of the options. `name` formats the excluded path that it needs.
 pub(crate) fn explain(exclusion: &Exclusion, name: impl Fn(&StorePath) -> String) -> String {
     let cause = match &exclusion.cause {
         Match::Name(pattern) => format!("matches --exclude '{pattern}'"),
@@ -138,7 +138,7 @@ pub(crate) fn explain_no_package(facts: &Facts) -> String {
     }
 }
 
-/// In the largest unit that needs no rounding.
+/// Formats a size in the largest unit that needs no rounding.
 fn exact_size(len: u64) -> String {
     for (unit, factor) in UNITS {
         if len.is_multiple_of(factor) {

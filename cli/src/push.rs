@@ -1,25 +1,25 @@
-//! Pushing: from paths of the local store to paths in a cache. Never prints.
+//! The client's side of a push, which uploads paths of the local store to a cache. Never prints.
 //!
-//! [`Plan::make`] asks the node once which paths it lacks and assigns each a verdict;
-//! [`Plan::push`] uploads them and reports progress to an [`Observer`]. A NAR is read once, in
-//! windows of a few MiB. Each window is chunked, hashed, checked against the node, compressed and
-//! sent while the next is read. The node verifies every hash; the client only proves possession of
-//! the chunks it does not send. `NarSource` supplies the NARs when importing other caches.
+//! [`PlannedPush::make`] learns from the node which paths are missing, and decides for each whether to send it.
+//! [`PlannedPush::push`] uploads them and reports progress to a [`PushObserver`]. A NAR is read once, in windows of a
+//! few MiB. Each window is chunked, hashed, checked against the node, compressed and sent while the next is read. The
+//! node verifies every hash; the client only proves possession of the chunks that it does not send. `NarSource`
+//! supplies the NARs when importing other caches.
 //!
-//! | part | does |
+//! | module | purpose |
 //! |---|---|
-//! | `plan` | which paths, and why not the others (pure) |
-//! | `private` | which paths come from a private cache |
-//! | `batch` | which paths together, and in which order (pure) |
-//! | `measure` | compressed size of paths that may exceed the size cap |
-//! | `window` | NARs from disk into chunks in bounded memory |
-//! | `session` | chunks that were sent, or must be proved |
-//! | `encode` | chunks into request bodies, on bounded threads |
-//! | `upload` | one batch: rounds, commits |
-//! | `meter` | how many bytes have left |
-//! | `state` | state shared between workers |
-//! | `uses` | which paths the builds were made with |
-//! | `objects` | build logs, realisations, and where debug information is (found by `debug_info`) |
+//! | `plan` | decides which paths to send, and why not the others (pure) |
+//! | `private` | finds the paths that come from a private cache |
+//! | `batch` | groups the paths into batches, and orders them (pure) |
+//! | `measure` | measures the compressed size of paths that may exceed the size cap |
+//! | `window` | reads NARs from disk into chunks, in bounded memory |
+//! | `session` | tracks the chunks that were sent, or must be proved |
+//! | `encode` | encodes chunks into request bodies, on a bounded number of threads |
+//! | `upload` | sends and commits each batch |
+//! | `meter` | counts the bytes that have left the machine |
+//! | `state` | has the state that the workers share |
+//! | `uses` | reports the inputs with which the builds were made |
+//! | `objects` | sends build logs, realisations, and the index of debug information (found by `debug_info`) |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -74,7 +74,7 @@ mod upload;
 pub(crate) mod uses;
 mod window;
 
-/// How to send.
+/// Settings for the upload of a planned push.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Batches in flight at once; at most 64 are used.
@@ -159,13 +159,13 @@ pub enum PushError {
 pub struct Plan {
     pub(crate) client: Client,
     pub(crate) cache: CacheName,
-    /// The node's answer.
+    /// The node's response to the plan request.
     reply: PushSession,
     params: ChunkerParams,
     paths: Vec<Planned>,
-    /// The paths that [`PlanOptions::skip_removed`] has left out. They have no verdict.
+    /// The paths that [`PlanOptions::skip_removed`] has left out. They are not in `paths`.
     pub(crate) removed: Vec<LocalPath>,
-    /// The paths that a [`PathFilter`] has left out, with reasons. They have no verdict either.
+    /// The paths that a [`PathFilter`] has left out, with reasons. They are not in `paths` either.
     pub(crate) excluded: Vec<(PathInfo, String)>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
@@ -175,7 +175,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Asks the node about all paths of `closure`, in one request unless they are very many.
+    /// Queries the node about all paths of `closure`, in one request unless they are very many.
     ///
     /// Dropping the future or the plan is safe: the node's session expires on its own.
     pub async fn make(
@@ -242,8 +242,8 @@ impl Plan {
         })
     }
 
-    /// Like [`Plan::make`], without the paths that `filter` excludes. `whole` has the `selected` paths
-    /// and all that they need.
+    /// Like [`PlannedPush::make`], without the paths that `filter` excludes. `closure` has the `selected` paths and all
+    /// that they need.
     pub(crate) async fn make_filtered(
         client: &Client,
         cache: &CacheName,
@@ -259,7 +259,7 @@ impl Plan {
         {
             return Plan::make(client, cache, selected, options).await;
         }
-        // For a real plan, the node would evict other paths to make room for the excluded ones.
+        // A dry run comes first: for a real plan, the node would evict other paths to fit the excluded ones.
         let (reply, whole) = survey(client, cache, whole, options).await?;
         let mut excluded = Vec::new();
         let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, Exclusion>| {
@@ -310,7 +310,7 @@ impl Plan {
             .map(|planned| &planned.path)
     }
 
-    /// False also if the node is too old to say so.
+    /// Whether the cache is private. False also if the node is too old to say so.
     pub(crate) fn is_private(&self) -> bool {
         self.reply.is_private
     }
@@ -368,7 +368,7 @@ impl Plan {
         self.reply.logs_stay_local && self.to_send().any(|path| path.info.deriver.is_some())
     }
 
-    /// Every path with its verdict, in closure order.
+    /// Every path with the decision about it, in closure order.
     pub(crate) fn paths(&self) -> &[Planned] {
         &self.paths
     }
@@ -487,7 +487,7 @@ impl Plan {
     }
 }
 
-/// The verdicts that a plan would have, without making room for the paths or keeping a session.
+/// Returns the decisions that a plan would make, without having the node free space or keep a session.
 pub(crate) async fn survey(
     client: &Client,
     cache: &CacheName,

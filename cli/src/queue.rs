@@ -1,4 +1,4 @@
-//! An on-disk queue of paths to push, so a post-build-hook does not hold up the build.
+//! An on-disk queue of paths to push, so that a post-build-hook does not delay the build.
 //!
 //! ```text
 //! incoming       records that hooks add, one a line
@@ -82,7 +82,7 @@ impl Queue {
         &self.dir
     }
 
-    /// The user and group that control the queue's location, as [`files::controller`] finds them.
+    /// The user and group that control the queue's location, as [`files::controlling_user`] finds them.
     pub(crate) fn owner(&self) -> Result<Option<(u32, u32)>, QueueError> {
         files::controller(&self.dir).map_err(failed("read", &self.dir))
     }
@@ -146,7 +146,7 @@ impl Queue {
         self.add(&batch)
     }
 
-    /// Counts paths for `status`. Whoever drops a path also names it, so a failure loses only the count.
+    /// Counts dropped paths for `status`. The caller also prints their names, so a failure loses only the count.
     pub(crate) fn count_dropped(&self, cause: DropCause, paths: usize) {
         let _ = Dropped::add(&self.dir, cause, paths, unix_now());
     }

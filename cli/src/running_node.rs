@@ -1,4 +1,4 @@
-//! A node in this process, as `up` and `join` run one.
+//! Starts and stops a node inside this process, with logging and signal handling, for `up` and `join`.
 
 use attic_node_core::config::Config;
 use attic_node_core::node::Node;
@@ -18,7 +18,6 @@ use crate::ui::Ui;
 mod logging;
 mod watchdog;
 
-/// A node that this process runs.
 pub(crate) struct RunningNode {
     node: Node,
     data_dir: String,

@@ -1,4 +1,4 @@
-//! Code shared by all commands that push.
+//! Code shared by all commands that push: turns their options into a plan, and prints reports and warnings about it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl SendArgs {
     }
 }
 
-/// Bars leave failures out if the caller `lists_failures` at the end.
+/// Creates the observer that prints a push's progress. It omits failures if the caller `lists_failures` at the end.
 pub(crate) fn observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn Observer> {
     if json {
         Arc::new(JsonLines(ui.clone()))
@@ -153,8 +153,8 @@ pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
     plan.iter().filter_map(failure).collect()
 }
 
-/// Tells this machine's node, if it has one, which paths go from here to a private cache. Should
-/// that be a tenant's, the node could not tell them from the tenant's own pushes.
+/// Tells this machine's node, if it has one, which paths go from here to a private cache. If that cache is a tenant's,
+/// the node could not otherwise tell them from the tenant's own pushes.
 pub(crate) async fn report_private_push(context: &Context, plan: &Plan) {
     for paths in plan.private_paths().chunks(PLAN_PATHS_MAX) {
         let Ok(node) = context.own_node() else {
@@ -228,7 +228,7 @@ pub(crate) async fn check_cache(context: &Context, cache: &CacheName) -> Result<
     Ok(())
 }
 
-/// Also checks that the node would accept a push.
+/// Whether the cache is private. Also checks that the node would accept a push to it.
 pub(crate) async fn is_cache_private(
     client: &Client,
     cache: &CacheName,
@@ -242,7 +242,7 @@ pub(crate) async fn is_cache_private(
     Ok(view.is_ok_and(|view| !view.public))
 }
 
-/// The node's answer to a push of no paths.
+/// Plans a push of no paths, to learn the node's response.
 pub(crate) async fn empty_plan(
     client: &Client,
     cache: &CacheName,

@@ -1,4 +1,4 @@
-//! Text for a shell: commands that people copy, and scripts.
+//! Quotes text for a POSIX shell, for use in generated scripts and in commands that people copy.
 
 use std::path::{self, Path};
 
@@ -16,8 +16,8 @@ pub(crate) fn quote_path(path: &Path) -> String {
     quote(&path.to_string_lossy())
 }
 
-/// An option after a space, if there is a `file`. The path is absolute, since the command may be typed
-/// in another directory.
+/// Formats an option with a leading space, or nothing without a `file`. The path is made absolute, since the command
+/// may be typed in another directory.
 pub(crate) fn file_option(option: &str, file: Option<&Path>) -> String {
     let Some(file) = file else {
         return String::new();

@@ -1,4 +1,4 @@
-//! Output that several commands have in common.
+//! Formats and prints the node's responses that several commands show, such as builds, members and disk usage.
 
 pub(crate) mod builds;
 pub(crate) mod cluster;

@@ -1,4 +1,4 @@
-//! The signals that ask a command to stop.
+//! Handles the signals that stop a command: SIGINT, SIGTERM and SIGHUP.
 
 use std::fs;
 
@@ -52,8 +52,8 @@ impl Signals {
     }
 }
 
-/// A handler for SIGHUP, unless that signal may be ignored, as below `nohup`. With a handler, children
-/// would not inherit that.
+/// Installs a handler for SIGHUP, unless that signal may be ignored, as under `nohup`: with a handler, child processes
+/// would no longer inherit that it is ignored.
 pub(crate) fn hangups() -> Option<Signal> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let ignored = status

@@ -1,4 +1,4 @@
-//! Steps that several commands share.
+//! Multi-step procedures that several commands share, such as joining a cluster or turning on store sharing.
 
 pub(crate) mod build_once;
 pub(crate) mod copies;

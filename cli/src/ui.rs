@@ -1,8 +1,8 @@
 //! Terminal output: data goes to stdout, messages to stderr.
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
-//! Control characters are escaped, except by [`Ui::text`]. That includes line breaks, so foreign text
-//! cannot make a line of its own. Messages hide the passwords of URLs, and pass through [`Ui::advice`].
+//! Control characters are escaped, except by [`Ui::text`]. That includes line breaks, so untrusted text cannot forge a
+//! line. Messages hide the passwords of URLs, and pass through [`Ui::adapt_commands`].
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -41,7 +41,7 @@ pub(crate) struct Ui {
     colour: bool,
     bars: MultiProgress,
     shell: Arc<Shell>,
-    /// A login that the command could have named.
+    /// The name of a stored login that the command did not use, to suggest if no local node is found.
     pub(crate) unused_login: Option<String>,
 }
 
@@ -69,7 +69,7 @@ impl Ui {
         self.terminal
     }
 
-    /// The terminal that shows data. Without one, scripts rely on the lines and columns.
+    /// The terminal on stdout, if any. Without one, scripts rely on the lines and columns.
     pub(crate) fn data_screen(&self) -> Option<Screen> {
         Screen::of(io::stdout())
     }
@@ -103,7 +103,7 @@ impl Ui {
     }
 
     pub(crate) fn set_shell(&mut self, mut shell: Shell) {
-        // These enter a message after it was escaped.
+        // These are inserted into messages after those were escaped, so they are escaped here.
         for words in [
             &mut shell.options,
             &mut shell.root_program,
@@ -119,7 +119,7 @@ impl Ui {
         self.shell.command(&arguments.to_string())
     }
 
-    /// `text` with the commands in backticks as they work on this machine.
+    /// Rewrites the commands in backticks in `text`, so that they work as typed on this machine.
     pub(crate) fn advice(&self, text: &str) -> String {
         self.shell.fit(text)
     }
@@ -134,7 +134,7 @@ impl Ui {
         lines.into_iter().try_for_each(|line| self.data(line))
     }
 
-    /// For people only. Scripts rely on the lines of a pipe, so beside one these go to stderr.
+    /// Prints lines that are for people only. Scripts rely on the lines of a pipe, so with one these go to stderr.
     pub(crate) fn extra_lines(&self, lines: impl IntoIterator<Item: Display>) -> Result<()> {
         if self.data_screen().is_some() {
             return self.lines(lines);
@@ -242,7 +242,7 @@ impl Ui {
         }
     }
 
-    /// For a command that has found no node on this machine.
+    /// Suggests the user's login, for a command that has found no node on this machine.
     pub(crate) fn suggest_login(&self) {
         if let Some(name) = &self.unused_login {
             self.hint(format_args!("for the node of your login, write {name}:CACHE, or run `attic-node login {name} --set-default`"));
@@ -295,7 +295,7 @@ impl Ui {
     }
 }
 
-/// Describes a certificate's expiry, with the remedy if it has expired.
+/// Describes a certificate's expiry, with a hint if it has expired.
 fn validity((not_after, is_lasting): (u64, bool)) -> String {
     let end = date(not_after);
     if is_lasting && not_after < unix_now() {

@@ -1,6 +1,6 @@
-//! Pushing what Nix builds while nobody watches: queues on disk, CI jobs, and commands below `exec`.
+//! Pushes what Nix builds without a person watching: from queues on disk, in CI jobs, and for commands run by `exec`.
 //!
-//! A hook or socket only makes a push early. At its end, a run asks Nix's database what was built.
+//! A hook or proxy socket only makes a push early. At its end, a run queries Nix's database for what was built.
 
 mod burst;
 pub(crate) mod job;

@@ -1,4 +1,4 @@
-//! Arguments that name files, read like the paths of the configuration.
+//! Parsers for arguments that name files. They expand `~/` in the same way as the configuration file.
 //!
 //! A shell does not expand `~` in `--option=~/x` or in quotes, and neither does a service manager
 //! in a variable.
@@ -18,13 +18,13 @@ pub(super) fn file_or_url() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().try_map(|text| parse(text, expand_unless_url))
 }
 
-/// Like [`file_or_url`], as text.
+/// Like [`file_or_url_parser`], but returns a string.
 pub(super) fn location(text: &str) -> Result<String, String> {
     Ok(expand_unless_url(text)?.display().to_string())
 }
 
-/// Replaces a leading `~/`. Refuses other text that wants a shell, like `$HOME/x`, unless a file
-/// has that literal name.
+/// Replaces a leading `~/`. Refuses other text that only a shell can expand, like `$HOME/x`, unless a file has that
+/// literal name.
 pub(super) fn expand(text: &str) -> Result<PathBuf, String> {
     let home = env::var_os("HOME").map(PathBuf::from);
     match path(text, home.as_deref().filter(|home| home.is_absolute())) {
@@ -40,7 +40,7 @@ fn expand_unless_url(text: &str) -> Result<PathBuf, String> {
     expand(text)
 }
 
-/// A name that is not UTF-8 is taken as it is.
+/// Parses `text` with `read`. A name that is not UTF-8 is returned unchanged.
 fn parse(text: OsString, read: fn(&str) -> Result<PathBuf, String>) -> Result<PathBuf, String> {
     text.to_str().map_or_else(|| Ok(text.clone().into()), read)
 }

@@ -1,4 +1,4 @@
-//! The list of verbs in `--help`, and the examples of each. clap has no headings for subcommands.
+//! Builds `--help`: groups the subcommands under headings, which clap cannot do, and adds examples to each.
 
 use std::fmt::Write;
 
@@ -6,16 +6,16 @@ use clap::{Command, CommandFactory};
 
 use crate::args::Cli;
 
-/// A verb that the help lists.
+/// A subcommand that `--help` lists, with its examples and its page in the manual.
 struct ListedVerb {
     verb: &'static str,
-    /// In `docs/`.
+    /// The page's path, relative to `docs/`.
     page: &'static str,
-    /// One at least for each of its own verbs.
+    /// Has at least one example for each nested subcommand.
     examples: &'static [&'static str],
 }
 
-/// The whole command line, with its help.
+/// Builds the clap definition of the command line, with the grouped help and the examples.
 pub fn command() -> Command {
     let mut command = Cli::command();
     let template = template(&command);
@@ -25,7 +25,7 @@ pub fn command() -> Command {
     command.help_template(template)
 }
 
-/// The same with a help that fits one screen, for `-h`.
+/// Replaces the help of `command` by one that fits a single screen, for `-h`.
 pub(crate) fn with_short_help(command: Command) -> Command {
     let style = command.get_styles().get_header();
     let mut text =
@@ -63,7 +63,7 @@ impl ListedVerb {
         })
     }
 
-    /// The examples that have these words.
+    /// Formats the examples that contain `words`, followed by a pointer to the manual.
     fn help_for(&self, words: &str) -> String {
         let mut text = "Examples:\n".to_owned();
         for example in self

@@ -75,7 +75,7 @@ pub(crate) struct ImportOptions {
     pub(crate) json: bool,
 }
 
-/// A path, or `sqlite://` with a path and an optional query, as in attic's configuration.
+/// Parses a path, or `sqlite://` with a path and an optional query, as in attic's configuration.
 fn database_file(text: &str) -> Result<PathBuf, String> {
     match text.split_once(':') {
         Some(("postgres" | "postgresql", _)) => Err(

@@ -1,6 +1,6 @@
-//! Options of `login`, and `NAME:CACHE` in those of other commands.
+//! Options of `login`, and the parsing of `NAME:CACHE` arguments, in which NAME selects a stored login.
 //!
-//! A command's own options hold only the cache. [`LoginChoice`] has the rest, for all commands alike.
+//! A command's own options keep only the CACHE part. [`LoginChoice`] extracts NAME, for all commands alike.
 
 use std::env;
 
@@ -29,7 +29,7 @@ pub(crate) struct LoginArgs {
     pub(crate) remove: bool,
 }
 
-/// The login that a command line asks for.
+/// The stored login that a command line selects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LoginChoice {
     None,
@@ -80,7 +80,7 @@ fn named_login(options: &ArgMatches) -> Option<LoginName> {
     name.parse().ok()
 }
 
-/// Splits `NAME:CACHE` or `NAME:`, where a path or a flake may stand too.
+/// Splits `NAME:CACHE` or `NAME:`, for an argument that may also be a path or a flake. Returns `None` for those.
 pub(crate) fn split_subject(text: &str) -> Option<(LoginName, Option<CacheName>)> {
     match text.split_once(':')? {
         ("path" | "flake", _) => None,
@@ -89,7 +89,7 @@ pub(crate) fn split_subject(text: &str) -> Option<(LoginName, Option<CacheName>)
     }
 }
 
-/// Reads `CACHE` or `NAME:CACHE`.
+/// Parses `CACHE` or `NAME:CACHE`, and returns only the cache.
 pub(super) fn cache_name(text: &str) -> Result<CacheName, String> {
     let cache = match text.split_once(':') {
         Some((name, cache)) => name.parse::<LoginName>().map(|_| cache)?,
@@ -105,7 +105,7 @@ pub(super) fn login_name(text: &str) -> Result<LoginName, &'static str> {
     text.strip_suffix(':').unwrap_or(text).parse()
 }
 
-/// Without `watch-store`, `queue` and `ci`: a service must not change its destination by a login.
+/// Subcommands that use the default login. Not `watch-store`, `queue` or `ci`: a login must not redirect a service.
 const FOLLOW_DEFAULT: [&str; 13] = [
     "cache",
     "doctor",

@@ -1,4 +1,4 @@
-//! Names that are parsed once, on the command line.
+//! Types for command-line values that are validated while parsing: store paths, pin names, durations and times.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::nix::argument::{below, follow};
 pub(crate) struct PathName {
     pub(crate) text: String,
     pub(crate) hash: StorePathHash,
-    /// The whole base name, unless only the hash part was written.
+    /// The store path; `None` if only the hash part was given.
     pub(crate) path: Option<StorePath>,
 }
 
@@ -138,7 +138,7 @@ impl FromStr for Moment {
     }
 }
 
-/// Also reads what `ls -l` prints.
+/// Parses a date in UTC into Unix seconds. Also accepts the format that `ls -l` prints.
 fn parse_date(text: &str) -> Option<u64> {
     let text = text.trim().trim_end_matches(" UTC").trim_end_matches('Z');
     let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "0:0"));

@@ -109,7 +109,7 @@ pub(crate) struct DoctorArgs {
     pub(crate) json: bool,
 }
 
-/// The size as it was typed, for the configuration file.
+/// Validates a size cap, and returns it as it was typed, for the configuration file.
 fn size_cap_text(text: &str) -> Result<String, String> {
     let wanted = |_| {
         String::from(

@@ -1,4 +1,4 @@
-//! Command-line parsing.
+//! Tests of command-line parsing.
 
 use std::any::TypeId;
 use std::env;

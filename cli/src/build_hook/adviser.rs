@@ -1,5 +1,5 @@
-//! The part of the hook that talks to the node. It may block and fail. Of Nix's settings, the node
-//! learns only which of its caches Nix uses.
+//! The part of the build hook that requests advice from the node, reports builds to it, and starts fetches. It may
+//! block and fail. Of Nix's settings, the node learns only which of its caches Nix uses.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,13 +30,13 @@ use crate::ui::Ui;
 
 pub(super) struct Question {
     pub(super) request: Request,
-    /// Whether no remote builder takes it.
+    /// Whether the build would run on this machine, because no remote builder takes it.
     pub(super) is_local: bool,
     pub(super) was_postponed: bool,
 }
 
 impl Question {
-    /// Whether the node need not be asked before a slot is free. Nix then asks again.
+    /// Whether the query to the node can wait until a build slot is free. Nix then repeats its request.
     pub(super) fn needs_slot(&self) -> bool {
         self.is_local && !self.was_postponed
     }
@@ -45,9 +45,9 @@ impl Question {
 #[derive(Default)]
 pub(super) struct Answer {
     pub(super) must_wait: bool,
-    /// A line for the user.
+    /// A line to show to the user.
     pub(super) note: Option<String>,
-    /// Whether the build was not looked at, because all slots are taken.
+    /// Whether the node was not queried, because all build slots are taken.
     pub(super) is_full: bool,
 }
 
@@ -56,15 +56,15 @@ pub(super) struct Adviser {
     settings: Settings,
     runtime: Runtime,
     client: Client,
-    /// Known after the node's first answer.
+    /// Describes this Nix process to the node. Set after the node's first response.
     command: Option<NixCommand>,
     answered_at: Instant,
     running: Running,
     fetches: Fetches,
-    /// The postponed builds, each with the member that the user was told of, and when.
+    /// The postponed builds, each with the member that the last message to the user named, and that message's time.
     waiting: BTreeMap<Outputs, (String, Instant)>,
     slots: Slots,
-    /// Not reported yet.
+    /// Events that have not been reported to the node yet.
     events: Vec<(Outputs, BuildEvent)>,
 }
 
@@ -75,7 +75,7 @@ impl Adviser {
             && settings.get("store").is_some_and(is_own_store)
     }
 
-    /// `None` for a user who may not manage the service.
+    /// Returns `None` if the user may not manage the service.
     pub(super) fn new(id: u32, settings: Settings) -> Option<Adviser> {
         let service = Context::new(&GlobalArgs::default(), Ui::new())
             .of_service()
@@ -102,7 +102,7 @@ impl Adviser {
         })
     }
 
-    /// `None` if the node gives no advice.
+    /// Decides whether Nix must postpone the build. Returns `None` if the node gives no advice.
     pub(super) fn answer(&mut self, question: &Question) -> Option<Answer> {
         let request = &question.request;
         self.note_ends(Some(&request.derivation));
@@ -142,14 +142,14 @@ impl Adviser {
         if would_start && answer.as_ref().is_none_or(|answer| !answer.must_wait) {
             self.running.add(&request.derivation, outputs, claim);
         } else if let Some(answer) = &mut answer {
-            // Nix would wait just as long for a build user, and then build without asking again.
+            // No build user is free. Nix would wait just as long for one, and then build without a new request.
             answer.must_wait |= has_slot;
         }
         answer
     }
 
-    /// Small local builds can take the free slot again and again. The count of them may be too high,
-    /// which risks a duplicate build, so it matters only once Nix has passed this build over.
+    /// Decides when to claim a build, given that small local builds can take the free slot again and again. Their count
+    /// may be too high, which risks a duplicate build, so it is used only once Nix has passed this build over.
     fn when_to_claim(&self, request: &Request, outputs: &Outputs) -> Claim {
         if !self.running.was_passed_over(&request.derivation) {
             return Claim::Now;
@@ -160,7 +160,7 @@ impl Adviser {
         }
     }
 
-    /// The answer came too late, and Nix may be building.
+    /// Stops waiting for a build whose advice came too late, since Nix may be building it already.
     pub(super) fn forget(&mut self, question: &Question) {
         if let Some(outputs) = shared_outputs(&question.request) {
             self.waiting.remove(&outputs);
@@ -177,7 +177,7 @@ impl Adviser {
         !self.events.is_empty()
     }
 
-    /// Renews the claims, and fetches what has appeared. `None` if the node does not answer.
+    /// Renews the claims, and fetches the outputs that members now offer. Returns `None` if the node does not respond.
     pub(super) fn report(&mut self) -> Option<()> {
         self.note_ends(None);
         let waiting = self
@@ -231,7 +231,7 @@ impl Adviser {
         }
     }
 
-    /// Returns whether the fetch runs, or will.
+    /// Starts to fetch the offered outputs. Returns whether the fetch is running or will start later.
     fn fetch(&mut self, offer: &Offer) -> bool {
         let Some(url) = url_in_use(&self.settings, self.client.endpoint(), &offer.cache) else {
             return false;
@@ -254,7 +254,7 @@ impl Adviser {
             .extend(ended.map(|outputs| (outputs, BuildEvent::Ended)));
     }
 
-    /// Events are sent once. Without them, claims lapse and no build is fetched twice.
+    /// Sends each event only once. If events are lost, claims lapse, and still no build is fetched twice.
     fn send_report(&mut self, waiting: Vec<Outputs>) -> Option<Vec<Offer>> {
         let report = HookReport {
             events: std::mem::take(&mut self.events),
@@ -312,10 +312,10 @@ fn is_own_store(url: &str) -> bool {
     place.starts_with("unix://") || (is_local && !is_moved)
 }
 
-/// `None` for a derivation that every machine builds itself. A download may be a private source,
+/// Returns the derivation's outputs, or `None` if every machine builds it itself: a download may be a private source,
 /// and the paths of a content-addressed derivation are not known yet.
 ///
-/// The file is there, even on a remote builder: `tryBuildHook` of Nix calls no hook without it.
+/// The derivation file exists even on a remote builder: Nix's `tryBuildHook` calls no hook without it.
 fn shared_outputs(request: &Request) -> Option<Outputs> {
     let text = fs::read(&request.derivation).ok()?;
     let text = String::from_utf8_lossy(&text);
@@ -330,11 +330,11 @@ fn shared_outputs(request: &Request) -> Option<Outputs> {
 }
 
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
-/// After this long without an answer from the node, fetches are given up.
+/// Fetches are abandoned after this long without a response from the node.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
-/// Per report. The outputs of further builds are fetched when Nix asks again.
+/// The most postponed builds in one report. The outputs of the others are fetched when Nix repeats its request.
 const WAITING_MAX: usize = 1000;
-/// An older Nix prints a line of its own each second, and ours scrolls away.
+/// The waiting message is repeated at this interval: an older Nix prints a line each second, which scrolls it away.
 const REMINDER_AFTER: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Has a second Nix substitute the outputs that a member has built. Nix checks their signatures.
+//! Fetches the outputs that a member has built, by running a second Nix, which checks their signatures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Stdio};
@@ -12,12 +12,12 @@ use crate::nix::program::nix_command;
 #[derive(Default)]
 pub(super) struct Fetches {
     running: BTreeMap<Outputs, Fetch>,
-    /// Each build is fetched once, so that no answer of the node can postpone it for ever.
+    /// Each build is fetched at most once, so that no advice from the node can postpone it for ever.
     tried: BTreeSet<Outputs>,
 }
 
 struct Fetch {
-    /// `None` if it did not start.
+    /// `None` if the process could not be started.
     child: Option<Child>,
     started: Instant,
     limit: Duration,
@@ -36,7 +36,7 @@ impl Fetches {
         self.tried.contains(outputs)
     }
 
-    /// Does nothing while [`RUNNING_MAX`] run: the node repeats its offer.
+    /// Starts a fetch. Does nothing while [`RUNNING_MAX`] fetches are running: the node will repeat its offer.
     pub(super) fn start(&mut self, offer: &Offer, substituter: &str, settings: &Settings) {
         if self.running.len() >= RUNNING_MAX || !self.tried.insert(offer.outputs.clone()) {
             return;
@@ -73,8 +73,8 @@ impl Fetches {
         self.running.insert(offer.outputs.clone(), fetch);
     }
 
-    /// Removes the fetches that are over. A running one holds locks that Nix waits for, so it is
-    /// killed when it is late, or if the node `is_gone`.
+    /// Removes and returns the fetches that have ended. A running fetch holds locks that Nix waits for, so it is killed
+    /// when it exceeds its time limit, or if `is_node_gone`.
     pub(super) fn take_ended(&mut self, is_gone: bool) -> Vec<(Outputs, BuildEvent)> {
         let mut ended = Vec::new();
         self.running.retain(|outputs, fetch| {

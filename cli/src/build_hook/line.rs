@@ -1,4 +1,4 @@
-//! Asks the adviser on a thread of its own, so that nothing that befalls it can hold Nix up.
+//! Runs the build hook's adviser on its own thread, so that a hang or panic in it cannot block Nix.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,11 +10,11 @@ use crate::build_hook::adviser::{Adviser, Answer, Question};
 
 pub(super) struct Line {
     questions: Sender<(Question, Sender<Option<Answer>>)>,
-    /// Set from a question that timed out until the node answers again. Nobody is asked meanwhile.
+    /// Set when a query times out, and cleared when the node responds in time again. No query is sent meanwhile.
     is_stalled: Arc<AtomicBool>,
     /// The unused part of [`SPARE_TIME`].
     spare: Duration,
-    /// The last question of a burst in which all slots were found taken.
+    /// The time of the latest query in a burst that found all build slots taken.
     full_at: Option<Instant>,
 }
 
@@ -23,7 +23,7 @@ impl Line {
         let (questions, received) = mpsc::channel();
         let is_stalled = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_stalled);
-        // Without the thread, and after a panic on it, questions fail at once.
+        // If the thread cannot start, or has panicked, queries fail at once.
         let _ = thread::Builder::new()
             .spawn(move || adviser().map(|adviser| answer(adviser, &received, &flag)));
         Line {
@@ -34,7 +34,7 @@ impl Line {
         }
     }
 
-    /// `None` if there is no answer in time.
+    /// Returns `None` if the adviser gives no advice in time.
     pub(super) fn ask(&mut self, question: Question) -> Option<Answer> {
         if self.is_stalled.load(Ordering::Relaxed) {
             return None;
@@ -88,9 +88,9 @@ fn answer(
 }
 
 const ANSWER_TIME: Duration = Duration::from_millis(200);
-/// Beyond that, in all: for the start, and for moments in which builds take every processor.
+/// The total by which replies may exceed [`REPLY_TIMEOUT`]: at startup, and while builds take every processor.
 const SPARE_TIME: Duration = Duration::from_millis(800);
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const FETCH_POLL: Duration = Duration::from_millis(10);
-/// After each build, Nix asks about all ready derivations in one burst. It ends no build this quickly.
+/// After each build, Nix offers all ready derivations in one burst. No slot becomes free within so short a gap.
 const FULL_FOR: Duration = Duration::from_millis(1);

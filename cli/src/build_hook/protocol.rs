@@ -1,8 +1,7 @@
 //! The messages between Nix and its build hook.
 //!
-//! **Shape**: Nix writes numbers and texts to the hook's standard input, and the hook answers in lines
-//! on its standard error. **Source**: `hook-instance.cc`, `tryBuildHook` and `build-remote.cc` of Nix
-//! 2.8 to 2.35.
+//! **Shape**: Nix writes numbers and strings to the hook's standard input, and the hook replies in lines on its
+//! standard error. **Source**: `hook-instance.cc`, `tryBuildHook` and `build-remote.cc` of Nix 2.8 to 2.35.
 
 use std::io::{self, BufReader, Chain, Cursor, Read, Write};
 
@@ -11,7 +10,7 @@ use serde_json::json;
 
 use crate::ui::escape::inline;
 
-/// Nix is ready to build a derivation, and holds the locks of its outputs until it has the reply.
+/// Nix's offer of a derivation that is ready to build. Nix holds the locks of its outputs until it has the reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(super) has_free_slot: bool,
@@ -24,9 +23,9 @@ pub(crate) struct Request {
 pub(super) enum Reply {
     /// The hook builds it on another machine, and takes no more requests.
     Accept,
-    /// Nix asks again after `build-poll-interval`, unless the outputs are valid by then.
+    /// Nix repeats the request after `build-poll-interval`, unless the outputs are valid by then.
     Postpone,
-    /// Nix builds it, or asks again when it has a free slot.
+    /// Nix builds it, or repeats the request when it has a free slot.
     Decline,
 }
 
@@ -55,7 +54,7 @@ impl<R: Read> Input<R> {
         Input(WireReader::new(recorder, TEXT_LEN_MAX))
     }
 
-    /// The first message. It has secrets, such as `access-tokens`.
+    /// Reads the first message, Nix's settings. They contain secrets, such as `access-tokens`.
     pub(crate) fn settings(&mut self) -> Option<Vec<(String, String)>> {
         let mut settings = Vec::new();
         while self.flag()? {
@@ -64,7 +63,7 @@ impl<R: Read> Input<R> {
         Some(settings)
     }
 
-    /// `None` at the end, and for a message of another shape.
+    /// Returns `None` at the end of the input, and for a message in an unknown format.
     pub(crate) fn request(&mut self) -> Option<Request> {
         if self.0.text().ok()? != "try" {
             return None;
@@ -84,7 +83,7 @@ impl<R: Read> Input<R> {
         std::mem::take(&mut self.0.source.bytes)
     }
 
-    /// All bytes that were not taken, and those still to come.
+    /// Returns a reader of the bytes that were not taken, followed by the unread input.
     pub(crate) fn rest(self) -> Chain<Cursor<Vec<u8>>, BufReader<R>> {
         let Recorder { reader, bytes } = self.0.source;
         Cursor::new(bytes).chain(reader)
@@ -109,13 +108,13 @@ impl Reply {
     }
 }
 
-/// Shows a line to the user; a plain one would only reach the daemon's log. Nix reads it with the next reply.
+/// Has Nix show a line to the user, when it reads the next reply. Plain output would only reach the daemon's log.
 pub(super) fn say(text: &str) -> io::Result<()> {
     let message = json!({ "action": "msg", "level": NOTICE, "msg": inline(text) });
     io::stderr().write_all(format!("@nix {message}\n").as_bytes())
 }
 
-/// The most talkative level that `nix build` shows on a terminal.
+/// The most verbose log level that `nix build` shows on a terminal.
 const NOTICE: u8 = 2;
 const TEXT_LEN_MAX: u32 = 16 << 20;
 

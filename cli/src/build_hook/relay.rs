@@ -1,4 +1,4 @@
-//! Nix's own hook, which runs builds on the machines in `builders`.
+//! Relays requests to Nix's own build hook, a child process that runs builds on the machines in `builders`.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -7,7 +7,7 @@ use std::thread;
 
 use crate::build_hook::protocol::{Input, Reply};
 
-/// Empty if there are no builders, or the hook does not run.
+/// The connection to Nix's own hook. It is empty if there are no builders, or if that hook is not running.
 pub(super) struct Relay(Option<Process>);
 
 struct Process {
@@ -17,7 +17,7 @@ struct Process {
 }
 
 impl Relay {
-    /// The hook inherits descriptors 4 and 5, which carry the log of a remote build.
+    /// Starts Nix's hook. It inherits descriptors 4 and 5, which carry the log of a remote build.
     pub(super) fn start(command: &[OsString], settings: &[u8]) -> Relay {
         let start = || {
             let (program, args) = command.split_first()?;
@@ -29,7 +29,7 @@ impl Relay {
             let mut child = command.spawn().ok()?;
             let mut input = child.stdin.take()?;
             let output = BufReader::new(child.stderr.take()?);
-            // A hook that has ended says why in its output.
+            // A write error is ignored: a hook that has exited says why in its output.
             let _ = input.write_all(settings);
             Some(Process {
                 child,
@@ -44,7 +44,7 @@ impl Relay {
         self.0.is_some()
     }
 
-    /// Passes a request on, and the hook's messages back.
+    /// Sends a request to Nix's hook and returns its reply. Its log lines are passed back to Nix.
     pub(super) fn ask(&mut self, request: &[u8]) -> io::Result<Reply> {
         let Some(process) = &mut self.0 else {
             return Ok(Reply::Decline);
@@ -66,8 +66,8 @@ impl Relay {
         Ok(Reply::Decline)
     }
 
-    /// Joins Nix and its hook until that ends, and returns its exit code. Without a hook this
-    /// fails, so that the script declines whatever Nix may have asked.
+    /// Connects Nix directly to its own hook until the hook exits, and returns its exit code. Without a hook this
+    /// returns failure, so that the wrapper script declines any pending request.
     pub(super) fn hand_over(
         self,
         from_nix: Input<impl Read + Send + 'static>,

@@ -1,4 +1,4 @@
-//! The builds that Nix runs, as far as the locks of their outputs tell.
+//! Tracks the builds that Nix is running on this machine, by watching the lock files of their outputs.
 //!
 //! **Source**: `pathlocks.cc` of Nix. It locks `OUTPUT.lock` for as long as it builds.
 
@@ -14,7 +14,7 @@ use crate::files::is_locked;
 
 #[derive(Default)]
 pub(super) struct Running {
-    /// By their derivations.
+    /// Keyed by the path of the derivation.
     builds: BTreeMap<String, Build>,
     /// All derivations that were ever added.
     added: BTreeSet<String>,
@@ -26,7 +26,7 @@ struct Build {
     is_claimed: bool,
 }
 
-/// When the members are told of a build.
+/// When a build is claimed, which tells the other members that it runs here.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Claim {
     /// Before it starts, so that no other member starts it too.
@@ -50,16 +50,15 @@ impl Running {
         self.added.insert(derivation.to_owned());
     }
 
-    /// Whether Nix, which asks about the derivation, has been told to build it before.
+    /// Whether the hook has let Nix build the derivation before. Since Nix offers it again, it got no slot then.
     pub(super) fn was_passed_over(&self, derivation: &str) -> bool {
         self.added.contains(derivation)
     }
 
-    /// How many builds take a slot before the one that the process `nix` has `asked` about. `None`
-    /// on a system without `/proc`.
+    /// Counts the builds that take a slot before the `requested` one. Returns `None` on a system without `/proc`.
     ///
-    /// Nix does not ask about a build with `preferLocalBuild`, but has locked its outputs by now. An
-    /// output that exists does not count: it may be a substitution's, which needs no such slot.
+    /// Nix does not call the hook for a build with `preferLocalBuild`, but has locked its outputs by now. An output
+    /// that exists does not count: it may belong to a substitution, which needs no build slot.
     pub(super) fn count_ahead(&self, nix: u32, asked: &Outputs) -> Option<usize> {
         let own = self.builds.values().flat_map(|build| &build.outputs);
         let known: BTreeSet<&StorePath> = own.chain(asked).collect();
@@ -71,10 +70,10 @@ impl Running {
         Some(self.len() + others.count())
     }
 
-    /// Removes the builds that have ended or found no slot, like the one that Nix has `asked` about.
+    /// Removes the builds that have ended or got no slot, including the `requested` one. Returns the claimed ones.
     ///
-    /// A newer Nix unlocks for a moment before it builds. So new builds are left alone, unless Nix
-    /// stands still for a reply.
+    /// A newer Nix releases the lock for a moment before it builds. So builds that have just started are kept, unless
+    /// Nix is blocked waiting for a reply.
     pub(super) fn take_ended(&mut self, asked: Option<&str>) -> Vec<Outputs> {
         let mut ended = Vec::new();
         self.builds.retain(|derivation, build| {
@@ -104,7 +103,7 @@ impl Running {
     }
 }
 
-/// The output whose lock this file is, unless it exists.
+/// Returns the store path that the lock `file` belongs to, unless that path already exists.
 fn pending_output(file: &Path) -> Option<StorePath> {
     let output = file.to_str()?.strip_suffix(".lock")?;
     let path = output.strip_prefix("/nix/store/")?.parse().ok()?;

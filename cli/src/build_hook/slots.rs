@@ -7,9 +7,9 @@ use crate::nix::effect::Settings;
 use crate::nix::program::stdout_of;
 
 pub(super) struct Slots {
-    /// `max-jobs`.
+    /// Nix's setting `max-jobs`.
     pub(super) jobs: usize,
-    /// Each build needs a build user. Debian makes only ten.
+    /// The number of build users, of which each build needs one. Debian creates only ten.
     pub(super) users: usize,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn can_build(settings: &Settings, request: &Request) -> bool {
             .all(|feature| has("system-features", feature))
 }
 
-/// At least one. `None` on macOS, which lacks the program.
+/// Counts the members of a Unix group, at least one. Returns `None` on macOS, which has no `getent`.
 fn count_members(group: &str) -> Option<usize> {
     let mut getent = Command::new("getent");
     let entry = stdout_of(getent.args(["group", "--", group]).stdin(Stdio::null()))?;

@@ -1,4 +1,4 @@
-//! Follows a request: when data was last transferred, and how much of its body is written.
+//! Tracks an HTTP request's progress: when data was last transferred, and how much of its body is written.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -65,10 +65,10 @@ impl Written {
     }
 }
 
-/// hyper reads several pieces of a body ahead, and drops each piece once it has written it.
+/// Counts as written when it is dropped: hyper reads several parts ahead, and drops each once it has written it.
 struct Piece {
     bytes: Bytes,
-    /// Its end in the body.
+    /// The offset in the body at which this part ends.
     end: u64,
     written: Written,
 }

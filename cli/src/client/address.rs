@@ -1,4 +1,4 @@
-//! Node endpoints and tokens.
+//! The validated address of a node's API, and the token that the client sends there.
 
 use std::fmt::{self, Display, Formatter};
 use std::net::IpAddr;
@@ -36,7 +36,7 @@ impl Endpoint {
             .is_some_and(|own| is_same_cache(&own, url))
     }
 
-    /// Has no trailing slash.
+    /// The URL that request paths are appended to. It has no trailing slash.
     pub(super) fn base_url(&self) -> &str {
         match &self.0 {
             Location::Http(url) => url.as_str().trim_end_matches('/'),

@@ -1,4 +1,4 @@
-//! Client errors.
+//! The errors of the API client, and how an HTTP error response from a node or a proxy becomes one.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ pub enum ClientError {
     /// The node started at an unexpected address; nothing was sent there.
     #[error("the node serves at {now}, not at {before}")]
     Moved { before: SocketAddr, now: SocketAddr },
-    /// Nothing was sent there.
+    /// Another account listens on the service's port. Nothing was sent to it.
     #[error("port {port} belongs to user {user}, not to the service")]
     PortTaken { port: u16, user: u32 },
     #[error(transparent)]
@@ -86,28 +86,28 @@ impl ClientError {
         self.is(ErrorKind::NotFound)
     }
 
-    /// Whether the node is too old to know the route. Released nodes say that only in words.
+    /// Whether the node is too old to know the route. Released nodes report that only in the message text.
     pub(crate) fn is_unknown_route(&self) -> bool {
         self.is(ErrorKind::NotFound) && self.to_string() == "no such route"
     }
 
-    /// Whether the request has an option that the node lacks. Released nodes say that only in words.
+    /// Whether the node is too old to know a field of the request. Released nodes report that only in the message text.
     pub(crate) fn is_unknown_field(&self) -> bool {
         self.status() == Some(400) && self.to_string().contains("unknown field")
     }
 
-    /// Whether the token lacks a right, and not the node. Released nodes say that only in words.
+    /// Whether it is the token, not the node, that is missing a right. Released nodes report that only in the text.
     pub(crate) fn is_token_insufficient(&self) -> bool {
         let is_forbidden = self.status() == Some(403) && !self.is(ErrorKind::WrongToken);
         is_forbidden && self.to_string().contains("token")
     }
 
-    /// Whether no token with rights would allow the request.
+    /// Whether only the admin token allows the request.
     pub(crate) fn needs_admin(&self) -> bool {
         self.is(ErrorKind::Forbidden) && self.to_string() == ONLY_ADMIN
     }
 
-    /// Whether the failure may pass, and leaves open if the node has executed the request.
+    /// Whether the failure is transient, and leaves it unknown whether the node has executed the request.
     pub(crate) fn may_have_run(&self) -> bool {
         match self.status() {
             Some(status) => http_status::is_transient(status) && !self.is_put_off(),
@@ -118,8 +118,8 @@ impl ClientError {
         }
     }
 
-    /// Whether the request was refused for now, without effect. A gateway may also answer 503 after
-    /// it has passed the request on.
+    /// Whether the request was refused temporarily and had no effect. A 503 from a gateway does not count, since the
+    /// gateway may have passed the request on.
     pub(super) fn is_put_off(&self) -> bool {
         let ClientError::Refused { status, error, .. } = self else {
             return false;
@@ -136,7 +136,7 @@ impl ClientError {
     }
 }
 
-/// The outer layers of an HTTP library error do not help users.
+/// Returns the innermost error, because the outer layers of an HTTP library error do not help users.
 pub(super) fn root_cause(error: &dyn Error) -> Cause {
     match error.source() {
         Some(source) => root_cause(source),
@@ -144,7 +144,7 @@ pub(super) fn root_cause(error: &dyn Error) -> Cause {
     }
 }
 
-/// The node's reason for a refusal, or a description of an answer that did not come from a node.
+/// Parses the node's reason for a refusal, or describes a response that did not come from a node.
 pub(super) fn error_body(
     status: StatusCode,
     headers: &HeaderMap,
@@ -178,8 +178,8 @@ pub(super) fn error_body(
     })
 }
 
-/// The reason in a refusal that the node words for Nix, as for the objects of a cache: one line of
-/// text. Proxies in Go answer in the same form, but with one more header.
+/// Extracts the one line of text with which the node refuses requests meant for Nix, such as for a cache's files.
+/// Proxies written in Go respond in the same form, but add the header `X-Content-Type-Options`.
 fn line_of_node<'a>(headers: &HeaderMap, body: &'a [u8]) -> Option<&'a str> {
     let is_text = headers.get(CONTENT_TYPE)? == "text/plain; charset=utf-8";
     let line = str::from_utf8(body).ok()?.strip_suffix('\n')?;

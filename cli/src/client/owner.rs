@@ -1,4 +1,4 @@
-//! Checks that the node owning a data directory is still the process listening at its address.
+//! Checks that the node of a data directory is still the process that listens at the recorded address.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -19,7 +19,7 @@ use crate::client::error::{ClientError, Result};
 pub(crate) struct Owner {
     data: DataDir,
     address: SocketAddr,
-    /// The node's unix socket, if it has to be used because this machine lacks `address`.
+    /// The node's Unix socket, if it has to be used because `address` is not an address of this machine.
     socket: Option<PathBuf>,
 }
 

@@ -1,6 +1,6 @@
 //! Keeps secrets from following a redirect to another origin.
 //!
-//! reqwest drops the header `Authorization` only for one hop, and repeats a body anywhere.
+//! reqwest drops the `Authorization` header for only one hop, and resends a body to any origin.
 
 use reqwest::header::LOCATION;
 use reqwest::redirect::Policy;
@@ -28,13 +28,13 @@ pub(crate) fn elsewhere(response: &Response) -> Option<Url> {
     (target.origin() != response.url().origin()).then_some(target)
 }
 
-/// The endpoint that `target` stands for, if a request for `route` was sent there. The query is
-/// left out, since it may hold a secret.
+/// The endpoint that `target` implies, if a request for `route` was redirected there. The query is left out, since it
+/// may contain a secret.
 pub(crate) fn endpoint_of(target: &Url, route: &str) -> String {
     let route = route.split('?').next().unwrap_or(route);
     let path = target.path().strip_suffix(route).unwrap_or(target.path());
     format!("{}{path}", target.origin().ascii_serialization())
 }
 
-/// As many as reqwest follows.
+/// The most redirects to follow, which is also reqwest's limit.
 pub(super) const HOPS_MAX: usize = 10;

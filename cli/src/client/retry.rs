@@ -1,4 +1,4 @@
-//! Retry limits and backoff.
+//! Retry limits and backoff for the client's requests to a node.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ use serde_json::Value;
 
 use super::{Call, Client, ClientError, Result, Written};
 
-/// The node itself.
+/// Routes about the node itself.
 impl Client {
     pub(crate) async fn status(&self) -> Result<Status> {
         self.get("status").await?.json()
@@ -152,7 +152,7 @@ impl Client {
     }
 }
 
-/// Caches. Their names, like those of pins, need no escaping.
+/// Routes about caches. The names of caches and pins need no escaping in a URL.
 impl Client {
     pub(crate) async fn caches(&self) -> Result<Vec<CacheView>> {
         self.get("caches").await?.json()
@@ -205,7 +205,7 @@ impl Client {
             .json()
     }
 
-    /// The rest of a diagnosis, for which the node reads the path's whole closure.
+    /// Returns the part of a diagnosis that [`Client::diagnosis`] omits, because the node reads the closure for it.
     pub(crate) async fn not_with_team(
         &self,
         name: &CacheName,
@@ -222,7 +222,7 @@ impl Client {
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
-    /// The whole file at `url`, which is relative to the cache.
+    /// Downloads the file at `url`, which is relative to the cache.
     pub(crate) async fn object(&self, name: &CacheName, url: &str) -> Result<Bytes> {
         let call = Call {
             prefix: "/",
@@ -265,8 +265,8 @@ impl Client {
         Ok(matches["paths"].as_array().is_some_and(Vec::is_empty))
     }
 
-    /// Asks for the page that begins at the path, which nodes of every version can answer. Older
-    /// ones find only the paths that they store.
+    /// Looks a path up by requesting the page that begins at it, which nodes of every version support. Older nodes find
+    /// only the paths that they store.
     pub(crate) async fn path(
         &self,
         name: &CacheName,
@@ -280,7 +280,7 @@ impl Client {
         Ok(first.filter(|view| *view.info.path.hash() == hash))
     }
 
-    /// Empty if the node is too old to tell. An older node refuses an unknown route to all but its admin.
+    /// Returns nothing if the node is too old for this route. Such a node refuses unknown routes to all but its admin.
     pub(crate) async fn lifetimes(&self, name: &CacheName) -> Result<Lifetimes> {
         match self.get(&format!("caches/{name}/lifetimes")).await {
             Err(error) if matches!(error.status(), Some(401 | 403 | 404)) => Ok(Lifetimes::new()),
@@ -288,7 +288,7 @@ impl Client {
         }
     }
 
-    /// `None` if the cache lacks the path, or the node is too old to tell.
+    /// Returns `None` if the path is not in the cache, or if the node is too old for this route.
     pub(crate) async fn path_facts(
         &self,
         name: &CacheName,
@@ -312,7 +312,7 @@ impl Client {
         let reply = self.post(&format!("caches/{name}/remove"), request).await?;
         let mut removal: RemoveReply = reply.json()?;
         if reply.response_lost && !request.dry_run {
-            // The attempt whose answer was lost may have removed them.
+            // The attempt whose response was lost may have removed the paths that are now reported as absent.
             removal.absent.clear();
         }
         Ok(removal)
@@ -411,7 +411,7 @@ impl Client {
     }
 }
 
-/// The cluster and its bucket.
+/// Routes about the cluster and its bucket.
 impl Client {
     pub(crate) async fn cluster(&self) -> Result<ClusterView> {
         self.get("cluster").await?.json()
@@ -447,7 +447,7 @@ impl Client {
         self.call(call).await?.json()
     }
 
-    /// Returns once data held only by this node has been handed off, or the handoff times out.
+    /// Returns once the data that only this node stores has been handed over, or the handover times out.
     pub(crate) async fn leave(&self, delete_cluster_key: bool) -> Result<LeaveReply> {
         let call = Call::post("cluster/leave", &LeaveRequest { delete_cluster_key });
         self.call(call.once().without_timeout()).await?.json()
@@ -462,7 +462,7 @@ impl Client {
         self.get("peers?all=true").await?.json()
     }
 
-    /// Like `members`. An administrator asks the connected ones how they are.
+    /// Like `members`, but an administrator also queries each connected member for its health.
     pub(crate) async fn members_with_verdicts(&self) -> Result<Vec<PeerView>> {
         self.get("peers?all=true&verdicts=true").await?.json()
     }
@@ -555,9 +555,9 @@ impl Client {
     }
 }
 
-/// Pushing.
+/// Routes of a push session.
 impl Client {
-    /// Asks which paths are missing. With `recheck`, the node first reads all NARs.
+    /// Opens a session, and learns which paths are missing. With `recheck`, the node first reads all NARs.
     pub async fn plan(&self, plan: &PushPlan) -> Result<PushSession> {
         let call = Call::post("push", plan);
         let call = if plan.recheck {
@@ -597,7 +597,7 @@ impl Client {
         parse_bitmap(&reply.body, count).map_err(ClientError::bad_response(&reply.request))
     }
 
-    /// `body` holds records in the [`attic_node_core::api::wire`] format.
+    /// Uploads chunks. `body` contains records in the [`attic_node_core::api::wire`] format.
     pub(crate) async fn put_chunks(
         &self,
         session: &str,
@@ -612,7 +612,7 @@ impl Client {
         self.call(call).await?.json()
     }
 
-    /// One outcome per path. The node reads and hashes `nar_bytes` before it responds.
+    /// Commits paths, and returns one outcome for each. The node reads and hashes `nar_bytes` before it responds.
     pub(crate) async fn commit(
         &self,
         session: &str,
@@ -653,7 +653,7 @@ impl Client {
     }
 }
 
-/// The upload of an object of a cache, as Nix itself makes it.
+/// Builds the request that uploads a file to a cache, in the same way as Nix does.
 fn put_object(cache: &CacheName, name: &str) -> Call {
     let name = name.split('/').map(segment).collect::<Vec<_>>().join("/");
     Call {
@@ -662,7 +662,7 @@ fn put_object(cache: &CacheName, name: &str) -> Call {
     }
 }
 
-/// With a `hint` the node looks for the chunks in its own Nix store.
+/// With a `hint`, the node also looks for the chunks in that path of its own Nix store.
 fn missing(session: &str, hint: Option<&StorePath>, body: Vec<u8>) -> Call {
     let mut route = format!("push/{session}/missing");
     if let Some(path) = hint {
@@ -671,7 +671,7 @@ fn missing(session: &str, hint: Option<&StorePath>, body: Vec<u8>) -> Call {
     Call::new(Method::POST, &route).binary(vec![body.into()])
 }
 
-/// `text` as one segment of a URL's path: all but unreserved characters escaped.
+/// Percent-encodes `text` as one segment of a URL's path.
 fn segment(text: &str) -> String {
     let mut segment = String::with_capacity(text.len());
     for byte in text.bytes() {

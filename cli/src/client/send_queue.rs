@@ -1,4 +1,4 @@
-//! Asks the kernel for the bytes that this process has written and the other end still lacks.
+//! Measures the bytes that this process has written to TCP sockets and that the other end has not acknowledged.
 //!
 //! A socket takes up to 4 MiB at once, which is many seconds of a slow link. reqwest hides its
 //! sockets, so they are looked up in `/proc`.

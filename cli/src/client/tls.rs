@@ -1,4 +1,4 @@
-//! The certificates by which the command line trusts a server.
+//! TLS setup for the API client, including the extra certificates that `--ca-file` makes it trust.
 
 use std::fs::File;
 use std::io;
@@ -27,7 +27,7 @@ impl Authorities {
     }
 }
 
-/// reqwest builds no client without TLS settings before this, not even one for plain HTTP.
+/// Must run before reqwest builds a client that has no TLS settings of its own, even one for plain HTTP.
 pub(crate) fn choose_cryptography() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }

@@ -1,4 +1,4 @@
-//! `admin add | remove` and `member set`
+//! `admin add`, `admin remove` and `member set`: change the rights of a cluster member.
 
 use attic_node_core::api::admins::{RightsChange, RightsReply};
 use attic_node_core::api::cluster::is_first_version;
@@ -122,7 +122,7 @@ fn show(ui: &Ui, name: &str, reply: &RightsReply) {
 async fn members(client: &Client) -> Result<Vec<PeerView>> {
     let members = client.members().await?;
     if members.is_empty() {
-        // Fails with the remedy.
+        // The node is in no cluster, so this request fails with a hint for the user.
         client.cluster().await?;
     }
     Ok(members)

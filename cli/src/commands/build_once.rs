@@ -1,4 +1,4 @@
-//! `build-once`
+//! `build-once on | off | status`: controls the build hook with which Nix waits for builds that members run.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! `cache create | list | info | configure | destroy`
+//! `cache create | list | info | configure | destroy`: manages a node's caches through its API.
 
 use attic_node_core::api::{CacheCreate, CachePatch, CacheView, RetentionPeriod};
 use attic_node_core::config::keys::NIXOS_KEY;
@@ -163,8 +163,8 @@ fn warn_of_older_writers(ui: &Ui, view: &CacheView) {
     ui.hint("upgrade them, or take their right to write with `attic-node member set`");
 }
 
-/// Names the given settings that a cluster does not pass on. A node that is alone is told too,
-/// since a server is usually set up before the others are invited.
+/// Warns about the given settings that a cluster does not replicate. A node without a cluster gets a note too, since a
+/// server is usually set up before the others are invited.
 fn tell_of_node_settings(ui: &Ui, settings: &CacheSettings, view: &CacheView) {
     let options = [
         ("--skip-signed-by", !settings.skip_signed_by.is_empty()),
@@ -243,7 +243,7 @@ fn visibility(view: &CacheView) -> &'static str {
     if view.public { "public" } else { "private" }
 }
 
-/// "Public" is attic's word, and sounds like the internet.
+/// Says who can read the cache, since attic's word "public" suggests the whole internet.
 fn readers(view: &CacheView) -> &'static str {
     if view.public {
         "whoever can reach a node that has it, without a token"

@@ -1,4 +1,4 @@
-//! `ci start` and `ci finish`, between which the steps of a job run.
+//! `ci start` and `ci finish`: make Nix use a cache and push all builds for the duration of one CI job.
 //!
 //! They need no service manager, as jobs often run in containers.
 
@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, verb: CiVerb) -> Result<()> {
     }
 }
 
-/// Pushes while the job runs.
+/// The background process of `ci start`, which pushes the queued builds while the job runs.
 async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let Some(job) = dir.job()? else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! `cluster init | info | rebuild`
+//! `cluster init | info | rebuild`: creates a cluster, shows it, or rebuilds it from its bucket.
 
 use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};

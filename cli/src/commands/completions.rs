@@ -1,4 +1,4 @@
-//! `completions` and `man`
+//! `completions` and `man`: generate shell completions and man pages from the command-line definitions.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `config show | check`
+//! `config show | check`: prints the effective configuration, or validates it.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
-//! `demo`: three nodes on loopback, a push, a crash, a fetch and a removal.
+//! `demo`: starts three nodes on loopback, and shows a push, a crash, a fetch and a removal.
 //!
-//! Every process and file belongs to a value that removes it when dropped. So the demo cleans up
-//! in the same way after its end, an error and a signal.
+//! Every process and file belongs to a value that removes it when dropped. So the demo cleans up in the same way after
+//! a normal end, an error and a signal.
 
 use std::fs::Permissions;
 use std::io::{self, IsTerminal};
@@ -55,7 +55,7 @@ pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the members that still run.
+/// Runs all steps of the demo. Returns the members that are still running.
 async fn play(ui: &Ui, dir: &Path) -> Result<[Member; 2]> {
     let started = Instant::now();
     let [alice, bob, ci] = start_cluster(ui, dir).await?;
@@ -218,12 +218,12 @@ async fn collect(ui: &Ui, bob: &Member, ci: &Member) -> Result<()> {
     Ok(())
 }
 
-/// The demo goes on if nobody reads it, since its exit code tells whether the bytes arrived.
+/// Ignores write errors: the demo goes on without a reader, since its exit code tells whether the bytes arrived.
 fn say(ui: &Ui, verb: &str, rest: impl fmt::Display) {
     let _ = ui.data(format_args!("{verb:<8}{rest}"));
 }
 
-/// A container image may have no /tmp.
+/// The temporary directory, or the current one in a container image that has no /tmp.
 fn temp_dir() -> PathBuf {
     let usual = env::temp_dir();
     if usual.exists() || env::var_os("TMPDIR").is_some() {

@@ -1,4 +1,4 @@
-//! `doctor`
+//! `doctor`: parses what is to be checked, a cache or paths, and prints the report that [`crate::doctor`] makes.
 
 use std::fs;
 use std::path::Path;
@@ -61,7 +61,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         if report.passed.is_empty() {
             ui.suggest_login();
         }
-        // Only the admin may see these, and a node that hangs is not asked again.
+        // Only the admin may see the sharing status. A node that has not responded so far is not queried again.
         if !report.passed.is_empty()
             && !report.is_of_path
             && let Ok(sharing) = client.sharing().await
@@ -78,14 +78,14 @@ enum Subject {
     Paths(Vec<Wanted>),
 }
 
-/// The path that has `text` as its hash part, unless that is the name of a cache. If nobody knows the
-/// path's name, the hash stands in for it.
+/// Finds the path whose hash part is `text`, unless `text` is the name of a cache. If the path's name is unknown, the
+/// hash is used as its name.
 async fn path_of_hash(context: &Context, text: &str) -> Result<Option<StorePath>> {
     let Ok(hash) = text.parse::<StorePathHash>() else {
         return Ok(None);
     };
     let viewer = context.viewer()?;
-    // The report explains a node that does not answer.
+    // Errors are ignored here, since the report explains a node that does not respond.
     let caches = viewer
         .about()
         .await

@@ -1,4 +1,4 @@
-//! `du`
+//! `du`: shows the size of each cache and the disk usage of the node's store.
 
 use attic_node_core::api::CacheUsage;
 use attic_node_core::api::insight::PathTotals;
@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
         .extra_lines(usage.caches.iter().flat_map(reasons))
 }
 
-/// Why the paths of a cache are on this disk.
+/// Breaks a cache's size down by the reason why its paths are on this disk.
 fn reasons(cache: &CacheUsage) -> Vec<String> {
     if cache.paths == 0 {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! `exec`
+//! `exec`: runs a command, and pushes each path that the command builds.
 
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
@@ -74,7 +74,7 @@ async fn run_and_push(
     let begun = reserver.as_ref().map(|reserver| reserver.begun.clone());
     let watcher = Watcher::start(ui, &mut command, &store, run, begun)?;
     let pushing = async {
-        // Paths that stay queued are tried again, and reported, at the end.
+        // Paths that stay queued are tried again, and reported, when the command has exited.
         let _ = push_forever(context, &run.queue, pusher, async || {}).await;
         pending().await
     };
@@ -118,7 +118,7 @@ async fn run_and_push(
     }
 }
 
-/// They may be another job's, so they are not pushed. Returns whether there are any.
+/// Warns of builds that bypassed the watcher. They may be another job's, so they are not pushed. Returns true if any.
 fn warn_of_unseen(ui: &Ui, run: &Run, store: &LocalStore, mark: Mark) -> bool {
     let built = store.built_since(mark, false).unwrap_or_default();
     let unseen = run.unseen(built).unwrap_or_default();

@@ -49,7 +49,7 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
             dropped::forget_used();
             connected = Some(client);
         }
-        // A node that has just started learns of the rotations that it has missed.
+        // Poll faster at first, since a node that has just started learns of the key rotations that it has missed.
         let is_catching_up = started.elapsed() < CATCH_UP;
         sleep(if is_catching_up {
             ASK_EVERY / 10
@@ -85,7 +85,7 @@ fn is_activation_running() -> bool {
     process().is_some_and(|process| test_kill_process(process).is_ok())
 }
 
-/// Returns false, and changes nothing, if the node's answer does not last.
+/// Updates Nix's settings to match `node`. Returns false, and changes nothing, if its caches have changed meanwhile.
 async fn follow(
     changes: Changes<'_>,
     args: &FollowArgs,
@@ -96,7 +96,7 @@ async fn follow(
         .file
         .clone()
         .map_or_else(Scope::of_system, Scope::Included);
-    // A node that is joining a cluster lacks its caches for a moment. `install` needs the lock meanwhile.
+    // A node that is joining a cluster briefly has no caches. Wait without the lock, which `install` needs then.
     let lacks_any = node.lacks_any_of(&Machine::lock(changes, scope.clone())?.setup());
     if lacks_any {
         sleep(SETTLE).await;
@@ -131,8 +131,8 @@ async fn follow(
     Ok(true)
 }
 
-/// Sets exactly the caches that the options name. A pattern with `*` stands only for the cluster's
-/// public caches that are no tenant's.
+/// Sets exactly the caches that the options name. A pattern with `*` matches only the cluster's public caches that do
+/// not belong to a tenant.
 async fn list_caches(
     changes: Changes<'_>,
     args: &FollowArgs,
@@ -174,7 +174,7 @@ async fn list_caches(
     Ok(())
 }
 
-/// The module for nix-darwin writes it.
+/// The nix-darwin module writes the id of the activation process into this file.
 const ACTIVATION_PID: &str = "/var/run/attic-node-activation.pid";
 const ACTIVATION_MAX: Duration = Duration::from_secs(30 * 60);
 const ASK_EVERY: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! `gc`, `gc status`
+//! `gc` and `gc status`: run a garbage collection on the node, or show the results of the last ones.
 
 use attic_node_core::api::insight::Progress;
 use attic_node_core::api::{ExpiringPaths, GcFailure, GcProgress, GcReply, GcRequest, GcStatus};

@@ -1,4 +1,4 @@
-//! `hook`
+//! `hook`: Nix's post-build-hook, which adds the paths that were just built to the push queue.
 //!
 //! Nix waits for its hook and stops building if the hook fails, so this command does minimal work
 //! and always exits with 0.
@@ -80,7 +80,7 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
             && args.gcroots.is_some()
             && let Some(dir) = &args.queue.dir
         {
-            // It was built in another store. The warning above is all that is left if this fails.
+            // The derivation was built in another store. If this fails too, only the warning above remains.
             let _ = Run::at(dir).add_lost(derivation);
         }
         if let HookError::Queue(error) = error
@@ -122,7 +122,7 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
         None if env::var_os(RESERVED).is_some() => reserve(&queue, &batch, &store),
         None => add_to_queue(&queue, &batch, &store),
     })?;
-    // Only root may write below `gcroots`. Nix spares the outputs until its hook has returned.
+    // Only root may write below `gcroots`. Nix does not collect the outputs until its hook has returned.
     let rooted = match args.gcroots {
         Some(_) => batch.keys().collect(),
         None => with_derivations(&batch),
@@ -136,7 +136,7 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
                 .symlink_metadata()
                 .is_ok()
         };
-        // A path that is collected for want of a root is named at the end of a run, or in `status`.
+        // Errors are ignored: a path that Nix collects is reported at the end of a run, or in `status`.
         let _ = match &args.gcroots {
             Some(gcroots) => add_indirect_root(gcroots, &link),
             None if link.is_symlink() && is_in_store() => add_queue_root(&store.gcroots(), &link),
@@ -146,13 +146,13 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     Ok(())
 }
 
-/// A build is judged by its derivation, which Nix collects under `keep-derivations = false`.
+/// Adds the derivations, which the push policy reads, and which Nix collects under `keep-derivations = false`.
 fn with_derivations(batch: &Batch) -> BTreeSet<&StorePath> {
     let derivations = batch.values().flat_map(|entry| &entry.derivation);
     batch.keys().chain(derivations).collect()
 }
 
-/// The links come first, or a quick worker would leave them behind.
+/// Creates the GC root links before it queues the paths. Otherwise a quick worker would leave the links behind.
 fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookError> {
     queue.create()?;
     for path in with_derivations(batch) {
@@ -168,8 +168,8 @@ fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), 
     Ok(added?)
 }
 
-/// The command that has built them may end before a private cache has them. Other builds must not
-/// take them along then.
+/// Marks the paths as reserved for a private cache. The command that built them may end before that cache has them, and
+/// they must not then be pushed as references of other builds.
 fn reserve(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookError> {
     queue.create()?;
     let paths: Vec<StorePath> = batch.keys().cloned().collect();
@@ -178,7 +178,7 @@ fn reserve(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookE
     for (path, entry) in batch {
         let derivation = entry.derivation.as_ref();
         let text = derivation.and_then(|path| store.read_derivation(path).ok());
-        // The command may leave a shell out, which is no loss.
+        // A shell is not counted: the command may leave it out, which is no loss.
         if !text.is_some_and(|text| is_shell(&text)) {
             queue.count_reserved(path);
         }

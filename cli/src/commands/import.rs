@@ -1,4 +1,4 @@
-//! `import attic | nix-cache`
+//! `import attic | nix-cache`: reads paths from attic or from a file-based binary cache, and pushes them to a node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
     let mut absent = BTreeSet::new();
     if args.paths.is_empty() {
         import.announce(&destination.cache, "there", roots.len() as u64)?;
-        // Memory holds one group with those of its references that no earlier group had.
+        // Only one group is in memory at a time, with those of its references that no earlier group had.
         for group in roots.chunks(ROOTS_AT_ONCE) {
             let (found, missing) = source.closure(group, &mut seen, &trusted).await?;
             absent.extend(missing);
@@ -129,7 +129,6 @@ impl<'a> Import<'a> {
         })
     }
 
-    /// Begins the import into a cache.
     fn announce(&mut self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
         self.lacking.clear();
         self.report.announce(cache, status, paths)

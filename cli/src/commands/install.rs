@@ -1,4 +1,4 @@
-//! `install`
+//! `install`: sets up the node as a system service, joins a cluster, and makes Nix use the caches and push builds.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -94,7 +94,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     match NodeCaches::ask(&client).await {
         Ok(node) => {
             node.correct(&mut wanted, is_abandoned);
-            // Released versions left no record of an `install` that did not ask about new caches.
+            // Released versions left no record of an `install` that did not ask the user about new caches.
             let is_first =
                 wanted.new_caches.is_none() && !(was_enabled && node.is_used_in(&wanted));
             node.install(&mut wanted, &store_dir(), is_first || has_joined, follows);
@@ -148,7 +148,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if wanted.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
     }
-    // If the owner has taken all caches out, there is nothing to check.
+    // If the operator has removed all caches from nix.conf, there is nothing to check.
     if !wanted.caches.is_empty() || !was_enabled || has_joined {
         let waiting = ui.wait_aloud("Checking the node and Nix");
         let mut report = Report::make(ui.shell(), &client, None, false).await;
@@ -163,7 +163,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     Ok(())
 }
 
-/// Leaves Nix's settings as they are, and returns a client once the node answers.
+/// Starts the service without changing Nix's settings, and returns a client once the node responds.
 async fn start_service(
     service: &Context,
     machine: Machine<'_>,
@@ -176,7 +176,7 @@ async fn start_service(
     wanted.copies.clone_from(&args.copies);
     wanted.size_cap.clone_from(&args.size_cap);
     wanted.service = Some(Service::Running);
-    // A stopped pusher starts with the node, and sends its queue.
+    // A stopped pusher starts with the node and sends its queue, so its new options must apply now.
     if args.no_push && !dry_run {
         wanted.pusher = None;
     } else if args.push == wanted.pusher && !dry_run {
@@ -190,8 +190,8 @@ async fn start_service(
     service.client()
 }
 
-/// launchd starts a job only after it has loaded it, and macOS checks a new program before that. Each
-/// try makes a new client, because the node writes its admin token when it first starts.
+/// Waits until the node responds: launchd starts a job only after loading it, and macOS first checks a new program.
+/// Each try makes a new client, because the node writes its admin token when it first starts.
 async fn await_node(service: &Context) -> Result<()> {
     let _waiting = service.ui.wait_aloud("Waiting for the node");
     let begun = Instant::now();
@@ -210,7 +210,7 @@ async fn await_node(service: &Context) -> Result<()> {
     }
 }
 
-/// A team pastes one command on all its machines, so a Nix that cannot build once still gets the rest.
+/// Only warns if this Nix cannot build once: a team pastes one command on all machines, and the rest must be done.
 fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
     match result {
         Err(CliError::NoBuildOnce(reason)) => {
@@ -245,7 +245,7 @@ fn set_pushing(wanted: &mut Setup, args: &InstallArgs, has_other_hook: bool) {
     } else if !wanted.push_hook.is_wanted() {
         return;
     } else if let Some(earlier) = &wanted.push_hook.script {
-        // The owner may have added to it.
+        // The existing script is kept, since the operator may have added to it.
         script.clone_from(earlier);
     }
     wanted.push_hook = if has_other_hook {
@@ -267,7 +267,7 @@ async fn will_share(client: &Client, share: ShareArgs) -> bool {
 
 fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {
     if args.ticket.is_empty() {
-        // It may be the rest of the script that runs this command.
+        // Standard input is not read, since it may be the rest of the script that runs this command.
         if secret::is_input_redirected() {
             ui.note(
                 "Standard input is not read: `attic-node install -` takes a ticket from there.",
@@ -280,7 +280,7 @@ fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {
     Ok(Some(ticket))
 }
 
-/// Returns the owner's post-build-hook, if Nix has one.
+/// Checks the prerequisites. Returns the operator's own post-build-hook, if Nix has one.
 fn check_machine(service: &Context, args: &InstallArgs, conf: &Path) -> Result<Option<OtherHook>> {
     if ServiceManager::find().is_none() {
         return Err(CliError::Incomplete(NO_MANAGER.to_owned()));
@@ -324,7 +324,7 @@ async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &Setup) {
     }
 }
 
-/// The options may be those of an earlier `install`.
+/// Tells the user which builds are pushed. The filter may come from an earlier `install`.
 fn note_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
     let Some(cache) = &setup.pusher else {
         return;
@@ -349,7 +349,7 @@ fn note_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
     }
 }
 
-/// A copy of the data directory would give two nodes one identity, so the service starts empty.
+/// Warns that the data of `attic-node up` is not taken over: a copy would give two nodes one identity.
 fn note_node_by_hand(ui: &Ui) {
     if service::data_dir().exists() {
         return;
@@ -369,7 +369,7 @@ fn note_node_by_hand(ui: &Ui) {
     }
 }
 
-/// Names what a change of `data-dir` has left in the usual place.
+/// Warns of the data and the queue that a change of `data-dir` has left in the default directory.
 fn note_left_behind(ui: &Ui) {
     let old = DataDir::new(service::DATA_DIR);
     let new = DataDir::new(service::data_dir());
@@ -422,7 +422,7 @@ async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>
     })
 }
 
-/// For a dry run before the node has made its key.
+/// Adds a cache `main` with a dummy key, for a dry run before the node has made its key.
 fn add_placeholder(wanted: &mut Setup, client: &Client) {
     let main = "main".parse().expect("the name is well-formed");
     let url = format!("{}/{main}", client.endpoint());
@@ -430,7 +430,7 @@ fn add_placeholder(wanted: &mut Setup, client: &Client) {
     wanted.use_cache(&main, &Substituter { url, public_keys });
 }
 
-/// Prints the module's lines for what `args` ask.
+/// Prints the NixOS or nix-darwin module settings that are equivalent to `args`.
 fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     let system = if is_launchd() { "darwin" } else { "nixos" };
     let mut lines = vec!["enable = true;".to_owned()];

@@ -1,4 +1,4 @@
-//! `invite`
+//! `invite`: creates a ticket with which other machines can join the cluster.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::format::{count, date};
 use crate::show::cluster::{key_note, patterns, show_port, warn_of_unknown, warn_of_unshared};
 use crate::ui::{Ui, unix_now};
 
-/// Prints a ticket as the only output on stdout. On a terminal, it stands in the command that uses it.
+/// Prints a ticket as the only output on stdout. On a terminal, it prints the full command that uses the ticket.
 pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     let ui = &context.ui;
     let uses = (!args.open).then_some(args.uses.unwrap_or(1));
@@ -62,7 +62,7 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     ui.data(&reply.ticket)
 }
 
-/// The options of the office's recipe, if the ticket allows them.
+/// The `install` options that are recommended for an office, if the ticket allows them.
 fn install_options(request: &InviteRequest) -> &'static str {
     if request.write.iter().any(|cache| cache == "main") {
         " --share-store --push main --packages-only --build-once --size-cap 50GiB"

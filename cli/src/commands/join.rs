@@ -1,4 +1,4 @@
-//! `join`
+//! `join`: makes the node a member of the cluster that a ticket names, and shows how to use its caches.
 
 use attic_node_core::api::cluster::ticket_is_keyless;
 use attic_node_core::api::sharing::KEYLESS_BUILDS;
@@ -76,7 +76,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
         && up.is_first_start()
         && !args.json.json
     {
-        // Nobody has seen the cache that the cluster's has replaced.
+        // The replaced cache was created a moment ago, so the user need not be told about it.
         reply.dropped.clear();
     }
     let shown = match joined {
@@ -143,7 +143,7 @@ async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> 
 }
 
 async fn show_caches(ui: &Ui, client: &Client, mut caches: Vec<JoinedCache>) -> Result<()> {
-    // These lines are pasted as a whole, and would have Nix trust the tenants.
+    // Tenants' caches are left out: the user pastes these lines as a block, which would make Nix trust the tenants.
     for view in client.caches().await? {
         caches.retain(|cache| !(view.tenant && cache.name == view.name));
     }

@@ -1,4 +1,4 @@
-//! `key show | import | rotate | retire`
+//! `key show | import | rotate | retire`: manages the signing keys of a cache.
 
 use attic_node_core::api::{KeyImport, KeyRetire, KeyRotate};
 

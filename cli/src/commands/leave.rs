@@ -1,4 +1,4 @@
-//! `leave`
+//! `leave`: takes the node out of its cluster, and updates the caches in Nix's settings.
 
 use crate::args::cluster::LeaveArgs;
 use crate::context::Context;

@@ -1,4 +1,4 @@
-//! `login`
+//! `login`: stores, lists and removes the addresses and tokens of remote nodes.
 
 use std::path::{self, Path};
 
@@ -60,7 +60,7 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
     Ok(())
 }
 
-/// A node describes itself to strangers too, so only another route shows that the token arrives.
+/// Checks the node and the token. `about` works without a token, so only another route shows that it is accepted.
 async fn check(client: &Client) -> Result<(), ClientError> {
     client.about().await?;
     if client.token_text().is_some()

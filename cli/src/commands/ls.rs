@@ -1,4 +1,4 @@
-//! `ls`
+//! `ls`: lists the paths of a cache, on this node or in the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,14 +74,14 @@ async fn list_all(client: &Client, args: &LsArgs, mut printer: ListingPrinter<'_
     Ok(())
 }
 
-/// For a few paths, asking about each is quicker than having the node read the whole cache.
+/// Gets the lifetimes of `paths`. For a few, one request each is quicker than having the node read the whole cache.
 async fn lifetimes_of(client: &Client, args: &LsArgs, paths: &Paths) -> Result<Lifetimes> {
     if paths.len() > EXPLAINED_MAX {
         return Ok(client.lifetimes(&args.cache).await?);
     }
     let mut lifetimes = Lifetimes::new();
     for hash in paths.keys() {
-        // An older node may not let this caller ask.
+        // Errors are ignored, since an older node may refuse this request to this caller.
         if let Ok(Some(facts)) = client.path_facts(&args.cache, hash).await {
             lifetimes.insert(*hash, facts.lifetime.summary());
         }
@@ -89,7 +89,7 @@ async fn lifetimes_of(client: &Client, args: &LsArgs, paths: &Paths) -> Result<L
     Ok(lifetimes)
 }
 
-/// An older node would pass its own paths off as the cluster's.
+/// Fails if the node is too old for `--cluster`: it would list only its own paths, without saying so.
 async fn require_cluster_listing(client: &Client, args: &LsArgs) -> Result<()> {
     let page = client
         .paths(&args.cache, "?elsewhere=count&limit=1")
@@ -160,7 +160,7 @@ async fn check_named(
     fail_with(errors)
 }
 
-/// The named paths that the cache has, with their closure if that is asked for.
+/// Looks up the named paths that the cache has, and with `--closure` also their closures.
 async fn look_up(client: &Client, args: &LsArgs) -> Result<Paths> {
     let mut seen: BTreeSet<_> = args.paths.iter().map(|path| path.hash).collect();
     let mut found = BTreeMap::new();
@@ -187,5 +187,5 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<Paths> {
 }
 
 const REQUESTS_MAX: usize = 8;
-/// The node may ask members and upstreams about each.
+/// The most paths to query one by one, since the node may query members and upstreams for each.
 const EXPLAINED_MAX: usize = 8;

@@ -1,4 +1,4 @@
-//! `peers`
+//! `peers`: lists the other members of the cluster, with their state, health and traffic.
 
 use std::collections::BTreeSet;
 
@@ -150,7 +150,7 @@ fn health(peer: &PeerView) -> String {
     word.to_owned()
 }
 
-/// As many columns as fit, and below each member what is wrong with it.
+/// Lays out as many columns as fit the screen, and below each member what is wrong with it.
 fn fit(screen: Screen, peers: &[&PeerView]) -> Vec<String> {
     let columns = columns(screen, peers);
     let mut rows = table::lines(table::fitting(&columns, screen.columns)).into_iter();
@@ -175,7 +175,7 @@ fn fit(screen: Screen, peers: &[&PeerView]) -> Vec<String> {
     lines
 }
 
-/// The most telling ones come first.
+/// Builds all columns for a terminal, the most important first.
 fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
     let cells = |cell: fn(&PeerView) -> String| peers.iter().map(move |peer| cell(peer));
     let name_max = screen.columns * 3 / 10;
@@ -301,7 +301,7 @@ fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Scripts read these by position, and the last is free text. So news goes into the note.
+/// Scripts read these columns by position, and the last is free text. So new information must go into NOTE.
 const HEAD: [&str; 13] = [
     "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS", "STRIKES",
     "ADDRESS", "PEER", "NOTE",

@@ -1,4 +1,4 @@
-//! `pin add | rollback | list | rm`
+//! `pin add | rollback | list | rm`: manages pins, the names that protect a path and its closure from removal.
 
 use std::collections::BTreeSet;
 

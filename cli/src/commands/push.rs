@@ -1,4 +1,4 @@
-//! `push`
+//! `push`: selects store paths, has the node plan which of them are missing, uploads those, and reports the result.
 
 use std::sync::Arc;
 
@@ -67,7 +67,8 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
 }
 
-/// Only `exec` sees which derivations Nix builds for it. A failure here comes again with the plan.
+/// Warns if builds for a private cache may be published by the service: only `exec` sees which derivations Nix builds
+/// for it. Errors are ignored here, since the planning reports them.
 async fn warn_of_private_builds(context: &Context, client: &Client, cache: &CacheName) {
     let store_dir = LocalStore::assumed().store_dir;
     if !matches!(is_cache_private(client, cache, &store_dir).await, Ok(true)) {
@@ -94,7 +95,7 @@ struct Push<'a> {
 }
 
 impl Push<'_> {
-    /// `None` if there are no paths.
+    /// Returns `None` if there are no paths.
     async fn plan(&self, closure: Closure) -> Result<Option<Plan>> {
         if closure.paths.is_empty() {
             return Ok(None);
@@ -225,7 +226,7 @@ impl Push<'_> {
         let sends_any = plan.to_send().next().is_some();
         let options = args.send.options(&self.store);
         let mut failed = plan.push(&options, Arc::clone(observer)).await?;
-        // Pushing the same paths again is no new build, and should cost one request.
+        // Inputs are reported only if something was sent: a repeated push is no new build, and should cost one request.
         if sends_any && failed.is_empty() {
             builds
                 .report_inputs(&self.client, &args.cache, &self.store, Inputs::default())

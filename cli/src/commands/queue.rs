@@ -1,4 +1,4 @@
-//! `queue`
+//! `queue run | flush | list`: pushes or lists the paths that Nix's post-build-hook has queued on disk.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,7 @@ pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<()> {
     }
 }
 
-/// Pushes until a signal comes, and then briefly goes on with the builds that it has gathered.
+/// Pushes until a signal arrives, and then briefly tries to push what is still queued.
 async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let signals = Signals::new();
     let queue = open(context, &args.queue)?;
@@ -66,7 +66,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     Ok(())
 }
 
-/// A member that is cut off could pass nothing on, so its machine need not wait.
+/// Makes the last attempt before stopping. A member without peers or bucket skips it, since it could pass nothing on.
 async fn push_last(context: &Context, queue: &Queue, pusher: &mut BatchPusher<'_>) -> Result<()> {
     if !context.names_endpoint()
         && let Ok(status) = context
@@ -122,8 +122,8 @@ fn send_args(queue: &Queue, given: &QueueRunArgs) -> SendArgs {
     args
 }
 
-/// Makes all paths due, as a worker is restarted after a repair. One that cannot start leaves its
-/// `refusal` in the queue, for `status`.
+/// Makes all paths due at once, since a worker is typically restarted after a repair. If the worker cannot start, its
+/// `refusal` is recorded in the queue, for `status`.
 async fn start_over(queue: &Queue, refusal: Option<String>) -> Result<()> {
     let queue = queue.clone();
     spawn_blocking(move || {
@@ -198,13 +198,13 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     Ok(())
 }
 
-/// Only root gets at the service's queue, but must not write among another user's files.
+/// Restarts as the queue's owner: only root can reach the service's queue, but must not write in another user's files.
 fn leave_to_owner(queue: &Queue) -> Result<()> {
     if rustix::process::geteuid().is_root()
         && let Some((user, group)) = queue.owner()?
     {
         let home = queue.dir().parent().unwrap_or(queue.dir());
-        // These may lead to the files of the user who ran sudo.
+        // These variables may point to the files of the user who ran sudo.
         let of_caller = BaseDir::ALL.map(|base| base.variable);
         let is_of_service = service::is_set_up() && queue.dir() == service::queue();
         let unset: &[&str] = if is_of_service { &of_caller } else { &[] };
@@ -254,7 +254,7 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &Pushed) ->
     Ok(())
 }
 
-/// Repeats the filter in force, which another `--exclude` would replace.
+/// Builds a `queue flush` command that excludes `name`. It repeats the current filter, which `--exclude` would replace.
 fn flush_without(name: &str, args: &QueueRunArgs, send: &SendArgs) -> String {
     let mut words = format!("queue flush {}{}", args.cache, args.queue.for_shell());
     if let Some(store) = &send.store {
@@ -301,5 +301,5 @@ fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue> {
     Ok(queue)
 }
 
-/// The node then takes up to ten seconds more to hand the paths over.
+/// The time limit of the last attempt. The node then takes up to ten seconds more to hand the paths over.
 const STOP_MAX: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! `revoke`
+//! `revoke`: permanently removes a member from the cluster, and tells the user what else must be done.
 
 use attic_node_core::api::cluster::{LostPath, LostPaths};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `rm`, `quarantine`
+//! `rm` and `quarantine`: remove paths from a cache. `quarantine` also keeps automatic pushes from restoring them.
 
 use std::collections::BTreeSet;
 
@@ -92,7 +92,7 @@ async fn pushed_by_member(context: &Context, args: &QuarantineArgs) -> Result<Me
     Ok(client.pushes_of(&args.cache, node, since).await?)
 }
 
-/// A thief can lie in a record, so the administrator decides about these.
+/// Lists the paths of doubtful origin. A stolen member can forge its records, so the administrator must decide.
 fn list_doubtful(ui: &Ui, cache: &CacheName, pushes: &MemberPushes) {
     let lists = [
         (
@@ -155,7 +155,7 @@ async fn name_members(context: &Context, label: &str, nodes: &[NodeId]) -> Resul
     Ok(())
 }
 
-/// `token create` trims a subject, which older nodes did not.
+/// Finds a subject's pushes, under both spellings: `token create` trims a subject, but older nodes did not.
 async fn pushed_by(context: &Context, cache: &CacheName, subject: &str) -> Result<PushedByReply> {
     let client = context.client()?;
     let mut pushed = client.pushed_by(cache, subject).await?;

@@ -1,4 +1,4 @@
-//! `s3 check`, `s3 gc`, `s3 adopt`
+//! `s3 check | gc | adopt`: tests the cluster's bucket, collects its garbage, or moves to another bucket.
 
 use attic_node_core::api::bucket::{BucketCheck, BucketCheckStep, CollectRequest};
 

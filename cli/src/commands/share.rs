@@ -1,4 +1,4 @@
-//! `share`
+//! `share on | off | pause | resume | status`: controls whether members may fetch from this machine's Nix store.
 
 use attic_node_core::api::diagnosis::StoreOffer;
 use attic_node_core::api::sharing::{MissingReference, ShareChange, ShareState};

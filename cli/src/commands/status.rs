@@ -1,4 +1,4 @@
-//! `status`
+//! `status`: shows the node's health and activity, once or every two seconds.
 
 use tokio::time::sleep;
 
@@ -22,7 +22,7 @@ pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
     }
 }
 
-/// Returns the snapshot, for the next one to build on.
+/// Prints a snapshot. Returns it, so that the next one can reuse parts of it.
 async fn show_taken(
     context: &Context,
     args: StatusArgs,
@@ -40,7 +40,7 @@ async fn show_taken(
             }
             Ok(Some(snapshot))
         }
-        // A node without a socket for guests tells them only its health.
+        // A node without a socket for guests tells a guest only its health.
         Err(CliError::Client(error))
             if error.status() == Some(403) && !context.names_endpoint() =>
         {
@@ -60,7 +60,7 @@ async fn show_taken(
     }
 }
 
-/// Goes on while the node is down.
+/// Prints the status repeatedly, and keeps going while the node is down.
 async fn watch(context: &Context, args: StatusArgs) -> Result<()> {
     let ui = &context.ui;
     let mut before = None;

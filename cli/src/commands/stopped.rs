@@ -1,4 +1,4 @@
-//! `stopped`, which systemd runs as root whenever the node's port is closed.
+//! `stopped`: clears the node's entries from Nix's narinfo cache. systemd runs it as root when the node's port closes.
 
 use crate::context::{Context, endpoint_at};
 use crate::machine::conf::SystemConf;
@@ -9,7 +9,7 @@ pub(super) fn run(context: &Context) {
     let config = context.of_service().and_then(|service| service.config());
     let endpoint = config.and_then(|config| endpoint_at(config.http.listen));
     let mut nodes: Vec<_> = endpoint.iter().map(ToString::to_string).collect();
-    // The configuration may be the reason why the node is down.
+    // Also take the URLs from nix.conf, since an invalid configuration may be the reason why the node is down.
     if let SystemConf::File(file) = SystemConf::find() {
         for (_, url) in file.read().caches() {
             nodes.push(node_url(&url).to_owned());

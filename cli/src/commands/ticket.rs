@@ -1,4 +1,4 @@
-//! `ticket list | revoke`
+//! `ticket list | revoke`: lists the valid tickets for joining the cluster, and withdraws them.
 
 use attic_node_core::api::NodeId;
 use attic_node_core::api::tickets::{TicketRevoke, TicketView, Unheeding, ticket_id};

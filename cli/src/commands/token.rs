@@ -1,4 +1,4 @@
-//! `token create | inspect | list | revoke`
+//! `token create | exchange | inspect | list | revoke`: manages the access tokens of clients.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -114,7 +114,7 @@ async fn list(context: &Context, json: bool) -> Result<()> {
     Ok(())
 }
 
-/// Also revokes what is not listed, as other nodes and identity providers issue tokens too.
+/// Also revokes tokens that this node does not list, since other nodes and identity providers issue tokens too.
 async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
@@ -149,7 +149,7 @@ async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
     Ok(())
 }
 
-/// Older nodes kept the white space around a subject, such as the CR from a file.
+/// The listed spellings of `subject`. Older nodes kept the white space around it, such as the CR from a file.
 fn listed_spellings(subject: &str, tokens: &[TokenView]) -> BTreeSet<String> {
     let subjects = tokens.iter().map(|token| &token.subject);
     let same = subjects.filter(|listed| listed.trim() == subject.trim());

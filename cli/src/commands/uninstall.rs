@@ -1,4 +1,4 @@
-//! `uninstall`
+//! `uninstall`: undoes `install`. It restores Nix's settings, leaves the cluster, and removes the service.
 
 use attic_node_core::api::{ClusterView, ErrorKind};
 
@@ -28,7 +28,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         confirm(&service, args).await?;
     }
     let filter = push_filter();
-    // Nix stops asking the node before the node stops answering.
+    // Restore Nix's settings first, so that Nix stops using the node before the node stops.
     match clear_nix(&service, changes, scope.clone()).await {
         Err(CliError::LeftToOwner(rest)) => {
             return Err(CliError::LeftToOwner(format!(
@@ -111,7 +111,7 @@ async fn clear_nix(service: &Context, changes: Changes<'_>, scope: Scope) -> Res
     let mut wanted = present.clone();
     wanted.clear_nix();
     let mut urls = present.urls_missing_in(&wanted);
-    // An earlier run may have ended between the lines and the token.
+    // An earlier run may have been interrupted after it removed the lines, and before it removed the token.
     urls.extend(
         service
             .own_endpoint()

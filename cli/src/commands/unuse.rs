@@ -1,4 +1,4 @@
-//! `unuse`
+//! `unuse`: undoes `use`, so that Nix no longer substitutes from a cache.
 
 use std::path::Path;
 
@@ -74,7 +74,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     Ok(())
 }
 
-/// The one of a user's `urls` that is meant, if there is any.
+/// Picks the one of the user's `urls` that the command means, if there is any.
 fn choose(
     cache: &CacheName,
     urls: Vec<String>,
@@ -107,7 +107,7 @@ fn generated_advice(cache: &CacheName) -> String {
     }
 }
 
-/// Asks Nix whether it still substitutes from one of `urls`.
+/// Prints, and returns, whether Nix still substitutes from one of `urls`.
 fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: bool) -> bool {
     let path = path.display();
     let settings = match Settings::of_user() {

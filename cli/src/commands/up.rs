@@ -1,4 +1,4 @@
-//! `up`
+//! `up`: runs a node in the foreground.
 
 use crate::args::UpArgs;
 use crate::context::Context;

@@ -1,4 +1,4 @@
-//! `use`
+//! `use`: makes the local Nix substitute from a cache, and checks that it does.
 
 use std::path::{Path, PathBuf};
 
@@ -102,7 +102,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     }
     let mut fetches = None;
     if !args.dry_run {
-        // Nix takes the refusal of an old token for a miss, and remembers that.
+        // Nix takes the refusal of an old token for a miss and caches it, so its cached misses are cleared.
         let has_forgotten = narinfo_cache::forget(&[node_url(&substituter.url).to_owned()]);
         fetches = check_effect(ui, &args.cache, &substituter, &path).await?;
         if fetches != Some(false) {
@@ -125,7 +125,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     Ok(())
 }
 
-/// Has Nix fetch a test path, and prints the outcome. Returns whether nothing speaks against the cache.
+/// Has Nix fetch a test path, and prints the outcome. Returns false only if the fetch has failed.
 async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> bool {
     match doctor::try_alone(client, cache).await {
         Trial::Fetched => show_success(ui, &cache.name, conf),
@@ -160,7 +160,7 @@ fn note_misses(ui: &Ui, cache: &CacheName, has_forgotten: bool) {
     }
 }
 
-/// The printed lines hold no secret, so they are not enough for a private cache.
+/// Explains that a private cache also needs a token, which the printed lines do not contain.
 fn note_token(ui: &Ui, cache: &CacheName, url: &str) {
     let host = host_of(url).unwrap_or_default();
     ui.note(format_args!(
@@ -172,11 +172,11 @@ fn note_token(ui: &Ui, cache: &CacheName, url: &str) {
     ));
 }
 
-/// Where the lines of a cache go.
+/// The nix.conf that gets the lines of a cache, or that has them already.
 enum LinesTarget {
     AddTo(Scope),
-    /// The system has them in this file. A user's copy would stay after a rotation, and make the
-    /// daemon warn of an untrusted user.
+    /// The system's nix.conf at this path has them. A copy in the user's file would stay after a key rotation, and make
+    /// the daemon warn of an untrusted user.
     IsIn(PathBuf),
 }
 
@@ -218,7 +218,7 @@ async fn add(
     if scope.conf_file().is_some() {
         wanted.use_cache(&cache.name, substituter);
         wanted.has_current_defaults = true;
-        // Under the lock, so that these keys are not older than the follower's.
+        // The keys are read under the lock, so that they are not older than those that `follow` has written.
         if let Ok(about) = client.about().await {
             NodeCaches::of(client.endpoint(), &about).correct(&mut wanted, is_abandoned);
         }

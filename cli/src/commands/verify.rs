@@ -1,4 +1,4 @@
-//! `verify`
+//! `verify`: reads all stored data and checks its hashes, and optionally repairs the damage.
 
 use attic_node_core::api::{VerifyReply, VerifyRequest};
 use attic_node_core::config::Config;

@@ -1,4 +1,4 @@
-//! `watch-store`
+//! `watch-store`: watches the local Nix store's directory, and pushes new paths in batches as they become valid.
 
 use std::future::pending;
 use std::io;
@@ -26,8 +26,7 @@ use crate::unattended::watch::{Change, DirWatch, Events, Rescan, unlocked_path};
 
 mod heartbeat;
 
-/// Pushes new paths until a signal comes, and then those that still wait. A second signal ends it
-/// at once.
+/// Pushes new paths until a signal arrives, and then those that still wait. A second signal ends it at once.
 pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let ui = &context.ui;
     let mut signals = Signals::new();
@@ -100,7 +99,7 @@ async fn push_all(
     flush(pusher, new_paths).await
 }
 
-/// Tries each path that has become valid until now once more.
+/// Makes one last attempt to push each path that has become valid so far.
 async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPaths) -> Result<()> {
     while let Some(events) = new_paths.watch.try_next().transpose() {
         new_paths.note(events)?;
@@ -130,9 +129,9 @@ struct NewPaths {
     watch: DirWatch,
     watched_since: u64,
     backlog: Backlog,
-    /// Whether a signal has come.
+    /// Whether a signal has arrived.
     stopped: watch::Receiver<bool>,
-    /// The paths in flight.
+    /// The batch that is being pushed.
     in_flight: Batch,
     /// Paths whose last attempt, after the signal, has failed.
     given_up: Backlog,
@@ -142,7 +141,7 @@ struct NewPaths {
     missed_since: Option<u64>,
     /// The running scan for missed paths.
     rescan: Option<Rescan>,
-    /// The metrics writer, if enabled.
+    /// The writer of `--metrics-file`, if that option is given.
     heartbeat: Option<Heartbeat>,
 }
 
@@ -260,7 +259,7 @@ impl NewPaths {
         self.missed_since = self.missed_since.into_iter().chain(since).min();
     }
 
-    /// Scans for missed paths while the backlog has room.
+    /// Scans the store for missed paths while the backlog is less than half full.
     async fn rescan(&mut self) -> Result<()> {
         while self.backlog.len() < WAITING_MAX / 2 {
             let rescan = match (self.rescan.take(), self.missed_since) {
@@ -304,5 +303,5 @@ const NOT_LOCAL: &str =
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// Maximum duration of a burst.
 const BURST_MAX: Duration = Duration::from_secs(10);
-/// Backlog limit, about 10 MiB. Further paths are found by scanning the store once there is room.
+/// Backlog limit, about 10 MiB. Further paths are found by scanning the store once the backlog has shrunk.
 const WAITING_MAX: usize = 50_000;

@@ -1,4 +1,4 @@
-//! Directs a command to the node of a login.
+//! Points a command's [`Context`] at the remote node of a stored login, as `NAME:CACHE` or a default login selects.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -72,7 +72,7 @@ impl Context {
         logins.default.or(logins.logins.into_keys().next())
     }
 
-    /// Below sudo, the invoking user's logins count where root has none of that name.
+    /// Finds the directory that has the login. Under sudo, the invoking user's counts if root has none of that name.
     fn dir_with_login(&self, name: &LoginName) -> Result<PathBuf> {
         let own = self.logins_dir()?;
         for dir in [own.clone()].into_iter().chain(self.sources.config_dir()) {
@@ -83,7 +83,7 @@ impl Context {
         Ok(sudo_user().and_then(|user| dir_of(&user)).unwrap_or(own))
     }
 
-    /// A hook or a service has no HOME, so the account's entry counts there.
+    /// The directory of the user's logins. A hook or a service has no HOME, so the account's home is used then.
     pub(crate) fn logins_dir(&self) -> Result<PathBuf> {
         let unknown = "neither XDG_CONFIG_HOME nor HOME says where your logins are: set one to an absolute path";
         self.logins_dir
@@ -103,7 +103,7 @@ impl Context {
         Ok(())
     }
 
-    /// This context with its login as it is stored now. One that is gone or damaged stays in use.
+    /// This context with its login as it is stored now. If that is gone or damaged, the old login stays in use.
     pub(super) fn with_current_login(&self) -> Context {
         let mut current = self.clone();
         if let Some(StoredLogin { dir, name, ca_file }) = &self.stored_login

@@ -1,4 +1,4 @@
-//! Finds the words with which this user, and root, reach the node of a command again.
+//! Works out the program name and options that a command in a hint needs to reach the same node, as user or as root.
 
 use std::env;
 use std::ffi::OsStr;
@@ -73,7 +73,7 @@ fn is_variable(name: &str, value: Option<impl AsRef<OsStr>>) -> bool {
     env::var_os(name).as_deref() == value.as_ref().map(AsRef::as_ref)
 }
 
-/// Empty in a shell of root, whose machine may lack sudo.
+/// The `sudo` prefix for a hint. It is empty in root's own shell, since that machine may not have sudo.
 fn sudo_with_token() -> String {
     if geteuid().is_root() && sudo_user().is_none() {
         String::new()
@@ -84,7 +84,7 @@ fn sudo_with_token() -> String {
     }
 }
 
-/// sudo replaces the user's `PATH`.
+/// The name by which root can run this program. It may be a full path, since sudo replaces the user's `PATH`.
 fn program_for_root() -> String {
     match env::current_exe() {
         Ok(program) if !program.starts_with("/usr/bin") => quote_path(&program),

@@ -1,4 +1,4 @@
-//! Checks that Nix calls the build hook, and that members can wait for this machine.
+//! Checks for `build-once`: that Nix calls the build hook, and that members can wait for this machine's builds.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use crate::machine::{build_hook, service};
 use crate::nix::effect::Settings;
 use crate::nix::program::{QUERY_TIMEOUT, nix_command, run_within};
 
-/// The problem that shows in Nix's settings, as after an upgrade to a version that ignores them.
+/// Checks Nix's settings for the hook: its script may be missing, or an upgraded Nix may ignore the setting.
 pub(crate) fn misconfigured() -> Option<Problem> {
     let script = build_hook::script_in_use()?;
     if !Path::new(&script).exists() {
@@ -31,7 +31,7 @@ pub(crate) fn misconfigured() -> Option<Problem> {
     is_ignored.then(|| Error.of(NOT_CALLED, "it ignores that line of nix.conf", remedy()))
 }
 
-/// Has the daemon try a derivation that no machine can build, and which the hook remarks on.
+/// Has the daemon try a derivation that no machine can build, and for which the hook prints a known message.
 pub(crate) fn check_hook() -> Result<(), Problem> {
     misconfigured().map_or(Ok(()), Err)?;
     let derivation = format!(
@@ -58,7 +58,7 @@ pub(crate) fn check_hook() -> Result<(), Problem> {
     Err(Error.of(NOT_CALLED, detail, remedy()))
 }
 
-/// The problem if this machine waits for the builds of others, and nobody for its own.
+/// Returns a notice if this machine waits for the builds of others, but neither shares nor pushes its own.
 pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
     let offer = viewer.sharing().await.ok()?.offer;
     let is_on = !matches!(offer.state, ShareState::Undecided | ShareState::Off);

@@ -1,4 +1,4 @@
-//! Tells what the cache's records say about a path that Nix may have built.
+//! The lines of `doctor PATH` about a path's history: who pushed it, who stores it, and whether it was removed.
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::diagnosis::Served;
@@ -36,7 +36,7 @@ pub(super) async fn keeping(
         let Ok(Some(mut facts)) = viewer.path_facts(name, path.hash()).await else {
             continue;
         };
-        // The names of somebody else's machines would mean nothing to a tenant.
+        // The names of somebody else's machines would mean nothing to a user of a login.
         let holders = &mut facts.copies.holders;
         if viewer.is_of_login() && !holders.is_empty() {
             *holders = vec![count(holders.len() as u64, "other member")];
@@ -65,7 +65,7 @@ pub(super) fn pushed_here_first(path: &StorePath) -> Problem {
     )
 }
 
-/// An older node does not tell whether the path has `expired`.
+/// `expired` is `None` if the node is too old to tell expiry from removal.
 pub(super) fn removed(what: &str, expired: Option<bool>) -> Problem {
     let (cause, remedy) = match expired {
         Some(true) => ("it has expired", "Push it again. Pin it to prevent this."),
@@ -89,7 +89,7 @@ pub(super) fn quarantined(path: &StorePath) -> Problem {
     )
 }
 
-/// The paths of the same name that others may take for this one. An older node lists none.
+/// Lists the cached paths with the same name, which a user may mistake for this one. An older node lists none.
 pub(super) async fn namesakes(
     viewer: &Client,
     caches: &[&CacheView],

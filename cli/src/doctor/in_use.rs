@@ -1,4 +1,4 @@
-//! Says whether Nix heeds the lines of a cache, and what to do if not.
+//! Checks whether the lines for a cache in a nix.conf take effect, and prints what to do if they do not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -58,8 +58,8 @@ pub(crate) fn show_success(ui: &Ui, cache: &CacheName, path: &Path) {
     }
 }
 
-/// Returns whether Nix uses a cache listed in the `nix.conf` at `path`. Prints the cause and a
-/// remedy if not. `None` if Nix cannot be asked.
+/// Returns whether Nix uses a cache listed in the `nix.conf` at `path`, and prints the cause and a hint if not. Returns
+/// `None` if Nix cannot be queried.
 pub(crate) async fn check_effect(
     ui: &Ui,
     cache: &CacheName,
@@ -144,7 +144,7 @@ fn for_all_users(ui: &Ui, cache: &CacheName) -> String {
     }
 }
 
-/// The command with which root has all users' Nix use the cache.
+/// The command with which root makes Nix use the cache for all users.
 pub(crate) fn use_for_all(ui: &Ui, cache: &CacheName) -> String {
     ui.command(format_args!("use {cache} --system"))
 }

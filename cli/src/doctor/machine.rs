@@ -1,4 +1,4 @@
-//! Checks of this machine: proxy variables, room in the Nix store, and the set-up of the service.
+//! The checks of `doctor` for this machine: proxy variables, free space in the Nix store, and the service's setup.
 
 use std::env;
 
@@ -12,7 +12,7 @@ use crate::machine::data::other_nodes;
 use crate::machine::unit::push_filter;
 use crate::machine::{daemon, proxy, service};
 
-/// Nix downloads with curl, which sends even requests for localhost to a proxy.
+/// Checks that no proxy is set for the node: Nix downloads with curl, which uses it even for localhost.
 pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
     let host = endpoint.host()?;
     if !endpoint.is_loopback() {

@@ -1,4 +1,4 @@
-//! Checks of this machine's Nix: its version, its settings, and a real substitution.
+//! The checks of `doctor` for this machine's Nix: its version, its settings, and a real substitution.
 
 use std::fs::File;
 use std::io::Read;
@@ -33,7 +33,7 @@ pub(super) fn examine<'a>(
                 "Install Nix, or put it on PATH.",
             )];
         }
-        // A Nix that old lacks the command.
+        // A Nix that is too old does not have the command that prints its settings.
         Err(_) if !problems.is_empty() => return problems,
         Err(error) => {
             let title = "Nix cannot read its settings";
@@ -48,7 +48,7 @@ pub(super) fn examine<'a>(
                 problems.push(Error.of(title, error.to_string(), "Restart nix-daemon."));
                 break;
             }
-            // The substitution that follows shows other errors, with their remedy.
+            // Other errors are ignored: the substitution that follows shows them, with a hint.
             problem => problems.extend(problem.ok().flatten()),
         }
     }
@@ -56,12 +56,12 @@ pub(super) fn examine<'a>(
     problems
 }
 
-/// Nix fails every build whose hook it cannot run.
+/// Checks that Nix can run its configured hooks, since it fails every build otherwise.
 pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
     let mut problems = Vec::new();
     for setting in ["pre-build-hook", hook::SETTING, build_hook::SETTING] {
         let value = settings.get(setting).unwrap_or_default();
-        // Only the build hook takes arguments, and attic-node's own has a check with its remedy.
+        // Only the build hook takes arguments. attic-node's own is checked in `build_once`, with a better hint.
         let program = match setting {
             build_hook::SETTING if build_hook::script_in_use().is_some() => continue,
             build_hook::SETTING => value.split(' ').next().unwrap_or(value),
@@ -86,7 +86,7 @@ pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
     problems
 }
 
-/// `None` also if this user cannot tell. A bare name depends on the daemon's `PATH`.
+/// Why `program` cannot run; `None` if it can, or if this user cannot tell, as for a name on the daemon's `PATH`.
 fn why_unusable(program: &Path) -> Option<&'static str> {
     let is_missing =
         |file: &Path| file.is_absolute() && file.try_exists().is_ok_and(|exists| !exists);
@@ -235,7 +235,7 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
     Err(Error.of(title, detail, remedy))
 }
 
-/// The remedy if Nix lacks the URL or the key of a cache.
+/// The hint for a Nix that does not have the URL or the key of a cache.
 pub(super) fn put_in_force(cache: &CacheView, substituter: &Substituter) -> String {
     match overrides::edits(substituter) {
         Some(edits) => format!("A later line replaces the cache's settings: change {edits}."),
@@ -265,7 +265,7 @@ fn set_up(cache: &CacheView) -> String {
     }
 }
 
-/// The start of the title of [`distrust`]'s error.
+/// The start of the title of [`check_key_trusted`]'s error.
 pub(super) const DISTRUST: &str = "Nix does not trust the key of";
 const STALE: &str = "The Nix daemon was not restarted after its nix.conf changed";
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_secs(45);

@@ -1,11 +1,11 @@
-//! Finds the lines that take a cache out of Nix's lists again, as `attic use` and `cachix use` leave
-//! them in a user's nix.conf.
+//! Finds nix.conf lines that replace Nix's list of substituters or keys, and so cancel an earlier line for a cache.
+//! `attic use` and `cachix use` leave such lines in a user's nix.conf.
 
 use attic_node_core::nix_conf::{Assignment, assignments};
 
 use crate::nix_conf::{Substituter, is_same_cache};
 
-/// The edits after which Nix has the cache's URL and key; `None` if no line takes them out.
+/// Describes the edits that restore the cache's URL and key; `None` if no line overrides them.
 pub(super) fn edits(substituter: &Substituter) -> Option<String> {
     let mut lines = dropping(URL_SETTINGS, |url| is_same_cache(url, &substituter.url));
     if let Some(current) = substituter.public_keys.first() {
@@ -18,12 +18,12 @@ pub(super) fn edits(substituter: &Substituter) -> Option<String> {
     (!edits.is_empty()).then(|| edits.join(", and "))
 }
 
-/// Whether a line takes such a substituter out.
+/// Whether a later line overrides a substituter URL that satisfies `is_match`.
 pub(super) fn drops_url(is_wanted: impl Fn(&str) -> bool) -> bool {
     !dropping(URL_SETTINGS, is_wanted).is_empty()
 }
 
-/// The lines that replace a list after the last one that has a wanted word.
+/// The lines that replace the list `names`, after the last line that has a matching word.
 fn dropping(names: &[&str], is_wanted: impl Fn(&str) -> bool) -> Vec<Assignment> {
     let lines = assignments(names);
     let Some(last) = lines

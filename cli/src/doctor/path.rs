@@ -1,4 +1,4 @@
-//! Finds out why Nix builds a path instead of fetching it.
+//! `doctor PATH`: finds out why Nix would build a path instead of fetching it from the node.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,7 +30,7 @@ use crate::nix::{Extent, LocalPath, LocalStore};
 use crate::path_filter::{explain, explain_no_package};
 use crate::show::own_builds;
 
-/// The node as Nix sees it, and as this user may question it.
+/// Explains one requested path. `client` reaches the node as Nix does; `viewer` makes this user's diagnostic requests.
 pub(crate) struct Search<'a> {
     pub(crate) shell: &'a Shell,
     pub(crate) client: &'a Client,
@@ -41,17 +41,17 @@ pub(crate) struct Search<'a> {
     pub(crate) settings: Option<&'a Settings>,
 }
 
-/// A path, or a derivation with the outputs that Nix wants of it.
+/// A path, or a derivation with the outputs that are requested of it.
 pub(crate) struct Wanted {
     pub(crate) path: StorePath,
-    /// As [`LocalStore::outputs_named`] takes them.
+    /// Output names, as [`LocalStore::outputs_named`] takes them.
     pub(crate) outputs: Vec<String>,
-    /// The flake output that it was named by.
+    /// The flake output that the user named, if any.
     pub(crate) flake: Option<String>,
 }
 
 impl Wanted {
-    /// The wanted outputs of a derivation, or else the path itself.
+    /// The requested outputs of a derivation, or else the path itself.
     fn paths(&self) -> Result<Vec<StorePath>> {
         let Wanted { path, outputs, .. } = self;
         if !is_derivation(path) {
@@ -67,13 +67,13 @@ impl Wanted {
 }
 
 impl<'a> Search<'a> {
-    /// The facts and problems of all wanted paths.
+    /// Returns the findings and the problems for all paths that `requested` stands for.
     pub(crate) async fn explain_all(&self, wanted: &Wanted) -> Result<(Vec<String>, Vec<Problem>)> {
         let paths = wanted.paths()?;
         let mut needs = Needs::default();
         let mut facts = Vec::new();
         let mut problems = Vec::new();
-        // First, since the checks read the paths, which renews them and may copy them here.
+        // This comes first, since the other checks read the paths, which renews them and may copy them here.
         let mut keeping = Vec::new();
         for path in &paths {
             keeping.extend(history::keeping(self.viewer, self.caches, path).await);
@@ -86,7 +86,7 @@ impl<'a> Search<'a> {
             }
             facts.extend(more_facts);
         }
-        // Nix would miss the sources that the derivation supplies.
+        // Nix's dry run on the outputs would report as missing the sources that the derivation supplies.
         let supplies_sources = is_derivation(&wanted.path)
             && problems
                 .iter()
@@ -117,7 +117,7 @@ impl<'a> Search<'a> {
         Ok((facts, problems))
     }
 
-    /// For a path here that colleagues cannot get whole while this machine and other laptops are off.
+    /// Reports a local path whose closure colleagues cannot get while this machine and other laptops are off.
     async fn only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
         if !is_here(path) || !self.client.is_of_machine() {
             return None;
@@ -143,7 +143,7 @@ impl<'a> Search<'a> {
         None
     }
 
-    /// The outputs that were not asked for, and that Nix would have to build.
+    /// Reports the outputs that were not requested, and that Nix would have to build.
     async fn other_outputs(
         &self,
         derivation: &StorePath,
@@ -165,7 +165,7 @@ impl<'a> Search<'a> {
         Ok((!missing.is_empty()).then(|| Notice.of(title, missing.join(", "), remedy)))
     }
 
-    /// Where the path is and who pushed it, if the node serves it; and all that keeps it from coming.
+    /// Returns where the path is and who pushed it, if the node serves it, and all that keeps Nix from fetching it.
     /// `subject` is the path or its derivation.
     async fn explain(
         &self,
@@ -274,7 +274,7 @@ impl<'a> Search<'a> {
         Ok((facts, problems))
     }
 
-    /// Nix records such an environment in a moment, so only its tools must come from a cache.
+    /// Explains a development shell. Nix builds one in a moment, so only its tools must come from a cache.
     async fn explain_shell(
         &self,
         path: &StorePath,
@@ -293,7 +293,7 @@ impl<'a> Search<'a> {
         ))
     }
 
-    /// The first cache that serves the path, or else what each knows of it.
+    /// Returns the first cache that serves the path, or else each cache's diagnosis of it.
     async fn find(
         &self,
         path: &StorePath,
@@ -301,7 +301,7 @@ impl<'a> Search<'a> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
-                // Without a right, a public cache still says whether it has the path, but renews it.
+                // A user without rights can still read a public cache's narinfo, but that renews the path.
                 Err(error)
                     if !self.dry_run
                         && (error.is(ErrorKind::Forbidden)
@@ -351,7 +351,7 @@ impl<'a> Search<'a> {
         self.caches.get(place).copied()
     }
 
-    /// The node does not tell a guest what an unshared store has, but a guest is on that machine.
+    /// Whether the user is a guest and sharing is not on. The node then does not say what its store has.
     async fn is_guest_of_unshared_store(&self) -> bool {
         !self.is_admin
             && self
@@ -380,7 +380,7 @@ impl<'a> Search<'a> {
         ))
     }
 
-    /// A notice if `--packages-only` keeps a build on this machine, which is what its owner has asked for.
+    /// A notice if `--packages-only` keeps a build on this machine, as its operator intends.
     fn stays_here(
         &self,
         path: &StorePath,
@@ -390,7 +390,7 @@ impl<'a> Search<'a> {
         let packages_only = push_filter().packages_only
             || (self.client.is_of_machine()
                 && diagnoses.iter().any(|diagnosis| diagnosis.packages_only));
-        // A build that the cache has had did not stay, since a package or a push by hand has sent it.
+        // If the cache once had the path, it did leave this machine: with a package, or in a manual push.
         let was_sent = diagnoses.iter().any(|diagnosis| diagnosis.removed);
         if !packages_only || was_sent || !is_here(path) {
             return Ok(None);
@@ -439,7 +439,7 @@ impl<'a> Search<'a> {
             if upstream.signer(info, &closure.store_dir).is_some() {
                 place = Availability::Upstream;
             } else if let Some(cache) = cache
-                // Only the place of a match decides about other paths.
+                // Only the availability of a path that the filter matches can affect other paths.
                 && filter.find_match(info).is_some()
             {
                 let diagnosis = self.viewer.diagnosis(&cache.name, info.path.hash()).await?;
@@ -456,7 +456,7 @@ impl<'a> Search<'a> {
         Ok(Some(Error.of(title, why, remedy)))
     }
 
-    /// Why this machine does not offer `what`, although its owner has turned sharing on.
+    /// Why this machine does not offer `what`, although its operator has turned sharing on.
     async fn not_offered_now(&self, what: &str, diagnoses: &[Diagnosis]) -> Option<Problem> {
         let is_withheld = diagnoses.iter().any(|diagnosis| {
             matches!(
@@ -487,7 +487,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The cause and its remedy, on a machine that shares its builds.
+    /// Returns why a build is not offered by a machine that shares its builds, and a hint.
     fn why_build_is_withheld(&self, cannot_sign: Option<String>) -> (String, String) {
         let push = "Push it with `attic-node push CACHE PATH`.".to_owned();
         if let Some(why) = cannot_sign {
@@ -546,7 +546,7 @@ impl<'a> Search<'a> {
         Some(Error.of(title, signers.join(", "), remedy))
     }
 
-    /// Nix substitutes a path only if it can get all of its closure.
+    /// Checks the references in `todo` and their closures: Nix substitutes a path only if it can get all of them.
     async fn missing_references(
         &self,
         root: &StorePath,
@@ -557,7 +557,7 @@ impl<'a> Search<'a> {
         let mut problems = Vec::new();
         let mut elsewhere = Vec::new();
         let mut sources = Vec::new();
-        // On the machine that has built it, the question is what the others get.
+        // On the machine that built `root`, all references are checked, since other machines need them all.
         let is_needed = |path: &StorePath| is_here(root) || !is_here(path);
         while let Some(path) = todo.pop() {
             if !seen.insert(path.clone()) || !is_needed(&path) {
@@ -634,7 +634,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// For a container that shares its host's network.
+/// The problem of a container that shares its host's network, and that the node mistakes for the host.
 fn kept_from_this_client(path: &StorePath) -> Problem {
     let title = format!(
         "The node has {} in its own Nix store, but does not serve it here",
@@ -673,14 +673,14 @@ fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     problems
 }
 
-/// The reasons why `what` does not come, although some machine has it or had it.
+/// The reasons why `what` cannot be fetched, although some machine has it or had it.
 fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     let mut problems = withheld_here(what, diagnoses);
     for diagnosis in diagnoses {
         let mut found = Vec::new();
         for (member, offer) in &diagnosis.stores {
             found.extend(match offer {
-                // That says nothing about the path.
+                // A store that is not shared reveals nothing about the path.
                 StoreOffer::NotShared => None,
                 StoreOffer::Offered(keys) => {
                     let title =
@@ -745,7 +745,7 @@ fn is_offered_by(member: &str, diagnoses: &[Diagnosis]) -> bool {
     stores.any(|(name, offer)| name == member && matches!(offer, StoreOffer::Offered(_)))
 }
 
-/// Why a Nix store does not offer a path that it has, and the remedy.
+/// Why a Nix store does not offer a path that it has, and a hint.
 pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)> {
     Some(match offer {
         StoreOffer::Absent | StoreOffer::Offered(_) => return None,

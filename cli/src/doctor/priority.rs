@@ -1,4 +1,4 @@
-//! Finds the substituters that Nix asks before the node, because of a `?priority=` in its settings.
+//! Finds the substituters that Nix queries before the node, because of a `?priority=` in its settings.
 
 use attic_node_core::api::insight::Severity::Warning;
 use attic_node_core::api::insight::{About, Problem};
@@ -9,7 +9,7 @@ use reqwest::Url;
 
 use crate::client::Endpoint;
 
-/// Nix asks in the order of priority, the lowest first, and then in that of `urls`.
+/// Warns of each such substituter. Nix queries by priority, the lowest first, and then in the order of `urls`.
 pub(super) fn asked_first(urls: &[&str], endpoint: &Endpoint, about: &About) -> Vec<Problem> {
     let own = urls.iter().enumerate().filter_map(|(place, url)| {
         let mut caches = about.caches.iter().map(|cache| &cache.view);
@@ -56,7 +56,7 @@ fn priority_in(url: &str) -> Option<i32> {
     config::priority_in(&Url::parse(url).ok()?)
 }
 
-/// A cache on this machine is nearer than any member.
+/// Whether the cache is on another machine. A local one is nearer than any member, and may come first.
 fn is_remote(url: &str) -> bool {
     Url::parse(url).is_ok_and(|url| {
         !matches!(
@@ -73,5 +73,5 @@ fn line_of(url: &str) -> String {
     line.map_or_else(|| "nix.conf".to_owned(), |line| line.place)
 }
 
-/// That of cache.nixos.org, assumed for all.
+/// The priority of cache.nixos.org, which is assumed for any URL without `?priority=`.
 const USUAL_PRIORITY: i32 = 40;

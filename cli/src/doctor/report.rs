@@ -1,4 +1,4 @@
-//! The checks of `doctor`, with which `install` also ends.
+//! Runs the checks of `doctor`, and collects and prints their results. `install` ends with the same report.
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::advice::{Place, Shell};
@@ -28,12 +28,12 @@ pub(crate) struct Report {
     is_for_tenant: bool,
     pub(crate) passed: Vec<String>,
     problems: Vec<Problem>,
-    /// Unknown if the node does not answer, or is of an older version.
+    /// `None` if the node does not respond, or is of an older version.
     in_cluster: Option<bool>,
 }
 
 impl Report {
-    /// Without a name, checks the caches that Nix is set to use, or else all.
+    /// Checks the node and the cache `name`. Without a name, checks the caches that Nix is set to use, or else all.
     pub(crate) async fn make(
         shell: &Shell,
         client: &Client,
@@ -110,7 +110,7 @@ impl Report {
         report
     }
 
-    /// Checks the node and Nix's settings, and then looks for each path that is wanted.
+    /// Checks the node and Nix's settings, and then explains each requested path.
     pub(crate) async fn of_paths(
         shell: &Shell,
         client: &Client,
@@ -166,7 +166,7 @@ impl Report {
         Ok(report)
     }
 
-    /// A node that hangs is not asked again.
+    /// Checks that members get this machine's builds, if it has the build hook. Skipped if the node has not responded.
     pub(crate) async fn check_publishing(&mut self, viewer: &Client) {
         if !self.passed.is_empty() && viewer.is_of_machine() && build_hook::is_on() {
             self.problems.extend(build_once::unpublished(viewer).await);

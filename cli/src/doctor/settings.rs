@@ -1,4 +1,4 @@
-//! Compares the lines that this program has written with those that it would write now.
+//! Checks that the nix.conf lines that this program has written are still those that it would write now.
 
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::Warning;
@@ -9,7 +9,7 @@ use crate::machine::conf::{FOLLOWED_FILE, Scope};
 use crate::machine::step::Step;
 use crate::machine::{home, outdated, service};
 
-/// One problem for each file whose plan is not empty, with the command that applies it.
+/// Returns one problem for each file that would change, with the command that updates it.
 pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
     let mut scopes = vec![Scope::Included(FOLLOWED_FILE.into()), Scope::of_system()];
     scopes.extend(home::nix_conf().map(Scope::User));
@@ -39,7 +39,7 @@ pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
     problems
 }
 
-/// Keys that a person has written into Nix's settings are not followed.
+/// Finds expired keys that a person has written into Nix's settings, since nothing updates those.
 fn trusted_old_keys(node: &NodeCaches) -> Vec<Problem> {
     let lines = assignments(&["trusted-public-keys"]);
     let mut problems = Vec::new();

@@ -10,7 +10,7 @@ use attic_store::StorePath;
 
 use crate::nix::{Extent, LocalStore, NixError};
 
-/// The packages that a shell names. `None` for any other derivation.
+/// The packages that a development shell's derivation depends on. `None` for any other derivation.
 pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>> {
     let store = LocalStore::assumed();
     let text = store.derivation(derivation)?;
@@ -46,7 +46,7 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
     Some(tools.into_iter().collect())
 }
 
-/// The facts of a build of this machine that is no package. `None` for any other path.
+/// The attributes of a path that was built on this machine and is not a package. `None` for any other path.
 pub(super) fn facts_if_no_package(path: &StorePath) -> Result<Option<Facts>, NixError> {
     let store = LocalStore::system();
     let mut found = store.query(&BTreeSet::from([path.clone()]), Extent::Paths)?;

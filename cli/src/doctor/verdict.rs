@@ -1,4 +1,4 @@
-//! Compares Nix's own plan, and the answers that it remembers, with what the node serves.
+//! For `doctor PATH`: compares Nix's dry run, and the narinfos that Nix has cached, with what the node serves.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,10 +25,10 @@ use crate::nix::program::{RunError, nix_command, output_within};
 use crate::nix_conf::is_same_cache;
 use crate::ui::unix_now;
 
-/// The paths that Nix lacks of one subject.
+/// The paths that Nix would have to fetch for one requested path.
 #[derive(Default)]
 pub(super) struct Needs<'a> {
-    /// The ones that were asked for.
+    /// The requested paths themselves.
     pub(super) roots: Vec<StorePath>,
     pub(super) served: Vec<(&'a CacheView, PathInfo)>,
     /// References that must come from another substituter.
@@ -65,7 +65,7 @@ pub(super) struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// The reason why Nix would not get the paths, or why that cannot be told.
+    /// The reason why Nix would not fetch the paths, or why that cannot be determined.
     pub(super) async fn problem(&self) -> Option<Problem> {
         let memory = NixMemory::open();
         for (cache, info) in &self.needs.served {
@@ -109,7 +109,7 @@ impl Comparison<'_> {
         verdict
     }
 
-    /// Nix has a token of its own, which only a real download tries.
+    /// Fetches a test path from each private cache: Nix has its own token, which only a real download tests.
     async fn refused_token(&self) -> Option<Problem> {
         let mut tried = BTreeSet::new();
         for (cache, _) in &self.needs.served {
@@ -191,7 +191,7 @@ impl Comparison<'_> {
             .map_or(Ok(None), |flake| self.ask_for_flake(flake))
     }
 
-    /// A flake can bring settings of its own.
+    /// Checks Nix's plan for the flake output too, since a flake's `nixConfig` can override the machine's settings.
     fn ask_for_flake(&self, flake: &str) -> Result<Option<Problem>, RunError> {
         let store = LocalStore::system();
         let plan = |more: &[&str]| {
@@ -269,10 +269,10 @@ impl Comparison<'_> {
         )
     }
 
-    /// The command that fetches the paths whatever Nix remembers.
+    /// The command that fetches the paths regardless of what Nix has cached.
     fn fresh_fetch(&self) -> String {
-        // Any user may do this. With recursion, Nix would ask the cache for the references that are
-        // here already, and fail at those that only a public cache has.
+        // Any user may run `nix copy`. With recursion, Nix would query the cache for the references that are here
+        // already, and fail at those that only a public cache has.
         if self.needs.served.len() <= COPIED_MAX
             && let Some(cache) = self.needs.only_cache()
             && cache.public
@@ -307,7 +307,7 @@ impl Comparison<'_> {
     }
 }
 
-/// The daemon fetches for an ordinary user, and goes by its own nix.conf.
+/// Reports a cache that the daemon does not allow: it fetches for an ordinary user, and follows its own nix.conf.
 fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
     let system = Settings::of_conf_dir("/etc/nix").ok()?;
     let is_allowed = system.has_substituter(url)
@@ -344,7 +344,7 @@ pub(super) fn is_trusted<'a>(
         .is_some()
 }
 
-/// Asks with an empty store and memory, since a user cannot make the daemon forget a miss.
+/// The paths that no substituter has. Uses an empty store and cache, since a user cannot clear the daemon's misses.
 fn unknown_elsewhere(paths: &[StorePath]) -> Vec<StorePath> {
     let Ok(dir) = tempfile::tempdir() else {
         return Vec::new();

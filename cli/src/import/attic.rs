@@ -1,4 +1,4 @@
-//! Attic's own database and storage, read in place.
+//! Reads the database and storage of an attic server in place, as a source for `import attic`.
 //!
 //! Attic records caches, paths (`object`), NARs and chunks in an SQL database, and stores each
 //! chunk as a separately compressed file. A NAR hash may have several copies, some with missing
@@ -263,5 +263,5 @@ fn base_name(store_dir: &StoreDir, text: &str) -> Result<StorePath, StorePathErr
 
 /// Chunks of a NAR that are open at once.
 const OPEN_MAX: usize = 8;
-/// A node accepts 64; leave room for its own signatures.
+/// A node accepts 64 signatures, and needs some of them for its own.
 const SIGNATURES_MAX: usize = 32;

@@ -1,4 +1,4 @@
-//! File-based binary caches: narinfos and NARs in a directory or on an HTTP server.
+//! Reads a file-based binary cache for `import nix-cache`: narinfos and NARs in a directory or on an HTTP server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -73,8 +73,8 @@ impl StaticCache {
         Ok(hashes)
     }
 
-    /// The closure of `roots` in this cache without the paths that are `seen`, and the hash parts
-    /// of missing paths. Holds these narinfos in memory, about a KiB each.
+    /// Returns the closure of `roots` in this cache, without the paths already in `seen`, and the hash parts of missing
+    /// paths. Keeps these narinfos in memory, about a KiB each.
     ///
     /// **Errors**: the first narinfo that cannot be read, unless it is merely malformed.
     pub(crate) async fn closure(
@@ -144,7 +144,7 @@ impl StaticCache {
         Ok(text.map(parse).transpose()?)
     }
 
-    /// A file of the cache, if it is there.
+    /// Reads a small file of the cache into memory. Returns `None` if it does not exist.
     async fn small(&self, name: &str, len_max: usize) -> Result<Option<Vec<u8>>> {
         match &self.place {
             Location::Directory(dir) => {

@@ -12,7 +12,7 @@ pub(crate) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {
     require_cluster(client, client.peers().await?).await
 }
 
-/// Passes a node's list of members on, unless that node is in no cluster.
+/// Returns `peers` unchanged, or fails if the node is in no cluster.
 pub(crate) async fn require_cluster(
     client: &Client,
     peers: Vec<PeerView>,
@@ -26,7 +26,7 @@ pub(crate) async fn require_cluster(
 
 /// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
 pub(crate) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
-    // Each job on a runner leaves a node with the runner's name.
+    // Current members win over nodes that have left: each CI job on a runner leaves one with the runner's name.
     let has_left = |peer: &PeerView| matches!(peer.state, PeerState::Left { .. });
     let means_a_member = peers
         .iter()
@@ -72,7 +72,7 @@ pub(crate) fn name_of(peers: &[PeerView], node: NodeId) -> Option<&str> {
     peers.iter().find(|peer| peer.node == node)?.name.as_deref()
 }
 
-/// The shortest beginning of an id that [`find`] takes.
+/// The shortest prefix of an id that [`find_member`] accepts.
 pub(crate) fn short_id(node: NodeId) -> String {
     node.to_string().chars().take(ID_PREFIX_LEN_MIN).collect()
 }

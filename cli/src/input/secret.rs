@@ -1,4 +1,4 @@
-//! Reads a ticket or token that a command is given, and takes it off the command line.
+//! Reads a ticket or token that a command is given, and hides it from the process list.
 
 use std::env;
 use std::ffi::OsString;
@@ -14,7 +14,7 @@ use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 
 use crate::ui::Ui;
 
-/// `given` itself, the text of the file or pipe that it names, or standard input for `-`.
+/// Returns `given` itself, the text of the file or pipe that it names, or standard input for `-`.
 pub(crate) fn read(given: &str) -> io::Result<String> {
     if is_named(given) {
         return pasted::read(Path::new(given));
@@ -28,8 +28,8 @@ pub(crate) fn is_input_redirected() -> bool {
     matches!(kind, Ok(FileType::Fifo | FileType::RegularFile))
 }
 
-/// Every account can read a command line. Unless `arguments` name a file, the process starts the
-/// program again with the secret in a pipe, and this does not return.
+/// Removes `secret` from the command line, which every account can read. Unless `arguments` name a file, the process
+/// executes the program again with the secret in a pipe, and this function does not return.
 pub(crate) fn hide(ui: &Ui, noun: &str, secret: &str, arguments: &[String]) {
     if !is_named(&arguments.join(" "))
         && let Err(error) = restart(secret, arguments)
@@ -63,9 +63,9 @@ fn restart(secret: &str, arguments: &[String]) -> io::Result<()> {
         .exec())
 }
 
-/// The command line with `new` in place of the `old` arguments, between which options may stand.
+/// Replaces the `old` arguments in the command line by `new`. Options may stand between the old ones.
 fn replaced(mut all: Vec<OsString>, old: &[String], new: OsString) -> Vec<OsString> {
-    // From the end, since pasted text may repeat the verb.
+    // Search from the end, since pasted text may repeat the subcommand's name.
     let mut end = all.len();
     for argument in old.iter().rev() {
         if let Some(at) = all[..end]

@@ -1,4 +1,4 @@
-//! Reads the ticket that a command is given.
+//! Reads the ticket for joining a cluster from a command's arguments, a file or standard input.
 
 use attic_node_core::api::ticket_cluster;
 use attic_node_core::pasted;

@@ -1,4 +1,4 @@
-//! Lets the services use a Nix daemon that admits only some users.
+//! Adds the service's account to Nix's `allowed-users`, if the Nix daemon admits only some users.
 
 use attic_node_core::nix_conf::assignments;
 
@@ -8,7 +8,7 @@ use crate::machine::service::account;
 use crate::nix::effect::Settings;
 use crate::nix_conf::{NixConf, SettingsBlock};
 
-/// Whether a daemon with these settings hangs up on the services.
+/// Whether a daemon with these settings refuses connections from the service's account.
 pub(super) fn excludes_service(settings: &Settings) -> bool {
     if settings.get(SETTING).is_none() {
         return false;
@@ -33,7 +33,7 @@ pub(super) fn remove_service(conf: &mut NixConf) {
     conf.set_settings(&BLOCK, None);
 }
 
-/// Fails if a file that Nix reads after ours sets the list anew.
+/// Fails if the service is still excluded, because a file that Nix reads after ours replaces the list.
 pub(crate) fn confirm() -> Result<()> {
     if !excludes_service(&Settings::of_system().map_err(CliError::NixSettings)?) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Takes the steps of a plan.
+//! Executes the steps that `plan` has produced: writes files, controls services, and restarts the Nix daemon.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -84,7 +84,7 @@ impl Run<'_> {
             Step::CopyProgram(path) => change_file(changes, "write", path, || {
                 let program = fs::read(env::current_exe()?)?;
                 match path.metadata() {
-                    // `write` would keep its owner and its mode.
+                    // A user could change the old file, and `write` would keep its owner and its mode.
                     Ok(old) if !files::is_root_only(&old) => files::replace(path, &program, 0o755),
                     Ok(_) | Err(_) => files::write(path, &program, 0o755),
                 }
@@ -152,8 +152,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// A build fails if its hook is missing. So the script stays for a daemon or a command that
-    /// began earlier.
+    /// Removes a hook's script, unless a daemon or command that started earlier may still call it: a build fails if its
+    /// hook is missing.
     fn remove_script(&self, script: &Path, setting: &str) -> Result<()> {
         let ui = self.changes.ui;
         if self.changes.dry_run {
@@ -222,7 +222,7 @@ fn edit_conf(changes: Changes, edit: &ConfEdit) -> Result<()> {
         return Ok(());
     }
     let path = &edit.path;
-    // The lock does not hold off an editor.
+    // The lock does not keep a person from editing the file.
     if files::read(path).map_err(CliError::file("read", path))? != edit.old {
         return Err(CliError::Incomplete(format!(
             "{} was changed meanwhile: run the same command again",
@@ -237,7 +237,7 @@ fn edit_conf(changes: Changes, edit: &ConfEdit) -> Result<()> {
     edited.map_err(CliError::file("edit", path))
 }
 
-/// A group that may read the file is taken to be meant.
+/// Writes or removes a netrc. If a group may read the file, that is taken to be intended, and is kept.
 fn edit_netrc(changes: Changes, path: &Path, contents: Option<&[u8]>) -> io::Result<()> {
     let Some(contents) = contents else {
         return files::remove(path);

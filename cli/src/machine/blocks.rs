@@ -1,4 +1,4 @@
-//! Our blocks of nix.conf that belong to no cache and no hook.
+//! Reads and writes our general blocks in nix.conf: default settings, a CI job's caches, and a replaced link.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use attic_node_core::nix_conf::syntax::lines;
 use crate::machine::offline;
 use crate::nix_conf::{KEYS, NixConf, SettingsBlock, Substituter, URLS};
 
-/// Writes the general settings, which stay for as long as a cache does.
+/// Writes the general settings, which stay for as long as any cache does.
 pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
     conf.set_settings(&OLD_DEFAULTS, None);
     let has_caches = !conf.caches().is_empty();
@@ -25,7 +25,7 @@ pub(super) fn is_offline(conf: &NixConf) -> bool {
         .any(|line| line == offline::NO_SUBSTITUTERS)
 }
 
-/// Each cache has a line with its URL, and then one with its keys.
+/// Reads the CI job's caches. Each has a line with its URL, and then one with its keys.
 pub(super) fn job_caches(conf: &NixConf) -> Vec<Substituter> {
     let mut caches: Vec<Substituter> = Vec::new();
     for line in lines(conf.settings(&JOB).join("\n").as_bytes()) {

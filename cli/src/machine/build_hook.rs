@@ -1,4 +1,4 @@
-//! How this machine's Nix can be made to call the build hook.
+//! Works out how this machine's Nix can be made to call the build hook of `build-once`, and whether it does.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use crate::nix::program::version_text;
 use crate::nix_conf::SettingsBlock;
 use crate::shell::quote;
 
-/// The default is a machine on which building once is off.
+/// The build hook's script and settings on a machine. The default value means that `build-once` is off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BuildHook {
     pub(super) hook: Hook,
-    /// Nix 2.25 to 2.33 ignore the setting in the system's nix.conf, but not in `NIX_CONFIG`.
+    /// Whether the daemon gets the setting in `NIX_CONFIG`: Nix 2.25 to 2.33 ignore it in the system's nix.conf.
     pub(super) has_variable: bool,
 }
 
@@ -27,7 +27,7 @@ impl BuildHook {
         self.hook.is_lost
     }
 
-    /// Changes nothing. **Errors**: the reason why this Nix cannot be served safely.
+    /// Builds the setup for the installed Nix, and changes nothing. Fails if this Nix cannot use the hook safely.
     pub(crate) fn for_this_nix() -> Result<BuildHook> {
         refuse_if(
             version_text().is_some_and(|text| text.contains("Lix")),
@@ -115,7 +115,7 @@ fn hook_with(text: &str) -> Result<String> {
         .to_owned())
 }
 
-/// A program in the store is collected after Nix is upgraded, but not its link in the default profile.
+/// Prefers a program's link in the default profile, since the program itself is collected after Nix is upgraded.
 fn lasting(program: &Path) -> PathBuf {
     let in_package = program
         .strip_prefix("/nix/store")

@@ -1,4 +1,4 @@
-//! The lines that Nix needs for the caches of a node.
+//! A node's caches with their URLs and keys, and how a machine's Nix settings are updated to match them.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -23,7 +23,7 @@ use crate::ui::unix_now;
 pub(crate) struct NodeCaches {
     pub(super) endpoint: Endpoint,
     pub(crate) caches: Vec<NodeCache>,
-    /// Whether these are all. Only then does a missing cache count as destroyed.
+    /// Whether these are all of the node's caches. Only then does a missing cache count as destroyed.
     pub(super) is_complete: bool,
     pub(super) renamed: Vec<RenamedCache>,
 }
@@ -36,12 +36,12 @@ pub(crate) struct NodeCache {
     pub(crate) is_shared: bool,
     pub(super) is_tenants: bool,
     pub(super) store_dir: String,
-    /// Keys by which its lines are recognised, although they are no longer valid.
+    /// Former keys, by which the cache's lines in nix.conf are still recognised.
     pub(super) ended_keys: Vec<String>,
 }
 
 impl NodeCaches {
-    /// Asks with a client that has the admin token.
+    /// Fetches all caches, with a client that has the admin token.
     pub(crate) async fn ask(admin: &Client) -> Result<NodeCaches> {
         Ok(NodeCaches::new(
             admin.endpoint(),
@@ -89,10 +89,10 @@ impl NodeCaches {
         setup.caches.iter().any(|used| self.is_here(used))
     }
 
-    /// Gives the caches in use their present keys, and drops those that were destroyed.
+    /// Gives the caches in use their current keys, and drops those that were destroyed.
     ///
-    /// Lines with another address are recognised by their keys. They move to this node if
-    /// `is_abandoned` holds for their URL, as it does after a change of `http.listen`.
+    /// Lines with another address are recognised by their keys. They move to this node if `is_abandoned` is true for
+    /// their URL, as it is after a change of `http.listen`.
     pub(crate) fn correct(&self, setup: &mut Setup, is_abandoned: impl Fn(&str) -> bool) {
         for used in setup.caches.clone() {
             let url = &used.substituter.url;
@@ -133,7 +133,7 @@ impl NodeCaches {
         }
     }
 
-    /// Adds the cluster's new caches if the owner has agreed to that, and notes that they were seen.
+    /// Adds the cluster's new caches if the operator has agreed to that, and records that they were seen.
     pub(crate) fn follow(&self, setup: &mut Setup, store_dir: &str) {
         let Some(mut new_caches) = setup.new_caches.take() else {
             return;
@@ -148,8 +148,8 @@ impl NodeCaches {
         setup.new_caches = Some(new_caches);
     }
 
-    /// The change of `install`. Only the first, or one that has joined a cluster, `adds_all` public
-    /// caches: a later one must not bring back a cache that the owner has refused.
+    /// Makes the changes of `install`. `adds_all` adds all public caches, and is set only for the first `install` or
+    /// after joining a cluster: a later one must not bring back a cache that the operator has refused.
     pub(crate) fn install(
         &self,
         setup: &mut Setup,
@@ -166,7 +166,7 @@ impl NodeCaches {
                 setup.use_cache(&cache.name, &cache.substituter);
             }
         }
-        // A new answer holds for the caches that come after it.
+        // A changed answer applies only to the caches that appear after it.
         let new_caches = setup.new_caches.get_or_insert_with(NewCaches::default);
         if answer.is_some() && answer != new_caches.is_agreed {
             new_caches.is_agreed = answer;
@@ -198,8 +198,8 @@ impl NodeCaches {
 }
 
 impl NodeCache {
-    /// Whether all users of this machine may be set to use it, without anybody naming it. A private
-    /// one would open to them, and a tenant's would let her run code here.
+    /// Whether Nix may be set to use the cache for all users, without anybody naming it. A private cache would become
+    /// readable to them all, and a tenant's would let the tenant run code here.
     pub(crate) fn is_for_all(&self, store_dir: &str) -> bool {
         self.is_public && !self.is_tenants && self.store_dir == store_dir
     }
@@ -229,7 +229,7 @@ pub(crate) fn is_abandoned(url: &str) -> bool {
     })
 }
 
-/// Only an address of this machine can be bound.
+/// The address in `url`, if it is one of this machine. Only such an address can be bound.
 fn local_address(url: &str) -> Option<SocketAddr> {
     let url = Url::parse(url).ok()?;
     let host = match url.host_str()? {
@@ -241,9 +241,9 @@ fn local_address(url: &str) -> Option<SocketAddr> {
     Some(address)
 }
 
-/// `None` for a unix socket, which Nix cannot use.
+/// The URL and valid keys of a cache. `None` if the endpoint is a Unix socket, which Nix cannot use.
 pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Substituter> {
-    // The cache drops a key that has ended only when an administrator is there.
+    // Expiry is checked here, since the cache drops an expired key only while an administrator is online.
     let has_ended = |key: &String| {
         cache
             .retiring_keys

@@ -1,4 +1,4 @@
-//! Prints the steps that change the machine. A dry run takes the same way and only prints.
+//! Prints the steps that change the machine, and runs simple commands. A dry run runs the same code, but only prints.
 
 use std::fmt::Display;
 use std::process::{Command, Stdio};
@@ -17,7 +17,7 @@ pub(crate) struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// Refuses before the first step if the steps need root and would fail.
+    /// Fails at once if the user is not root, unless this is a dry run.
     pub(crate) fn as_root(ui: &Ui, dry_run: bool) -> Result<Changes<'_>> {
         if !dry_run && !geteuid().is_root() {
             let hint = "run the same command with sudo, or with --dry-run to see what it changes";
@@ -26,7 +26,7 @@ impl Changes<'_> {
                 command: hint.to_owned(),
             });
         }
-        // All users read these files, whatever mask sudo has passed on.
+        // All users must be able to read the files, whatever umask sudo has passed on.
         umask(Mode::WGRP | Mode::WOTH);
         Ok(Changes { ui, dry_run })
     }
@@ -38,7 +38,7 @@ impl Changes<'_> {
         !self.dry_run
     }
 
-    /// Like [`Changes::step`], for the many small steps that a log records and a terminal leaves out.
+    /// Like [`ChangeReporter::step`], for the many small steps that a log records and a terminal leaves out.
     pub(super) fn minor_step(self, step: impl Display) -> bool {
         if self.ui.is_terminal() && !self.dry_run {
             return true;
@@ -52,7 +52,7 @@ pub(super) fn output_of(line: &str) -> Option<String> {
     Some(stdout_of(&mut command(line))?.trim().to_owned())
 }
 
-/// Splits `line` at spaces, so it must be made of constants.
+/// Builds a command by splitting `line` at spaces, so it must be made of constants.
 pub(super) fn command(line: &str) -> Command {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Where the settings of Nix are, and the commands with which a person changes them.
+//! Locates the nix.conf that a command is to change, and builds the shell commands with which a person can change it.
 
 use std::env;
 use std::fs;
@@ -41,7 +41,7 @@ impl Scope {
         }
     }
 
-    /// For a look without the lock. A file that cannot be read counts as missing.
+    /// Reads the file without taking the lock. A file that cannot be read counts as missing.
     pub(crate) fn read(&self) -> NixConf {
         NixConf::parse(self.conf_file().and_then(|path| fs::read(path).ok()))
     }
@@ -65,7 +65,7 @@ impl SystemConf {
         if is_generated(&file) || Path::new("/etc/NIXOS").exists() {
             return SystemConf::Managed;
         }
-        // Some installers overwrite `nix.conf`, and have it include a file for the owner's settings.
+        // Some installers overwrite `nix.conf`, and have it include a file for the operator's settings.
         let text = fs::read(&file).unwrap_or_default();
         let includes_custom = |line: Line| {
             line.included()
@@ -104,7 +104,7 @@ impl ConfFile {
     }
 }
 
-/// Whether a tool makes the file, so that a change would not last.
+/// Whether a tool generates the file, so that a change would not last.
 pub(super) fn is_generated(file: &Path) -> bool {
     let is_in_store = file
         .canonicalize()
@@ -112,8 +112,8 @@ pub(super) fn is_generated(file: &Path) -> bool {
     is_in_store && link_of_image(file).is_none()
 }
 
-/// The target, if `file` is a link as container images of Nix have it. Their root is made of links to
-/// the same places in a store path, and nothing makes those again.
+/// The link's target, if `file` is a link into the store as in container images of Nix. Their root consists of links to
+/// the same paths below a store path, and nothing regenerates those links.
 pub(super) fn link_of_image(file: &Path) -> Option<PathBuf> {
     let target = file.read_link().ok()?;
     let is_of_image = target.starts_with("/nix/store") && target.ends_with("etc/nix/nix.conf");
@@ -136,6 +136,6 @@ pub(crate) fn sudo_user() -> Option<String> {
     (geteuid().is_root() && user != "root").then_some(user)
 }
 
-/// The file that the modules have the follower write.
+/// The file that `attic-node follow` writes under the NixOS and nix-darwin modules.
 pub(crate) const FOLLOWED_FILE: &str = "/var/lib/attic-node-follow/nix.conf";
 const CUSTOM_FILE: &str = "nix.custom.conf";

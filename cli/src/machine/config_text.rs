@@ -1,4 +1,4 @@
-//! The text of the service's configuration, which need not be valid: a broken service is removed too.
+//! Reads and edits the text of the service's config.toml. It need not be valid, since a broken service can be removed.
 
 use toml::{Table, Value};
 
@@ -25,12 +25,12 @@ pub(super) fn strings(text: &str) -> Vec<String> {
     strings
 }
 
-/// The text with this string for `table.key`, and all else as it was. `None` if no edit does that.
+/// Sets `table.key` to the string `value`, and leaves all other text as it was. `None` if no simple edit does that.
 pub(super) fn with_setting(text: &str, (table, key): (&str, &str), value: &str) -> Option<String> {
     let mut wanted: Table = text.parse().ok()?;
     let section = wanted.entry(table).or_insert_with(|| Table::new().into());
     let old = section.as_table_mut()?.insert(key.to_owned(), value.into());
-    // TOML has many ways to write a table, so the parser judges each edit.
+    // TOML has many ways to write a table, so several edits are tried, and each result is parsed and compared.
     let mut edits = Vec::new();
     if let Some(old) = old {
         let (old, new) = match old {

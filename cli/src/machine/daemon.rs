@@ -1,4 +1,4 @@
-//! The Nix daemon, which reads its configuration only when it starts.
+//! Finds the Nix daemon, how to restart it, and whether it is busy. It reads its configuration only when it starts.
 
 use std::env;
 use std::fs::{self, File};
@@ -12,7 +12,6 @@ use crate::machine::changes::Changes;
 use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
 use crate::nix::program::{QUERY_TIMEOUT, RunError, nix, output_within};
 
-/// A daemon that is running.
 pub(super) struct Daemon {
     /// `None` if no service manager runs it.
     pub(super) restart_command: Option<String>,
@@ -20,7 +19,7 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
-    /// `None` also for a daemon that its first client will start.
+    /// Returns `None` if no daemon runs, even if its first client would start one.
     pub(super) fn find() -> Option<Daemon> {
         if !is_there() {
             return None;
@@ -41,7 +40,7 @@ impl Daemon {
             }
             Some(ServiceManager::Systemd) | None => {}
         }
-        // A daemon that was stopped leaves its socket. One that starts makes it anew.
+        // A daemon that was stopped leaves its socket behind. One that starts creates it anew, which dates the start.
         UnixStream::connect(socket()).ok()?;
         Some(Daemon {
             restart_command: None,
@@ -108,7 +107,7 @@ pub(super) fn restart_ends_builds() -> bool {
 }
 
 pub(super) fn await_no_builds() {
-    // Two quiet looks in a row, since one build may follow another.
+    // Two idle checks in a row are required, since one build may follow another.
     let mut quiet = 0;
     while quiet < 2 {
         sleep(Duration::from_secs(1));
@@ -116,14 +115,14 @@ pub(super) fn await_no_builds() {
     }
 }
 
-/// Returns whether the daemon answers in time. Service managers return before it has made its socket.
+/// Returns whether the daemon responds in time. Service managers return before it has created its socket.
 pub(super) fn await_answer() -> bool {
     let started = Instant::now();
     loop {
         let mut ping = nix("nix-command");
         ping.args(["store", "ping", "--store", "daemon"]);
         match output_within(&mut ping, QUERY_TIMEOUT) {
-            // Without a client, nobody waits for the daemon.
+            // If `nix` cannot be started, there is no client that needs the daemon.
             Ok(_) | Err(RunError::Start(_)) => return true,
             Err(_) if started.elapsed() > START_MAX => return false,
             Err(_) => sleep(Duration::from_millis(50)),
@@ -140,8 +139,8 @@ fn is_building() -> bool {
         .any(|lock| is_locked(&lock))
 }
 
-/// Returns whether no Nix command is running. Waits only for as long as the node itself keeps a
-/// connection to the daemon.
+/// Waits until no Nix command is running, and returns whether that happened. The time limit is as long as the node
+/// itself keeps a connection to the daemon.
 ///
 /// **Source**: every process that has the store open shares `big-lock`; see `local-store.cc` of Nix.
 pub(super) fn await_no_commands(changes: Changes) -> bool {

@@ -1,4 +1,4 @@
-//! The service's data directory, which the owner may have put on another disk.
+//! Inspects, creates and removes the service's data directory, which the operator may have put on another disk.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -25,7 +25,7 @@ pub(super) struct DataFacts {
     pub(super) moved_to: Option<PathBuf>,
     /// A directory above it that belongs to another user. The hook would write the queue as that user.
     pub(super) foreign_parent: Option<PathBuf>,
-    /// Whether that directory is missing or empty.
+    /// Whether the directory `moved_to` is missing or empty.
     pub(super) is_empty: bool,
     /// Whether [`DATA_DIR`] is a link.
     pub(super) is_link: bool,
@@ -65,7 +65,7 @@ impl DataFacts {
     }
 }
 
-/// Tells the service what it needs, if it cannot write a data directory that was moved.
+/// Fails with instructions if this process is the service, and cannot write a data directory that was moved.
 pub(crate) fn check_access(dir: &Path) -> Result<()> {
     if !service::owns(dir) || moved_to().is_none() || service::is_from_module() {
         return Ok(());
@@ -88,7 +88,7 @@ pub(crate) fn check_access(dir: &Path) -> Result<()> {
     )))
 }
 
-/// The directories with another node that the service has been, if `dir` is the service's.
+/// The former data directories of the service that contain another node's identity, if `dir` is the current one.
 pub(crate) fn other_nodes(dir: &Path) -> Vec<PathBuf> {
     let identity = |dir: &Path| fs::read(DataDir::new(dir).identity()).ok();
     if dir != service::data_dir() {
@@ -125,14 +125,14 @@ pub(super) fn create(dir: &Path) -> io::Result<()> {
         account_id("-u").ok_or_else(|| io::Error::other(format!("no user {}", account())))?;
     chown(dir, Some(user), account_id("-g"))?;
     if is_launchd() {
-        // A node that Time Machine has restored would have the identity of one that went on. The node
-        // works without the exclusion, so a failure is ignored.
+        // Exclude it from Time Machine: a restored node would share its identity with one that went on. The node works
+        // without the exclusion, so a failure is ignored.
         let _ = Command::new("tmutil").arg("addexclusion").arg(dir).output();
     }
     Ok(())
 }
 
-/// Removes `path` with all in it but the `kept` files. Follows no link.
+/// Removes `path` and its contents, except the `kept` files. Follows no link.
 pub(super) fn remove_except(path: &Path, kept: &[PathBuf]) -> io::Result<()> {
     let stays = kept.iter().any(|file| file.starts_with(path));
     if !path.symlink_metadata()?.is_dir() {

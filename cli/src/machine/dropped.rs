@@ -1,5 +1,5 @@
-//! Tells the node which caches Nix used until they were destroyed. If one is made again, Nix does not
-//! trust it by itself, and the node reports that.
+//! Records for the node which caches Nix used until they were destroyed. If such a cache is created again, Nix does not
+//! trust it automatically, and the node reports that.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,7 @@ pub(crate) fn forget_used() {
     change(|dropped| dropped.retain(|name| Scope::of_system().read().urls(name).is_empty()));
 }
 
-/// The file only feeds a warning, so a failure must not keep Nix's keys from being corrected.
+/// Edits the list, and ignores errors: the file only feeds a warning, and must not block the update of Nix's keys.
 fn change(change: impl FnOnce(&mut BTreeSet<CacheName>)) {
     let file = DataDir::new(data_dir()).dropped_caches();
     // The node's user owns the directory, and could put a link or a pipe there.

@@ -1,4 +1,4 @@
-//! What a plan must know of the machine besides the contents of its files.
+//! Gathers what a plan must know of the machine besides the contents of its files: daemon, services, users and links.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -34,9 +34,9 @@ pub(super) struct Facts {
     pub(super) is_service_excluded: bool,
     /// A script of `queue hook` that Nix runs.
     pub(super) queue_hook: Option<String>,
-    /// The owner's post-build-hook, if it calls ours.
+    /// The operator's own post-build-hook, if it calls ours.
     pub(super) chained_hook: Option<String>,
-    /// Where nix.conf leads in a container image of Nix.
+    /// The target of the link that nix.conf is in a container image of Nix.
     pub(super) conf_link: Option<PathBuf>,
     pub(super) services: Services,
     pub(super) data: DataFacts,
@@ -58,14 +58,14 @@ pub(super) struct Services {
     pub(super) units: BTreeMap<&'static str, UnitState>,
     pub(super) is_packaged: bool,
     pub(super) has_user: bool,
-    /// Whether the user is in [`NIX_GROUP`]; `None` if there is no such group.
+    /// Whether the service's user is in [`NIX_GROUP`]; `None` if there is no such group.
     pub(super) is_nix_user: Option<bool>,
     pub(super) has_data_dir: bool,
-    /// Whether [`COPY`] is the running program, and only root may change it; `None` if there is no such file.
+    /// Whether [`COPIED_PROGRAM`] is the running program, and only root may change it; `None` if it does not exist.
     pub(super) is_copy_current: Option<bool>,
     /// Names of the store paths that the running program needs.
     pub(super) needed_paths: BTreeSet<String>,
-    /// Names of the links in [`ROOTS`].
+    /// Names of the links in [`GC_ROOTS`].
     pub(super) roots: BTreeSet<String>,
     /// Whether [`service::queue_roots`] exists.
     pub(super) has_queue_roots: bool,

@@ -1,8 +1,8 @@
 //! Keeps root out of the home of the user who ran sudo.
 //!
 //! On macOS, and with `-E`, sudo keeps `HOME` and the XDG variables. Root would then talk to that user's
-//! node instead of the service. So where there is a service, a default in another user's directory gives
-//! way to root's own. What the user names explicitly stays, and so do logins.
+//! node instead of the service. So on a machine with a service, a default path in another user's directory is replaced
+//! by root's own. Paths that the user names explicitly stay, and so do logins.
 
 use std::env;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The scripts that Nix runs around a build, and the lines of nix.conf that name them.
+//! Generates and recognises the hook scripts that Nix runs around a build, and the lines of nix.conf that name them.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -15,13 +15,13 @@ use crate::nix_conf::SettingsBlock;
 use crate::shell::quote;
 use crate::ui::Ui;
 
-/// The state of one hook. The default is a hook that is gone without a trace.
+/// The script and setting of one hook. The default value is a hook that is not installed at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Hook {
     pub(crate) script: Option<String>,
     /// Whether nix.conf names the script.
     pub(super) is_set: bool,
-    /// Whether it is wanted, although nix.conf lacks some of its lines.
+    /// Whether the hook should be set, but some of its lines are missing from nix.conf.
     pub(crate) is_lost: bool,
 }
 
@@ -34,7 +34,7 @@ impl Hook {
         }
     }
 
-    /// With this script, and without new lines in nix.conf, where the owner's hook has its place.
+    /// This hook with a new script, but without new lines in nix.conf, which names the operator's own hook.
     pub(crate) fn behind_other(&self, script: String) -> Hook {
         Hook {
             script: Some(script),
@@ -43,13 +43,13 @@ impl Hook {
         }
     }
 
-    /// Whether the owner wants Nix to run it.
+    /// Whether the operator wants Nix to run the hook.
     pub(crate) fn is_wanted(&self) -> bool {
         self.is_set || self.is_lost
     }
 }
 
-/// One of the hooks whose script lies beside nix.conf.
+/// The constants that describe one of our hooks, whose script is in the directory of nix.conf.
 pub(super) struct HookKind {
     pub(super) setting: &'static str,
     pub(super) script_name: &'static str,
@@ -64,7 +64,7 @@ impl HookKind {
     }
 }
 
-/// A script that exits with 0 even if the program is gone.
+/// The post-build-hook script that queues each build. It exits with 0 even if the program is gone.
 pub(crate) fn script(program: &Path, queue: &Path) -> String {
     let [program, queue] = [program, queue].map(quote_path);
     format!(
@@ -76,7 +76,7 @@ pub(crate) fn script(program: &Path, queue: &Path) -> String {
     )
 }
 
-/// A [`script`] for another queue. What the owner has added on other lines stays.
+/// Points an existing [`script`] at another queue. What the operator has added on other lines stays.
 pub(super) fn with_queue(script: &str, queue: &Path) -> String {
     let queue = quote_path(queue);
     let Some((before, after)) = script.split_once(" hook --queue ") else {
@@ -90,7 +90,7 @@ pub(super) fn with_queue(script: &str, queue: &Path) -> String {
     }
 }
 
-/// The hook of `exec` or of a job.
+/// The parameters of the post-build-hook script for one `exec` or CI job.
 pub(crate) struct RunHook<'a> {
     pub(crate) program: &'a Path,
     pub(crate) queue: PathBuf,
@@ -102,7 +102,7 @@ pub(crate) struct RunHook<'a> {
 }
 
 impl RunHook<'_> {
-    /// The script ends with the hook that Nix would have run, the `next`.
+    /// The script, which ends by running `next`, the hook that Nix would otherwise have run.
     pub(crate) fn script(&self, next: Option<&str>) -> String {
         let [program, queue, gcroots] = [self.program, &self.queue, &self.gcroots].map(quote_path);
         let mut line = format!("{program} hook --queue {queue} --gcroots {gcroots}");
@@ -114,7 +114,7 @@ impl RunHook<'_> {
         format!("#!/bin/sh\n{queues}{}", self.pass_on(next))
     }
 
-    /// The script once the run is over. A build that an interrupted command has begun may end later.
+    /// The script for after the run, which only calls `next`: a build of an interrupted command may end later.
     pub(crate) fn passing_script(&self, next: Option<&str>) -> String {
         format!("#!/bin/sh\n{}", self.pass_on(next))
     }
@@ -128,7 +128,7 @@ impl RunHook<'_> {
     }
 }
 
-/// The next hook may be one of ours that has been removed since.
+/// The shell lines that run the next hook if it exists. It may be one of ours that has been removed since.
 fn go_on_to(next: Option<&str>) -> String {
     match next.map(quote) {
         Some(next) => format!("command -v {next} > /dev/null || exit 0\nexec {next}\n"),
@@ -145,7 +145,7 @@ pub(crate) fn configured(settings: &Settings) -> Option<&str> {
     settings.get(SETTING).filter(|path| !path.is_empty())
 }
 
-/// By its name, since the file may be gone.
+/// Whether `script` is the hook of `install --push`. Only the name is compared, since the file may be gone.
 pub(crate) fn is_of_install(script: &str) -> bool {
     script.ends_with(PUSH.script_name)
 }
@@ -154,13 +154,13 @@ pub(crate) fn is_of_job(script: &str) -> bool {
     script.ends_with(JOB.script_name)
 }
 
-/// Writes a script that the owner names in nix.conf by hand.
+/// Writes a script that the operator names in nix.conf by hand.
 pub(crate) fn write_script(file: &Path, script: &str) -> io::Result<()> {
     files::write(file, script.as_bytes(), 0o755)?;
     fs::set_permissions(file, Permissions::from_mode(0o755))
 }
 
-/// A post-build-hook of the owner's. Nix runs only one.
+/// A post-build-hook that this program did not write. Nix runs only one.
 pub(crate) struct OtherHook {
     pub(super) path: String,
     /// Whether it passes the builds on to the service's queue.
@@ -169,7 +169,7 @@ pub(crate) struct OtherHook {
 }
 
 impl OtherHook {
-    /// `conf` is the file beside which our script lies.
+    /// `conf` is the nix.conf in whose directory our script is.
     pub(crate) fn find(settings: &Settings, conf: &Path) -> Option<OtherHook> {
         let path = configured(settings).filter(|path| !is_ours(path) && !is_of_install(path))?;
         let ours = PUSH.script_beside(conf).display().to_string();
@@ -203,7 +203,7 @@ fn is_ours(script: &str) -> bool {
     fs::read_to_string(script).is_ok_and(|text| text.contains(SIGNATURE))
 }
 
-/// For a hook that is set in a file which we do not edit.
+/// Warns if Nix still runs our hook, because a file that this program does not edit sets it.
 pub(crate) fn warn_if_in_use(ui: &Ui) {
     if let Some(script) = in_use(&Settings::of_system().unwrap_or_default())
         && let Some(set) = assignments(&[SETTING]).pop()
@@ -216,7 +216,7 @@ pub(crate) fn warn_if_in_use(ui: &Ui) {
 }
 
 pub(crate) const SETTING: &str = "post-build-hook";
-/// Set for the hooks that come after that of an `exec` for a private cache.
+/// The environment variable that the hook of an `exec` for a private cache sets for the hooks that run after it.
 pub(crate) const RESERVED: &str = "ATTIC_NODE_RESERVED";
 const SIGNATURE: &str = "Written by `attic-node queue hook`.";
 

@@ -1,4 +1,4 @@
-//! Bounds the log files of the jobs of launchd.
+//! Limits the size of the log files of the services on macOS, where launchd runs them as jobs.
 //!
 //! launchd opens a job's `StandardErrorPath` once, for appending, and never rotates it. newsyslog renames
 //! a file, so the job would go on writing to the old one. Each job therefore copies its log and empties it.
@@ -19,7 +19,7 @@ pub(crate) fn start_rotating() {
     let Some((log, path)) = own_log() else {
         return;
     };
-    // At once too, since a job that fails at each start does not live long.
+    // Rotate at once too, since a job that fails at each start does not live long.
     rotate(&log, &path);
     thread::spawn(move || {
         loop {
@@ -29,7 +29,7 @@ pub(crate) fn start_rotating() {
     });
 }
 
-/// The follower's log and its older part. The other logs are in the service's home.
+/// The log of the `follow` service and its rotated copy. The other logs are in the service's home.
 pub(super) fn of_follower() -> [PathBuf; 2] {
     [FOLLOWER_LOG.into(), older(FOLLOWER_LOG.as_ref())]
 }
@@ -56,7 +56,7 @@ fn rotate(log: &File, path: &Path) {
     if log.metadata().is_ok_and(|file| file.len() > LEN_MAX) {
         // Other threads wait, so none of their lines is lost.
         let _stderr = io::stderr().lock();
-        // On a full disk the copy fails, and the room is needed all the more.
+        // On a full disk the copy fails. The log is still emptied, since the space is needed all the more.
         let _ = fs::copy(path, older(path));
         let _ = log.set_len(0);
     }

@@ -1,4 +1,4 @@
-//! Lets one command at a time change the machine.
+//! The file lock that lets only one command at a time change Nix's settings and the services.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -15,7 +15,7 @@ use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
 use crate::ui::Ui;
 
-/// Holds nothing in a dry run, or where the file system has no locks.
+/// Locks nothing in a dry run, or where the file system has no locks.
 pub(super) struct Lock(Option<File>);
 
 impl Lock {
@@ -71,7 +71,7 @@ fn open_for_user(scope: &Scope) -> Option<File> {
     File::open(scope.conf_file()?.ancestors().find(is_own)?).ok()
 }
 
-/// The follower takes the lock briefly whenever the node starts or joins.
+/// A shorter wait prints no message: the `follow` service takes the lock briefly whenever the node starts or joins.
 const QUIET_FOR: Duration = Duration::from_secs(3);
 const DIR: &str = "/var/run";
 const FILE: &str = "/var/run/attic-node.lock";

@@ -1,7 +1,7 @@
-//! Reads what Nix remembers of caches, and makes it forget a node that is down or has new keys.
+//! Reads Nix's own SQLite cache of narinfos, and clears from it a node that is down or has new keys.
 //!
-//! Nix skips a substituter that it cannot open. But before 2.32 it fails a build if it remembers the
-//! substituter and then gets no answer.
+//! Nix skips a substituter that it cannot open. But before 2.32 it fails a build if it has the substituter in this
+//! cache and then gets no response.
 //!
 //! **Source**: `nar-info-disk-cache.cc` and `http-binary-cache-store.cc` of Nix.
 
@@ -28,10 +28,10 @@ pub(crate) fn forget(nodes: &[String]) -> bool {
     has_worked
 }
 
-/// The answers that the Nix which downloads for this user has kept.
+/// The narinfo databases of the Nix process that downloads for this user.
 pub(crate) struct NixMemory(Vec<Connection>);
 
-/// A cache's answer for one path.
+/// What Nix has cached of one substituter's response for one path.
 pub(crate) struct Remembered {
     /// In seconds since 1970.
     pub(crate) at: u64,
@@ -41,7 +41,7 @@ pub(crate) struct Remembered {
 }
 
 impl NixMemory {
-    /// `None` if they are the daemon's, which only root can read.
+    /// Returns `None` if the databases are the daemon's, which only root can read.
     pub(crate) fn open() -> Option<NixMemory> {
         let dirs = if !daemon::is_there() {
             Vec::from_iter(user_dir("CACHE", ".cache"))
@@ -147,7 +147,7 @@ fn home_of_nix_owner() -> Option<PathBuf> {
     home_of(&owner.to_string())
 }
 
-/// Of Nix on Linux and on macOS, and of Lix.
+/// The daemon's cache directories, for Nix on Linux and on macOS, and for Lix.
 const DAEMON_DIRS: [&str; 4] = [
     "/root/.cache/nix",
     "/var/root/.cache/nix",

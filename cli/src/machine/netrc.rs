@@ -1,7 +1,6 @@
 //! Edits a netrc file so that the edit can be undone byte for byte.
 //!
-//! Our entries have a login of their own and stand first, because curl takes the first entry of a
-//! host.
+//! Our entries have a login name of their own, and come first because curl takes the first entry for a host.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +10,7 @@ use attic_node_core::sys::netrc::{Line, lines};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Netrc(pub(super) Option<Vec<u8>>);
 
-/// Whose token an entry has. A job's stands before the machine's, and leaves it in the file.
+/// The netrc login name of one of our entries. A CI job's entry comes before the machine's, which stays in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Login {
     Job,
@@ -86,7 +85,7 @@ fn entry_in(line: &Line) -> Option<((Login, String), String)> {
     Some(((login, host.to_owned()), token.to_owned()))
 }
 
-/// Has no keyword of netrc, since older versions of curl know no comments.
+/// The header of a file that this program creates. It has no netrc keyword, since older curl knows no comments.
 pub(super) const NEW_FILE: &str = "# Created by attic-node.\n";
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The netrc file in which a token reaches Nix.
+//! Chooses the netrc file through which Nix gets a token, and registers that file with Determinate Nix if necessary.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::nix_conf::SettingsBlock;
 pub(super) enum NetrcFile {
     /// The file that `netrc-file` names.
     Named(PathBuf),
-    /// A file beside this nix.conf of a user, which names it for as long as it has a token.
+    /// A file next to this user's nix.conf, which names it for as long as it contains a token.
     Beside(PathBuf),
     /// Determinate Nix rewrites its netrc, and merges the files that its configuration lists into it.
     Determinate,
@@ -100,7 +100,7 @@ pub(super) fn with_source(config: Option<&[u8]>, is_source: bool) -> Option<Stri
 }
 
 const OWN_NAME: &str = "attic-node.netrc";
-/// Names a file of the kind [`NetrcFile::Beside`].
+/// The block of nix.conf that names a [`NetrcLocation::BesideUserConf`] file.
 pub(super) const BLOCK: SettingsBlock = SettingsBlock {
     name: "(token)",
     is_ours: |line| line.starts_with("netrc-file = ") && line.ends_with(OWN_NAME),

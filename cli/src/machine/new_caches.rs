@@ -1,7 +1,7 @@
-//! Whether the owner of this machine lets Nix follow new caches, and the caches that are not new.
+//! Whether this machine's operator lets Nix use caches that the cluster gains later, and which caches are not new.
 //!
-//! **Shape** of the file: `yes`, `no` or `unasked`, then the caches that have been seen, one on each
-//! line. So a cache that the owner has refused, or takes out again, stays out.
+//! **Shape** of the file: `yes`, `no` or `unasked`, then the caches that have been seen, one on each line. So a cache
+//! that the operator has refused, or removes again, stays out.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ pub(crate) struct NewCaches {
 }
 
 impl NewCaches {
-    /// The owner's answer; `None` if the question was never asked.
+    /// The operator's answer; `None` if the question was never asked.
     pub(crate) fn saved_answer() -> Option<bool> {
         NewCaches::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
     }
@@ -47,6 +47,6 @@ impl NewCaches {
     }
 }
 
-/// Not in the data directory, which the node can write.
+/// This is outside the data directory, so that the node cannot change the answer.
 pub(super) const DIR: &str = "/var/lib/attic-node-follow";
 pub(super) const FILE: &str = "/var/lib/attic-node-follow/new-caches";

@@ -1,4 +1,4 @@
-//! Reads the [`Setup`] of a machine from its files.
+//! Takes a snapshot of a machine's files and system state, and derives its current [`MachineSetup`] from that.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -113,7 +113,7 @@ impl Observed {
         let has_upstream = self
             .text(CONFIG)
             .is_some_and(|text| offline::node_config(&text, false) != text);
-        // The configuration remembers it while nix.conf has no cache.
+        // The node's configuration records the offline mode even while nix.conf has no cache.
         let is_offline = has_upstream || blocks::is_offline(&conf);
         let mut with_defaults = conf.clone();
         blocks::set_defaults(&mut with_defaults, is_offline);
@@ -126,7 +126,7 @@ impl Observed {
             !whole.any(|cache| cache.is(name, &lost.url))
         });
         let mut push_hook = self.hook(&hook::PUSH, &conf);
-        // Released versions have kept no record.
+        // Released versions kept no record of the lines, so a lost hook is inferred from its script and its service.
         push_hook.is_lost |= !push_hook.is_set && push_hook.script.is_some() && pusher.is_some();
         Setup {
             lost_caches,

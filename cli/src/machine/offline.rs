@@ -1,8 +1,8 @@
 //! Spares Nix the wait for cache.nixos.org on a machine without internet.
 //!
-//! Nix wants the priority of every substituter before it asks the first, and each command tries
-//! again to fetch those that it does not remember. So an offline machine gets cache.nixos.org as an
-//! upstream of its node instead, which starts to work by itself when the internet appears.
+//! Nix needs the priority of every substituter before it queries the first, and each command tries again to fetch those
+//! that it has not cached. So an offline machine gets cache.nixos.org as an upstream of its node instead, which starts
+//! to work by itself when the internet appears.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::nix::effect::{Settings, places_of};
 use crate::nix::program::{RunError, nix_command, output_within};
 use crate::nix_conf::is_same_cache;
 
-/// Goes first in nix.conf, where it replaces only Nix's default.
+/// These lines go first in nix.conf, where they replace only Nix's default substituter.
 pub(crate) const NIX_LINES: &str =
     "# cache.nixos.org was out of reach, so the node asks it instead of Nix.\nsubstituters =\n";
 pub(crate) const NO_SUBSTITUTERS: &str = "substituters =";
 
-/// Whether Nix wants cache.nixos.org, and neither remembers nor reaches it. Takes seconds then.
-/// In doubt the machine is online, which changes nothing.
+/// Whether Nix is set to use cache.nixos.org, and has neither cached its settings nor can reach it. The check then
+/// takes seconds. In doubt the machine counts as online, which changes nothing.
 pub(crate) fn is_offline(file: &ConfFile, was_offline: bool) -> bool {
     let Ok(settings) = Settings::of_system() else {
         return false;
@@ -40,7 +40,7 @@ pub(crate) fn is_offline(file: &ConfFile, was_offline: bool) -> bool {
 fn download_fails() -> bool {
     let mut open = nix_command("nix-store");
     open.args(["--store", URL, "--check-validity"]);
-    // Unlike a flag, an option that this Nix lacks is no error. A silent name server costs 5 s.
+    // Unlike a flag, an option that this Nix does not know is no error. A silent name server costs 5 s.
     open.args(["--option", "download-attempts", "2"]);
     open.args(["--option", "connect-timeout", "15"]);
     match output_within(&mut open, PROBE_TIMEOUT) {
@@ -49,8 +49,8 @@ fn download_fails() -> bool {
     }
 }
 
-/// Whether Nix's last word is that curl found no address (6), got no connection (7) or ran out of
-/// time (28). **Source**: `filetransfer.cc` of Nix, `transferitem.cc` of Lix.
+/// Whether Nix's final error is that curl found no address (6), got no connection (7) or ran out of time (28).
+/// **Source**: `filetransfer.cc` of Nix, `transferitem.cc` of Lix.
 fn is_unreachable(message: &str) -> bool {
     let is_fatal = |line: &&str| line.trim_start().starts_with("error");
     let error: String = message.lines().skip_while(|line| !is_fatal(line)).collect();

@@ -1,4 +1,4 @@
-//! The steps from one [`Setup`] to another, and their order. Reads and changes nothing.
+//! Computes the ordered steps that take a machine from one [`MachineSetup`] to another. Does no I/O.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ mod netrc;
 mod nix_conf;
 mod services;
 
-/// Whatever Nix's settings name comes before them and goes after them, so Nix works after each step.
+/// Files and services that Nix's settings name are created before them and removed after them, so Nix always works.
 pub(super) fn plan(observed: &Observed, wanted: &Setup) -> Vec<Step> {
     let present = observed.setup();
     let hooks = hooks(observed, &present, wanted);

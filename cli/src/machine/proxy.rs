@@ -1,4 +1,4 @@
-//! Finds the proxy variables that Nix may have, although this process lacks them.
+//! Finds the proxy variables that Nix may have, even if this process does not have them.
 
 use std::collections::BTreeMap;
 use std::{env, fs, iter};
@@ -20,8 +20,7 @@ pub(crate) fn is_set_anywhere() -> bool {
     })
 }
 
-/// The variables of this process, and then of each that has started it. sudo removes variables, but
-/// has them itself.
+/// The variables of this process, and then of each of its ancestors. sudo removes variables, but has them itself.
 pub(crate) fn environments() -> impl Iterator<Item = Environment> {
     let own = env::vars_os()
         .map(|(name, value)| (name.display().to_string(), value.display().to_string()));

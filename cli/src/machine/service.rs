@@ -1,4 +1,4 @@
-//! Where the service has its files, and how it was set up.
+//! The paths and accounts of the node's system service, and whether `install`, a package or a Nix module set it up.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -59,7 +59,7 @@ pub(crate) fn is_config(file: &Path) -> bool {
     file == Path::new(CONFIG) || real(file).is_some_and(|file| real(CONFIG.as_ref()) == Some(file))
 }
 
-/// How the module has Nix use a cache. A key in the configuration would stay after its end.
+/// The hint for using a cache under the module. It names no key, since one in the configuration would never expire.
 pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
     let option = if is_public {
         "followCaches"
@@ -153,7 +153,7 @@ pub(crate) fn owns(dir: &Path) -> bool {
     is_installed() && dir == data_dir()
 }
 
-/// Files that root creates in the service's directory would keep the service from starting.
+/// Refuses to run as root in the service's data directory: files of root would keep the service from starting.
 pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
     let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
     if geteuid().is_root() && owns(data_dir) && !is_roots {
@@ -172,7 +172,7 @@ pub(super) fn account() -> &'static str {
     if is_launchd() { "daemon" } else { USER }
 }
 
-/// The unit and the plist name it to the node.
+/// The socket for users without a token. The systemd unit and the launchd plist pass this path to the node.
 pub(crate) fn guest_socket() -> PathBuf {
     PathBuf::from(if is_launchd() {
         "/var/run/attic-node.sock"
@@ -186,7 +186,7 @@ pub(crate) fn home_of(user: &str) -> Option<PathBuf> {
     if user.contains(' ') {
         return None;
     }
-    // macOS lacks getent. Its entries have more fields, but also end with the home and the shell.
+    // macOS has no getent. The entries of `id -P` have more fields, but also end with the home and the shell.
     let entry = output_of(&format!("getent passwd -- {user}"))
         .or_else(|| output_of(&format!("id -P -- {user}")))?;
     entry.rsplit(':').nth(1).map(PathBuf::from)
@@ -205,17 +205,17 @@ pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
 const MODULE_LINES: &str = "/etc/attic-node/nix.conf";
 /// The service's home, and its usual data directory.
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
-/// Released versions took this one if the configuration named none.
+/// The data directory of released versions, if the configuration named none.
 const NESTED_DIR: &str = "/var/lib/attic-node/.local/share/attic-node";
 pub(super) const USER: &str = "attic-node";
 /// On Debian only this group reaches the Nix daemon.
 pub(super) const NIX_GROUP: &str = "nix-users";
 pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";
-/// The program without the package. The service cannot run one in a home directory.
+/// Where `install` copies the program if there is no package. The service cannot run one in a home directory.
 pub(super) const COPY: &str = "/usr/local/bin/attic-node";
-/// Links that keep the libraries of [`COPY`] from Nix's collector.
+/// Links that keep the libraries of [`COPIED_PROGRAM`] from Nix's garbage collector.
 pub(super) const ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
-/// Not part of the node's unit, since that may be the package's.
+/// The drop-in for a moved data directory. It is not part of the node's unit, since that may be the package's.
 pub(super) const DATA_DROP_IN: &str =
     "/etc/systemd/system/attic-node.service.d/attic-node-data.conf";
 const PACKAGED_UNIT: &str = "/lib/systemd/system/attic-node.service";

@@ -1,4 +1,4 @@
-//! The program that runs the services of this machine.
+//! Detects whether systemd or launchd runs this machine's services, and queries their properties and start times.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! All that this program has set up on a machine, or wants to, as plain data.
+//! A plain-data description of all that this program has set up on a machine, or is to set up.
 
 use std::collections::BTreeSet;
 
@@ -13,17 +13,17 @@ use crate::machine::new_caches::NewCaches;
 use crate::nix_conf::{Substituter, is_same_cache};
 use crate::path_filter::FilterArgs;
 
-/// A plan changes only the fields that differ from those observed.
+/// The current or desired state of a machine. A plan changes only the fields in which the two differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Setup {
     pub(crate) caches: Vec<UsedCache>,
     /// The caches whose lines are gone from nix.conf, although no command took them out.
     pub(super) lost_caches: Vec<(CacheName, Substituter)>,
-    /// Whether the general settings are those of this version, and in their place.
+    /// Whether the general settings in nix.conf are those of this version, and in the right position.
     pub(crate) has_current_defaults: bool,
-    /// Whether Nix leaves cache.nixos.org to the node.
+    /// Whether Nix is set not to query cache.nixos.org, which the node then does for it.
     pub(crate) is_offline: bool,
-    /// Whether the node's configuration has cache.nixos.org for that.
+    /// Whether the node's configuration has cache.nixos.org as an upstream for that purpose.
     pub(crate) has_upstream: bool,
     /// `mesh.copies` in the node's configuration. `None` leaves it as it is.
     pub(crate) copies: Option<String>,
@@ -35,10 +35,10 @@ pub(crate) struct Setup {
     pub(crate) pusher: Option<CacheName>,
     /// The paths that this service leaves out.
     pub(crate) push_filter: FilterArgs,
-    /// A script of `queue hook` that the owner has named in nix.conf. It can only be taken out.
+    /// A script of `queue hook` that the operator has named in nix.conf. A plan can only remove it.
     pub(crate) queue_hook: Option<String>,
     pub(crate) build_hook: BuildHook,
-    /// A job has lines of its own, so that its end leaves those of the machine.
+    /// The caches of a CI job. They have lines of their own, so that ending the job leaves those of the machine.
     pub(crate) job_caches: Vec<Substituter>,
     pub(crate) job_hook: Hook,
     /// `None` until `install` has finished.
@@ -59,17 +59,17 @@ pub(crate) struct UsedCache {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Service {
-    /// With the files of this program, and started now and at each boot.
+    /// The service's files are up to date, and it is started now and at each boot.
     Running,
-    /// With the files of this program; nothing is started.
+    /// The service's files are up to date, but nothing is started.
     Updated,
-    /// Stopped and without its files. The data stays.
+    /// The service is stopped and its files are removed. The data stays.
     Removed,
-    /// Also without its data and its user.
+    /// Like `Removed`, and its data and its user are removed too.
     Purged,
 }
 
-/// Our part of one netrc.
+/// This program's entries in one netrc file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Tokens {
     pub(super) file: NetrcFile,
@@ -109,7 +109,7 @@ impl Setup {
             .retain(|(lost, cache)| lost != name || !is_same_cache(&cache.url, url));
     }
 
-    /// Takes a cache out at the owner's wish, so that it does not come back as a new one.
+    /// Removes a cache at the operator's wish, so that it does not come back as a new one.
     pub(crate) fn unuse_cache(&mut self, name: &CacheName, url: &str) {
         self.remove_cache(name, url);
         if let Some(new_caches) = &mut self.new_caches {
@@ -135,19 +135,19 @@ impl Setup {
         caches.map(|cache| cache.substituter.url.clone()).collect()
     }
 
-    /// The URLs of the caches that `other` lacks.
+    /// The URLs of the caches that are missing in `other`.
     pub(crate) fn urls_missing_in(&self, other: &Setup) -> Vec<String> {
         let dropped = self.caches.iter().filter(|cache| !other.has(cache));
         dropped.map(|cache| cache.substituter.url.clone()).collect()
     }
 
-    /// Whether it has this cache, with whatever keys.
+    /// Whether this setup has the cache, with whatever keys.
     pub(super) fn has(&self, cache: &UsedCache) -> bool {
         let mut caches = self.caches.iter();
         caches.any(|own| cache.is(&own.name, &own.substituter.url))
     }
 
-    /// Takes all out of Nix that `install`, `use --system` and `build-once` have put in, but tokens.
+    /// Removes all that `install`, `use --system` and `build-once` have added to Nix, except tokens.
     pub(crate) fn clear_nix(&mut self) {
         self.caches.clear();
         self.lost_caches.clear();
@@ -213,7 +213,7 @@ impl UsedCache {
         !self.substituter.url.is_empty() && !self.substituter.public_keys.is_empty()
     }
 
-    /// A block that has lost its URL stands for any.
+    /// Whether this is the cache `name` at `url`. A block that has lost its URL matches any URL.
     pub(super) fn is(&self, name: &CacheName, url: &str) -> bool {
         let own = &self.substituter.url;
         self.name == *name && (own.is_empty() || is_same_cache(own, url))
@@ -244,7 +244,7 @@ impl Tokens {
     }
 }
 
-/// As a netrc names it.
+/// The host of a URL, as a netrc names it.
 pub(crate) fn host_of(url: &str) -> Option<String> {
     let url = Url::parse(url).ok()?;
     Some(url.host_str()?.trim_matches(['[', ']']).to_owned())

@@ -1,4 +1,4 @@
-//! One change to the machine.
+//! The steps of which a plan for changing the machine consists. `plan` produces them, and `apply` executes them.
 
 use std::fmt::{self, Display, Formatter};
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use crate::nix_conf::MARKER;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Only a new file gets `mode`.
+    /// Writes a file. Only a new file gets `mode`.
     Write {
         path: PathBuf,
         text: String,
@@ -22,24 +22,24 @@ pub(crate) enum Step {
         contents: Option<Vec<u8>>,
         summary: String,
     },
-    /// Puts a link in place of whatever is at `path`.
+    /// Replaces whatever is at `path` by a link.
     Link {
         path: PathBuf,
         target: PathBuf,
     },
-    /// Copies the running program to this place.
+    /// Copies the running program to this path.
     CopyProgram(PathBuf),
     /// Removes a file, or a directory with all in it.
     Remove(PathBuf),
     RemoveIfEmpty(PathBuf),
     /// Makes a directory for the service's data, or takes an empty one.
     CreateDataDir(PathBuf),
-    /// Removes the service's home, but for these files.
+    /// Removes the service's home, except these files.
     Purge {
         kept: Vec<PathBuf>,
     },
     SaveClusterKey,
-    /// A command that is made of constants.
+    /// Runs a command, which is split at spaces and so must be made of constants.
     Run(String),
     /// Starts or restarts a unit of systemd.
     Restart(&'static str),
@@ -47,7 +47,7 @@ pub(crate) enum Step {
     Unload(&'static str),
     /// Makes Nix forget what it knows of the nodes at these URLs.
     ForgetNarinfos(Vec<String>),
-    /// Runs this command, and waits until the Nix daemon answers. Without one, that is left to the owner.
+    /// Runs this command, and waits until the Nix daemon responds. With `None`, the operator must restart it.
     RestartDaemon(Option<String>),
     /// Removes a hook's script, unless a Nix that is running could still call it.
     RemoveScript {
@@ -57,7 +57,7 @@ pub(crate) enum Step {
     /// Explains the step that follows.
     Explain(&'static str),
     Warn(String),
-    /// What this program cannot do. The command fails with it, after all other steps.
+    /// Describes work that this program cannot do. The command fails with this text, after all other steps.
     LeaveToOwner(String),
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct ConfEdit {
     pub(crate) path: PathBuf,
     pub(crate) old: Option<Vec<u8>>,
     pub(crate) new: Option<Vec<u8>>,
-    /// Whether a link at `path` gives way to a file. Otherwise links are followed.
+    /// Whether a link at `path` is replaced by a file. Otherwise links are followed.
     pub(crate) replaces_link: bool,
     /// Whether it is a user's own file, whose change is printed only in a dry run.
     pub(crate) is_of_user: bool,
@@ -88,7 +88,7 @@ impl Step {
 }
 
 impl ConfEdit {
-    /// The lines that go and come, each with its sign.
+    /// The removed and added lines, marked with `-` and `+`.
     pub(crate) fn lines(&self) -> Vec<String> {
         let old = self.old.as_deref().unwrap_or_default();
         let new = self.new.as_deref().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Plans, taken step by step on a machine in memory.
+//! Tests that execute the plans for changing a machine step by step, on a simulated machine in memory.
 
 mod sequences;
 mod tables;

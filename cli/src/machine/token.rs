@@ -21,8 +21,8 @@ use crate::nix::effect::{Settings, daemon_ignores_netrc, places_of};
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::ui::Ui;
 
-/// Puts a token for `cache` into `wanted`. The cache is for the user's `own_conf`, or else for the
-/// system's nix.conf. `as_root` is the same command with sudo, for a user who is not root.
+/// Puts a token for `cache` into `desired`. The cache is for the user's `own_conf`, or else for the system's nix.conf.
+/// `as_root` is the same command with sudo, to suggest to a user who is not root.
 pub(crate) async fn store(
     changes: Changes<'_>,
     client: &Client,
@@ -118,8 +118,8 @@ fn warn_of_replaced(ui: &Ui, used: &Used, host: &str, old: &str, new: &str) {
     }
 }
 
-/// Gives Nix the client's own token for the time of a job, whatever it allows. It would
-/// hide the machine's token, so it is left out if that one reads the cache from the same node.
+/// Gives Nix the client's own token for the duration of a CI job, whatever it allows. It would hide the machine's
+/// token, so it is left out if that one reads the cache from the same node.
 pub(crate) fn lend(
     client: &Client,
     settings: &Settings,
@@ -150,9 +150,8 @@ pub(crate) fn lend(
     Ok(())
 }
 
-/// Takes the right to read the caches at `urls` from Nix's tokens, unless Nix still uses them once
-/// `wanted` has replaced `present`. The last cache takes the token with it, also if the node does
-/// not answer.
+/// Removes the right to read the caches at `urls` from Nix's tokens, unless Nix still uses them once `desired` has
+/// replaced `current`. With the last cache the token is removed, even if the node does not respond.
 pub(crate) async fn withdraw(
     changes: Changes<'_>,
     client: Option<&Client>,
@@ -294,7 +293,7 @@ pub(super) async fn revoke_dropped(
 struct Used(Vec<String>);
 
 impl Used {
-    /// The URLs that Nix will use once `wanted` has replaced `present`.
+    /// The URLs that Nix will use once `desired` has replaced `current`.
     fn after(present: &Setup, wanted: &Setup) -> Used {
         let is_only_ours = |url: &str| {
             let mut blocks = present.caches.iter();
@@ -351,5 +350,5 @@ fn subject() -> String {
     format!("nix@{}", uname().nodename().to_string_lossy())
 }
 
-/// Nix would take the refusal of an expired token for a miss, and build.
+/// The token practically never expires: Nix would take the refusal of an expired one for a miss, and build.
 const VALIDITY_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;

@@ -1,4 +1,4 @@
-//! The three services, as files of systemd or launchd.
+//! Generates and reads the systemd units and launchd plists of the three services: node, `follow` and pusher.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -115,7 +115,7 @@ fn word(path: &Path) -> String {
     format!("\"{escaped}\"")
 }
 
-/// Whether `install` has written this file. One that the owner wrote or masked stays as it is.
+/// Whether `install` has written this file. One that the operator wrote or masked stays as it is.
 pub(super) fn is_ours(manager: ServiceManager, text: &str) -> bool {
     match manager {
         ServiceManager::Systemd => text.starts_with(MARK),
@@ -168,7 +168,7 @@ pub(super) fn is_job_loaded(job: &str) -> bool {
 
 /// What `ProtectHome` and `PrivateTmp` hide.
 const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
-/// As the files of [`PUSHER`] name it.
+/// The queue's path as it appears in the templates of [`PUSHER`].
 const USUAL_QUEUE: &str = "/var/lib/attic-node/queue";
 const MARK: &str = "# Written by `attic-node install`.";
 

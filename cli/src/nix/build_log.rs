@@ -1,4 +1,4 @@
-//! Build logs as the local Nix keeps them.
+//! Finds the build logs that the local Nix keeps, and recompresses them for a push.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -46,8 +46,8 @@ impl BuildLogs {
         }
     }
 
-    /// The log of a derivation as one zstd frame; `None` when it was not built here. Blocks on the
-    /// disk. Never holds the plain log in memory.
+    /// Reads a derivation's log as one zstd frame; `None` if it was not built here. Blocks on the disk. Never has the
+    /// uncompressed log in memory.
     pub(crate) fn zstd(&self, derivation: &StorePath) -> Result<Option<Vec<u8>>, BuildLogError> {
         let Some((path, bzip2)) = self.find(derivation) else {
             return Ok(None);

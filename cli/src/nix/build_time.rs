@@ -1,7 +1,7 @@
-//! Tells a post-build-hook how long its build took. Nix does not say, and stores it nowhere.
+//! Measures, from inside a post-build-hook, how long the build took. Nix neither reports nor stores that.
 //!
-//! **Source**: `openLogFile` of Nix, which creates the log as the build starts. It truncates the log of
-//! an earlier attempt, so only a log that is younger than the Nix process has the right time of birth.
+//! **Source**: `openLogFile` of Nix, which creates the log as the build starts. It truncates the log of an earlier
+//! attempt, so only a log that is younger than the Nix process has the right creation time.
 
 use std::fs;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use attic_store::StorePath;
 
 use crate::nix::build_log::BuildLogs;
 
-/// `None` without a log, after an earlier attempt, and on a system without `/proc`.
+/// The build's duration. `None` without a log, after an earlier attempt, and on a system without `/proc`.
 pub(crate) fn seconds_of(derivation: &StorePath, logs: &BuildLogs) -> Option<u32> {
     let took = logs.age(derivation)?;
     let is_of_this_attempt = took <= age_of_nix()? + CLOCK_TICKS;
     is_of_this_attempt.then(|| took.as_secs_f64().round() as u32)
 }
 
-/// Scripts may stand between Nix and this process.
+/// The age of the nearest ancestor process that is Nix. There may be scripts between it and this process.
 fn age_of_nix() -> Option<Duration> {
     let mut id = std::os::unix::process::parent_id();
     for _ in 0..ANCESTORS_MAX {
@@ -36,7 +36,7 @@ fn age_of_nix() -> Option<Duration> {
 struct Process {
     is_nix: bool,
     parent: u32,
-    /// After the boot.
+    /// The start time, counted from the boot.
     started: Duration,
 }
 

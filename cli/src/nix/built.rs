@@ -1,4 +1,4 @@
-//! Asks Nix's database which paths were built after a moment. Blocking.
+//! Queries Nix's database for the paths that were built after a checkpoint. All functions block.
 //!
 //! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which sets `ultimate`.
 
@@ -60,7 +60,7 @@ impl LocalStore {
         Ok(left.unwrap_or(0) < last.id - first.id)
     }
 
-    /// The derivations that have run since a mark, well or not. Their logs outlast a collection.
+    /// The derivations that have run since `mark`, successfully or not. Their logs survive a garbage collection.
     pub(crate) fn logged_since(&self, mark: Mark) -> BTreeSet<StorePath> {
         let since = UNIX_EPOCH + Duration::new(mark.time, mark.nanos);
         let mut derivations = BTreeSet::new();
@@ -93,14 +93,14 @@ impl LocalStore {
         if !named.is_empty() {
             return named;
         }
-        // No index has the deriver.
+        // No database index covers the deriver, so only the most recent rows are searched.
         let query = "SELECT path FROM ValidPaths WHERE id > (SELECT max(id) FROM ValidPaths) - ?1 AND deriver = ?2";
         self.select_paths(query, (RECENT_PATHS, derivation))
             .unwrap_or_default()
     }
 
-    /// The valid paths that were built here or by a remote builder; no sources, and none that were
-    /// substituted. `is_thorough` reads all rows, and so also sees into a database that was replaced.
+    /// The valid paths that were built since `mark`, here or by a remote builder: no sources, and none that were
+    /// substituted. `is_thorough` reads all rows, and so also works for a database that was replaced.
     pub(crate) fn built_since(&self, mark: Mark, is_thorough: bool) -> Result<Built, NixError> {
         let is_new = if is_thorough {
             "(id > ?1 OR registrationTime BETWEEN ?2 + 1 AND unixepoch())"
@@ -165,7 +165,7 @@ impl LocalStore {
             .any(|file| is_modified_since(dir.join(file).metadata(), since))
     }
 
-    /// `None` for a store that has never been used.
+    /// Opens the database and runs `run_query`, with retries. Returns `None` for a store that has never been used.
     fn ask_database<T>(
         &self,
         ask: impl Fn(&Connection) -> rusqlite::Result<T>,

@@ -1,4 +1,4 @@
-//! Stands between Nix clients and their daemon, and notices the derivations that are built for them.
+//! A proxy between Nix clients and their daemon, with which `exec` notices the derivations that are built for them.
 //!
 //! The daemon takes a post-build-hook from trusted users only, but it tells every client of the
 //! builds that it runs for that client. All bytes pass unchanged, so the protocol's version does not
@@ -17,12 +17,12 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{oneshot, watch};
 
-/// A build that has ended, well or not.
+/// A build that has ended, successfully or not.
 pub(crate) struct EndedBuild {
     pub(crate) derivation: String,
-    /// The daemon keeps the outputs from its collector for as long as this stays open.
+    /// The daemon protects the outputs from garbage collection for as long as this connection stays open.
     _connection: Arc<OwnedFd>,
-    /// The client hears of the end only when this is gone, so it cannot collect the outputs first.
+    /// The client learns of the end only when this is dropped or used, so it cannot collect the outputs first.
     again: oneshot::Sender<String>,
 }
 
@@ -34,7 +34,7 @@ impl EndedBuild {
     }
 }
 
-/// Where the proxy reports to.
+/// The channels through which the proxy reports builds.
 #[derive(Clone)]
 pub(crate) struct Reports {
     /// Gets each derivation as soon as its build is seen.
@@ -44,7 +44,7 @@ pub(crate) struct Reports {
     pub(crate) running: watch::Sender<usize>,
 }
 
-/// Relays connections to `daemon`. They outlive this future.
+/// Accepts connections and relays each to `daemon`. The relays outlive this future.
 pub(crate) async fn serve(listener: UnixListener, daemon: PathBuf, reports: Reports) -> io::Error {
     loop {
         match listener.accept().await {
@@ -134,7 +134,7 @@ pub(crate) struct Builds {
 }
 
 impl Builds {
-    /// Returns whether the daemon has finished a request.
+    /// Scans further bytes, and calls `ended` for each build that ends. Returns whether a request has finished.
     pub(crate) fn scan(&mut self, bytes: &[u8], mut ended: impl FnMut(String)) -> bool {
         self.unread.extend(bytes);
         let mut done = 0;
@@ -159,7 +159,7 @@ impl Builds {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
                 Ok(Message::Other) | Err(_) => {}
             }
-            // Data may look like the start of a message, so only one word is certain to be done.
+            // Other data may look like the start of a message, so the scan advances by only one word.
             done += size_of::<u64>();
         }
         self.unread.drain(..done);

@@ -1,4 +1,4 @@
-//! Reads the database of a store, instead of asking Nix or to check its answer. Blocking.
+//! Reads a store's SQLite database directly, to avoid running Nix or to check its output. All functions block.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use super::{
 };
 
 impl LocalStore {
-    /// Like [`LocalStore::query`] for a closure. It runs Nix if the store is not local, or if the database
-    /// cannot be read, changes meanwhile, has unknown columns or lacks one of the paths.
+    /// Like [`LocalStore::query`] for a closure. It runs Nix if the store is not local, or if the database cannot be
+    /// read, changes meanwhile, has unknown columns or is missing one of the paths.
     pub(crate) fn read_closure(&self, named: &BTreeSet<StorePath>) -> Result<Closure, NixError> {
         if !self.is_local {
             return self.query(named, Extent::Closure);

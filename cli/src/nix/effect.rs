@@ -1,20 +1,20 @@
-//! Whether a setting in a `nix.conf` has an effect.
+//! Reads Nix's effective settings, and finds out whether a substituter in a `nix.conf` is really used.
 //!
-//! Another setting may override it, and the daemon accepts most settings only from trusted users.
-//! Both cases are detected by running Nix.
+//! Another setting may override it, and the daemon accepts most settings only from trusted users. Both cases are
+//! detected by running Nix.
 
 use attic_node_core::nix_conf::{assignments, parse_key};
 
 use crate::nix::program::{QUERY_TIMEOUT, RunError, nix, output_within};
 use crate::nix_conf::{Substituter, is_same_cache};
 
-/// The effect of a substituter that was written into a `nix.conf` of the user.
+/// Whether Nix uses a substituter that was written into a `nix.conf` of the user, and if not, why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     Used,
     /// Nix does not read the setting, or replaces it by another.
     Overridden,
-    /// Nix uses no substituter at all, because of `substitute = false` in this place.
+    /// Nix uses no substituter at all, because of `substitute = false` at this location.
     Disabled(String),
     /// The daemon does not trust the user, and follows only its own settings.
     Untrusted,
@@ -48,7 +48,7 @@ pub(crate) fn daemon_ignores_netrc() -> bool {
         .is_ok_and(|refused| refused.contains("'netrc-file'"))
 }
 
-/// The places in Nix's configuration that name this substituter.
+/// The locations in Nix's configuration that name this substituter.
 pub(crate) fn places_of(url: &str) -> Vec<String> {
     let mut found = assignments(&["substituters", "binary-caches"]);
     found.retain(|found| found.value.iter().any(|word| is_same_cache(word, url)));
@@ -134,7 +134,7 @@ impl Settings {
         self.get(name).unwrap_or_default().split_ascii_whitespace()
     }
 
-    /// The substituters that are this one.
+    /// The configured substituters that are the same cache as `url`.
     fn spellings(&self, url: &str) -> impl Iterator<Item = &str> {
         self.substituters()
             .filter(move |word| is_same_cache(word, url))

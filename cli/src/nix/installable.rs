@@ -1,4 +1,4 @@
-//! Builds flake outputs, and finds what somebody else needs to build them again.
+//! Builds flake outputs for `push`, and finds the derivations, sources and inputs that are needed to build them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -115,14 +115,13 @@ impl LocalStore {
         )
     }
 
-    /// The derivations that `nix build` or `nix develop` would realise, each with the names of the
-    /// outputs that it wants.
+    /// The derivations that `nix build` or `nix develop` would realise, each with the names of the requested outputs.
     pub(crate) fn wanted_outputs(
         &self,
         output: FlakeOutput<'_>,
     ) -> Result<Vec<(StorePath, Vec<String>)>, NixError> {
         let words = ["build", "--dry-run", "--json"];
-        // Nix would remember its misses. An evaluation that builds needs the substituters, though.
+        // Try without substituters first, since Nix would cache its misses. An evaluation that builds needs them.
         let alone = ["--no-substitute", "--no-allow-import-from-derivation"];
         let plan =
             |words: &[&str]| run_json("nix build", &mut self.flake_command(words, output.text));
@@ -145,8 +144,8 @@ impl LocalStore {
         Ok(wanted)
     }
 
-    /// The derivation that `nix develop` makes from that of a shell. No command prints it, so Nix is
-    /// let try it without the means to fetch or build, and names it in its debug messages.
+    /// The derivation that `nix develop` makes from that of a shell. No command prints it, so Nix is made to attempt it
+    /// without the means to fetch or build, and names it in its debug messages.
     ///
     /// **Source**: `getDerivationEnvironment` in Nix's `develop.cc`.
     fn environment_of(

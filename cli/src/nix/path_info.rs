@@ -31,7 +31,7 @@ pub(crate) struct PathInfos {
     pub(crate) valid: Vec<PathInfo>,
     /// How each came into the store.
     pub(crate) registrations: BTreeMap<StorePath, Registration>,
-    /// Paths that were asked for and are not valid, as Nix names them.
+    /// Paths that were requested and are not valid, as Nix names them.
     pub(crate) invalid: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The directories of a Nix store, and the options that select it.
+//! Constructs a [`LocalStore`]: works out the directories of a Nix store, and the options that select it.
 
 use std::env;
 use std::ffi::OsString;
@@ -155,8 +155,8 @@ fn root_in(place: &str) -> Option<PathBuf> {
     }
 }
 
-/// Asks Nix for its store directory, which depends on its build and configuration. Falls back to
-/// the environment, then the default.
+/// Runs Nix to get its store directory, which depends on its build and configuration. Falls back to the environment,
+/// then the default.
 fn ask_store_dir(options: &[OsString]) -> StoreDir {
     let query = ["--eval", "--expr", "builtins.storeDir"];
     let printed = stdout_of(nix_command("nix-instantiate").args(options).args(query))

@@ -1,4 +1,4 @@
-//! Finds the programs of Nix, and runs them.
+//! Finds Nix's programs, runs them with a time limit, and extracts their error messages.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -12,19 +12,19 @@ use thiserror::Error;
 
 use crate::files::{is_foreign_to_root, root_home};
 
-/// Nix gave no answer.
+/// Why a Nix command gave no result.
 #[derive(Debug, Error)]
 pub(crate) enum RunError {
     #[error("run nix: {0}")]
     Start(io::Error),
-    /// With the lines of Nix's own message, which are shown as one.
+    /// Nix failed with this message, whose lines are shown as one.
     #[error("{}", .0.replace('\n', " "))]
     Failed(String),
     #[error("Nix did not finish within {} seconds{}{printed}", limit.as_secs(), if printed.is_empty() { "" } else { ": " })]
     TimedOut { limit: Duration, printed: String },
 }
 
-/// Also looks in the default profile, which sudo takes off the `PATH`.
+/// A command for one of Nix's programs. Also looks in the default profile, which sudo removes from the `PATH`.
 pub(crate) fn nix_command(program: &str) -> Command {
     let search_path = env::var_os("PATH").unwrap_or_default();
     let is_on_path = env::split_paths(&search_path).any(|dir| dir.join(program).exists());
@@ -34,7 +34,7 @@ pub(crate) fn nix_command(program: &str) -> Command {
         Command::new(Path::new("/nix/var/nix/profiles/default/bin").join(program))
     };
     command.stdin(Stdio::null());
-    // Under sudo that keeps these, Nix would leave files of root in the user's cache, and then fail for that user.
+    // If sudo has kept these, Nix would leave files of root in the user's cache, and then fail for that user.
     let cache = env::var_os("XDG_CACHE_HOME").or_else(|| env::var_os("HOME"));
     if cache.is_some_and(|dir| is_foreign_to_root(Path::new(&dir))) {
         command.env("XDG_CACHE_HOME", root_home().join(".cache"));
@@ -111,7 +111,7 @@ pub(super) fn error_message(output: &Output) -> String {
         return output.status.to_string();
     }
     lines.truncate(ERROR_LINES_MAX);
-    // Callers know an invalid path by Nix's words, and Lix has others.
+    // Callers recognise an invalid path by Nix's wording, so Lix's wording is translated.
     let message = lines
         .join(" ")
         .replace("does not exist in the store", "is not valid");
@@ -133,9 +133,9 @@ fn lines_from<'a>(text: &'a str, starts: &[&str]) -> Vec<&'a str> {
         .collect()
 }
 
-/// Room for the 25 lines of a build's log that Nix quotes.
+/// Enough for the 25 lines of a build's log that Nix quotes.
 const ERROR_LINES_MAX: usize = 40;
-/// For a question that needs no network.
+/// The time limit for a query that needs no network.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// A child of the killed process may keep its output open.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);

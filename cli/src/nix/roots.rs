@@ -1,4 +1,4 @@
-//! Keeps paths from Nix's collector.
+//! Creates garbage collector roots, which keep Nix from deleting paths that are still to be pushed.
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
@@ -10,7 +10,7 @@ use attic_store::StorePath;
 use super::LocalStore;
 use super::program::{nix_command, stdout_of};
 
-/// Has Nix follow `link`, for root and the owner of a store. Removing the link ends that.
+/// Registers `link` as an indirect root. Only root and the store's owner can do so. Removing the link ends the root.
 ///
 /// **Source**: `addIndirectRoot` and `findRoots` in Nix's `gc.cc`.
 pub(crate) fn add_indirect_root(gcroots: &Path, link: &Path) -> io::Result<()> {
@@ -54,7 +54,7 @@ impl LocalStore {
         self.state_dir.join("gcroots")
     }
 
-    /// Makes `link` a root of `path`, for any user. Without a root the path may be collected, which is noticed later.
+    /// Makes `link` a root of `path`, for any user. Errors are ignored: a collected path is noticed later.
     pub(crate) fn add_root(&self, link: &Path, path: &StorePath) {
         let path = path.full(&self.store_dir);
         let linked = ensure_link(path.as_ref(), link);
@@ -75,5 +75,5 @@ impl LocalStore {
 
 /// The directory of [`add_queue_root`], below `gcroots`.
 pub(crate) const QUEUE_ROOTS: &str = "attic-node-queue";
-/// A build waits for the sweep.
+/// The most old links that one call examines, since a build waits for it.
 const SWEPT_MAX: usize = 32;

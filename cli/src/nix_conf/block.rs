@@ -1,4 +1,4 @@
-//! A block between two marker comments, and which of its words are ours.
+//! Parses and writes one block of nix.conf between our two marker comments, and tells our lines from a person's.
 
 use attic_node_core::nix_conf::syntax::{Line, lines};
 
@@ -30,7 +30,7 @@ pub(super) struct CacheBody {
     pub(super) keys: Vec<String>,
     /// Whether the keys will still be recognised as ours once the cache has dropped them.
     pub(super) are_keys_marked: bool,
-    /// All that a person has added, as whole lines.
+    /// All that a person has added, as complete lines.
     pub(super) foreign: Vec<u8>,
 }
 
@@ -88,7 +88,7 @@ impl Block {
         text.extend(format!("{}\n", end_marker(&self.name)).bytes());
     }
 
-    /// The lines of the body for which `is_ours` does not hold.
+    /// The lines of the body for which `is_ours` is false.
     pub(super) fn foreign_lines(&self, is_ours: impl Fn(&str) -> bool) -> Vec<u8> {
         let is_foreign = |text: String| !text.is_empty() && !is_ours(&text);
         let foreign = lines(&self.body).filter(|line| is_foreign(line.normalised()));

@@ -1,4 +1,4 @@
-//! A cache as Nix's settings name it.
+//! The URL and public keys by which Nix's settings name a binary cache, and the comparison of such URLs.
 
 use attic_node_core::nix_conf::syntax::is_word;
 use reqwest::Url;
@@ -30,13 +30,13 @@ impl Substituter {
         )
     }
 
-    /// The keys that a `nix.conf` can hold.
+    /// The keys that can be written into a `nix.conf`.
     pub(crate) fn writable_keys(&self) -> Vec<&str> {
         let keys = self.public_keys.iter().map(String::as_str);
         keys.filter(|key| is_word(key)).collect()
     }
 
-    /// Why Nix cannot be told to trust the current key, with the remedy.
+    /// Why Nix cannot be told to trust the current key, and what to do about it.
     pub(crate) fn key_error(&self) -> Option<String> {
         let key = self.public_keys.first().filter(|key| !is_word(key))?;
         Some(format!(

@@ -1,4 +1,4 @@
-//! Groups paths into units of transfer: pure.
+//! Groups the paths of a push into batches, the units of transfer. Does no I/O.
 //!
 //! A large NAR gets its own batch; small NARs share a round trip and a commit. A path's references
 //! are in the same or an earlier batch, and each batch lists its dependencies, so a cache never
@@ -16,7 +16,7 @@ use attic_store::topological::references_first;
 pub(crate) struct Batch {
     /// Positions in the list that was batched; never empty, references before referrers.
     pub(crate) paths: Vec<usize>,
-    /// Positions of the earlier batches that hold references of these paths.
+    /// Positions of the earlier batches that contain references of these paths.
     pub(crate) after: BTreeSet<usize>,
 }
 

@@ -30,8 +30,8 @@ impl Encoders {
         }
     }
 
-    /// Bodies of `chunks` requests with the records of `pieces`, each in segments to be sent one
-    /// after the other. None is longer than `body_max` as long as every single record is shorter.
+    /// Encodes `chunks` into request bodies, each a list of segments to be sent one after the other. No body is longer
+    /// than `body_max`, as long as every single record is shorter.
     ///
     /// Dropping the future stops encoding after the groups in progress.
     pub(super) async fn encode(

@@ -1,4 +1,4 @@
-//! The progress that a push reports.
+//! The events with which a push reports its progress, and the trait of their receivers.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -10,8 +10,8 @@ use attic_store::store_path::StorePath;
 /// A progress event. Each path ends exactly once.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// How far the upload is, and the first path that it has not finished. Emitted twice a second,
-    /// if the observer [asks for it](Observer::shows_progress).
+    /// How far the upload is, and the first path that it has not finished. Emitted twice a second, if the observer
+    /// [requests it](PushObserver::shows_progress).
     Advanced(Amounts, Option<&'a StorePath>),
     /// The upload has ended, after the node took this many bytes of chunks, counted as sent.
     Ended(u64),
@@ -56,12 +56,12 @@ pub trait Observer: Send + Sync {
     /// Handles an event.
     fn event(&self, event: &Event<'_>);
 
-    /// Whether it wants [`Event::Advanced`], which costs some processor time.
+    /// Whether the observer wants [`PushEvent::Progress`], which costs some processor time.
     fn shows_progress(&self) -> bool {
         false
     }
 
-    /// The paths and bytes that were pushed, if it has a person to tell them to.
+    /// A line about the paths and bytes that were pushed, if the observer's output is for a person.
     fn summary(&self) -> Option<String> {
         None
     }

@@ -1,4 +1,4 @@
-//! Measures the stored size of paths whose uncompressed NAR exceeds the room under the size cap.
+//! Measures the stored size of paths whose uncompressed NAR exceeds the free space under the node's size cap.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -11,7 +11,7 @@ use attic_store::hash::ChunkId;
 use super::plan::{Planned, SendVerdict};
 use crate::nix::LocalPath;
 
-/// Changes `NoRoom` to `Send` for paths that fit once compressed. Blocks while reading them.
+/// Changes `OverSizeCap` to `Send` for paths that fit once compressed. Blocks while reading them.
 pub(super) fn reconsider(paths: &mut [Planned], params: ChunkerParams) {
     for planned in paths {
         if let SendVerdict::NoRoom { room, .. } = planned.verdict

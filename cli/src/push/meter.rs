@@ -15,7 +15,7 @@ use crate::nix::LocalPath;
 use crate::push::batch::Batch;
 use crate::push::event::{Amounts, Event, Observer};
 
-/// Knows paths by their position in the upload.
+/// Counts the bytes of an upload. Paths are identified by their position in the upload.
 pub(super) struct Meter {
     nar_sizes: Vec<u64>,
     counts: Mutex<Counts>,
@@ -40,7 +40,7 @@ pub(super) struct Transfer {
     pub(super) bodies: Vec<Written>,
 }
 
-/// A transfer under way. It counts for nothing once it is dropped unfinished.
+/// A transfer under way. Its bytes are no longer counted if it is dropped unfinished.
 pub(super) struct TransferGuard<'a> {
     meter: &'a Meter,
     id: u64,
@@ -55,7 +55,7 @@ impl Meter {
         Meter { nar_sizes, counts }
     }
 
-    /// Emits [`Event::Advanced`] until it is dropped.
+    /// Emits [`PushEvent::Progress`] until the future is dropped.
     pub(super) async fn report(
         &self,
         paths: &[Arc<LocalPath>],
@@ -74,7 +74,7 @@ impl Meter {
         }
     }
 
-    /// The path is read from its start again.
+    /// Resets a path's count, because the path is read from its start again.
     pub(super) fn restart(&self, path: usize) {
         self.lock().done[path] = 0;
     }
@@ -101,7 +101,7 @@ impl Meter {
         self.lock().sent
     }
 
-    /// `unacknowledged` of the written bytes are still in their sockets.
+    /// The current progress, given that `unacknowledged` of the written bytes are still in their sockets.
     fn amounts(&self, unacknowledged: u64) -> Amounts {
         let counts = self.lock();
         let mut len = 0;
@@ -151,7 +151,7 @@ impl Meter {
 }
 
 impl TransferGuard<'_> {
-    /// The node has taken all bodies.
+    /// Records that the node has accepted all bodies.
     pub(super) fn finish(self) {
         let mut counts = self.meter.lock();
         if let Some(transfer) = counts.transfers.remove(&self.id) {

@@ -1,8 +1,8 @@
-//! The objects of a cache beside its paths: build logs, places of debug information, and realisations of
+//! Uploads a cache's objects other than paths: build logs, the index of debug information, and realisations of
 //! content-addressed derivations.
 //!
-//! Logs and debug information are sent before the paths, so that a client that sees a path finds its log. If one cannot be
-//! sent, the observer gets an event, and the paths are pushed all the same.
+//! Logs and debug information are sent before the paths, so that a client that sees a path finds its log. If one cannot
+//! be sent, the observer gets an event, and the paths are still pushed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::push::event::{Event, Observer};
 pub(super) enum Source {
     /// A derivation that was perhaps built here.
     Derivation(BuildLogs, StorePath),
-    /// A path that perhaps holds debug information.
+    /// A path that may contain debug information.
     Path(Arc<LocalPath>),
     Realisation(Realisation),
 }
@@ -68,7 +68,7 @@ impl Source {
         derivers.into_iter().filter_map(log).chain(paths).collect()
     }
 
-    /// An error names the object that did not arrive.
+    /// Uploads the objects of this source. An error names the object that did not arrive.
     async fn send(self, client: Client, cache: CacheName) -> Result<(), (String, Cause)> {
         match self {
             Source::Derivation(logs, derivation) => {
@@ -123,5 +123,5 @@ impl Cause {
     }
 }
 
-/// Objects in flight at once; each compressed log is held in memory.
+/// Objects in flight at once; each compressed log is in memory.
 const SENDING_MAX: usize = 4;

@@ -22,7 +22,7 @@ pub(crate) struct Planned {
 /// Whether to send a path, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SendVerdict {
-    /// The cache lacks the path.
+    /// The path is missing in the cache.
     Send {
         /// An upstream key named by a signature that does not verify. The path is therefore not
         /// known to be upstream.
@@ -52,8 +52,8 @@ impl Planned {
     }
 }
 
-/// Assigns each path a verdict, preserving order. Removes signatures that name an upstream key but
-/// do not verify. Malformed upstream keys are ignored.
+/// Decides for each path whether to send it, preserving order. Removes signatures that name an upstream key but do not
+/// verify. Malformed upstream keys are ignored.
 pub(crate) fn decide(
     closure: Closure,
     session: &PushSession,
@@ -105,7 +105,7 @@ pub(crate) fn decide(
     closure.paths.into_iter().map(plan).collect()
 }
 
-/// How many paths got which verdict.
+/// The number of paths with each decision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) send: u64,

@@ -1,4 +1,4 @@
-//! Asks the node which paths come from a private cache.
+//! Queries the node for which paths of a push come from a private cache, so that they are not published by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

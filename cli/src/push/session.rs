@@ -23,9 +23,9 @@ pub(super) struct Session {
     pub(super) id: String,
     /// Key of its possession proofs.
     pub(super) challenge: [u8; 32],
-    /// Whether the node wants a proof for every chunk it is asked about.
+    /// Whether the node requires a proof for every chunk that it is queried about.
     pub(super) prove_chunks: bool,
-    /// Older nodes refuse a commit that has any.
+    /// Whether the node accepts build times. Older nodes refuse a commit that has any.
     pub(super) takes_build_times: bool,
     /// Sequence number within the push.
     pub(super) generation: u64,
@@ -120,7 +120,7 @@ impl Sessions {
         }
     }
 
-    /// Releases the chunks that the last session holds.
+    /// Ends the last session, which releases its chunks on the node.
     pub(super) async fn end(&self) -> Result<(), ClientError> {
         match self.slot().session.get() {
             Some(Some(session)) => self.client.end_session(&session.id).await,
@@ -132,7 +132,7 @@ impl Sessions {
         let slot = self.slot();
         let open = || async {
             let reply = request_session(&self.client, &self.plan).await?;
-            // The node takes the new session's plan for consent.
+            // The node treats a session's plan as consent to lift the quarantine of its paths, so a new one is fatal.
             if reply
                 .quarantined
                 .iter()
@@ -153,7 +153,7 @@ impl Sessions {
     }
 }
 
-/// Asks the node about the paths of `plan`, without making room for them or keeping a session.
+/// Queries the node about the paths of `plan`, without having it free space for them or keep a session.
 pub(crate) async fn request_dry_run(
     client: &Client,
     mut plan: PushPlan,
@@ -167,8 +167,7 @@ pub(crate) async fn request_dry_run(
     Ok(reply)
 }
 
-/// Asks the node about all paths of `plan`, in as many requests as that takes. They share one
-/// session.
+/// Queries the node about all paths of `plan`, in as many requests as that takes. They share one session.
 pub(super) async fn request_session(
     client: &Client,
     plan: &PushPlan,
@@ -210,7 +209,7 @@ pub(super) async fn request_session(
     Ok(reply)
 }
 
-/// An older node refuses the list of references, and takes them for pushes.
+/// Sends one plan request. An older node refuses the list of references, so it gets them as ordinary pushes.
 async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushSession, ClientError> {
     match client.plan(&plan).await {
         Err(error) if error.status() == Some(400) && !plan.references.is_empty() => {
@@ -258,8 +257,8 @@ impl SentChunks {
             .collect()
     }
 
-    /// Assigns each of `ids` an action, in order. `wanted` holds the chunks the node lacks. The
-    /// caller must send the assigned chunks.
+    /// Assigns each of `ids` an action, in order. `missing` has the chunks that the node does not have. The caller must
+    /// send the assigned chunks.
     pub(super) fn decide<'a>(
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
@@ -332,7 +331,7 @@ impl SentChunks {
     }
 }
 
-/// Chunks the holder must send. Dropping this without [`ChunkAssignment::received`] marks them unsure.
+/// Chunks that one task must send. Dropping this without [`ChunkAssignment::mark_received`] marks them unsure.
 #[derive(Debug)]
 pub(super) struct ChunkAssignment {
     ids: Vec<ChunkId>,

@@ -25,7 +25,7 @@ struct Inner {
 }
 
 impl PushState {
-    /// Marks `lacking` as already failed, without listing them in `failures`.
+    /// Marks the paths `failed_earlier` as already failed, without listing them in `failures`.
     pub(super) fn without(lacking: BTreeSet<StorePath>) -> PushState {
         let state = PushState::default();
         state.lock().failed_names = lacking;
@@ -66,7 +66,7 @@ impl PushState {
         paths.intersection(&state.failed_names).next().cloned()
     }
 
-    /// Ends the push; the first reason stands.
+    /// Ends the push. Only the first reason is kept.
     pub(super) fn stop(&self, reason: String) {
         self.lock().stopped.get_or_insert(reason);
     }

@@ -1,4 +1,4 @@
-//! Sends batches: read once, ask, compress, send the missing chunks, commit.
+//! Uploads the batches of a push: reads each NAR once, queries the node, sends the missing chunks, and commits.
 //!
 //! A batch is sent in rounds. After a transient failure (a lost session, lost chunks, or a chunk
 //! that another batch failed to send), the next round rereads the NARs and sends only the missing
@@ -212,7 +212,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Uploads the chunks of `todo` that the node lacks.
+    /// Uploads the chunks of `todo` that are missing on the node.
     async fn transfer(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -251,7 +251,7 @@ impl Upload {
         let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
             let window = Arc::new(window.map_err(RoundError::Unreadable)?);
-            // Bytes to a node on this machine cost less than its search for them.
+            // A local node gets no hint: sending it the bytes costs less than its search for them in the Nix store.
             let middle = if self.client.endpoint().is_loopback() {
                 None
             } else {
@@ -384,7 +384,7 @@ impl Upload {
         }
     }
 
-    /// `chunks` describes the `pieces` to the meter.
+    /// Encodes and sends the chunks `to_send` of a window. `chunks` describes them to the meter.
     async fn send(
         self: Arc<Self>,
         session: Arc<Session>,
@@ -471,8 +471,8 @@ impl Upload {
         Ok(outcomes.await?)
     }
 
-    /// Fails paths that refer to a failed path. Imports are exempt: a path is worth keeping even if
-    /// its source lacks a reference.
+    /// Fails paths that refer to a failed path. Imports are exempt: a path is worth keeping even if its source is
+    /// missing a reference.
     fn leave_out_dangling(&self, todo: &mut Vec<usize>, uploads: &mut Vec<PathUpload>) {
         if self.nars.is_some() {
             return;
@@ -523,7 +523,7 @@ impl InFlightLimit {
         }
     }
 
-    /// Reserves room until the permit is dropped. An oversized body reserves all of it.
+    /// Reserves capacity for `body` until the permit is dropped. An oversized body reserves all of it.
     async fn room_for(&self, body: &[Bytes]) -> SemaphorePermit<'_> {
         let len: usize = body.iter().map(Bytes::len).sum();
         let len = u32::try_from(len).unwrap_or(u32::MAX).min(self.len_max);

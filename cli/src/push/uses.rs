@@ -14,7 +14,7 @@ use crate::nix::{Closure, LocalPath, LocalStore};
 /// The builds of one push.
 pub(crate) struct Builds {
     derivations: BTreeSet<StorePath>,
-    /// The push renews the closures of these by itself.
+    /// All paths of the push, which renews their closures by itself.
     pushed: BTreeSet<StorePath>,
 }
 
@@ -31,9 +31,9 @@ impl Builds {
         }
     }
 
-    /// A failure, as with an older node, fails no push. The next build reports its inputs again.
+    /// Reports the builds' inputs. Errors, as with an older node, are ignored: the next build reports its inputs again.
     ///
-    /// The inputs come with their closures, since the cache may have a tool and lack its wrapper.
+    /// The inputs come with their closures, since the cache may have a tool but not its wrapper.
     /// `inputs` has those that were looked up already.
     pub(crate) async fn report_inputs(
         self,

@@ -1,8 +1,7 @@
-//! Reads NARs into windows: runs of whole chunks, a few MiB long, in memory.
+//! Reads the NARs of a push into windows: runs of complete chunks, a few MiB long, in memory.
 //!
-//! A push queries, compresses and sends one window at a time. All windows come from one pool, which
-//! bounds memory: a reader waits while the pool is empty. A window's holder never waits for another
-//! window, so the pool cannot deadlock.
+//! A push queries, compresses and sends one window at a time. All windows come from one pool, which bounds memory: a
+//! reader waits while the pool is empty. A task that has a window never waits for another, so the pool cannot deadlock.
 
 use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
@@ -47,7 +46,7 @@ impl Piece {
 }
 
 impl Window {
-    /// The plain bytes of one of its pieces.
+    /// The uncompressed bytes of one of its chunks.
     pub(super) fn plain(&self, piece: &Piece) -> &[u8] {
         &self.bytes[piece.range.clone()]
     }
@@ -80,7 +79,7 @@ impl WindowPool {
         })
     }
 
-    /// Waits for room.
+    /// Waits until a window is free, and returns it empty.
     async fn window(self: &Arc<Self>) -> Window {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let spare = self.spare.lock().expect("no panic under this lock").pop();
@@ -148,7 +147,7 @@ pub(super) fn read(
     receiver
 }
 
-/// Gives a file for which Nix will refuse the path, if there is one.
+/// Reads one NAR into `filler`. Returns a file because of which Nix will refuse the path, if there is one.
 fn read_path(
     at: usize,
     path: &LocalPath,

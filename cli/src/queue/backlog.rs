@@ -45,7 +45,7 @@ impl Backlog {
 
     /// Removes and returns at most `len_max` due paths, earliest due first.
     ///
-    /// The batch must then be [settled](Backlog::settle) or [put back](Backlog::put_back).
+    /// The caller must then [record its failures](Backlog::record_failures) or [put it back](Backlog::put_back).
     pub(crate) fn take(&mut self, now: u64, len_max: usize) -> Batch {
         let due = |(path, entry): (&StorePath, &QueueEntry)| {
             let due = due_at(entry, now);
@@ -103,7 +103,7 @@ impl Backlog {
         dropped
     }
 
-    /// Marks failed paths as held back. Their bad inputs are noted, since Nix may collect their derivations.
+    /// Marks failed paths as held back. Their bad inputs are recorded, since Nix may collect their derivations.
     pub(crate) fn hold_back(&mut self, holds: BTreeMap<StorePath, (Hold, DirectInputs)>) {
         for (path, (hold, inputs)) in holds {
             if let Some(entry) = self.entries.get_mut(&path) {

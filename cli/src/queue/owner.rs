@@ -1,11 +1,11 @@
-//! Lets root act as the user who owns a queue.
+//! Lets root act as the user who owns a push queue, so that it never writes among that user's files as root.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::{env, io};
 
-/// Makes the calling thread that of `user`, for good.
+/// Permanently changes the user and groups of the calling thread.
 #[cfg(target_os = "linux")]
 pub(crate) fn switch_thread(user: u32, group: u32, groups: &[u32]) -> io::Result<()> {
     use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};

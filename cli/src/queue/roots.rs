@@ -1,4 +1,4 @@
-//! Makes and ends the links that keep queued paths from Nix's collector.
+//! Creates and removes the links that keep queued paths from Nix's garbage collector.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -12,13 +12,13 @@ use crate::queue::Queue;
 use crate::queue::backlog::QueueEntry;
 
 impl Queue {
-    /// The place of the link that keeps a queued path in the store.
+    /// The location of the link that keeps a queued path in the store.
     pub(crate) fn root_of(&self, path: &StorePath) -> PathBuf {
         self.roots().join(path.to_string())
     }
 
-    /// Links to a path, unless that could fill the disk. A path that is collected for want of a root
-    /// is counted as dropped.
+    /// Creates the root of a path, unless that could fill the disk. A path that Nix collects because it has no root is
+    /// counted as dropped.
     pub(crate) fn link(&self, store_dir: &Path, path: &StorePath) {
         if roots::is_nearly_full(store_dir) {
             self.prune_roots();
@@ -32,7 +32,7 @@ impl Queue {
         let _ = fs::remove_file(self.root_of(path));
     }
 
-    /// Ends the root of a path that has been tried, unless it is still queued and may be pushed soon.
+    /// Removes the root of a path that has been tried, unless it is still queued and may be pushed soon.
     pub(crate) fn review_root(&self, path: &StorePath, entry: Option<&QueueEntry>) {
         let is_spared = entry.is_some_and(|entry| {
             entry.hold.is_none() && unix_now().abs_diff(entry.since) < roots::AGE_MAX
@@ -60,7 +60,7 @@ impl Queue {
     }
 }
 
-/// Enough for the builds that end while a worker restarts.
+/// The most roots while no worker runs: enough for the builds that end while one restarts.
 const UNATTENDED_ROOTS_MAX: usize = 64;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Logging to stderr and span export to a collector.
+//! Sets up the node's logging to stderr, and the export of tracing spans to an OpenTelemetry collector.
 
 use std::fmt;
 
@@ -62,7 +62,7 @@ impl Logging {
     }
 }
 
-/// The usual format, which by itself passes on the control characters of displayed values.
+/// Formats fields as usual, but escapes control characters, which the default formatter passes through.
 struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
@@ -98,7 +98,7 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
         .build())
 }
 
-/// The log filter. Targets in [`QUIET`] stay quiet unless `level` names them.
+/// The log filter. Targets in [`QUIET_TARGETS`] stay quiet unless `level` names them.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
     // libp2p reports routine work at the level `info`.
     let routine = if level.split(',').any(|part| part.trim() == "info") {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sd_notify::{NotifyState, notify, watchdog_enabled};
 use tokio::time::sleep;
 
-/// Does nothing unless systemd waits for it.
+/// Sends the readiness notification, and starts the heartbeat. Does nothing unless systemd expects them.
 ///
 /// The heartbeat is a task among those that serve requests, so it stops when they are stuck.
 pub(super) fn start() {

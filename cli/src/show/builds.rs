@@ -1,4 +1,4 @@
-//! Prints the builds that members share.
+//! Prints the state of `build-once`: the builds that members are running, and the time that was saved.
 
 use attic_node_core::api::builds::{BuildView, BuildsStatus};
 
@@ -6,7 +6,7 @@ use crate::exit::Result;
 use crate::format::{count, elapsed};
 use crate::ui::Ui;
 
-/// `is_on` is unknown for the node of another machine.
+/// `is_on` says whether the build hook is on, and is `None` for the node of another machine.
 pub(crate) fn print(ui: &Ui, is_on: Option<bool>, builds: &BuildsStatus) -> Result<()> {
     let state = is_on.map_or("", |is_on| if is_on { "on; " } else { "off; " });
     let fetched = count(builds.fetched, "build");

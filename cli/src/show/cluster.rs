@@ -1,4 +1,4 @@
-//! Prints what several commands say about the cluster and its members.
+//! Prints the messages about the cluster and its members that several commands share.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -90,7 +90,7 @@ pub(crate) fn member(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     }
 }
 
-/// Like [`member`], for a line from which scripts read the id.
+/// Like [`member_label`], for a line from which scripts read the id.
 pub(crate) fn name_or_id(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     if ui.message_screen().is_some() {
         member(ui, node, name)
@@ -112,12 +112,12 @@ pub(crate) fn patterns(patterns: &[String]) -> String {
     }
 }
 
-/// Follows the caches that a member or ticket writes.
+/// The suffix for the list of caches that a member or ticket may write.
 pub(crate) fn key_note(no_key: bool) -> &'static str {
     if no_key { " (no key)" } else { "" }
 }
 
-/// The first `invite` shares only the public caches.
+/// Warns of caches that the rights name but that are not shared: the first `invite` shares only the public ones.
 pub(crate) fn warn_of_unshared(ui: &Ui, read: &[String], write: &[String], caches: &[CacheView]) {
     let patterns: Vec<CachePattern> = read
         .iter()
@@ -146,7 +146,7 @@ pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
     }
 }
 
-/// For the caches that a node may no longer write. With `--keep-old`, the node could go on signing.
+/// Advises new keys for the caches that a node may no longer write. With `--keep-old`, it could go on signing.
 pub(crate) fn advise_rotation(ui: &Ui, node: impl Display, caches: &[impl Display]) {
     for cache in caches {
         ui.hint(format_args!(

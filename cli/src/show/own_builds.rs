@@ -1,4 +1,4 @@
-//! Whether a machine's builds are with the team.
+//! Formats the status line that says whether a machine's pushed builds are safe without it ("with the team").
 
 use attic_node_core::api::own_builds::{OwnBuilds, ServerState};
 

@@ -1,4 +1,4 @@
-//! Says who has a path, why it is kept, and when it goes.
+//! Formats who stores a path, what refers to it, and when it expires.
 
 use attic_node_core::api::Copies;
 use attic_node_core::api::insight::{Expiry, Lifetime};

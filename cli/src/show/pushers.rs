@@ -18,7 +18,7 @@ pub(crate) fn name(pusher: &PusherView) -> String {
     format!("{job}{name}{token}")
 }
 
-/// Follows "pushed". It has the id, since a member chooses its own name.
+/// The text that follows "pushed". It includes the node's id, since a member chooses its own name.
 pub(crate) fn by_whom_and_when(pusher: &PusherView) -> String {
     let took = pusher
         .build_seconds

@@ -1,10 +1,10 @@
-//! Says what work the cache has saved.
+//! Formats the build time and the downloads that the cache has saved, for `status` and `peers`.
 
 use attic_node_core::api::health::Savings;
 
 use crate::format::{bytes, count, date, elapsed};
 
-/// Follows "Saved".
+/// The text that follows the label "Saved".
 pub(crate) fn line(savings: &Savings) -> String {
     let since = date(savings.since);
     let mut parts = Vec::new();

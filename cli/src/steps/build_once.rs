@@ -1,4 +1,4 @@
-//! Sets the build hook, and takes it out again if Nix does not call it.
+//! Installs the build hook of `build-once`, and removes it again if Nix does not call it.
 
 use crate::doctor::build_once::check_hook;
 use crate::exit::{CliError, Result};
@@ -15,7 +15,7 @@ pub(crate) fn set(changes: Changes, hook: BuildHook) -> Result<()> {
     machine.apply(&wanted, Restart::AfterBuilds)
 }
 
-/// After the daemon's restart. A hook that Nix does not call as planned is taken out again.
+/// Checks, after the daemon's restart, that Nix calls the hook. If it does not, the hook is removed again.
 pub(crate) fn confirm(changes: Changes) -> Result<()> {
     if changes.dry_run {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Waits until pushed paths are with the team.
+//! Implements `--wait=copied`: waits until pushed paths are safe without this machine ("with the team").
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +17,10 @@ pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
     ask(client, cache, Some(&[])).await.map(drop)
 }
 
-/// Without `paths`, waits for all that was pushed to this cache of the node.
+/// Waits for copies of `paths`, or without them, of all that was pushed to this cache of the node.
 ///
-/// Returns whether they are with the team. While no server is on and has room, another member's copy
-/// ends the wait, with a warning.
+/// Returns whether they are with the team. While no server is on and has free space, another member's copy ends the
+/// wait, with a warning.
 pub(crate) async fn wait(
     ui: &Ui,
     client: &Client,
@@ -81,7 +81,7 @@ async fn ask(
             paths: part.map(<[StorePathHash]>::to_vec),
         };
         let more = match client.copies(&query).await {
-            // An older node takes the name of the route for that of a session.
+            // An older node mistakes the name of the route for that of a push session.
             Err(error) if error.status() == Some(405) => {
                 return Err(CliError::Incomplete(
                     "the node is too old for --wait=copied: upgrade it".to_owned(),

@@ -55,7 +55,7 @@ impl Joined {
     }
 }
 
-/// Waits for as long as the cluster's logs keep arriving.
+/// Joins the ticket's cluster and shows the progress. Waits for as long as the cluster's logs keep arriving.
 pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<Joined> {
     let joining = ui
         .wait("Joining")
@@ -113,7 +113,7 @@ pub(crate) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest)
     let mut joined = join(ui, client, request).await?;
     joined.check_complete()?;
     if let Joined::Now(reply) = &mut joined {
-        // `install` gives Nix the new key, so an empty cache that was replaced is no news.
+        // `install` gives Nix the new key, so the user need not be told that an empty cache was replaced.
         reply.dropped.clear();
     }
     show_joined(ui, client, &joined).await;
@@ -147,7 +147,7 @@ pub(crate) async fn show_joined(ui: &Ui, client: &Client, joined: &Joined) {
 }
 
 pub(crate) async fn show_admitted(ui: &Ui, client: &Client, reply: &JoinReply) {
-    // The join has succeeded, even if the name cannot be had.
+    // The join has succeeded even if this request for the member's name fails.
     let peers = client.peers().await.unwrap_or_default();
     let node = reply.admitted_by;
     let by = name_or_id(ui, node, name_of(&peers, node));

@@ -22,7 +22,7 @@ impl OtherPusher {
         }
     }
 
-    /// For a command that cannot keep its builds from it, for this reason.
+    /// Warns that the command cannot keep its builds from this pusher, for `reason`.
     pub(crate) fn warn(&self, ui: &Ui, reason: &str) {
         let to = match &self.0 {
             Some(name) => format!("\"{name}\""),

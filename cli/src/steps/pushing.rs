@@ -1,4 +1,4 @@
-//! The state of `install --push`, and what remains after it has ended.
+//! Reports on the automatic pushes of `install --push`: their cache, and what is left queued when they are turned off.
 
 use attic_store::CacheName;
 
@@ -15,7 +15,7 @@ pub(crate) fn cache() -> Option<CacheName> {
     pushed_cache(&Settings::of_system().ok()?)
 }
 
-/// `filter` is the one to resume with, or `None` if the queue is about to be deleted.
+/// Warns of queued builds and a remaining hook. `filter` is the one to resume with, or `None` if the queue is deleted.
 pub(crate) fn warn_of_leftovers(changes: Changes, filter: Option<&FilterArgs>) {
     if let Ok(queue) = Queue::new(service::queue()).read()
         && queue.len() > 0

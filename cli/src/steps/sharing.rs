@@ -1,4 +1,4 @@
-//! Turns the sharing of the Nix store on and off, and asks the owner about it.
+//! Turns the sharing of the Nix store on and off, asks the operator about it, and prints its state.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::format::{bytes, count, date};
 use crate::steps::pushing;
 use crate::ui::Ui;
 
-/// Follows `--share-store` and `--share-builds`, or asks what was not answered before.
+/// Applies `--share-store` and `--share-builds`, and asks the operator if the choice has not been made yet.
 pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()> {
     // A node of an older version has no such route.
     if context.ui.can_ask()

@@ -1,9 +1,9 @@
-//! Makes control characters visible, so that foreign text cannot move the cursor, change colours or
-//! reverse a line. The escapes are those of JSON, so a line of JSON keeps its value.
+//! Makes control characters visible, so that untrusted text cannot move the cursor, change colours or reverse a line.
+//! The escapes are those of JSON, so a line of JSON keeps its value.
 
 use std::fmt::Display;
 
-/// For a value that is a part of a line.
+/// Escapes all control characters, for a value that is part of a line.
 pub(crate) fn inline(text: impl Display) -> String {
     escape(&text.to_string(), &[])
 }

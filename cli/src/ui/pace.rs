@@ -1,4 +1,4 @@
-//! Puts the progress of an upload into words, with its rate and the time left. Pure.
+//! Formats the progress of an upload, with its recent rate and the time left. Does no I/O.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::format::{bytes, elapsed};
 use crate::push::Amounts;
 
-/// The amounts of the last [`SPAN`], by their time since the start.
+/// The progress samples of the last [`RATE_WINDOW`], each with its time since the start.
 #[derive(Debug, Default)]
 pub(super) struct RecentRate(VecDeque<(Duration, Amounts)>);
 

@@ -1,4 +1,4 @@
-//! Push progress: a line per path, with a bar below on a terminal, or JSON.
+//! Observers that print a push's progress: a line per path with a bar below on a terminal, or JSON.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,4 +1,4 @@
-//! Aligns cells in columns.
+//! Lays out a text table by padding its cells into aligned columns.
 
 use crate::ui::escape::inline;
 use crate::ui::screen::width;
@@ -53,7 +53,7 @@ pub(crate) fn lines(columns: &[Column]) -> Vec<String> {
         .collect()
 }
 
-/// The first columns, as many as fit into `room`, and at least one.
+/// The first columns, as many as fit into `width_max`, and at least one.
 pub(crate) fn fitting(columns: &[Column], room: usize) -> &[Column] {
     let mut used = 0;
     for (at, column) in columns.iter().enumerate() {

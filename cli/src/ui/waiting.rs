@@ -12,7 +12,7 @@ use tokio::time::sleep;
 #[derive(Debug)]
 pub(crate) struct Waiting {
     bar: ProgressBar,
-    /// Dropping it cancels the line of [`Waiting::announce_if_slow`].
+    /// Dropping it cancels the line of [`Spinner::announce_if_slow`].
     announcement: Option<mpsc::Sender<()>>,
 }
 
@@ -58,7 +58,7 @@ impl Waiting {
         self.bar.inc(1);
     }
 
-    /// Awaits `work` on the node, and meanwhile shows the progress that `ask` reports.
+    /// Awaits `work` on the node, and meanwhile shows the progress that `poll_progress` returns.
     pub(crate) async fn follow<T>(
         self,
         work: impl Future<Output = T>,

@@ -17,7 +17,7 @@ pub(super) struct Burst {
 }
 
 impl Burst {
-    /// Takes in builds until the watch fails. Cancel safe.
+    /// Records when the first build is queued, and runs until the watch fails. Cancel safe.
     pub(super) async fn follow(&mut self, watch: &mut DirWatch) -> io::Error {
         loop {
             if let Err(error) = incoming(watch).await {
@@ -27,8 +27,8 @@ impl Burst {
         }
     }
 
-    /// Takes in builds until they pause, or have waited long enough. Returns false if none has come
-    /// during the push or just after it.
+    /// Waits until no more builds arrive, or the first has waited long enough. Returns false if none has arrived during
+    /// the push or just after it.
     pub(super) async fn gather(self, watch: &mut DirWatch) -> io::Result<bool> {
         if self.began_at.is_none() {
             let Ok(taken) = timeout(PAUSE, incoming(watch)).await else {
@@ -57,5 +57,5 @@ pub(super) async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
 }
 
 const PAUSE: Duration = Duration::from_millis(250);
-/// A colleague's Nix may be waiting for one of the builds.
+/// The longest delay of a push, which is short because a colleague's Nix may be waiting for one of the builds.
 const GATHER_MAX: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! The state of a CI job, which is all in files: its processes may be ended between any two steps.
+//! The state of a CI job between `ci start` and `ci finish`. It is all in files, since its processes may be killed.
 //!
 //! ```text
 //! job.json      the job; anybody can read it, and it has no secret
@@ -51,7 +51,7 @@ pub(crate) struct Job {
     pub(crate) identity: Identity,
     /// The state of Nix's store at the start. Released versions wrote none.
     pub(crate) mark: Option<Mark>,
-    /// The place of its [`Run`] in the directory.
+    /// The path of its [`PushRun`], relative to the job's directory.
     #[serde(default = "queue_of_released_versions")]
     pub(crate) run: PathBuf,
     #[serde(default)]
@@ -79,7 +79,7 @@ impl JobDir {
 }
 
 impl Job {
-    /// Makes it the machine's job. Returns false if there is one already.
+    /// Makes this the machine's job. Returns false if there is one already.
     pub(crate) fn register(&self) -> Result<bool> {
         let file = self.file(JOB);
         let write = || {
@@ -108,8 +108,8 @@ impl Job {
         serde_json::json!(self).to_string()
     }
 
-    /// Deletes all of the job but its run. The record goes last, so that a kill leaves no credential
-    /// that the next job would not find.
+    /// Deletes all files of the job except its run. `job.json` goes last, so that a kill leaves no credential that the
+    /// next job would not find.
     pub(crate) fn delete(&self) -> Result<()> {
         let entries = fs::read_dir(&self.dir.0).map_err(CliError::file("read", &self.dir.0))?;
         for entry in entries.flatten() {

@@ -1,5 +1,5 @@
-//! Gets the node's answers about the paths of a batch and about their inputs, for
-//! [`holds`](attic_node_core::nix_store::holds).
+//! Decides which paths of a batch an unattended push may send. It queries the node about the paths and their inputs,
+//! and applies the rules of [`push_policy`](attic_node_core::nix_store::push_policy).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ use crate::queue::backlog::Batch;
 use crate::unattended::judgement::Judgement;
 use crate::unattended::substituters;
 
-/// The circumstances of an unattended push.
+/// The settings of an unattended push that the decisions depend on.
 pub(crate) struct Judge<'a> {
     pub(super) cache: &'a CacheName,
     pub(super) args: &'a SendArgs,
@@ -39,7 +39,7 @@ pub(crate) struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// `held_back` has the queue's other entries that earlier attempts have judged.
+    /// Decides for each path of `closure`. `held_back` has the queue's other entries that earlier attempts held back.
     pub(super) async fn judge(
         &self,
         client: &Client,
@@ -101,7 +101,7 @@ impl Judge<'_> {
         Ok(followed.await?.map_err(PushError::Inputs)?)
     }
 
-    /// Each machine builds some paths that an upstream has too, and so lacks their signatures.
+    /// Looks for seemingly private paths in the upstreams: a local build of an upstream's path has no signature.
     async fn look_upstream(&self, judgement: &mut Judgement) {
         let doubts = judgement.doubts();
         if doubts.is_empty() {
@@ -125,7 +125,7 @@ impl Judge<'_> {
     }
 
     async fn ask_all(&self, client: &Client, round: &[Input]) -> Result<Vec<Answer>> {
-        // A path can be among both, and a request names each only once.
+        // A path can be both known and unknown, and a request may name it only once, so there are two requests.
         let (known, unknown) = round.iter().partition(|input| input.valid.is_some());
         let mut known = self.ask(client, known).await?.into_iter();
         let mut unknown = self.ask(client, unknown).await?.into_iter();
@@ -150,7 +150,7 @@ impl Judge<'_> {
         self.answers(client, round, &reply).await
     }
 
-    /// Reads a dry run's `reply`, and asks which paths are private.
+    /// Derives each input's status from a dry run's `reply`, and from a query for the paths that are private.
     async fn answers(
         &self,
         client: &Client,

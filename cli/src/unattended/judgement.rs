@@ -1,4 +1,4 @@
-//! The decisions on a batch, and the words for them.
+//! The push policy's decisions on one batch of an unattended push, and their explanations for the user.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +14,9 @@ use attic_store::{CacheName, StoreDir, StorePath};
 use crate::path_filter::{explain, explain_no_package};
 use crate::push::plan::Planned;
 
-/// The places of the batch's closure are those in `planned`.
+/// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; inputs follow.
 pub(super) struct Judgement {
-    /// The node's answer to a dry run.
+    /// The node's response to a dry run.
     pub(super) reply: PushSession,
     pub(super) planned: Vec<Planned>,
     pub(super) gatherer: Gatherer,
@@ -29,7 +29,7 @@ impl Judgement {
         &self.gatherer.inputs.all[place]
     }
 
-    /// Whether the push uploads the path at `place`.
+    /// Whether the push uploads the path at `index`.
     pub(super) fn uploads(&self, place: usize) -> bool {
         self.decisions[place].verdict == Verdict::Send && self.at(place).facts.is_missing
     }
@@ -94,7 +94,7 @@ impl Judgement {
             .map(|place| &self.at(place).path)
     }
 
-    /// Why the path at `place` is held back, and the ways out. None of them lifts a quarantine.
+    /// Explains why the path at `index` is held back, and what the user can do. No such advice lifts a quarantine.
     pub(super) fn explain_hold(
         &self,
         place: usize,
@@ -168,7 +168,7 @@ impl Judgement {
         ))
     }
 
-    /// Why the path at `place` is left out, if a person should hear of it.
+    /// Why the path at `index` is left out, if the user should be told.
     pub(super) fn explain_omission(&self, place: usize) -> Option<String> {
         let Verdict::LeaveOut(omission) = self.decisions[place].verdict else {
             return None;
@@ -218,7 +218,7 @@ impl Judgement {
     }
 }
 
-/// For all builds of a batch together. The queue's file keeps each reason.
+/// The most inputs to name for all builds of a batch together, since the queue's file stores each reason.
 const NAMED_INPUTS_MAX: usize = 100_000;
 const STILL_HERE: &str = "is still in this machine's store; delete it there and build it again";
 const NOBODY_CAN_TELL: &str = "no member that can tell is on; it waits for an administrator, or for a \

@@ -1,4 +1,4 @@
-//! A process of this program that outlives the step which started it.
+//! Starts and stops a CI job's background processes, its node and its pusher, which outlive the step that starts them.
 
 use std::env;
 use std::ffi::OsStr;
@@ -16,8 +16,8 @@ use crate::args::GlobalArgs;
 use crate::exit::{CliError, Result};
 use crate::files::is_locked;
 
-/// Has the files `.pid` and `.log` at this path. The process holds a lock on its log, so an id that
-/// was given out again is never signalled.
+/// A process with a `.pid` and a `.log` file at this path. It holds a lock on its log, so a process id that was reused
+/// is never signalled.
 pub(crate) struct Background(pub(super) PathBuf);
 
 impl Background {

@@ -1,4 +1,4 @@
-//! Pushes the batches of a queue, and backs off while the node is away.
+//! Pushes the batches of a queue as the push policy allows, and backs off while the node is unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(crate) struct BatchPusher<'a> {
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
     failures: u32,
-    /// Whether the node has asked the last batch to wait.
+    /// Whether the node has told the last batch to wait.
     is_postponed: bool,
     last_warning: Option<String>,
     /// Whether the hint about skipped paths was shown.
@@ -60,14 +60,14 @@ pub(crate) enum Outcome {
     Unavailable(CliError),
 }
 
-/// The paths of a batch that the cache has not got.
+/// The paths of a batch that did not reach the cache.
 #[derive(Default)]
 pub(crate) struct Unsent {
     /// Failed paths with reasons, including references of the batch.
     pub(crate) failed: Vec<(StorePath, String)>,
     /// Paths that are not valid in the local store, or no longer.
     pub(crate) gone: BTreeSet<StorePath>,
-    /// Paths that another command pushes. It may leave a shell out, so none is listed.
+    /// Paths that another command pushes. Shells are not listed, since that command may leave them out.
     pub(crate) reserved: Vec<StorePath>,
     /// Paths that `--packages-only` keeps on this machine. They count as `excluded` too.
     pub(crate) stayed: Vec<StorePath>,
@@ -221,9 +221,9 @@ impl<'a> BatchPusher<'a> {
         dropped
     }
 
-    /// `None` if the cache has changed since the paths were judged.
+    /// Evaluates and pushes a batch. Returns `None` if the cache has changed since the evaluation.
     async fn try_push(&mut self, batch: &Batch, held_back: &Batch) -> Result<Option<Unsent>> {
-        // This may last for days, so the store is not read each time.
+        // A postponement may last for days, so the node is checked first, without reading the store.
         if self.is_postponed {
             unless_postponed(self.empty_plan().await?.hindrance())?;
         }
@@ -288,7 +288,7 @@ impl<'a> BatchPusher<'a> {
         Ok(closure)
     }
 
-    /// Plans the paths that are to be sent. `None` if the node now lacks or has quarantined another.
+    /// Plans the paths that are to be sent. `None` if another path has become missing or quarantined meanwhile.
     async fn plan(&self, client: &Client, judgement: &Judgement) -> Result<Option<Plan>> {
         let Judge {
             cache, args, store, ..

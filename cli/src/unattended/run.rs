@@ -1,4 +1,4 @@
-//! The builds of one `exec` or CI job, from their end until they are in the cache.
+//! A run: the on-disk record of the builds of one `exec` or CI job, from their end until they are in the cache.
 //!
 //! ```text
 //! DESTINATION-RANDOM/          a queue, whose paths have roots
@@ -43,7 +43,7 @@ pub(crate) struct Run {
     pub(crate) excluded: Queue,
 }
 
-/// Shows that a command works on a run.
+/// The lock that a command holds while it works on a run.
 pub(crate) struct Owner {
     _lock: File,
 }
@@ -74,7 +74,7 @@ impl Run {
         }
     }
 
-    /// Makes a run in `runs`. The words of `destination` say where its paths may go.
+    /// Creates and locks a run in `runs`. The words of `destination` identify where its paths may go.
     pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(Run, Owner)> {
         let hash = blake3::hash(destination.join("\n").as_bytes()).to_hex();
         let made = DirBuilder::new().recursive(true).mode(0o700).create(runs);
@@ -102,7 +102,7 @@ impl Run {
         self.name().get(..DESTINATION_LEN) == other.name().get(..DESTINATION_LEN)
     }
 
-    /// `None` while another command works on the run.
+    /// Locks the run. Returns `None` while another command works on it.
     pub(crate) fn own(&self) -> Option<Owner> {
         self.seen.create().ok()?;
         let lock = File::create(self.queue.dir().join("owner")).ok()?;
@@ -184,7 +184,7 @@ impl Run {
         file.write_all(format!("{derivation}\n").as_bytes())
     }
 
-    /// Queues all again that has been pushed, since it has not arrived after all.
+    /// Queues again all that was pushed, because it has not reached the cluster after all.
     pub(crate) fn queue_again(
         &self,
         store: &LocalStore,
@@ -243,8 +243,8 @@ impl Run {
         Ok(())
     }
 
-    /// Pushes the rest within `limit`, and returns the number of the run's paths. Fails unless all
-    /// that were queued since the time `started` are in the cache or excluded, and names the others.
+    /// Pushes what is still queued, within `limits`, and returns the number of the run's paths. Fails unless all that
+    /// were queued since the time `started` are in the cache or excluded, and prints the others.
     pub(crate) async fn push_rest(
         &self,
         ui: &Ui,
@@ -333,7 +333,7 @@ impl Run {
         lost.len() as u64
     }
 
-    /// Returns how many of the `own` paths are not in the cache.
+    /// Prints the `own` paths that are not in the cache, and returns their number.
     async fn name_missing(
         &self,
         ui: &Ui,
@@ -357,7 +357,7 @@ impl Run {
         Ok(missing)
     }
 
-    /// A public project may need hundreds of downloads that a private one has made first.
+    /// Prints one command for all private paths: a public project may need hundreds of a private one's downloads.
     fn hint_at_private_paths(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
         let judge = &pusher.judge;
         let queued = self.queue.read()?;

@@ -1,15 +1,15 @@
-//! What a CI service tells a step about its job.
+//! Identifies the current CI job from the environment variables of its CI service.
 
 use serde::{Deserialize, Serialize};
 
 use crate::machine::proxy::{Environment, environments};
 
-/// Both fields are empty below an unknown service.
+/// Both fields are empty under an unknown CI service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     /// The same in all steps of a job, and in no other job.
     pub(crate) job: String,
-    /// The same only for jobs that cannot run at once.
+    /// The runner's slot, which is the same only for jobs that cannot run at once.
     slot: String,
 }
 

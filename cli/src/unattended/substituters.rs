@@ -1,7 +1,7 @@
-//! Asks Nix's substituters whether a public upstream has signed a build.
+//! Queries Nix's substituters for whether a public upstream has signed a path that was built here.
 //!
-//! A request names only the hash of a path, as Nix's own does before a build. It has no login, so
-//! only a public cache can answer.
+//! A request names only the hash of a path, as Nix's own does before a build. It has no credentials, so only a public
+//! cache can respond.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::nix::effect::Settings;
 
-/// The upstreams' narinfos of these builds, by the same keys. A NarSize of 0 stands for any contents.
-/// A substituter that fails is asked no further.
+/// Returns the upstreams' narinfos of these builds, under the same keys. A NarSize of 0 matches any contents. A
+/// substituter that fails is not queried further.
 pub(super) async fn find_signed(
     mut builds: BTreeMap<usize, PathInfo>,
     upstream: &UpstreamKeys,

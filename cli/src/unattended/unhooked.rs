@@ -1,4 +1,4 @@
-//! Finds the builds of a job that its hook has missed. Blocking.
+//! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and queues them. Blocks.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ pub(crate) struct Unhooked {
 #[derive(Serialize, Deserialize)]
 struct Progress {
     mark: Mark,
-    /// Whether a path was deleted before it was looked at.
+    /// Whether a path was deleted before a search saw it.
     has_gaps: bool,
 }
 
@@ -33,7 +33,7 @@ impl Unhooked {
         self.search().map(drop)
     }
 
-    /// Queues all builds, and notes those that were collected before they were found.
+    /// Queues all builds, and records as lost those that were collected before they were found.
     pub(crate) fn queue_all(&self) -> Result<()> {
         let has_gaps = self.search()?.has_gaps;
         let built = self.store.built_since(self.start, true)?;

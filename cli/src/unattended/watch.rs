@@ -2,8 +2,8 @@
 //!
 //! Nix holds `<path>.lock` while creating a path and removes it once the path is valid. Inotify
 //! reports the removal, or an overflow beyond `fs.inotify.max_queued_events` unread events. A
-//! [`Rescan`] of the directory then finds the missed paths by their ctime. Without inotify, two listings
-//! of the directory are compared.
+//! [`StoreRescan`] of the directory then finds the missed paths by their ctime. Without inotify, two listings of the
+//! directory are compared.
 //!
 //! **Source**: `PathLocks` in Nix's `pathlocks.cc`; inotify(7).
 
@@ -33,7 +33,7 @@ pub(crate) enum DirWatch {
 }
 
 impl DirWatch {
-    /// Watches `dir`. Polls if the system lacks inotify, or this user has reached its limits. Needs a runtime.
+    /// Watches `dir`. Polls if the system has no inotify, or this user has reached its limits. Needs a runtime.
     pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
         #[cfg(target_os = "linux")]
         if let Ok(watch) = InotifyWatch::new(dir, change) {

@@ -1,4 +1,4 @@
-//! Pushes the paths of a queue.
+//! The worker loops that push a queue's paths: continuously, or once for all that is queued at the start.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ use crate::unattended::burst::{Burst, incoming};
 use crate::unattended::pusher::{BatchPusher, Outcome, Unsent};
 use crate::unattended::watch::{Change, DirWatch};
 
-/// Calls `before_push` while the paths of a batch still have their roots. Cancel safe: paths in flight
-/// stay queued.
+/// Pushes batches as paths are queued. Calls `before_push` while the paths of a batch still have their roots. Cancel
+/// safe: paths in flight stay queued.
 pub(crate) async fn push_forever(
     context: &Context,
     queue: &Queue,
@@ -67,7 +67,7 @@ async fn push_next(
     };
     let batch = locked.backlog.take(unix_now(), pusher.batch_max);
     if batch.is_empty() {
-        // Nothing is saved: a watch that polls would take the write for news, and never rest.
+        // Nothing is saved: a polling watch would take the write for a change, and never rest.
         return Ok(until_due(&locked.backlog));
     }
     before_push().await;
@@ -85,18 +85,18 @@ fn until_due(backlog: &Backlog) -> Option<Duration> {
     Some(Duration::from_secs(due.saturating_sub(now)))
 }
 
-/// How hard [`push_queued`] tries.
+/// How long [`push_queued`] waits for the node, and which paths it retries.
 #[derive(Clone, Copy)]
 pub(crate) struct Patience {
     /// Whether to wait for a node that is unavailable.
     pub(crate) waits: bool,
-    /// How long it may be down without a break.
+    /// How long the node may be down without a break.
     pub(crate) outage_max: Duration,
     /// Paths that were queued before this time get a single attempt.
     pub(crate) retries_since: u64,
 }
 
-/// The end of [`push_queued`].
+/// The counts of paths with which [`push_queued`] has ended.
 pub(crate) struct Pushed {
     pub(crate) wanted: u64,
     pub(crate) gone: u64,
@@ -142,7 +142,7 @@ pub(crate) async fn push_queued(
                 wanted.extend(unsent.failed.iter().map(|(path, _)| path.clone()));
             }
             down_since = match &outcome {
-                // A node that postpones a push has answered.
+                // A node that postpones a push has responded, and so is not down.
                 Outcome::Unavailable(CliError::Postponed(_))
                 | Outcome::Pushed(_)
                 | Outcome::Retry => None,
@@ -167,7 +167,7 @@ pub(crate) async fn push_queued(
     }
 }
 
-/// Returns whether any `wanted` path has attempts left, and the paths that ran out, with reasons.
+/// Returns whether any of the `targets` has attempts left, and the paths that ran out, with reasons.
 fn remaining(
     backlog: &Backlog,
     wanted: &BTreeSet<StorePath>,

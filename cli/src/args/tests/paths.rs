@@ -1,4 +1,4 @@
-//! Arguments resolve to the same store path as in `nix path-info`.
+//! Tests that a path argument resolves to the same store path as in `nix path-info`.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -1,4 +1,4 @@
-//! `ci finish`, and the other ends of a job.
+//! `ci finish`, which pushes a job's last builds and undoes `ci start`. Also cleans up failed and killed jobs.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -48,13 +48,13 @@ pub(super) async fn run(
             .await
             .and_then(|paths| queued.map(|()| paths));
     }
-    // Nix stops asking the node before the node stops answering.
+    // Remove Nix's settings first, so that Nix stops using the node before the node stops.
     let restored = settings::remove(ui, &job);
     let left = hand_over(ui, &job, limits.deadline).await;
     let pushed = pushed.and_then(|paths| left.map(|()| paths));
     let failure = pushed.as_ref().err().map(|error| chain(error));
     dir.set_failure(&job.identity, failure.as_deref())?;
-    // The record stays, so that the next command tries again.
+    // If the settings were not restored, the job's record stays, so that the next command tries again.
     restored?;
     delete(&job).await?;
     match pushed? {
@@ -108,7 +108,7 @@ fn queue_results(job: &Job, results: &[PathBuf]) -> Result<()> {
     fail_with(missing)
 }
 
-/// Returns the number of paths that the job has built.
+/// Pushes all that is still queued. Returns the number of paths that the job has built.
 async fn push_rest(ui: &Ui, job: &Job, limits: PushLimits) -> Result<u64> {
     if job.url.is_none() {
         return Err(CliError::Incomplete(
@@ -131,7 +131,7 @@ async fn push_rest(ui: &Ui, job: &Job, limits: PushLimits) -> Result<u64> {
     if job.has_node() {
         job.start_node(ui).await?;
     }
-    // An exchanged token lasts for an hour. It may still be good if this fails.
+    // An exchanged token lasts for an hour, so the old one may still be valid if the renewal fails.
     if let Err(error) = identity::renew_token(ui, job).await {
         ui.warn(error);
     }
@@ -139,7 +139,7 @@ async fn push_rest(ui: &Ui, job: &Job, limits: PushLimits) -> Result<u64> {
     run.push_rest(ui, &mut pusher, started, limits).await
 }
 
-/// Has the job's node leave. It is about to be deleted, so its paths count only once a member has them.
+/// Has the job's node leave the cluster. It is about to be deleted, so its paths are safe only once a member has them.
 async fn hand_over(ui: &Ui, job: &Job, deadline: Instant) -> Result<()> {
     if !job.has_node() {
         return Ok(());
@@ -175,7 +175,7 @@ async fn hand_over(ui: &Ui, job: &Job, deadline: Instant) -> Result<()> {
     Ok(())
 }
 
-/// A member may be restarting. The node of another job is no place for the builds.
+/// Waits for a permanent member, which may be restarting. Another job's temporary node cannot keep the builds.
 async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<()> {
     let mut waiting = None;
     while Instant::now() < deadline {
@@ -256,6 +256,6 @@ async fn delete(job: &Job) -> Result<()> {
 }
 
 const MEMBER_WAIT_MAX: Duration = Duration::from_secs(300);
-/// How long a node without builds waits for a member to tell of its departure.
+/// How long a node without builds waits for a member to which it can announce its departure.
 const GOODBYE_MAX: Duration = Duration::from_secs(5);
 const LEAVE_MIN: Duration = Duration::from_secs(30);

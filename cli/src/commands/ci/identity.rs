@@ -1,4 +1,4 @@
-//! The token by which a CI service vouches for a job (OpenID Connect).
+//! Gets a CI job's OpenID Connect identity token, and exchanges it for an access token of the node.
 
 use std::env;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(super) fn save_token(job: &Job, token: &str) -> Result<()> {
         .map_err(CliError::file("write", &file))
 }
 
-/// GitLab and others put the token into a variable. GitHub names a URL that issues it.
+/// Gets the identity token. GitLab and others put it into a variable, while GitHub names a URL that issues it.
 async fn identity_token(audience: &str) -> Result<String> {
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(token) = variable("ATTIC_NODE_ID_TOKEN") {

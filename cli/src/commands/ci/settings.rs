@@ -1,4 +1,4 @@
-//! The lines, the token and the hook that a job gives Nix.
+//! Adds a CI job's substituters, token and post-build-hook to Nix's settings, and removes them afterwards.
 
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs};
@@ -37,7 +37,7 @@ pub(super) fn check_allowed(store: &LocalStore) -> Result<()> {
     Err(CliError::Incomplete(refusal.to_owned()))
 }
 
-/// The owner of a single-user Nix needs no root, since that Nix heeds the user's own nix.conf.
+/// Chooses the nix.conf to edit. A single-user Nix reads its user's own nix.conf, so that user needs no root.
 fn scope() -> Result<Scope> {
     if geteuid().is_root() {
         Ok(Scope::of_system())
@@ -62,7 +62,7 @@ pub(super) struct JobCache {
     pub(super) is_private: bool,
 }
 
-/// Nix gets the token of `client` if a cache is private.
+/// Makes Nix use `caches` and queue its builds. Nix gets the token of `client` if a cache is private.
 pub(super) fn add(
     ui: &Ui,
     job: &Job,
@@ -92,7 +92,7 @@ pub(super) fn add(
             other = OtherPusher::find(&settings, &job.cache);
         }
     }
-    // The script could never be removed again beside a daemon that keeps its settings.
+    // A daemon that was started by hand keeps its settings, so the hook's script could never be removed again.
     if !job.is_read_only && !daemon::is_run_by_hand() {
         let hook = RunHook {
             program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
@@ -137,7 +137,7 @@ pub(super) fn remove(ui: &Ui, job: &Job) -> Result<()> {
     let mut wanted = machine.setup();
     wanted.end_job();
     if job.mark.is_none() {
-        // Released versions used the machine's own places for a job.
+        // Released versions stored a job's settings together with the machine's own.
         wanted.unuse_cache(&job.cache, url);
         wanted.push_hook = Hook::default();
         let admin_token = job
@@ -148,7 +148,7 @@ pub(super) fn remove(ui: &Ui, job: &Job) -> Result<()> {
             wanted.remove_token(fs::read_to_string(file).unwrap_or_default().trim());
         }
     }
-    // Such a daemon has never read the job's lines.
+    // A daemon that was started by hand before the job has never read the job's lines.
     let restart = if daemon::is_run_by_hand() && daemon::predates(&job.record()) {
         Restart::Never
     } else {

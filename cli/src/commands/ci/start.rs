@@ -1,4 +1,4 @@
-//! `ci start`
+//! `ci start`: connects a CI job to a cluster or a node, points Nix at the cache, and starts the background pusher.
 
 use std::iter::once;
 use std::{env, fs};
@@ -95,7 +95,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
     Err(error)
 }
 
-/// Registers the job, after clearing away one that was killed.
+/// Registers the job as the machine's only one, after cleaning up an earlier job that was killed.
 async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> {
     job.mark = Some(store.mark()?);
     if let Some(earlier) = job.dir.job()? {
@@ -121,7 +121,7 @@ async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> 
     job.dir.set_failure(&job.identity, None)
 }
 
-/// A runner that kills a job may leave our processes, as they are in no group of the job.
+/// Whether the earlier job is over. Its processes may survive a kill, as they are outside the job's process group.
 fn has_ended(earlier: &Job, next: &Identity) -> bool {
     let is_old = earlier
         .mark
@@ -200,7 +200,7 @@ async fn set_up(
     Ok(())
 }
 
-/// The job's cache and those of `--pull`. With `--allow-read-only`, it makes do with those that it can read.
+/// Looks up the job's cache and those of `--pull`. With `--allow-read-only`, unreadable caches are skipped.
 async fn readable_caches(
     ui: &Ui,
     job: &Job,
@@ -256,7 +256,7 @@ async fn look_up(client: &Client, job: &Job, name: &CacheName) -> Result<JobCach
     })
 }
 
-/// The inner result says whether the job may push.
+/// Starts the job's node and joins the cluster. The inner result says whether the job may push.
 async fn join(ui: &Ui, job: &Job, ticket: String, args: &CiStartArgs) -> Result<Result<()>> {
     let cache = &job.cache;
     let mut may_push = Ok(());
@@ -303,7 +303,7 @@ async fn inherit(ui: &Ui, job: &Job) -> Result<()> {
     job.run().inherit(ui, &pusher).await
 }
 
-/// In seconds. An older job no longer keeps others from the machine.
+/// In seconds. A job older than this no longer blocks other jobs on the machine.
 const JOB_AGE_MAX: u64 = 24 * 60 * 60;
 const NO_DESTINATION: &str = "set either ATTIC_NODE_TICKET, to a ticket from `sudo attic-node invite --write CACHE --open`, or --endpoint, to the URL of a node";
 const TWO_DESTINATIONS: &str = "this job has both a ticket and an endpoint: set either ATTIC_NODE_TICKET or ATTIC_NODE_ENDPOINT (--endpoint) for `ci start`";

@@ -1,4 +1,4 @@
-//! `cluster backup | restore | refound`
+//! `cluster backup | restore | refound`: saves and restores the cluster key, or replaces it after a theft.
 
 use std::path::Path;
 

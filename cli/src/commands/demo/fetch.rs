@@ -1,4 +1,4 @@
-//! Two ways to fetch a closure from a node and check it. All futures may be dropped.
+//! Fetches a closure from a demo node and verifies it, either with Nix or without. All futures may be dropped.
 
 use std::env;
 use std::error::Error;
@@ -41,7 +41,7 @@ pub(super) enum NoNix {
 }
 
 impl<'a> Fetcher<'a> {
-    /// Waits until `member` has heard who stores the closure.
+    /// Waits until `member` knows which members store the closure.
     pub(super) async fn new(member: &'a Member, closure: &'a Closure) -> Result<Fetcher<'a>> {
         until("news of the paths", async || member.finds(closure).await).await?;
         let key = member.client.cache(&member.cache).await?.public_key;

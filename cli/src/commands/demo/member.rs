@@ -18,14 +18,14 @@ use crate::exit::{CliError, Result, fail_with};
 use crate::nix::Closure;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions};
 
-/// Dropping it kills the node.
+/// A node process of the demo, with a client for it. Dropping it kills the node.
 pub(super) struct Member {
     pub(super) client: Client,
     pub(super) cache: CacheName,
     _process: Process,
 }
 
-/// The size of the paths that a node lacked, and of their chunks that it lacked. Both uncompressed.
+/// The uncompressed sizes of the paths that were missing on a node, and of the chunks that had to be sent.
 pub(super) struct Pushed {
     pub(super) nar_bytes: u64,
     pub(super) sent_bytes: u64,
@@ -45,7 +45,7 @@ impl Member {
         });
         tokio::select! {
             served = serving => served?,
-            // It has printed its reason.
+            // The node has printed why it exited.
             _ = process.ended() => return Err(CliError::Incomplete(format!("{name} did not start"))),
         }
         let endpoint = endpoint_at(serving_address(&data)?)?;
@@ -101,7 +101,7 @@ impl Member {
         Ok(self.client.paths(&self.cache, "").await?.paths.len() as u64)
     }
 
-    /// Includes those on other members. The node asks nobody.
+    /// Counts the paths in the node's directory, including those on other members. The node queries no peer.
     pub(super) async fn known_paths(&self) -> Result<u64> {
         let page = self.client.paths(&self.cache, "?elsewhere=list").await?;
         Ok(page.paths.len() as u64)
@@ -125,7 +125,7 @@ impl Member {
         Ok(self.client.remove(&self.cache, &request).await?.removed)
     }
 
-    /// Collects until no chunk is left, since a transfer may still hold some. Returns the freed bytes.
+    /// Collects garbage until no chunk is left, since a transfer may still use some. Returns the freed bytes.
     pub(super) async fn collect_all(&self) -> Result<u64> {
         let request = GcRequest {
             full: true,

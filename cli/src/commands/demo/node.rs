@@ -9,8 +9,8 @@ use tokio::task::spawn_blocking;
 
 use crate::exit::{CliError, Result};
 
-/// Serves from the folder `name` until standard input ends. The demo holds the other end of that
-/// pipe, so the node does not outlive even a demo that was killed.
+/// Runs a node on the data directory `name` until standard input ends. The demo has the other end of that pipe, so the
+/// node does not outlive even a demo that was killed.
 ///
 /// Unlike `up`, it does not edit Nix's cache of narinfos when it stops.
 pub(super) async fn serve(name: String) -> Result<()> {
@@ -24,11 +24,11 @@ pub(super) async fn serve(name: String) -> Result<()> {
         ("mesh.mdns", "false"),
         // ci stores only what it fetches, so all copies go to bob.
         ("mesh.copies", if name == "ci" { "own" } else { "some" }),
-        // No Nix store is there.
+        // This directory has no Nix store, so the machine's store is not used.
         ("nix-store.root", &name),
         ("nix-store.share", "false"),
     ];
-    // Without a named file, the one in /etc would count.
+    // Without an explicit file, the configuration in /etc would be read.
     let file = PathBuf::from(format!("{name}.toml"));
     fs::write(&file, "").map_err(CliError::file("write", &file))?;
     let sources = Sources {

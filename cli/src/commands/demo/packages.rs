@@ -1,7 +1,7 @@
-//! Store paths to push, made without Nix.
+//! Creates the store paths that the demo pushes, without Nix.
 //!
-//! Their contents are pieces of this program: the one large file that every machine has. Each path
-//! is a single file, so Nix makes no read-only folder that would resist removal.
+//! Their contents are slices of this program: the one large file that every machine has. Each path is a single file, so
+//! Nix makes no read-only folder that would resist removal.
 
 use std::array;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Child processes, and waiting for their work.
+//! The demo's child processes, which are killed on drop, and a helper that polls for a condition.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ impl Process {
         command.process_group(0).spawn().map(Process)
     }
 
-    /// Cancel safe.
+    /// Waits for the process to exit. Cancel safe.
     pub(super) async fn ended(&mut self) -> io::Result<ExitStatus> {
         loop {
             if let Some(status) = self.0.try_wait()? {
@@ -33,7 +33,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The id of a process that has ended may be another's by now.
+        // The id of a process that has exited may have been reused, so only a running one is killed.
         if let Ok(None) = self.0.try_wait() {
             let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
             let _ = self.0.wait();
@@ -49,7 +49,7 @@ pub(super) fn own_program() -> io::Result<PathBuf> {
     })
 }
 
-/// Polls until a condition holds. Fails after [`WAIT_MAX`]. Cancel safe.
+/// Polls until `condition` returns true. Fails after [`WAIT_MAX`]. Cancel safe.
 pub(super) async fn until(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let polling = async {
         while !holds().await? {

@@ -1,4 +1,4 @@
-//! Runs the command, and sees to it that each signal reaches it once.
+//! Runs the command of `exec`, and makes sure that each signal reaches it exactly once.
 
 use std::future::pending;
 use std::process::{ExitStatus, Stdio};
@@ -47,11 +47,11 @@ pub(super) async fn run(command: &mut Command) -> Result<ExitStatus> {
     }
 }
 
-/// An idle process in our group. Nothing else tells a signal to the whole group, like Ctrl-C, from one
-/// to this process alone.
+/// An idle process in our process group. It dies from a signal to the group, like Ctrl-C, but not from one to this
+/// process alone, and nothing else can tell the two apart.
 struct Witness {
     process: Child,
-    /// It ends when this is closed, however this process ends.
+    /// The probe exits when this pipe is closed, in whatever way this process ends.
     _input: Option<ChildStdin>,
 }
 

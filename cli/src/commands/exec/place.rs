@@ -1,7 +1,7 @@
-//! The private directory with the socket or the hook that the command's environment names.
+//! The private directory for the socket or hook script that `exec` names in its command's environment.
 //!
-//! A process may outlive the command, and Nix must go on working for it. So the directory stays for as
-//! long as any process names it.
+//! A process may outlive the command, and Nix must go on working for it. So the directory stays for as long as the
+//! environment of any process names it.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
@@ -52,7 +52,7 @@ impl ExecDir {
         make().map_err(CliError::file("create a directory in", &all))
     }
 
-    /// Removes this place and those of earlier runs, unless a process still needs them.
+    /// Removes this directory and those of earlier runs, unless a process still needs them.
     pub(super) fn leave(self) {
         // Closing is not enough: a child that another thread is starting has a copy of the descriptor.
         let _ = self.lock.unlock();
@@ -64,10 +64,10 @@ impl ExecDir {
                 .ok()
                 .and_then(|time| time.elapsed().ok())
                 .unwrap_or_default();
-            // Another run may have made its place, and not locked it yet.
+            // Another run may have just created its directory, and not locked it yet.
             let is_free = (dir == self.dir || age > Duration::from_secs(1))
                 && File::open(&dir).is_ok_and(|lock| lock.try_lock().is_ok());
-            // Twice, since a process may fork and end during a look.
+            // Check twice, since a process may fork and exit during one scan.
             if is_free && (0..2).all(|_| !is_named_by_a_process(&dir).unwrap_or(age < UNKNOWN_KEPT))
             {
                 let _ = fs::remove_dir_all(dir);
@@ -76,7 +76,7 @@ impl ExecDir {
     }
 }
 
-/// The first of this user's fixed places that `suits`, and that nobody else can enter.
+/// Returns the first of this user's state directories that is suitable, and that nobody else can enter.
 pub(super) fn private_dir(store: &LocalStore, suits: impl Fn(&Path) -> bool) -> Result<PathBuf> {
     let name = format!("attic-node-{}", geteuid().as_raw());
     let others = [Path::new("/tmp").join(&name), store.state_dir.join(&name)];
@@ -103,7 +103,7 @@ fn make_private(dir: &Path) -> bool {
         && fs::set_permissions(dir, Permissions::from_mode(0o700)).is_ok()
 }
 
-/// On a file system that forbids programs, no file counts as executable.
+/// Whether programs in `dir` can run. On a `noexec` file system, no file counts as executable.
 fn allows_programs(dir: &Path) -> bool {
     let mut builder = tempfile::Builder::new();
     let file = builder
@@ -112,7 +112,7 @@ fn allows_programs(dir: &Path) -> bool {
     file.is_ok_and(|file| access(file.path(), Access::EXEC_OK).is_ok())
 }
 
-/// `None` on a system that does not show the environments of processes.
+/// Whether the environment of any process contains `dir`. `None` on a system that does not show environments.
 fn is_named_by_a_process(dir: &Path) -> Option<bool> {
     let wanted = dir.as_os_str().as_bytes();
     let mut processes = fs::read_dir("/proc").ok()?.flatten();
@@ -124,7 +124,7 @@ fn is_named_by_a_process(dir: &Path) -> Option<bool> {
     }))
 }
 
-/// The whole path of a socket has at most 103 bytes on macOS.
+/// The full path of a socket has at most 103 bytes on macOS.
 const SOCKET_DIR_LEN_MAX: usize = 80;
 const UNKNOWN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 

@@ -1,7 +1,7 @@
-//! Keeps the builds for a private cache from this machine's service, which may push to a public one.
+//! Keeps the builds of `exec` for a private cache away from this machine's service, which may push to a public one.
 //!
-//! If Nix runs in the command's own process, the service's hook sees from its environment that the
-//! build is not for it, and reserves it. A daemon's hook cannot, so the node is told of each build as it begins.
+//! If Nix builds in the command's own process, the service's hook sees from its environment that the build is not for
+//! it, and reserves it. A daemon's hook cannot, so the node is told of each build as it begins.
 
 use std::mem;
 
@@ -18,16 +18,16 @@ use crate::format::chain;
 use crate::nix::effect::Settings;
 use crate::steps::private_builds::{OtherPusher, warn_of_shared_builds};
 
-/// Tells the node of builds.
+/// A task that tells the service's node which builds are reserved, so that the service does not push them.
 pub(super) struct Reserver {
-    /// Takes the derivations that begin.
+    /// Receives the derivation of each build that begins.
     pub(super) begun: UnboundedSender<String>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl Reserver {
-    /// Warns where the builds would become public all the same. `None` if nothing else pushes them.
+    /// Warns if the builds would still become public. Returns `None` if nothing else would push them.
     pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Reserver> {
         warn_of_shared_builds(context, cache).await;
         let other = OtherPusher::find(&Settings::of_user().unwrap_or_default(), cache)?;
@@ -68,7 +68,7 @@ async fn send_all(
 ) {
     let mut begun = Vec::new();
     while !reservations.is_over {
-        // A node that restarts must hear of the builds before its pusher gets to them.
+        // Retry sooner while some are unsent: a restarted node must learn of them before its pusher reaches them.
         let pause = if reservations.derivations.is_empty() {
             RENEW_EVERY
         } else {
@@ -96,7 +96,7 @@ async fn send_all(
     }
 }
 
-/// Leaves the derivations in `reservations` that the node has not taken.
+/// Sends the reservations to the node. Derivations that it has not accepted stay in `reservations`.
 async fn send(context: &Context, reservations: &mut Reservations) -> Result<(), String> {
     // The node may have restarted with another address or token.
     let node = context.own_node().map_err(|error| chain(&error))?;
@@ -116,5 +116,5 @@ async fn send(context: &Context, reservations: &mut Reservations) -> Result<(), 
     }
 }
 
-/// So many fit the body of a request.
+/// The most derivations that fit the body of one request.
 const RESERVATIONS_MAX: usize = 256;

@@ -1,7 +1,7 @@
-//! Queues the builds of the command, and no others.
+//! Detects the builds of the command that `exec` runs, and no others, and queues them for pushing.
 //!
-//! If Nix runs them in the command's own process, it takes a hook from the environment. Otherwise the
-//! command reaches the daemon through a socket of ours.
+//! If Nix builds in the command's own process, it gets a post-build-hook through the environment. Otherwise the command
+//! reaches the Nix daemon through a proxy socket, which observes the builds.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -51,7 +51,7 @@ enum Way {
 }
 
 impl Watcher {
-    /// With `begun`, the builds are not for the machine's service.
+    /// Sets up `command` for watching. With `begun`, the builds are also kept from the machine's service.
     pub(super) fn start(
         ui: &Ui,
         command: &mut Command,
@@ -111,7 +111,7 @@ impl Watcher {
         Ok(watcher)
     }
 
-    /// From now on, Nix works for the command's processes as it does without `exec`.
+    /// Stops watching. From now on, Nix works for the command's remaining processes as it does without `exec`.
     ///
     /// **Errors**: a build may not have been queued.
     pub(super) async fn stop(self) -> Result<()> {
@@ -126,7 +126,7 @@ impl Watcher {
                 stop,
                 queueing,
             } => {
-                // It may be the link of an earlier `exec`, which goes when no process names it.
+                // The socket may be a link from an earlier `exec`, which is removed when no process names it.
                 let daemon = daemon.canonicalize().unwrap_or(daemon);
                 let linked = files::link(&self.place.dir.join(SOCKET), &daemon);
                 // Our exit would end the builds of a process that the command has left behind.
@@ -148,7 +148,7 @@ impl Watcher {
     }
 }
 
-/// The socket of the daemon, if Nix uses one for the store of this name.
+/// The socket of the daemon, if Nix uses one for the store at `store_url`.
 fn daemon_of(named: &str, store: &LocalStore) -> Option<PathBuf> {
     let name = named.split('?').next().unwrap_or(named);
     let uses_default = match name.strip_prefix("unix://") {
@@ -230,7 +230,7 @@ impl Queuer {
         }
     }
 
-    /// A build without valid outputs has failed, or the daemon still registers them.
+    /// Queues the valid outputs. A build without them has failed or is not registered yet, and is reported again.
     fn queue(&self, builds: Vec<EndedBuild>) -> Result<()> {
         let outputs: Vec<Vec<StorePath>> = builds
             .iter()

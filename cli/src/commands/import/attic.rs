@@ -1,4 +1,4 @@
-//! `import attic`
+//! `import attic`: imports the caches of an attic server, with their keys, settings and paths.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -103,5 +103,5 @@ impl Import<'_> {
     }
 }
 
-/// Paths held in memory at once and checked against the node in one request.
+/// The number of paths that are in memory at once, and are checked against the node in one request.
 const GROUP_LEN: usize = 8192;

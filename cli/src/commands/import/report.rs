@@ -15,11 +15,11 @@ pub(super) struct ImportReport<'a> {
     how: ImportOptions,
     /// Paths imported, or that would be in a dry run.
     pub(super) imported: u64,
-    /// Paths that the sources have, as far as they are announced.
+    /// Paths that the source has, in the caches that were begun so far.
     announced: u64,
     /// Paths that were already cached.
     pub(super) cached: u64,
-    /// Paths that stay away, because they were removed or quarantined.
+    /// Paths that are skipped, because they were removed or quarantined here.
     removed: u64,
     /// Name and reason of each failure.
     pub(super) failed: Vec<(String, String)>,
@@ -57,7 +57,7 @@ impl<'a> ImportReport<'a> {
         Ok(())
     }
 
-    /// The announced paths that are not known to be cached or removed.
+    /// The number of source paths that are not known to be cached or removed.
     pub(super) fn expected(&self) -> u64 {
         self.announced.saturating_sub(self.cached + self.removed)
     }

@@ -1,4 +1,4 @@
-//! Sets up the node's cache for one of attic's. Nobody gains the right to read a path by that.
+//! Prepares the node's cache that an attic cache is imported into, without making any path readable to more people.
 
 use attic_node_core::api::{
     CacheCreate, CachePatch, CacheView, ErrorKind, KeyImport, PeerState, RetentionPeriod,
@@ -68,7 +68,7 @@ impl Import<'_> {
         Ok(target)
     }
 
-    /// Fails if only the other members could tell, and the node has caught up with none.
+    /// Whether the cache has no paths. Fails if only other members could know, and the node has caught up with none.
     async fn is_empty(&self, view: &CacheView) -> Result<bool> {
         let mut peers = Vec::new();
         if view.shared {
@@ -114,7 +114,7 @@ impl Import<'_> {
         )))
     }
 
-    /// Fails if the cache would take attic's signatures for forged.
+    /// Fails if the cache has another key with the name of attic's, since attic's signatures would then look forged.
     fn check_other_key(&self, cache: &AtticCache, view: &CacheView) -> Result<()> {
         let ours = cache.key.public().to_string();
         let name = format!("{}:", cache.key.name());

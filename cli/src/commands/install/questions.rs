@@ -13,7 +13,7 @@ use crate::machine::new_caches::NewCaches;
 use crate::machine::service::data_dir;
 use crate::steps::sharing;
 
-/// The options, with the owner's answers in place of those that were left out.
+/// The options, with the operator's answers in place of those that were left out.
 pub(super) struct Answers {
     pub(super) share: ShareArgs,
     pub(super) follows: Option<bool>,

@@ -1,4 +1,4 @@
-//! Whether the node will be allowed to write a cache, before it has started or joined.
+//! Predicts, before the node has started or joined, whether it may write the caches that `install` is to push to.
 
 use attic_node_core::api::cluster::{ticket_is_keyless, ticket_may_write, ticket_writes};
 use attic_node_core::api::sharing::KEYLESS_BUILDS;
@@ -8,7 +8,7 @@ use crate::args::setup::InstallArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 
-/// Refuses the options that need a right to write which the node will not have.
+/// Refuses the options that need write access which the node will not have.
 pub(super) async fn check(
     service: &Context,
     args: &InstallArgs,
@@ -72,7 +72,7 @@ async fn right_to_write(service: &Context, cache: &CacheName) -> Option<bool> {
     let client = service.client().ok()?;
     client.cache(cache).await.ok()?;
     let Ok(cluster) = client.cluster().await else {
-        // Every node starts with a cache of this name, which gives way to the cluster's.
+        // Every node starts with a cache named `main`, which the cluster's cache replaces on joining.
         return (cache.as_str() != "main").then_some(true);
     };
     let shared = cluster.caches.iter().find(|shared| shared.name == *cache);

@@ -1,4 +1,4 @@
-//! Sums up what the machine does after `install`, with what earlier commands have set.
+//! Prints a summary of what the machine does after `install`, including what earlier commands have set.
 
 use attic_node_core::api::cluster::CopyPolicy;
 use attic_node_core::api::insight::ReadableCache;

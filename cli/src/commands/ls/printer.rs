@@ -14,7 +14,7 @@ use crate::ui::{Ui, unix_now};
 
 pub(super) struct ListingPrinter<'a> {
     pub(super) ui: &'a Ui,
-    /// Lacks the paths that are newer than it, and all paths if the node is too old.
+    /// Has no entry for paths that were added after it was fetched, and none at all if the node is too old.
     pub(super) lifetimes: Lifetimes,
     format: Format,
     lists_cluster: bool,
@@ -33,7 +33,7 @@ enum Format {
 /// A line of `ls --json`.
 #[derive(Serialize)]
 struct Listed<'a> {
-    /// In full, as Nix's commands take it.
+    /// The full path, as Nix's commands take it.
     store_path: String,
     #[serde(flatten)]
     view: &'a PathView,

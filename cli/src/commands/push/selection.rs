@@ -116,8 +116,8 @@ pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<S
 }
 
 impl Selection {
-    /// Tries the usual store first. Asking Nix for its settings would start Nix once more, which
-    /// takes about as long as the query itself.
+    /// Selects from the machine's store, and tries the usual location first. Reading Nix's settings would start Nix
+    /// once more, which takes about as long as the query itself.
     fn of_system(arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
         if wanted.build_closure || has_flake(arguments) {
             // A build that fails must not run twice.
@@ -157,7 +157,7 @@ impl Selection {
         })
     }
 
-    /// Whether all arguments are paths that Nix knows, and these are where they are taken to be.
+    /// Whether Nix knows all arguments, and their files are in the store directory that was assumed.
     fn confirms_store(&self) -> bool {
         self.unusable.reasons.is_empty() && self.store.holds(&self.closure)
     }

@@ -1,4 +1,4 @@
-//! The waits of a push: for a signer before it, and for copies or the bucket after it.
+//! The waits of `push`: before the upload for a member that can sign, and after it for copies or the bucket.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::sending::empty_plan;
 use crate::steps::copies;
 use crate::ui::Ui;
 
-/// Fails if the wait that `--wait` asks for could never end.
+/// Fails if the wait that `--wait` requests could never end.
 pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
     match args.wait {
         Some(PushWait::Copied) => copies::check(client, &args.cache).await?,
@@ -32,16 +32,15 @@ pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
     Ok(())
 }
 
-/// The end of a wait.
 #[derive(Default)]
 pub(super) struct Waited {
-    /// Whether `--wait=copied` has seen the paths with the team.
+    /// Whether `--wait=copied` has seen that the paths are safe without this machine.
     pub(super) is_with_team: bool,
-    /// The paths that are not durable in time.
+    /// The paths that did not reach the bucket in time.
     pub(super) not_durable: Vec<StorePath>,
 }
 
-/// Waits as `--wait` asks.
+/// Waits for the condition that `--wait` names, if any.
 pub(super) async fn after_push(
     ui: &Ui,
     client: &Client,
@@ -64,7 +63,7 @@ pub(super) async fn after_push(
     Ok(waited)
 }
 
-/// Nothing could be published without a signer, so the upload does not begin.
+/// Waits until a member with the cache's signing key is connected, if the push needs one to publish its paths.
 pub(super) async fn await_signer(
     ui: &Ui,
     plan: &Plan,
@@ -135,5 +134,5 @@ async fn wait_until_durable(
 
 /// How long one request waits.
 const WAIT_SECONDS: u64 = 20;
-/// A node that has just started is still connecting.
+/// The wait for a signer without `--wait`. A node that has just started may still be connecting.
 const SIGNER_PATIENCE: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! `queue hook`: the script that Nix runs after each build.
+//! `queue hook`: writes the script that Nix runs after each build to queue its outputs.
 
 use std::env;
 use std::fs::DirBuilder;

@@ -1,4 +1,4 @@
-//! Fits a status to the screen, so that its verdict stays in view. Pure.
+//! Shortens the output of `status` to fit the terminal, so that its headline stays in view. Does no I/O.
 
 use attic_node_core::api::insight::Problem;
 
@@ -7,9 +7,9 @@ use crate::ui::screen::Screen;
 
 pub(super) struct Summary<'a> {
     pub(super) verdict: String,
-    /// The worst comes first.
+    /// Sorted with the worst first.
     pub(super) problems: &'a [Problem],
-    /// The last ones are left out first.
+    /// If the screen is too small, the last fields are left out first.
     pub(super) facts: Vec<Fact>,
 }
 
@@ -17,7 +17,7 @@ pub(super) struct Summary<'a> {
 pub(super) type Fact = (&'static str, String);
 
 impl Summary<'_> {
-    /// Leaves a row each for the command and the next prompt.
+    /// Returns the lines to print. Leaves one row each for the command and the next prompt.
     pub(super) fn fit(&self, screen: Screen) -> Vec<String> {
         let rows = screen.rows.saturating_sub(2).max(1);
         let mut lines = screen.wrap("", &self.verdict);
@@ -43,7 +43,7 @@ impl Summary<'_> {
         lines
     }
 
-    /// Gives each problem a line, and then the worst ones their remedies.
+    /// Gives each problem one line, and uses the remaining rows for the hints of the worst ones.
     fn problems_within(&self, screen: Screen, rows: usize) -> Vec<String> {
         let mut blocks: Vec<_> = self
             .problems
@@ -58,7 +58,7 @@ impl Summary<'_> {
         screen.clip(blocks.concat(), rows)
     }
 
-    /// The lines of each fact, of which the first begins with an empty one.
+    /// The lines of each field. The first field begins with a blank line.
     fn fact_lines(&self, screen: Screen, rows_max: usize) -> Vec<Vec<String>> {
         let mut facts: Vec<_> = self
             .facts
@@ -72,7 +72,7 @@ impl Summary<'_> {
     }
 }
 
-/// `rows_max` limits the title with its detail. The remedy stays whole.
+/// `rows_max` limits the title and the detail. The hint is never cut.
 fn problem_lines(screen: Screen, problem: &Problem, rows_max: usize) -> Vec<String> {
     let [finding, remedy] = describe(problem);
     let (mark, finding) = finding.split_once(' ').unwrap_or_default();
@@ -81,9 +81,9 @@ fn problem_lines(screen: Screen, problem: &Problem, rows_max: usize) -> Vec<Stri
     lines
 }
 
-/// Rows of one text, if not all fits.
+/// The rows that one text may take, if the full output does not fit.
 const CLIPPED_ROWS: usize = 2;
-/// Rows of facts that count for more than the remedies of lesser problems.
+/// The rows of fields that take precedence over the hints of lesser problems.
 const FACT_ROWS: usize = 4;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The status for a pipe: a line for each fact. Scripts rely on these lines.
+//! The output of `status` for a pipe: one line for each field. Scripts rely on these lines.
 
 use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::insight::{Problem, Severity};

@@ -1,4 +1,4 @@
-//! Asks the node for all that `status` shows.
+//! Fetches from the node all that `status` shows.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use crate::ui::unix_now;
 pub(super) struct Snapshot {
     #[serde(flatten)]
     pub(super) status: Status,
-    /// `None` if the dry run took too long.
+    /// A dry run of the next garbage collection; `None` if it took too long.
     next_collection: Option<GcReply>,
     /// Whether the node refuses the dry run, as it does to a guest.
     #[serde(skip)]
@@ -52,7 +52,7 @@ impl Snapshot {
         }) {
             return Ok(Snapshot { status, ..before });
         }
-        // A large cache answers 503 until its dry run has finished.
+        // A node with a large cache responds with 503 until its dry run has finished.
         let client = client.with_retries(RetryPolicy::NONE);
         let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
         Ok(Snapshot {

@@ -1,4 +1,4 @@
-//! The status for a person: a verdict, the problems, and the facts that matter most. A pipe gets all.
+//! The output of `status` for a terminal: a headline, the problems, and only the most important fields.
 
 use attic_node_core::api::insight::{Problem, Severity};
 use attic_node_core::api::sharing::ShareState;

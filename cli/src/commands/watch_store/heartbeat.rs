@@ -1,4 +1,4 @@
-//! Watcher metrics, written to a file for node_exporter's textfile collector.
+//! The metrics of `watch-store`, written to a file for node_exporter's textfile collector.
 //!
 //! The node's `/metrics` is unsuitable: it is public, so it must not name caches, and it is
 //! unavailable while the node is down.

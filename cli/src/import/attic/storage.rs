@@ -1,4 +1,4 @@
-//! Attic's storage: the files of chunks.
+//! Finds and opens the chunk files in an attic server's storage.
 //!
 //! Attic writes one `<uuid>.chunk` file per chunk, to a bucket or a directory. Directories are
 //! sharded by the first and then the first two characters of the name; before 2025 they were flat.

@@ -1,4 +1,4 @@
-//! The steps for netrc files. Determinate Nix does not start if a file that it names is missing.
+//! Plans the steps for netrc files. Order matters: Determinate Nix does not start if a file that it names is missing.
 
 use crate::machine::netrc::{Login, NEW_FILE};
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile, with_source};

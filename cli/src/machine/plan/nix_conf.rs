@@ -1,4 +1,4 @@
-//! The steps for nix.conf.
+//! Plans the edit of nix.conf, and of the record of our lines from which `install` restores those that were lost.
 
 use std::path::{Path, PathBuf};
 
@@ -60,8 +60,8 @@ pub(super) fn edit(
     }
     let mut steps = Vec::new();
     if conf.render().as_deref() != observed.bytes(path) {
-        // Nix remembers narinfos for a month, with the signatures that they had then. The node has
-        // the new keys already, and a run that is killed after the edit would not know of a change.
+        // Nix caches narinfos for a month, with the signatures that they had then. They are cleared first: the node has
+        // the new keys already, and after a kill behind the edit the next run would see no change.
         steps.extend(forget_narinfos(present, wanted));
         steps.push(write(observed, path, &mut conf));
     }
@@ -186,7 +186,7 @@ fn forget_narinfos(present: &Setup, wanted: &Setup) -> Option<Step> {
     (!nodes.is_empty()).then_some(Step::ForgetNarinfos(nodes))
 }
 
-/// In a container image, a file takes the place of the link for as long as it has our lines.
+/// The step that writes `conf`. In a container image, a file replaces the link for as long as it has our lines.
 fn write(observed: &Observed, path: &Path, conf: &mut NixConf) -> Step {
     let link = observed.facts.conf_link.as_deref();
     if link.is_some() {

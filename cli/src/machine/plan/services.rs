@@ -1,4 +1,4 @@
-//! The steps for the services, their program, their user and their configuration.
+//! Plans the steps that install, update and remove the services, their program, their user and their configuration.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -133,7 +133,7 @@ fn purge(observed: &Observed) -> Vec<Step> {
             file.display()
         )));
     }
-    // The user stays for its files, and for the package until that is purged itself.
+    // The account is kept if its files remain, and for the package until that is purged itself.
     if let Some(dir) = &data.moved_to
         && !data.is_empty
     {
@@ -197,7 +197,7 @@ impl Units<'_> {
                 steps.extend(self.start(&unit, has_new_input || is_new));
             }
         }
-        // systemd starts the follower with the node.
+        // systemd starts the `follow` service together with the node.
         if start && self.manager == Systemd {
             steps.extend(self.start(&NODE, is_changed));
         }
@@ -291,7 +291,7 @@ impl Units<'_> {
         steps
     }
 
-    /// The node's unit goes last, since it shows that the copy is ours.
+    /// Removes the copied program, its roots and the units. The node's unit goes last: it shows that the copy is ours.
     fn remove_own_files(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.has_written(&NODE) && self.facts().is_copy_current.is_some() {
@@ -302,7 +302,7 @@ impl Units<'_> {
         steps
     }
 
-    /// The units and the copy of an earlier `install` would hide those of the package.
+    /// Removes the units and the copied program of an earlier `install`, which would hide those of the package.
     fn give_way_to_package(&self, start: bool) -> Vec<Step> {
         if !self.has_written(&NODE) {
             return Vec::new();
@@ -366,7 +366,7 @@ fn write_config(observed: &Observed, present: &Setup, wanted: &Setup) -> Vec<Ste
     steps
 }
 
-/// A configuration that the owner has changed stays, and so does that of the package.
+/// Removes the configuration, unless the operator has changed it or it belongs to the package.
 fn remove_config(observed: &Observed) -> Vec<Step> {
     let Some(old) = observed.text(CONFIG) else {
         return Vec::new();

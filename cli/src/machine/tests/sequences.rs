@@ -1,4 +1,4 @@
-//! Random sequences of commands, changes of the node, edits by the owner, and kills.
+//! A property test of the machine's setup under random commands, changes of the node, manual edits, and kills.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -107,7 +107,7 @@ fn job_caches(last: usize) -> Vec<Substituter> {
     (0..=last).map(cache).collect()
 }
 
-/// A machine, and what its owner expects of it.
+/// A simulated machine, and what its operator expects of it.
 struct Trial {
     world: World,
     /// nix.conf as it would be without us.

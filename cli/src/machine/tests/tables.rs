@@ -1,4 +1,4 @@
-//! Plans for machines of particular kinds.
+//! Tests of the plans for particular kinds of machines, such as containers, macOS and Determinate Nix.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ fn a_key_that_ended_while_the_node_had_another_port_is_dropped() {
         .iter()
         .cloned()
         .collect();
-    // Another member answers at the old address, and then nobody does.
+    // Another member listens at the old address, and then nobody does.
     for (is_abandoned, port) in [(false, 7745), (true, 8000)] {
         world.apply(|wanted| node.correct(wanted, |_| is_abandoned));
         assert_eq!(world.loaded_words("extra-trusted-public-keys"), keys);

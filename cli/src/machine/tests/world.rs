@@ -1,4 +1,4 @@
-//! A machine in memory: files, systemd, a Nix daemon, and a node with caches.
+//! A simulated machine for the tests of `machine`: files, systemd, a Nix daemon, and a node with caches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The output formats of `nix path-info --json` across Nix versions.
+//! Tests that the output of `nix path-info --json` is parsed in the formats of all Nix versions.
 
 use attic_store::narinfo::PathInfo;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Which paths a push sends.
+//! Tests of the decision which paths a push sends.
 
 use attic_node_core::api::PushSession;
 use attic_store::signature::SecretKey;

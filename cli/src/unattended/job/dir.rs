@@ -27,7 +27,7 @@ impl JobDir {
         Some(JobDir(state_home()?.join("ci")))
     }
 
-    /// All in which a job that concerns this user may be, with or without sudo.
+    /// The directories that may contain this user's jobs: their own, root's, and the sudo caller's.
     pub(crate) fn all() -> Vec<JobDir> {
         let mut all: Vec<JobDir> = JobDir::own().into_iter().collect();
         all.push(JobDir(OF_ROOT.into()));
@@ -51,7 +51,7 @@ impl JobDir {
         ExecReservations(self.0.join("claims"))
     }
 
-    /// Records why a job has not pushed all, for each later `ci finish` of it; `None` forgets that.
+    /// Records why a job has not pushed everything, for each later `ci finish` of it. `None` clears the record.
     pub(crate) fn set_failure(&self, job: &Identity, reason: Option<&str>) -> Result<()> {
         let file = self.failure_file(job);
         let Some(reason) = reason else {

@@ -64,11 +64,11 @@ impl Job {
 pub(crate) enum Access {
     Status,
     Caches,
-    /// To change a cache. The machine's own node comes first, and a given token is never replaced.
+    /// Changes to a cache. The machine's own node is preferred, and a given token is never replaced.
     Changes,
 }
 
-/// The context of the job's node for a step of a job, and for anybody if no other node runs.
+/// Redirects `given` to the CI job's node if the command is a step of that job, or if no other node runs.
 pub(crate) async fn of_job(given: Context, access: Access) -> Context {
     let args = given.global_args();
     if args.endpoint.is_some() || args.data_dir.is_some() || args.config.is_some() {

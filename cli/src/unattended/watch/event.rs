@@ -1,4 +1,4 @@
-//! The changes that a watch of a directory waits for, and its events.
+//! The kinds of change that a directory watch can wait for, and the events that it returns.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {

@@ -1,4 +1,4 @@
-//! Watches a directory by looking at it every second, where there is no inotify.
+//! Watches a directory by polling it every second, on systems without inotify.
 
 use std::collections::HashSet;
 use std::fs::DirEntry;
@@ -57,11 +57,11 @@ impl PollingWatch {
         }
     }
 
-    /// Looks now. Blocks on the disk.
+    /// Polls once, now. Blocks on the disk.
     pub(super) fn try_next(&mut self) -> io::Result<Option<Events>> {
         let mut events = Events::default();
         match &mut self.seen {
-            // A file may have been written and renamed since the last look, so no name is certain.
+            // A file may have been written and renamed since the last poll, so no name is certain.
             Seen::Files { stamps, at } => {
                 let since = replace(at, unix_now());
                 let before = replace(stamps, stamps_in(&self.dir)?);
@@ -79,8 +79,8 @@ fn stamps_in(dir: &Path) -> io::Result<Vec<Stamp>> {
         .collect()
 }
 
-/// The entries of a store directory that have no lock file. Most locks come and go between two looks,
-/// so a new entry stands for the removal of its lock.
+/// The entries of a store directory that have no lock file. Most locks come and go between two polls, so a new entry
+/// stands for the removal of its lock.
 #[derive(Debug)]
 struct Listing {
     unlocked: HashSet<String>,
@@ -126,7 +126,7 @@ impl Listing {
             if before.unlocked.contains(name) {
                 return true;
             }
-            // A listing can have an entry that was made meanwhile, and lack its lock.
+            // A listing can include an entry that was created meanwhile, but miss its lock.
             let lock = format!("{name}{LOCK_SUFFIX}");
             if dir.join(&lock).exists() {
                 return false;
@@ -146,7 +146,7 @@ fn is_lock(entry: &DirEntry) -> bool {
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Looks at a large store that keeps changing take about 2 % of the time.
+/// The pause is this many times a poll's duration, so polling a large, changing store takes about 2 % of the time.
 const REST_FACTOR: u32 = 50;
 /// File systems stamp changes with a coarse clock.
 const CLOCK_TICK_MAX: Duration = Duration::from_millis(100);
