@@ -1,4 +1,4 @@
-//! The build hook loses no byte, and the daemon's output and derivations are read alike in any form.
+//! Fuzzes the parsers of build hook input, Nix daemon output and derivations. `cli/src/fuzz.rs` has the invariants.
 //!
 //! In `cli/`: `cargo +nightly fuzz run nix_output`.
 

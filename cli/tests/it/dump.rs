@@ -1,4 +1,4 @@
-//! Our NARs against those of the real `nix-store --dump`.
+//! Compares the NARs that the CLI writes with those of the real `nix-store --dump`.
 
 use std::fs;
 use std::ops::ControlFlow;

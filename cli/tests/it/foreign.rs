@@ -1,4 +1,4 @@
-//! Responses from proxies, login pages and other servers that are not nodes.
+//! Tests the CLI's errors for responses from proxies, login pages and other servers that are not nodes.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! `hook` as a process. It only queues paths, and so needs neither a node nor Nix.
+//! Runs `attic-node hook` as a process. It only queues paths, and so needs neither a node nor Nix.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! The local store through the real `nix`, in a chroot store of the test's own.
+//! Tests reading the local Nix store through the real `nix`, in a chroot store that belongs to the test.
 
 use std::collections::BTreeSet;
 use std::fs;

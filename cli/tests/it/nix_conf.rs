@@ -1,4 +1,4 @@
-//! `use` is idempotent and `unuse` takes it back.
+//! Tests how `use` and `unuse` edit nix.conf: `use` is idempotent, and `unuse` undoes it.
 
 use attic_node_cli::nix_conf::{NixConf, Substituter};
 use attic_store::cache_name::CacheName;

@@ -1,4 +1,4 @@
-//! The program from outside: exit codes, streams, hints. No node is running.
+//! Tests the program's exit codes, output streams and hints while no node is running.
 
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Read};

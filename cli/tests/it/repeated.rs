@@ -1,4 +1,4 @@
-//! Requests that are sent again because their answer was lost.
+//! Tests requests that the client retries because their response was lost.
 
 use attic_node_cli::client::Client;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

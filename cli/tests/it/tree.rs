@@ -1,4 +1,4 @@
-//! Trees of files with everything a NAR can hold.
+//! Creates file trees with everything that a NAR can contain, for the dump tests.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
