@@ -1,4 +1,4 @@
-//! Request targets, ranges, host names and certificates keep to their shapes.
+//! Fuzzes the parsers of request targets, ranges, host names and certificates: accepted values are well-formed.
 //!
 //! In `node/`: `cargo +nightly fuzz run http_heads`.
 

@@ -1,4 +1,4 @@
-//! Peers that answer, but not honestly.
+//! Dishonest and faulty peers for the transfer tests. Each public function serves one bulk stream.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Backlogs that are many times as long as the queues and pages, which tests keep short.
+//! Tests backlogs of paths to announce and copy that far exceed the queues and pages, which are small in tests.
 
 use attic_store::StorePathHash;
 use serde_json::json;

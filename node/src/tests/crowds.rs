@@ -1,4 +1,4 @@
-//! A holder that is busy fails no download, and a line that is dead begins none.
+//! Tests downloads from busy holders: they wait for a queued reply, but start no response while no chunk arrives.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ async fn a_holder_tells_each_neighbour_its_place_in_the_crowd() {
     let asking = async {
         loop {
             let mut places = [place(&first).await, place(&second).await];
-            // On a busy machine, the first may have lost its place.
+            // On a busy machine, the first may have lost its position in the queue.
             places.sort();
             if places == [Some((1, 0)), Some((1, 1))] {
                 break;

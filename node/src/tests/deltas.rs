@@ -1,4 +1,4 @@
-//! A new version of a NAR comes as deltas over a slow link, and a fault of them costs only time.
+//! Tests that a new version of a NAR arrives as deltas over a slow link, and that bad deltas only cost time.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Settings, keys and signatures follow the logs, also if they cannot be saved at first.
+//! Tests that a node applies settings, keys and signatures from the logs, even if it cannot save them at first.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A member announces a NAR whose chunk it has compressed in its own way.
+//! Tests which zstd frames a node keeps when a member announces a NAR that it has compressed in a non-standard way.
 
 use attic_store::frame::{FrameEncoder, check};
 use attic_store::manifest::{Manifest, ManifestEntry};

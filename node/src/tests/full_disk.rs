@@ -1,4 +1,4 @@
-//! The news of other members takes effect on a full disk, and is written once there is room.
+//! Tests that the records of other members take effect on a full disk, and are written once there is space.
 
 use hyper::Method;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! The node of a CI job takes no disk for the paths that the cluster has.
+//! Tests that the node of a CI job uses no disk space for paths that the cluster already has.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A path is missing only if no copy is left, and then it is named.
+//! Tests that a path counts as lost only if no copy is left, and is then reported.
 
 use http_body_util::BodyExt;
 use serde_json::json;

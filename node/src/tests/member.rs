@@ -1,4 +1,4 @@
-//! A whole node on loopback, with access to its insides.
+//! A complete in-process cluster member on loopback, with access to its internals, for the tests of this crate.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `status` says whether a member's builds are with the team.
+//! Tests how `status` reports whether a member's builds are "with the team": safe without the machine that pushed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

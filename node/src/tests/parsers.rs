@@ -1,4 +1,4 @@
-//! The invariants of the fuzz targets, on well-formed input with a little damage.
+//! Checks the invariants of the fuzz targets with proptest, on well-formed input that is slightly corrupted.
 
 use std::process::Command;
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-//! NARs that are passed through without being stored, because there is no room for them.
+//! Tests NARs that a node streams to its client without storing them, because it has no space for them.
 
 use std::pin::pin;
 use std::sync::Arc;

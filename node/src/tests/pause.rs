@@ -1,4 +1,4 @@
-//! Paused members, none of which shares a Nix store.
+//! Tests how paused members serve and relay. None of them shares a Nix store.
 
 use serde_json::json;
 

@@ -1,5 +1,4 @@
-//! A member announces a private cache's NAR in a cache it may write. Uses full nodes on
-//! loopback.
+//! Tests that a member gains no access to a private NAR by announcing it in a cache that it may write.
 
 use attic_p2p::copies::Answer;
 use attic_p2p::ids::{CacheId, NodeId};

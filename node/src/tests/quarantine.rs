@@ -1,4 +1,4 @@
-//! A plan names each build whose push would lift a quarantine.
+//! Tests that a push plan names each version of a path whose push would lift a quarantine.
 
 use attic_store::StorePathHash;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `--require-signed-by` holds wherever a cache can be written. Uses full nodes on loopback.
+//! Tests that every writer of a cache enforces `--require-signed-by`. Uses full nodes on loopback.
 
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Abilities, CopyPolicy, Presence, Record};

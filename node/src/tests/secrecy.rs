@@ -1,4 +1,4 @@
-//! A caller without rights gets the same answers with and without private data.
+//! Tests that a caller without rights gets the same responses with and without private data.
 //!
 //! The routes come from the router and the queries from their type, so that a new one is either
 //! covered or fails these tests.

@@ -1,4 +1,4 @@
-//! NARs that come whole, for one request.
+//! Tests small NARs, which are transferred complete in reply to a single request.
 
 use futures::future::{join, join_all};
 

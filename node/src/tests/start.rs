@@ -1,4 +1,4 @@
-//! Answers of a node in the first moments after its start. Whole nodes, on loopback.
+//! Tests a node's responses in the first moments after its start. Uses full nodes on loopback.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A writer's signed manifest is enough for a client, and never for the store.
+//! Tests that a writer's signed manifest is enough to serve a NAR to a client, but never to store it unverified.
 
 use attic_p2p::ids::ManifestId;
 use attic_p2p::record::PathRecord;

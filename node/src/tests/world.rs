@@ -1,4 +1,4 @@
-//! Nodes in one process, on loopback: networks and stores are real, membership and directory are not.
+//! In-process peers on loopback for transfer tests. Networks and stores are real; membership and directory are fakes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;

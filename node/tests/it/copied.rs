@@ -1,4 +1,4 @@
-//! `nix store sign` and `nix copy --to` where an upstream has the path.
+//! Tests `nix store sign` and `nix copy --to` for paths that an upstream has.
 
 use attic_node_core::api::PathPage;
 use attic_store::SecretKey;

@@ -1,4 +1,4 @@
-//! What clients ask of a node, and store paths to play with.
+//! The harness of the HTTP tests: a node with the requests that clients send to it, and sample store paths.
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};

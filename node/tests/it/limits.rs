@@ -1,4 +1,4 @@
-//! Clients that are slow, greedy or broken.
+//! Tests the HTTP server's limits with clients that are slow, greedy or broken.
 
 use std::time::Duration;
 

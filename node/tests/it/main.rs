@@ -1,4 +1,4 @@
-//! The node as clients see it: a real one per test, on a free port, spoken to over real sockets.
+//! Tests the node's HTTP interface. Each test starts a real node on a free port and uses real sockets.
 
 mod access;
 mod admin;

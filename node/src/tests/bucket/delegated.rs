@@ -1,4 +1,4 @@
-//! A member that cannot read the bucket gets its paths through one that can.
+//! Tests that a member without access to the bucket gets the bucket's paths through a member with access.
 
 use attic_store::StorePathHash;
 use attic_store::bucket::memory::{Fault, MemoryBucket};

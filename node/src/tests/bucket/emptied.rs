@@ -1,4 +1,4 @@
-//! A bucket that has lost the cluster's objects.
+//! Tests recovery after the bucket has lost all of the cluster's objects.
 
 use attic_store::bucket::memory::MemoryBucket;
 

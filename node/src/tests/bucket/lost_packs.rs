@@ -1,4 +1,4 @@
-//! A bucket that has lost some packs, without a sign in the journals.
+//! Tests recovery after the bucket has lost some packs that its journals still name.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The bucket carries the logs between members that do not reach each other.
+//! Tests that the bucket's journals carry log records between members that cannot reach each other.
 
 use attic_p2p::copies::Knowledge;
 use attic_store::bucket::memory::MemoryBucket;

@@ -1,4 +1,4 @@
-//! The state of a bucket as nodes show it, during an outage and after it.
+//! Tests the bucket state that nodes report, during an outage and after it.
 
 use std::time::Duration;
 

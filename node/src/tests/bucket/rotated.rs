@@ -1,4 +1,4 @@
-//! A bucket whose paths were signed with another key.
+//! Tests the bucket's paths and garbage collection after the cache's signing key has changed.
 
 use attic_p2p::ids::Dot;
 use attic_p2p::record::Record;

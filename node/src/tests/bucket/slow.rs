@@ -1,4 +1,4 @@
-//! A bucket or a member behind a slow line.
+//! Tests a bucket or a member behind a slow network link.
 
 use attic_store::bucket::memory::MemoryBucket;
 

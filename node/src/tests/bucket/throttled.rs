@@ -1,4 +1,4 @@
-//! A bucket that refuses some writes and takes the others.
+//! Tests writing to a bucket that throttles some writes and accepts the others.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A server that does not list keys in order.
+//! Tests an S3 server that does not list keys in order.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A bucket of which some objects cannot be read.
+//! Tests a bucket in which some objects cannot be read.
 
 use attic_store::bucket::memory::MemoryBucket;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! A Nix store with the tables that a node reads.
+//! A fake Nix store with the database tables that a node reads, for the tests of shared builds.
 
 use std::fs;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Whatever ends or restarts, in whichever order, a member without the right learns of no private
-//! path, and no unattended push would publish one.
+//! Tests that a member without read access learns of no private path, and that no automatic push would publish one,
+//! after any order of removals, expiries, lost rights and restarts.
 //!
 //! An administrator, a server and a laptop may read the private cache. The outsider may read only
 //! `main`. The private paths are also shared builds on the server and the laptop.

@@ -1,4 +1,4 @@
-//! The private path is also a shared build in a member's Nix store.
+//! Tests that a private path stays secret when it is also a shared build in a member's Nix store.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! All that a member without a right to private caches has received, or can ask for.
+//! Checks that a member without rights to private caches has received nothing private, and can query nothing.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Whatever a tenant does with the manual's token, the team's trusted keys, pushes and answers are
-//! those of a run without her.
+//! Tests that nothing a tenant (an outsider with her own caches) does with the manual's token changes the team's
+//! trusted keys, pushes or responses, compared with a run without her.
 //!
 //! She uses the server. The server and a laptop share their builds, which a reader fetches.
 

@@ -1,4 +1,4 @@
-//! A binary cache in this process that behaves as badly as a test wants.
+//! A fake upstream binary cache in the test's process, whose faults each test can script.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
