@@ -1,4 +1,4 @@
-//! Segments that the disk refuses are read like the others, and written in their order.
+//! Tests that segments which the disk refuses stay readable from memory, and are later written in order.
 
 use std::io::ErrorKind;
 

@@ -1,4 +1,4 @@
-//! The rules of claims that the simulator's schedules do not reach.
+//! Tests the rules of build claims that the simulator's schedules do not reach.
 
 use std::time::Duration;
 

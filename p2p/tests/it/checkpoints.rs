@@ -1,4 +1,4 @@
-//! Promises, tombstones and notes outlast the compaction of a log, sealed or not.
+//! Tests that promises, tombstones and signature notes survive the compaction of a log, encrypted or not.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A cluster for tests: nodes with certificates, one cache, records of it.
+//! Fixtures for a test cluster: nodes with certificates, one cache, and records of that cache.
 
 use std::sync::Arc;
 

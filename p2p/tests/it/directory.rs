@@ -1,4 +1,4 @@
-//! The fold: equal logs give equal state, and only authorised records count.
+//! Tests how the directory applies (folds) logs: equal logs give equal state, and only authorised records count.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -909,7 +909,7 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Carries out deeds, each node seeing all that was done before; all segments in one causal order.
+/// Applies the operations, each node seeing all earlier ones. All segments are in one causal order.
 fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
     let mut writers: Vec<Writer> = (1..=3).map(|number| CLUSTER.writer(number)).collect();
     let mut fold = fold(&writers.iter().collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! When a member takes a copy, and when it lets go of one.
+//! Tests the pure decisions on when a member takes a copy of a path, and when it deletes or hands over one.
 
 use attic_p2p::copies::{
     Action, Answer, Difference, Holding, Knowledge, PathState, Rejoined, Replacement, Request,
@@ -277,7 +277,7 @@ enum Fact {
     LacksLog,
 }
 
-/// Without a `standing`, the stored path agrees with the directory.
+/// Without a `status`, the stored path agrees with the directory.
 #[track_caller]
 fn check(standing: Option<&Standing>, rows: &[(&[Fact], &[&Action])]) {
     for (facts, expected) in rows {

@@ -1,3 +1,5 @@
+//! Tests real libp2p networks on loopback: admission, dialing, gossip, requests and bulk streams.
+
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Replicas in a small world of virtual time: they converge, whatever the network does.
+//! Tests that replicas converge despite loss and partitions, on a small fake network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

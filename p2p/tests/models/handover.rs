@@ -1,4 +1,4 @@
-//! Model checks promises to keep a last copy.
+//! A model check of the handover protocol: some node is always obliged to keep the last copy of a path.
 //!
 //! The handovers are real. The model has three nodes and one path that is not durable. Nodes request,
 //! respond, crash, evict, fetch copies, receive new pushes and leave. Responses can be lost or

@@ -1,4 +1,4 @@
-//! A member's records outlast its right to write.
+//! Tests that a member's records stay valid after it loses the right to write.
 
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;

@@ -1,4 +1,4 @@
-//! The nodes of CI jobs come and go in any number.
+//! Tests that the directory copes with any number of short-lived CI job nodes.
 
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::membership::time::UnixTime;

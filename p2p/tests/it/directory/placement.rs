@@ -1,4 +1,4 @@
-//! Which members are asked for the copies of a push.
+//! Tests which members are chosen to keep the copies of a pushed path.
 
 use std::collections::{BTreeMap, BTreeSet};
 

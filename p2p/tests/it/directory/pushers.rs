@@ -1,4 +1,4 @@
-//! A member's part in a path follows from the records, also if that member lies in its own.
+//! Tests how the directory decides whether a member pushed a path, even if that member's own records lie.
 
 use attic_p2p::directory::Involvement;
 use attic_p2p::membership::time::UnixTime;

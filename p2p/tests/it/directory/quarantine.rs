@@ -1,4 +1,4 @@
-//! A quarantine ends every push that did not know of it.
+//! Tests that a quarantine cancels every push whose author had not seen the quarantine.
 
 use attic_p2p::directory::Standing;
 use attic_p2p::membership::time::UnixTime;

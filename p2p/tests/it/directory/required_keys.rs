@@ -1,4 +1,4 @@
-//! The keys that a cache requires, beside administrators that do not know of them.
+//! Tests a cache's required signing keys beside administrators whose older version does not know the setting.
 
 use attic_p2p::record::{CacheConfig, Record};
 use attic_p2p::signed::Signed;

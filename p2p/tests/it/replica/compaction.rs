@@ -1,4 +1,4 @@
-//! A checkpoint is read from the log part by part, while the disk takes its time.
+//! Tests log compaction on a slow disk, where a checkpoint is read from the log part by part.
 
 use std::sync::Arc;
 use std::task::Poll;

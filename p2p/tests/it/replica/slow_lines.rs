@@ -1,4 +1,4 @@
-//! Catching up over 256 kbit/s.
+//! Tests how a replica catches up with its peers' logs over a link of 256 kbit/s.
 
 use attic_p2p::log::MemoryLog;
 

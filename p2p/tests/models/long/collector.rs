@@ -1,4 +1,4 @@
-//! Model checks writers and collectors that share a bucket.
+//! A model check of the writers and garbage collectors that share a bucket.
 //!
 //! The state machines are real. The bucket and their drivers are modelled, with arbitrarily wrong
 //! plans and choices. Requests may take effect arbitrarily late, even after the caller gave up, and
