@@ -1,4 +1,4 @@
-//! `nix-cache-info`.
+//! Tests parsing and printing of the `nix-cache-info` file.
 
 use attic_store::cache_info::CacheInfo;
 use attic_store::store_path::StoreDir;

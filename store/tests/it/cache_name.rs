@@ -1,4 +1,4 @@
-//! Names of caches.
+//! Tests which cache names are valid.
 
 use attic_store::cache_name::CacheName;
 

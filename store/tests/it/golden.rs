@@ -1,4 +1,4 @@
-//! Files made by real Nix; see `tests/golden/README.md`.
+//! Reads the golden files, which real Nix has made; see `tests/golden/README.md`.
 
 use std::fs;
 use std::path::PathBuf;

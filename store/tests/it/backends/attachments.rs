@@ -1,4 +1,4 @@
-//! A build log goes with the last of its paths.
+//! Tests that a build log is removed together with the last of its paths.
 
 use attic_store::Store;
 use attic_store::liveness::Reach;

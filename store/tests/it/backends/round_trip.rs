@@ -1,4 +1,4 @@
-//! Import, assemble, publish, read.
+//! Tests that NARs read back unchanged after they are imported or assembled, and published.
 
 use attic_store::frame::FrameEncoder;
 use attic_store::{Assembled, ChunkId, ImportError, StoreError};

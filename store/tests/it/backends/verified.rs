@@ -1,4 +1,4 @@
-//! A NAR goes from one store to another without being decoded.
+//! Tests copying a NAR's compressed frames from one store to another without decoding them.
 
 use std::io::Write;
 
