@@ -1,4 +1,4 @@
-//! The commands of `attic-node`, as a person would type them.
+//! Runs `attic-node` commands as a user of a test node.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

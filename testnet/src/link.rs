@@ -1,4 +1,4 @@
-//! Two hosts and the link between them. Nix and the receiver run on the near one.
+//! Two hosts and a link with limited rate between them. Nix and its node, the receiver, run on the near host.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::net::{IpAddr, TcpStream};
@@ -86,7 +86,7 @@ impl Link {
         }
     }
 
-    /// The place for running the near host's programs.
+    /// The network namespace in which the near host's programs run.
     pub fn near(&self) -> Netns {
         self.network.place(NEAR)
     }

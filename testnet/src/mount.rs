@@ -1,4 +1,4 @@
-//! File systems with limited size or features.
+//! Mounts file systems with limited size or features for tests.
 
 use std::path::Path;
 use std::process::Command;

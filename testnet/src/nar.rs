@@ -4,7 +4,7 @@ use std::io::Result;
 
 use attic_store::{NarHash, Sha256};
 
-/// Something a NAR can hold.
+/// A file, symbolic link or directory in a NAR.
 #[derive(Clone, Debug)]
 pub enum Node {
     /// A regular file.

@@ -1,4 +1,4 @@
-//! A minimal native push of one path, without retries.
+//! A minimal client of the node's own push API. It pushes one path, without retries.
 
 use std::io::{Error, Result};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! A real `attic-node up`.
+//! Starts and controls a real `attic-node up` process for a test.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Small tools: files, the environment, the clock, threads and names of store paths.
+//! Small system functions for tests: files, the environment, the clock, threads and names of store paths.
 
 use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, TcpListener};

@@ -1,4 +1,4 @@
-//! Tinyproxy: an HTTP proxy that wants a password.
+//! Runs Tinyproxy, an HTTP proxy that requires a password, for tests.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};

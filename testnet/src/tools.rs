@@ -1,8 +1,8 @@
-//! Tools that a machine may lack.
+//! Finds optional test tools, which may be missing on a machine.
 //!
 //! A test that needs one says so in its name or in that of its module, as `with_garage` does.
 //! `testnet/scripts/test.sh` skips such tests where the tool is missing. If one is run anyway, the
-//! functions here panic with the remedy, so it never passes without having run.
+//! functions here panic with a hint, so it never passes without having run.
 
 use std::path::PathBuf;
 use std::{env, fs};

@@ -1,4 +1,4 @@
-//! A store path made of bytes, and the requests that would put it into a cache.
+//! A synthetic store path, and the HTTP requests that upload it to a cache.
 
 use attic_store::hash::{FileHash, NarHash};
 

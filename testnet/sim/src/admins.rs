@@ -1,4 +1,4 @@
-//! Administrators that change rights, keys and each other while the cluster is partitioned.
+//! Simulates administrators that change rights, keys and each other while the cluster is partitioned.
 //!
 //! Logs, checkpoints, the directory, the merging of configurations and the steps of the key's handover
 //! are the node's real code. Members exchange whole logs instead of gossiping, and grants are left out.

@@ -1,4 +1,4 @@
-//! Machines whose Nix builds the same graph of derivations, and which split the work by claims.
+//! Simulates machines whose Nix builds the same graph of derivations, and which split the work by claiming builds.
 //!
 //! Claims and waiters are the node's real code. Nix, the hook and the network are modelled.
 
@@ -19,7 +19,7 @@ mod machine;
 
 pub use self::machine::{Mutant, WAIT_MAX};
 
-/// What befalls the last machine. It builds only under the first three.
+/// The fault of the last machine. That machine runs builds only with the first three variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Nothing.
@@ -109,7 +109,7 @@ struct World {
     events: EventQueue<Event>,
     fault: Fault,
     asleep_at: Millis,
-    /// Of a machine without a fault.
+    /// The time of the last report by a machine without a fault.
     last_report: Millis,
 }
 

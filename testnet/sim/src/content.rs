@@ -1,4 +1,4 @@
-//! Simulated paths and their NARs.
+//! The store paths and NARs of a simulation, and a ledger of the records that announce or remove them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

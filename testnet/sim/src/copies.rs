@@ -1,4 +1,4 @@
-//! Members that keep, hand over and remove paths while their views of the cluster are stale.
+//! Simulates members that keep, hand over and remove paths while their views of the cluster are stale.
 //!
 //! Logs, checkpoints, the directory and the decisions of [`attic_p2p::copies`] are the node's real
 //! code. The store and the order of steps are modelled on the node's jobs. Clocks agree.
@@ -114,7 +114,7 @@ pub enum Mutant {
     RebuildLiftsAll,
 }
 
-/// What must hold.
+/// A property that every run must satisfy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
     /// A member or the bucket stores each acknowledged path, and after a quiet time all find it.
@@ -204,18 +204,18 @@ struct World {
     story: Vec<String>,
 }
 
-/// A search under way.
+/// A running search for members that promise to keep a path.
 struct Errand {
     at: usize,
     build: Build,
     goal: Goal,
     search: Search,
     frontiers: Vec<Frontier>,
-    /// An answer that is on its way back.
+    /// A reply that is on its way back.
     answer: Option<(NodeId, Answer)>,
 }
 
-/// All signing keys there ever were.
+/// All signing keys that were ever generated.
 struct Keys(Vec<SecretKey>);
 
 type Checked = Result<(), (Invariant, String)>;

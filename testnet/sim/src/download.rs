@@ -1,4 +1,4 @@
-//! A download on a simulated host.
+//! The state of one NAR download on a simulated host.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One direction of a connection over a slow line.
+//! Models one direction of a connection over a slow line.
 //!
 //! Messages are cut into packets. Streams take turns, as in yamux, and a window bounds the bytes
 //! under way, as in TCP.

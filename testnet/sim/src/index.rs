@@ -1,4 +1,4 @@
-//! The number of a simulated host.
+//! The index that identifies a simulated host.
 
 /// Index into `World::hosts`.
 pub(crate) type Index = usize;

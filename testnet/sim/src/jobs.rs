@@ -1,4 +1,4 @@
-//! A year of CI jobs that push a path each, to a cache with a retention of 30 days.
+//! Simulates a year of CI jobs that each push one path to a cache with a retention of 30 days.
 //!
 //! The members are real replicas, and the directory decides what is repeated and dropped. Some jobs
 //! are killed, some paths are removed, and some are read later and so outlive their job. The last

@@ -1,4 +1,4 @@
-//! A host's record of what its peers have sent. The node's own [`Progress`] judges it.
+//! Tracks when each peer of a simulated host last sent data. The node's own [`Progress`] detects stalls from that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use attic_p2p::progress::Progress;
 use crate::index::Index;
 use crate::message::Stream;
 
-/// Times are those of the host's monotonic clock.
+/// The progress of each of a host's links. Times are those of the host's monotonic clock.
 #[derive(Default)]
 pub(crate) struct Liveness {
     links: BTreeMap<Index, PeerLink>,
@@ -56,7 +56,7 @@ impl Liveness {
         progress
     }
 
-    /// How much longer a caller that waits `since` then does so, unless more arrives.
+    /// Returns how long a caller that has waited since `since` keeps waiting, unless more data arrives.
     pub(crate) fn time_left(
         &self,
         now: Duration,

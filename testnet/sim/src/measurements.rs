@@ -1,4 +1,4 @@
-//! Measurements of a run.
+//! Collects counters and samples during a simulated run, and computes the reported figures from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

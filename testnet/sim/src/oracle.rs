@@ -1,4 +1,4 @@
-//! What the checks of `world::oracle` remember and report.
+//! The state that the invariant checks in `world::oracle` keep, and the violations that they report.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

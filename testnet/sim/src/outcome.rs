@@ -1,4 +1,4 @@
-//! Options and results of a run.
+//! The options and results of one simulated run.
 
 use std::collections::BTreeMap;
 

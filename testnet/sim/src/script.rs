@@ -1,4 +1,4 @@
-//! The actions of a scenario, and its deadlines.
+//! The actions that a running scenario schedules, and its deadlines.
 
 use std::time::Duration;
 

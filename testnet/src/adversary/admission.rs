@@ -1,4 +1,4 @@
-//! The adversary joins through normal admission.
+//! The state behind the adversary's membership gate. The adversary joins by the normal admission protocol.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The adversary's side of bulk streams.
+//! Serves the adversary's bulk streams, with the wrong chunks and manifests that its mode calls for.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::mode::Mode;
 
-/// Answers streams.
+/// Serves the bulk streams that peers open, and misbehaves as the mode requires.
 pub(super) struct Server {
     network: Network,
     cluster: ClusterId,

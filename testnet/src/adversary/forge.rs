@@ -1,4 +1,4 @@
-//! Segments that nodes must not accept.
+//! Forges log segments that honest nodes must reject.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, ManifestId};

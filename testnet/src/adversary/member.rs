@@ -1,4 +1,4 @@
-//! The adversary's normal member behaviour.
+//! The adversary's event loop. It follows the logs like a normal member, and runs the attack of its mode.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -40,7 +40,7 @@ pub(super) struct Member {
     next_id: u64,
     wake: Option<Instant>,
     next_attack: Option<Instant>,
-    /// The verdict on the current gossip message.
+    /// The replica's decision on the current gossip message.
     verdict: Option<Verdict>,
     server: Arc<Server>,
     forger: Forger,

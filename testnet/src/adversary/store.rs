@@ -1,4 +1,4 @@
-//! Passes another member's Nix store off as its own, and spoils the answers.
+//! The adversary offers another member's Nix store as its own: it relays the queries and corrupts the replies.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::Network;
@@ -10,7 +10,7 @@ use super::mode::Mode;
 /// The query that has a member fetch the sender's filters.
 pub(super) const CHANGED: [u8; 2] = [STORE, 0];
 
-/// Works in a cluster with two other members: the one that does not ask is the owner.
+/// Works in a cluster with two other members: the one that did not send the query is taken for the sharer.
 pub(super) async fn relay(
     network: Network,
     mode: Mode,

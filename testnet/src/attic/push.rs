@@ -1,4 +1,4 @@
-//! `attic push`: which paths are sent, and sending them.
+//! Reimplements `attic push`: selects the paths to send, and uploads them.
 
 use std::collections::BTreeMap;
 use std::io;

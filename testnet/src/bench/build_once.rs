@@ -1,4 +1,4 @@
-//! What the build hook costs a machine while nobody else builds.
+//! Measures the overhead of the build hook on a machine while no other member builds.
 
 use super::hooks::{dir_with_program, graph};
 use super::{Row, medians, progress, timed};

@@ -1,5 +1,5 @@
-//! How long a person waits for a closure: real Nix fetches it into an empty store, through a node
-//! and from nginx on the same link in turns. A relayed link is compared with a direct one instead.
+//! Measures how long real Nix takes to fetch a closure into an empty store, through a node and from nginx on the same
+//! link, in turns. A relayed link is compared with a direct one instead.
 
 use std::collections::BTreeMap;
 

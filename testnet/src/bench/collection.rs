@@ -12,7 +12,7 @@ use crate::node::TestNode;
 use crate::seed::Seed;
 use crate::upload::Upload;
 
-/// In milliseconds.
+/// The latencies of pushes and reads, in milliseconds.
 #[derive(Default)]
 pub(super) struct Times {
     pushes: Vec<f64>,

@@ -1,4 +1,4 @@
-//! CPU time, user and kernel together, in seconds.
+//! Reads the CPU time of processes, user and kernel together, in seconds.
 
 use rustix::process::Pid;
 

@@ -1,4 +1,4 @@
-//! One collection deletes five million unreferenced chunks.
+//! Measures one garbage collection that deletes five million unreferenced chunks.
 //!
 //! The chunks are small so setup takes only minutes; the work per chunk does not depend on its
 //! length.

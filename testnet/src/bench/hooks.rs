@@ -67,7 +67,7 @@ pub(super) fn dir_with_program() -> TempDir {
     files
 }
 
-/// A list of trivial derivations. Their `attributes` may use the list, `all`, and their place in it, `n`.
+/// A list of trivial derivations. Their `attributes` may use the list, `all`, and their index in it, `n`.
 pub(super) fn graph(serial: u32, count: u64, attributes: &str) -> String {
     format!(
         r#"let all = builtins.genList (n: derivation {{ name = "trivial-{serial}-${{toString n}}"; {attributes}

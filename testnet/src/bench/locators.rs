@@ -1,4 +1,4 @@
-//! The table of chunk locators at the size it is made for.
+//! Measures the chunk locator table at the size that it is designed for.
 //!
 //! Filling and reading happen in processes of their own, so that memory is that of the table alone.
 

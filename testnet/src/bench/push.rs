@@ -1,4 +1,4 @@
-//! The cost of a push.
+//! Measures the time, CPU time and stored size of a push.
 
 use super::{Row, cpu, medians, progress, timed};
 use crate::corpus::Closure;

@@ -1,4 +1,4 @@
-//! What a large cache costs: the same steps with many small paths, and with a tenth of them.
+//! Measures how a node scales: runs the same steps with many small paths, and with a tenth of them.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! How fast a full node answers.
+//! Measures how fast a filled node serves NARs and narinfos, against nginx.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Three laptops need the same new build at once, with the README's recipe and without nodes.
+//! Measures three laptops that need the same new build at once, with the README's recipe and without nodes.
 
 use super::hooks::{dir_with_program, install_recipe, use_no_public_cache};
 use super::{Row, medians, progress, timed};

@@ -1,4 +1,4 @@
-//! Serving and pushing, against another build of the node.
+//! Compares the speed of serving and pushing with that of another build of the node.
 //!
 //! The speed of a shared machine drifts by more than two builds differ, and so do two processes of one
 //! build. The builds therefore take many short turns, and each turn of serving has a new process.

@@ -8,7 +8,7 @@ use tempfile::NamedTempFile;
 
 use crate::program::{self, Outcome};
 
-/// Asks for some targets over and over, on 16 connections.
+/// Requests a set of targets repeatedly, on 16 connections.
 pub(super) struct Wrk {
     script: NamedTempFile,
 }

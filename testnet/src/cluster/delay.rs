@@ -1,4 +1,4 @@
-//! A long cable, for kernels without `netem`: two tap devices and threads that carry each frame late.
+//! Adds latency on kernels without `netem`: threads forward each frame between two tap devices after a delay.
 
 use std::fs::File;
 use std::io::{Read, Write};

@@ -68,7 +68,7 @@ impl Network {
         self.hosts.len()
     }
 
-    /// The place for running a host's programs.
+    /// The network namespace in which a host's programs run.
     pub fn place(&self, host: usize) -> Netns {
         Netns::inside(&self.hosts[host])
     }

@@ -1,4 +1,4 @@
-//! Sites behind NAT routers, and public hosts between them.
+//! A test network of private sites behind NAT routers, and public hosts between them.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -99,7 +99,7 @@ impl Sites {
         site
     }
 
-    /// Adds a host, and returns the place for running its programs.
+    /// Adds a host, and returns the network namespace in which its programs run.
     #[track_caller]
     pub(super) fn add_host(&mut self, site: Site) -> Netns {
         let number = self.hosts.len();

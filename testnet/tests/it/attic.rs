@@ -1,4 +1,4 @@
-//! Users of attic's client, and the tokens that they have.
+//! Shared set-up for the compatibility tests with attic's client and its tokens.
 
 mod cluster;
 mod lies;

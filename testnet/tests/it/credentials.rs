@@ -1,4 +1,4 @@
-//! A node reads its key for the bucket as people save it, and again when it has expired or is refused.
+//! Tests that a node reads its S3 key in all common formats, and reads it again once it expires or is refused.
 
 use std::fs;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Files of the repository that tests run as they are written.
+//! Extracts code blocks from the repository's Markdown files, so that tests can run them as they are written.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! The first hours with a node, and the second day.
+//! Tests the commands that a new user runs during the first days with a node.
 
 use std::fs;
 use std::net::TcpListener;

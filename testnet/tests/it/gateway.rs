@@ -1,4 +1,4 @@
-//! The command line behind a gateway that has a bad moment.
+//! Tests the CLI's retries behind an HTTP gateway that fails temporarily.
 
 use testnet::node::TestNode;
 use testnet::proxy::{Fault, FaultProxy};

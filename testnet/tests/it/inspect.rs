@@ -1,4 +1,4 @@
-//! `ls`, `doctor` and `rm` tell why a path is kept and until when, and looking changes nothing.
+//! Tests that `ls`, `doctor` and `rm` report why and until when a path is kept, and that inspecting changes nothing.
 
 use attic_node_core::api::insight::{Lifetimes, PathFacts};
 use serde_json::Value;

@@ -69,7 +69,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
     assert_eq!(broken, [""; 0]);
 }
 
-/// The first word of a command that is neither a verb nor an option of it. Other words are arguments.
+/// The first word of a command that is neither a subcommand nor an option of it. Other words are arguments.
 fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
     let is_end = |word: &&str| ["--", "|", "&&", "||", "&", "#", ">", "2>", "<"].contains(word);
     let mut words = line.split_whitespace().take_while(|word| !is_end(word));

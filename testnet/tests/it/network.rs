@@ -13,7 +13,7 @@ use testnet::seed::Seed;
 use testnet::served::Served;
 use testnet::sys::{in_parallel, temp_dir};
 
-/// WebServers servers that each serve their host's number.
+/// Web servers that each serve their host's number.
 struct WebServers {
     servers: Vec<Running>,
     network: Network,

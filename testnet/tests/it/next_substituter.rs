@@ -1,5 +1,4 @@
-//! Corruption inside a large NAR is detected only after the status line is
-//! sent. The build still succeeds.
+//! Tests that a build still succeeds when corruption in a large NAR is detected after the status line was sent.
 
 use std::fs;
 use std::path::PathBuf;

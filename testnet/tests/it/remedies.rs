@@ -1,5 +1,5 @@
-//! A remedy reaches the node of the command that has printed it. `long/machines/advice.rs` has those
-//! for the service.
+//! Tests that a command in a printed hint reaches the same node as the command that printed it.
+//! `long/machines/advice.rs` tests the hints for the installed service.
 
 use testnet::http::serve_http;
 use testnet::netns::Netns;

@@ -1,4 +1,4 @@
-//! The Nix stores of members as a cache.
+//! Tests members that share their Nix stores as a cache.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,4 +1,4 @@
-//! Two nodes on one machine, as in the README and in the manual's trial.
+//! Runs the two-node trials of the README and the manual on one machine.
 
 use std::fs;
 use std::net::TcpListener;

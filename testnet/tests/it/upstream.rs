@@ -1,5 +1,4 @@
-//! One substituter on localhost in front of binary caches on
-//! the web, as `nix copy --to file://` writes them.
+//! Tests a node as the only substituter in front of upstream caches, as `nix copy --to file://` writes them.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! A user with a home and a Nix store, on a machine without a node.
+//! A test user with a home directory and a Nix store, on a machine without a node.
 
 use std::fs;
 use std::path::PathBuf;

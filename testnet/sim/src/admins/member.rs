@@ -1,4 +1,4 @@
-//! One member: its logs, its certificate, and whether it has the cluster key.
+//! A member in the administrator simulation: its logs, its certificate, and whether it has the cluster key.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::rights::MemberRights;

@@ -1,4 +1,4 @@
-//! Derivations by number. The last one needs all others.
+//! A random dependency graph of numbered derivations for the build simulation. The last one depends on all others.
 
 use std::time::Duration;
 

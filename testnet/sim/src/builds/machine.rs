@@ -1,4 +1,4 @@
-//! One machine: a Nix command, its hook and its node.
+//! A machine in the build simulation: a Nix command, its build hook and its node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(super) struct Machine {
     waiter: Waiter,
     start: Millis,
     valid: BTreeSet<usize>,
-    /// Each with its end.
+    /// The running builds, each with its end time.
     running: BTreeMap<usize, Millis>,
     fetching: BTreeMap<usize, (NodeId, Millis)>,
     postponed_since: BTreeMap<usize, Millis>,

@@ -1,4 +1,4 @@
-//! The simulated bucket and its requests.
+//! The bucket of the garbage collection simulation, and the requests that change it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Checks the invariants against every record ever published.
+//! Checks the invariants of the garbage collection simulation against every record ever published.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Models the request order of a keeper's collection driver.
+//! Models the order in which a keeper (a member that writes the bucket) sends requests to collect garbage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Paths, and the chunks of their NARs.
+//! The store paths of the garbage collection simulation, and the chunks of their NARs.
 
 use std::collections::BTreeSet;
 

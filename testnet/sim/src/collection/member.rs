@@ -1,4 +1,4 @@
-//! A simulated member: its logs, directory and stored paths.
+//! A member in the garbage collection simulation: its logs, directory and stored paths.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Every record and reference ever published, and the violations found.
+//! The oracle of the garbage collection simulation: all records and references ever published, and the violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

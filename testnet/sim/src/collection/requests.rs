@@ -1,4 +1,4 @@
-//! Requests to the bucket, which may fail, get no response or take effect late.
+//! Sends requests to the simulated bucket, where they may fail, get no response or take effect late.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Fault settings and mutants.
+//! The fault profiles of the garbage collection simulation, and the deliberate bugs that it must catch.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The steps at which a keeper waits while it writes or collects.
+//! The phases in which a simulated keeper waits between two bucket requests, while it writes or collects garbage.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Members stop, lose power, run out of disk, leave or fail, and come back.
+//! Faults in the copy simulation: members stop, lose power, run out of disk, leave or fail, and come back.
 
 use attic_p2p::copies::{Depth, Knowledge};
 use attic_p2p::membership::scopes::Scopes;
@@ -56,7 +56,7 @@ impl World {
         Ok(())
     }
 
-    /// Only the reserve for the member's own log is left. An older member would drop the news.
+    /// Leaves only the reserve for the member's own log. An older member would drop the segments of others.
     pub(super) fn fill_disk(&mut self, at: usize) {
         if at != OWNER && !self.members[at].is_older {
             self.tell(format!("the disk of {at} is full"));

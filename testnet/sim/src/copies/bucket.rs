@@ -1,4 +1,4 @@
-//! A bucket that the owner fills, and that loses objects without telling anybody.
+//! The bucket of the copy simulation. The cache's owner fills it, and it silently loses objects.
 
 use attic_p2p::record::Record;
 

@@ -1,4 +1,4 @@
-//! Pushes, reads and removes paths.
+//! The clients in the copy simulation, which push, read and remove paths.
 
 use attic_p2p::directory::Standing;
 use attic_p2p::membership::time::UnixTime;

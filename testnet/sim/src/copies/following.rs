@@ -1,4 +1,4 @@
-//! Exchanges logs, and has the paths planned that they change.
+//! Exchanges logs between simulated members, and plans again each path that the new records affect.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What clients and members were told: the acknowledged pushes, removals and handovers.
+//! The pushes, removals and handovers that the copy simulation has acknowledged. Its oracle checks against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Asks for promises, hands them over, and evicts paths.
+//! Simulated members request promises (commitments to keep a path), hand over their own, and evict paths.
 //!
 //! The older member has no size cap, and sees to the copies of all that it stores.
 
@@ -87,7 +87,7 @@ impl World {
         self.members[at].duties = Some(duties);
     }
 
-    /// Takes one step of a search: a member answers, the answer arrives, or the search ends.
+    /// Takes one step of a search: a member replies, the reply arrives, or the search ends.
     pub(super) fn advance(&mut self, place: usize) {
         let mut errand = self.errands.swap_remove(place);
         if let Some((node, answer)) = errand.answer.take() {
@@ -173,7 +173,7 @@ impl World {
                     duties.remove(&path);
                 }
             }
-            // Its patience ends at some time.
+            // A leaving member retries, but gives up eventually.
             Goal::Leave if is_moving && self.random.chance(0.95) => {
                 self.begin(at, build, Goal::Leave)
             }

@@ -1,4 +1,4 @@
-//! Rotates and ends signing keys. Grants are left out: a member has the keys that it knows of.
+//! Rotates and ends signing keys in the copy simulation. Grants are not modelled: a member has all keys it knows of.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{CacheConfig, Note, Notes, PathOrigin, PathRecord, Record};

@@ -1,4 +1,4 @@
-//! One member: its logs, its store, and what it has in memory.
+//! A member in the copy simulation: its logs, its store, and its in-memory state.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Checks the members against what clients were told, and never against a decision of theirs.
+//! The invariant checks of the copy simulation. They rely on what clients were told, never on a member's decision.
 
 use attic_p2p::copies::Knowledge;
 use attic_p2p::log::Log;

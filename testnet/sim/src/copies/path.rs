@@ -1,4 +1,4 @@
-//! The paths of the simulated caches, and their builds.
+//! The store paths of the simulated caches, and their versions. A version is a path with one particular NAR.
 
 use std::fmt;
 

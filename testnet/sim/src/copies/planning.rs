@@ -1,4 +1,4 @@
-//! Runs the node's [`plan`] on changed paths, from the queue and in sweeps, and carries it out.
+//! Runs the node's [`plan`] for changed, queued and swept paths of a simulated member, and applies its actions.
 
 use attic_p2p::copies::{
     Action, Answer, Depth, Difference, Goal, Knowledge, PathState, Rejoined, Replacement,
@@ -246,7 +246,7 @@ impl World {
 }
 
 impl Mutant {
-    /// Gives the plan a wrong fact.
+    /// Falsifies an input of the plan, as the active mutant requires.
     fn distort(self, state: &mut PathState) {
         match self {
             Mutant::OnlyPusherRepairs if !state.has_own_record => state.shortfalls.clear(),

@@ -1,4 +1,4 @@
-//! Answers the requests to keep a build: checks or fetches it, and promises it.
+//! A simulated member handles a request to keep a path: it checks or fetches the NAR, and promises to keep it.
 
 use attic_p2p::copies::{Answer, Goal, Holding, Step, Trigger};
 use attic_p2p::directory::Standing;

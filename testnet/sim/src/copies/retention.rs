@@ -1,4 +1,4 @@
-//! Pins paths, and lets the unused ones expire.
+//! Pins paths in the copy simulation, and expires the unused ones.
 //!
 //! Reads are not published, as during a partition. So only the plan saves a path that was just read.
 

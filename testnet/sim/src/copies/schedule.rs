@@ -1,4 +1,4 @@
-//! Alternates busy times with quiet ones, after which a member may fail.
+//! The schedule of the copy simulation: busy periods alternate with quiet ones, after which a member may fail.
 
 use std::time::Duration;
 

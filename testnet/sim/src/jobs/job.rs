@@ -1,4 +1,4 @@
-//! The log of one CI job.
+//! Generates the log that the node of one simulated CI job writes.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};

@@ -1,4 +1,4 @@
-//! A replica that is driven by direct calls.
+//! A permanent member in the CI job simulation: a real replica that is driven by direct calls.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Plots as inline SVG.
+//! Draws the plots of a simulation report as inline SVG.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! The network of a scenario.
+//! The network conditions of a scenario: latency, loss and slow lines.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The sizes of a run, and values that depend on them.
+//! The scales at which a scenario can run, and scenario values that depend on the scale.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};

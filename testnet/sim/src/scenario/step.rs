@@ -1,4 +1,4 @@
-//! Scenario steps.
+//! The timed steps of a scenario, as they are written in its TOML file.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
@@ -96,7 +96,7 @@ pub(crate) enum Verb {
     Measure {},
 }
 
-/// A flattened enum alone would ignore all keys after the first verb.
+/// Requires exactly one action in a step. A flattened enum alone would ignore all keys after the first action.
 fn one_verb<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Verb, D::Error> {
     let verbs = toml::Table::deserialize(deserializer)?;
     match verbs.len() {

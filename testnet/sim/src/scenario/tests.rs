@@ -1,3 +1,5 @@
+//! Tests the parsing of scenario files.
+
 use super::*;
 use crate::seed::Seed;
 

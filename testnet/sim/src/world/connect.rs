@@ -1,5 +1,4 @@
-//! Connections: every pair of reachable hosts connects if both gates admit the other, unless the
-//! scenario has dialers.
+//! Connects simulated hosts. Without dialers, each reachable pair connects if both membership gates admit the other.
 
 use std::time::Duration;
 

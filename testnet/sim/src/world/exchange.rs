@@ -37,7 +37,7 @@ impl World {
         }
     }
 
-    /// Begins a download that is wanted, if its path is known and there is room for it.
+    /// Begins a requested download, if its path is known and the host has a free job slot and disk space.
     pub(crate) fn may_begin(&mut self, at: Index, nar: NarIndex) {
         let host = &self.hosts[at];
         let hash = self.content.nars[nar].hash;

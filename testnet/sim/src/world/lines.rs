@@ -1,4 +1,4 @@
-//! Carries packets over slow lines. All connections of a host queue at its one line.
+//! Carries packets over slow lines. All connections of a host share the queue of its one line.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Feeds the links of each host, and lets its requests and downloads wait by them.
+//! Records the data that arrives on each host's links, and times out requests and downloads whose link has stalled.
 
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ use crate::mutant::Mutant;
 use crate::world::{Timer, World};
 
 impl World {
-    /// Passes an event to a running host's replica. Returns its gossip verdict, if any.
+    /// Passes an event to a running host's replica. Returns its decision on a gossip message, if any.
     pub(crate) fn drive_replica(&mut self, at: Index, event: Event) -> Option<Verdict> {
         let now = self.now();
         let host = &mut self.hosts[at];

@@ -1,4 +1,4 @@
-//! Source discovery, fetch announcements and replication.
+//! Simulated hosts find the sources of a NAR, announce their downloads, and request copies of pushed paths.
 
 use attic_p2p::copies::{CacheMembers, Goal, Viewpoint};
 use attic_p2p::membership::time::UnixTime;

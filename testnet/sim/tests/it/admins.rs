@@ -1,4 +1,4 @@
-//! Administrators of a partitioned cluster lose no key, path or administrator.
+//! Simulations in which the administrators of a partitioned cluster must lose no key, path or administrator.
 
 use testnet_sim::admins::{Mutant, run};
 

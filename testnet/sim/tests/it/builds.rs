@@ -1,4 +1,4 @@
-//! Machines that need the same derivations split the work, and no member can hold them up.
+//! Simulations in which machines that need the same derivations split the work, and no member can block them.
 
 use std::time::Duration;
 

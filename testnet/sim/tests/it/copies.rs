@@ -1,4 +1,4 @@
-//! Members with stale views lose no path, bring none back, and come to rest.
+//! Simulations in which members with stale views must lose no path, restore no removed path, and become idle.
 
 use attic_p2p::record::CopyPolicy;
 use testnet_sim::copies::{Invariant, Mutant, TROUBLES_FROM, run};

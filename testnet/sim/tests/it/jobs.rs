@@ -1,4 +1,4 @@
-//! A cluster costs what its recent CI jobs cost.
+//! Checks that the size of a cluster's logs depends on its recent CI jobs, not on all that ever ran.
 
 use testnet_sim::jobs::{Size, run};
 

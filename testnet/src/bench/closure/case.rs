@@ -1,4 +1,4 @@
-//! What is measured: the table of goals, and the variables that select other cases.
+//! The cases of the closure benchmark: their goals, and the environment variables that select other cases.
 
 use std::env;
 use std::fmt::{Display, Formatter, Result as FmtResult};

@@ -1,4 +1,4 @@
-//! Laptops fetch one closure at once, from a wired member and from nginx on the same host.
+//! Measures many laptops that fetch one closure at once, from a wired member and from nginx on the same host.
 
 use std::env;
 

@@ -1,4 +1,4 @@
-//! One run of real Nix: its time, and what it costs the nodes.
+//! Times one fetch by real Nix, and measures the CPU time and memory that the nodes use for it.
 
 use std::process::Command;
 use std::time::Duration;

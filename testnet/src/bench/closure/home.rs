@@ -1,4 +1,4 @@
-//! A laptop at home has a fast line to the public cache, and a colleague behind a slower uplink
+//! Measures a laptop at home that has a fast line to the public cache, while a colleague behind a slower uplink
 //! shares the same packages. Real Nix fetches them with and without a node.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Slow lines: whether real Nix builds what it could fetch, and its time and bytes against nginx.
+//! Measures fetches over slow lines: time and bytes against nginx, and whether Nix gives up and builds instead.
 
 use std::env;
 use std::time::Duration;

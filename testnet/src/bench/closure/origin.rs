@@ -1,4 +1,4 @@
-//! A corpus as others hold it: signed, in a Nix store and in static caches.
+//! A signed copy of a corpus in a Nix store and in static caches, from which benchmarks fetch.
 
 use std::path::PathBuf;
 

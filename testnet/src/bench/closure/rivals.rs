@@ -1,4 +1,4 @@
-//! The node beside attic and harmonia, in turns, each with its default settings.
+//! Compares the node with attic and harmonia, in turns, each with its default settings.
 //!
 //! All runs on the loopback of one host. Compressing only costs time there, so bytes are counted too.
 

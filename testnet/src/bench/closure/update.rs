@@ -1,4 +1,4 @@
-//! What an update costs on a slow link: real Nix has a closure, and fetches its next version.
+//! Measures an update over a slow link: real Nix has a closure, and fetches its next version.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ enum HeldIn {
     NixStore,
 }
 
-/// Each place with its name, and its goals at 20 Mbit/s for time and bytes.
+/// Each location with its name, and its goals at 20 Mbit/s for time and bytes.
 const GOALS: [(HeldIn, &str, f64, f64); 2] = [
     (HeldIn::Cache, "cache", 0.30, 0.22),
     (HeldIn::NixStore, "/nix/store", 0.30, 0.24),
@@ -32,7 +32,7 @@ struct Update {
     link: Link,
 }
 
-/// A row for the time and one for the bytes, for each place.
+/// A row for the time and one for the bytes, for each location.
 pub(in crate::bench) fn update(repeat: u32) -> Vec<Row> {
     let mbit = env_number("ATTIC_NODE_BENCH_MBIT", 20);
     let update = Update {

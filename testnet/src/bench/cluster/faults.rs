@@ -1,4 +1,4 @@
-//! The cost of peer failures.
+//! Measures how much stalled and unreachable peers slow down a download.
 
 use rustix::process::{Signal, kill_process};
 

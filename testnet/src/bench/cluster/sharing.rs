@@ -1,4 +1,4 @@
-//! Substituting from the Nix stores of members.
+//! Measures substitution from the Nix stores of members.
 
 use super::{GIGABIT, Nar, Row, download, median, progress};
 use crate::bench::timed;

@@ -1,4 +1,4 @@
-//! Transfer throughput.
+//! Measures the throughput of transfers between nodes.
 
 use serde_json::Value;
 

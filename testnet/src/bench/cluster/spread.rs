@@ -1,4 +1,4 @@
-//! Propagation of records, data and membership.
+//! Measures how fast records, NARs and new members propagate through a cluster, and its idle traffic.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};

@@ -1,5 +1,5 @@
-//! `testnet up`: a cluster to play with. `testnet sim`: a simulated one. `testnet collection`: simulated
-//! keepers that collect a bucket. `testnet bench`: measures a release build against what it should reach.
+//! The `testnet` program. `up` starts a cluster for experiments, `sim` simulates a cluster, `collection` simulates
+//! garbage collection of a bucket, and `bench` measures a release build against its targets.
 
 use std::error::Error;
 use std::io;

@@ -1,4 +1,4 @@
-//! Standard output.
+//! Prints to standard output without failing on a closed pipe.
 
 use std::fmt::Display;
 use std::io::{self, Write};

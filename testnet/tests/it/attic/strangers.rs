@@ -1,5 +1,4 @@
-//! Responses to unauthorized clients reveal nothing about a private cache, not
-//! even its existence.
+//! Tests that responses to unauthorized clients reveal nothing about a private cache, not even its existence.
 
 use serde_json::json;
 use testnet::attic::{Api, CreateCache, NarInfo};

@@ -1,4 +1,4 @@
-//! Backups, and the way out after a theft.
+//! Tests restoring an administrator from a backup file, and founding the cluster anew after a key was stolen.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};

@@ -1,4 +1,4 @@
-//! Who may claim a build, and who learns of it.
+//! Tests which members may claim a build, so that others wait for it, and which members see the claim.
 
 use attic_node_core::api::builds::{BuildAdvice, BuildRequest, NixCommand};
 use testnet::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! What the commands of a cluster print, and when they ask first.
+//! Tests the output of the cluster commands, and when they ask for confirmation.
 
 use attic_node_core::api::{PeerState, PeerView};
 use serde_json::json;

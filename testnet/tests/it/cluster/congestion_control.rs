@@ -1,4 +1,4 @@
-//! The algorithm with which members send, on hosts whose default is Cubic.
+//! Tests which TCP congestion control algorithm members use, on hosts whose default is Cubic.
 
 use std::fs;
 

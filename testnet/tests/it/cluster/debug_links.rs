@@ -1,4 +1,4 @@
-//! A debugger asks its own machine's node, whichever member took the push.
+//! Tests that a debugger finds symbols through its own machine's node, whichever member received the push.
 
 use serde_json::Value;
 use testnet::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! `mesh.ticket-file` and `[[cache]]`.
+//! Tests declarative set-up in the configuration file: `mesh.ticket-file` and `[[cache]]` tables.
 
 use testnet::cluster::Cluster;
 use testnet::nix::KeyPair;

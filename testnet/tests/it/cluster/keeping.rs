@@ -1,4 +1,4 @@
-//! Any member can say who has a path, why it is kept, and when it goes.
+//! Tests that any member can report who has a path, why it is kept, and when it expires.
 
 use serde_json::{Value, json};
 use testnet::cluster::Cluster;

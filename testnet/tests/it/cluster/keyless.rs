@@ -1,4 +1,4 @@
-//! Members with `--no-key` push, and never hold a signing key.
+//! Tests that members with `--no-key` can push, and never receive a signing key.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! A member knows whether its builds are with the team, and can wait for that.
+//! Tests that a member reports whether its builds are safe without it ("with the team"), and can wait for that.
 
 use testnet::cluster::Cluster;
 use testnet::nix::random_path;

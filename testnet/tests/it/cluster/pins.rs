@@ -1,4 +1,4 @@
-//! Releases by pin.
+//! Tests publishing releases by moving pins, and rolling them back.
 
 use testnet::cluster::Cluster;
 use testnet::http::Request;

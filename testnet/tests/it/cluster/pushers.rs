@@ -1,4 +1,4 @@
-//! Every member names the same pusher of a path, and a stolen member's pushes can be taken out.
+//! Tests that all members name the same pusher of a path, and that a stolen member's pushes can be removed.
 
 use serde_json::Value;
 use testnet::cluster::Cluster;

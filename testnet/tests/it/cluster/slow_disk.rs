@@ -1,4 +1,4 @@
-//! A member whose syncs do not return, as during a backup, holds up only its writers.
+//! Tests that a member whose disk syncs hang, as during a backup, blocks only its writers.
 
 use std::fs::{self, File};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! An administrator sees how each member judges itself.
+//! Tests that an administrator sees the health that each member reports about itself.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! A disk without space.
+//! Tests a node whose disk is full.
 
 use std::fs::File;
 use std::io::Write;

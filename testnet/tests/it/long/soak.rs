@@ -1,4 +1,4 @@
-//! Five members work, fail, leave and are replaced in a seeded order, and keep what was pushed.
+//! A soak test: five members work, fail, leave and are replaced in a seeded order, and must keep what was pushed.
 //!
 //! A round is some work, one event, a quiet period and a check. Every event happens at least once;
 //! after that, no round begins later than `ATTIC_NODE_TEST_SOAK_MINUTES` (1) after the start. The

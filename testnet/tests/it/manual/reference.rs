@@ -40,7 +40,7 @@ fn add_wrapped(line: &str, text: &mut String) {
     *text += &format!("{indent}{rest}\n");
 }
 
-/// Adds the long help of a command and of its verbs. The global options stand only in the first.
+/// Adds the long help of a command and of its subcommands. Only the first lists the global options.
 fn add_help(command: &Command, words: &str, text: &mut String) {
     let help = command.clone().render_long_help().to_string();
     let help = help
@@ -133,6 +133,6 @@ fn the_page_of_errors_has_all_kinds() {
     check("errors.md", "Errors", &text);
 }
 
-/// Every verb has it.
+/// Every subcommand has it.
 const HELP_OPTION: &str = "  -h, --help\n          Print help (see a summary with '-h')\n";
 const LINE_LEN_MAX: usize = 110;

@@ -1,4 +1,4 @@
-//! Knowing a hash grants nothing.
+//! Tests that a push must prove possession of its chunks: knowing their hashes grants no access.
 
 use attic_node_core::api::token::TokenCreated;
 use attic_node_core::api::wire::{

@@ -1,4 +1,4 @@
-//! A path of a private cache gets into a public one only by hand.
+//! Tests that a path of a private cache gets into a public cache only by a manual push.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! The choice of the paths to offer, of the members that see them, and of the time.
+//! Tests which paths of a shared Nix store are offered, to which members, and when.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Narinfos from a member's store.
+//! Tests narinfo lookups in a member's shared Nix store.
 
 use std::thread;
 

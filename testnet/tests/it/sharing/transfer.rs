@@ -1,4 +1,4 @@
-//! NARs on their way from a member's store, and chunks from a node's own.
+//! Tests NAR transfers from a member's Nix store, and the reuse of chunks from the node's own Nix store.
 
 use std::thread;
 

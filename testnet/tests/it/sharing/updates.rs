@@ -1,4 +1,4 @@
-//! A new version comes from a member's Nix store as deltas against one in this machine's.
+//! Tests that a new version of a package arrives from a member's Nix store as deltas against a local version.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

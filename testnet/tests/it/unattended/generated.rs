@@ -1,4 +1,4 @@
-//! A home generation gives the team its packages, and keeps its dotfiles.
+//! Tests that an automatic push of a generated home environment sends its packages, but not its dotfiles.
 
 use super::builder::{Builder, library, package, text_file};
 use crate::workstation::derivation;

@@ -1,4 +1,4 @@
-//! A node whose queue of builds is not pushed says so.
+//! Tests that a node reports a problem when its queue of builds is not being pushed.
 
 use std::fs::{self, File};
 

@@ -1,4 +1,4 @@
-//! Which inputs hold a build back, and what ends a hold.
+//! Tests which inputs make an automatic push hold a build back, and what releases the build.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! An unattended push judges a build by its inputs too.
+//! Tests that an automatic push also considers a build's inputs when it decides whether to send the build.
 
 use testnet::nix::path_infos;
 use testnet::sys::base_name;

@@ -1,4 +1,4 @@
-//! The setup hooks and wrappers that a private project shares with a public one hold nothing back.
+//! Tests that setup hooks and wrappers which a private project shares with a public one hold no build back.
 
 use testnet::nginx::Nginx;
 use testnet::nix::KeyPair;

@@ -1,4 +1,4 @@
-//! Upstreams that want credentials, and proxies.
+//! Tests upstreams that require credentials, and upstreams behind proxies.
 
 use std::fs;
 use std::net::IpAddr;

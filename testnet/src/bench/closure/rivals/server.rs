@@ -1,4 +1,4 @@
-//! Starts each side of the comparison on a link's near host.
+//! Starts each of the compared cache servers on the near host of a link.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A copy counts only while a member keeps that path, and a removal lasts.
+//! Tests that a copy counts only while a member keeps that path, and that removed paths stay removed.
 
 use std::fs;
 use std::os::unix::fs::symlink;

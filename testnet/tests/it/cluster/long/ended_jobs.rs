@@ -1,4 +1,4 @@
-//! The logs of CI jobs go when their certificates have ended.
+//! Tests that the logs of CI jobs are dropped once their certificates have expired.
 
 use std::fs;
 

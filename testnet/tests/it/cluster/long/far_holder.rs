@@ -1,4 +1,4 @@
-//! Node 0 has the paths, and lies beyond a line of 20 Mbit/s. The others share a LAN.
+//! Tests fetches from a distant holder: node 0 has the paths behind 20 Mbit/s, and the other nodes share a LAN.
 
 use std::fs;
 use std::time::{Duration, Instant};

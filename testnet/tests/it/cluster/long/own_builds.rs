@@ -1,4 +1,4 @@
-//! One build goes through each state of the line "Own builds".
+//! Follows one build through each state of the line "Own builds" in `status`.
 
 use attic_node_core::api::own_builds::OnlyHere;
 use testnet::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! A member that has fallen asleep costs one time-out, not one for each request.
+//! Tests that a suspended member causes one timeout, not one for each request.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Downloads that share a slow line wait for each other. If one gives up, Nix builds its path.
+//! Tests that downloads which share a slow line wait for each other. If one gave up, Nix would build its path.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! An office goes on without its founder, and without commands on the other machines.
+//! Tests that a cluster keeps working without its founder, and without commands on the other machines.
 
 use testnet::machine::Machine;
 use testnet::program::until;

@@ -1,4 +1,4 @@
-//! Advice works as it is printed, for the user who is shown it.
+//! Tests that printed advice works verbatim, for the user who sees it.
 
 use testnet::machine::Machine;
 use testnet::program::{Outcome, until};

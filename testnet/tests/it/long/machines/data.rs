@@ -1,4 +1,4 @@
-//! The service's data in another place, and what a purge leaves.
+//! Tests moving the service's data directory, and which files a package purge leaves.
 
 use super::{Lab, await_path, build, printed, shows};
 
@@ -62,7 +62,7 @@ fn a_configuration_without_a_data_directory_leads_to_the_data_of_the_service() {
     assert_eq!(restart_with(r#"data-dir = "~/""#), key);
     assert_eq!(restart_with(""), key);
 
-    // The place that released versions took.
+    // The directory that released versions used.
     let nested = "/var/lib/attic-node/.local/share/attic-node";
     machine.root_ok(&format!(
         "systemctl stop attic-node; mv /var/lib/attic-node /tmp/data; mkdir -p {nested}; mv -T /tmp/data {nested}

@@ -1,4 +1,4 @@
-//! `doctor` names each fault, and its remedy works.
+//! Tests that `doctor` names each fault, and that its hint repairs the fault.
 
 use testnet::node::TestNode;
 use testnet::program::{self, until};

@@ -1,4 +1,4 @@
-//! From a fresh machine to a working cache, and back.
+//! Tests `install` and `uninstall`: from a fresh machine to a working cache, and back.
 
 use testnet::machine::Machine;
 use testnet::program::{self, until};

@@ -1,4 +1,4 @@
-//! A job that ends well has pushed its builds, wherever it runs.
+//! Tests that a successful CI job has pushed its builds, with each way of installing Nix.
 
 use testnet::http::Request;
 use testnet::machine::Machine;

@@ -1,4 +1,4 @@
-//! A server that takes the place of cache.nixos.org.
+//! A fake cache.nixos.org for the test machines.
 
 use std::fs;
 use std::net::{IpAddr, TcpStream};

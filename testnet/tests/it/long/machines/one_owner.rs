@@ -1,4 +1,4 @@
-//! Commands and the follower do not undo each other's work, or the owner's.
+//! Tests that commands and the follower service keep each other's changes to Nix's settings, and the operator's.
 
 use testnet::program::until;
 

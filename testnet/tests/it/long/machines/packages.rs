@@ -1,4 +1,4 @@
-//! The life of the Debian package, and the modules of the flake.
+//! Tests upgrading and purging the Debian package, and evaluates the modules of the flake.
 
 use testnet::nix::NixClient;
 use testnet::tools;

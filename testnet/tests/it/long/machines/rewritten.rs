@@ -1,4 +1,4 @@
-//! Something else rewrites nix.conf after `install`.
+//! Tests recovery after another program has rewritten nix.conf following `install`.
 
 use testnet::machine::Machine;
 use testnet::program::until;

@@ -1,4 +1,4 @@
-//! "A stolen member" of the recovery guide, in an office that follows the README.
+//! Follows the section "A stolen member" of the recovery guide, in a cluster that is set up as in the README.
 
 use testnet::machine::Machine;
 use testnet::program::until;

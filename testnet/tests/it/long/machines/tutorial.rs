@@ -1,4 +1,4 @@
-//! The tutorial's recipe for an office keeps its promises, as it is written.
+//! Runs the tutorial's recipe for an office as it is written, and checks the results that the tutorial claims.
 
 use std::fs;
 

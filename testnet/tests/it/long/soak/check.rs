@@ -1,4 +1,4 @@
-//! Quiet periods, and the comparison of the cluster with the model.
+//! The soak test's checks: waits for the cluster to settle, and compares it with the expected paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -245,7 +245,7 @@ impl Soak {
     }
 }
 
-/// Like [`until`], with more patience, and a failure lists what is still wrong.
+/// Like [`until`], with a longer timeout, and a failure lists what is still wrong.
 #[track_caller]
 fn wait_for_no_faults(what: &str, mut find_faults: impl FnMut() -> Vec<String>) {
     let started = Instant::now();

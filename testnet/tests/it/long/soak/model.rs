@@ -1,4 +1,4 @@
-//! Which paths the cluster must serve, and which it must not.
+//! The soak test's model of which paths the cluster must serve, and which it must not.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What the members' users do between events.
+//! The pushes, reads and removals that the soak test performs between its events.
 
 use testnet::upload::Upload;
 

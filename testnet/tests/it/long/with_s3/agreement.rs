@@ -1,5 +1,4 @@
-//! Nodes agree on garbage and delete only that, from their disks
-//! and their shared bucket.
+//! Tests that nodes agree on what is garbage and delete only that, from their disks and their shared bucket.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The journal keeps the logs of CI jobs that the members have dropped.
+//! Tests a rebuild from a bucket whose journal still has the logs of CI jobs that the members have dropped.
 
 use std::fs;
 

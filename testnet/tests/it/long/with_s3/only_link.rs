@@ -1,4 +1,4 @@
-//! A team whose only link is the bucket.
+//! Tests members that cannot reach each other, and so communicate only through the bucket.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Nothing is sent twice, in one piece, or uncompressed.
+//! Tests that a push sends no data twice, in oversized requests, or uncompressed.
 
 use attic_node_cli::push::{BATCH_UNANSWERED_LEN_MAX, UNANSWERED_LEN_MAX};
 use testnet::corpus::Closure;

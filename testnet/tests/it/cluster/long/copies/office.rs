@@ -1,4 +1,4 @@
-//! Clusters whose members differ in their rights and in `mesh.copies`.
+//! Sets up test clusters whose members differ in their rights and in `mesh.copies`.
 
 use testnet::cluster::Cluster;
 use testnet::node::TestNode;

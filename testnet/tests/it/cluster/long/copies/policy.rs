@@ -1,4 +1,4 @@
-//! `mesh.copies`, and what `status` says when a member cannot do its part.
+//! Tests the setting `mesh.copies`, and what `status` reports when a member cannot keep its copies.
 
 use std::fs;
 

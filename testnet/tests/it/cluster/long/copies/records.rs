@@ -1,4 +1,4 @@
-//! A lost record deletes nothing, and a quarantine deletes what it never saw.
+//! Tests that a lost log record deletes no path, and that a quarantine also deletes pushes that it has not seen.
 
 use std::fs::{self, File};
 

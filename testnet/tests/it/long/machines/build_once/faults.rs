@@ -1,4 +1,4 @@
-//! Whatever befalls the node, the hook, the network or the builder, the build succeeds.
+//! Tests that a build succeeds despite any fault of the node, the hook, the network or the building member.
 
 use testnet::machine::Machine;
 use testnet::program::until;

@@ -1,4 +1,4 @@
-//! Turning it on and off, and what stays as it was meanwhile.
+//! Tests turning `build-once` on and off, and that Nix's other settings keep working meanwhile.
 
 use testnet::machine::Machine;
 use testnet::program::until;

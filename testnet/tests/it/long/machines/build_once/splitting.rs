@@ -1,4 +1,4 @@
-//! The work that machines save each other.
+//! Tests how machines with `build-once` split the builds that they all need.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Nobody waits for a build that its machine will hold back or leave out.
+//! Tests that no machine waits for a build that its builder will hold back or exclude from pushing.
 
 use testnet::program::{self, until};
 
