@@ -100,7 +100,7 @@ pub(crate) enum Trial {
     Undecided(String),
 }
 
-/// Like [`fetch_test_path`], but without Nix's other substituters, which may be slow or down.
+/// Like [`prove`], but without Nix's other substituters, which may be slow or down.
 pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Trial {
     let name = &cache.name;
     if cache.store_dir != store_dir() {

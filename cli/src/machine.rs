@@ -1,6 +1,6 @@
 //! The only module that changes Nix's settings, netrc entries, hooks and services on this machine.
 //!
-//! A command takes a [`LockedMachine`], changes fields of its [`MachineSetup`], and applies the result:
+//! A command takes a [`LockedMachine`], changes fields of its [`Setup`], and applies the result:
 //!
 //! ```text
 //! observe: files, system state -> setup      plan: differences -> steps      apply: runs the steps

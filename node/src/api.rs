@@ -12,15 +12,15 @@
 //! PATCH  caches/{name}     CachePatch -> CacheView
 //! DELETE caches/{name}                -> CacheView       as it was
 //! POST   caches/{name}/key/import  KeyImport -> CacheView
-//! POST   caches/{name}/key/rotate  KeyRotateRequest -> CacheView
+//! POST   caches/{name}/key/rotate  KeyRotate -> CacheView
 //! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<RemotePathMode> -> PathPage
 //! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
 //! POST   caches/{name}/pushed-by  PushedByRequest -> PushedByReply
 //! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
 //! GET    caches/{name}/pushed-by/{node}?since=<time> -> MemberPushes
-//! POST   caches/{name}/attic-nars  AtticNarCompressions -> 204
+//! POST   caches/{name}/attic-nars  AtticNarKinds -> 204
 //! GET    caches/{name}/pins           -> [PinView]
-//! PUT    caches/{name}/pins/{pin}   PinPutRequest   -> PinView
+//! PUT    caches/{name}/pins/{pin}   PinPut   -> PinView
 //! POST   caches/{name}/pins/{pin}/rollback   -> PinView
 //! DELETE caches/{name}/pins/{pin}            -> 204
 //! GET    usage?reasons=<bool>         -> UsageReply
@@ -30,7 +30,7 @@
 //!
 //! POST   push                      PushPlan -> PushPlanReply
 //! POST   push/uses                 UsedPathsRequest
-//! POST   push/private              PrivatePathsQuery -> PrivatePathsReply
+//! POST   push/private              PrivateQuery -> PrivateReply
 //! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit

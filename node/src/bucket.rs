@@ -16,8 +16,8 @@ use std::time::{Duration, Instant, SystemTime};
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::journal::{ENTRY_LEN_MAX, Entry};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::pack::{BucketPlace, BuiltPack, PackContents, is_manifest};
-use attic_store::bucket::{Bucket, BucketError, BucketIndex, each_object};
+use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackContents, is_manifest};
+use attic_store::bucket::{Bucket, BucketError, BucketIndex, for_each_object};
 use attic_store::{ChunkId, LocatorError, PackId};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -190,7 +190,7 @@ impl SharedBucket {
     }
 
     /// Locates a copy of `key` that is not known to be damaged. Blocks on the disk.
-    pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<BucketPlace>, LocatorError> {
+    pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<BucketLocation>, LocatorError> {
         self.index.find(key)
     }
 
@@ -377,7 +377,7 @@ pub(crate) fn at_once<T: Clone + Send + 'static, F: Future<Output: Send> + Send 
 /// The keys of all objects that begin with `prefix`, in order.
 pub(crate) async fn keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, BucketError> {
     let mut keys = Vec::new();
-    each_object(remote, prefix, None, |object| keys.push(object.key)).await?;
+    for_each_object(remote, prefix, None, |object| keys.push(object.key)).await?;
     Ok(keys)
 }
 

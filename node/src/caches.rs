@@ -506,7 +506,7 @@ mod tests {
             let tmp = tempfile::tempdir().unwrap();
             let dir = DataDir::new(tmp.path());
             dir.create().unwrap();
-            let store = Store::open(&dir.store(), attic_store::Options::default()).unwrap();
+            let store = Store::open(&dir.store(), attic_store::StoreOptions::default()).unwrap();
             Fixture {
                 _tmp: tmp,
                 dir,

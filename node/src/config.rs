@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use attic_p2p::record::CopyPolicy;
 use attic_store::CacheName;
-use attic_store::bucket::s3::{Credentials, S3OptionsError};
+use attic_store::bucket::s3::{S3Credentials, S3OptionsError};
 use attic_store::http_client::Proxies;
 use url::Url;
 
@@ -517,7 +517,7 @@ fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
     } else {
         None
     };
-    let Err(error) = s3::options(&config, Credentials::new("", "")).check() else {
+    let Err(error) = s3::options(&config, S3Credentials::new("", "")).check() else {
         return Ok(Some(config));
     };
     let (key, value, wanted) = match &error {

@@ -123,7 +123,7 @@ impl Local {
         write: impl Fn() -> Result<(), FileError>,
     ) -> io::Result<()> {
         self.store
-            .with_ballast(|| write().map_err(|error| io::Error::new(error.kind(), error)))
+            .with_emergency_space(|| write().map_err(|error| io::Error::new(error.kind(), error)))
     }
 
     pub(crate) fn identity(&self) -> Identity {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::identity::{Identity, IdentityError, keeps_modes};
-use attic_store::{CacheName, Options, Store, StoreError};
+use attic_store::{CacheName, Store, StoreError, StoreOptions};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -341,8 +341,8 @@ fn prepare(
     Ok((lock, Arc::new(services), first_start))
 }
 
-pub(crate) fn store_options(config: &StoreConfig) -> Options {
-    Options {
+pub(crate) fn store_options(config: &StoreConfig) -> StoreOptions {
+    StoreOptions {
         pack_len_target: config.pack_size,
         size_cap: config.size_cap,
         upload_grace: config.upload_grace,

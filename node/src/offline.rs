@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use attic_store::{CollectOptions, Store, VerifyOptions, VerifyProgress};
+use attic_store::{CollectionOptions, Store, VerifyOptions, VerifyProgress};
 
 use crate::api::report::{gc_reply, verify_reply};
 use crate::api::{GcReply, VerifyReply};
@@ -55,7 +55,7 @@ impl Offline {
     /// Collects garbage.
     pub fn gc(&self, dry_run: bool, full: bool) -> Result<GcReply, StartError> {
         let start = Instant::now();
-        let report = self.store.collect(&CollectOptions { dry_run, full })?;
+        let report = self.store.collect(&CollectionOptions { dry_run, full })?;
         Ok(gc_reply(&report, dry_run, start.elapsed()))
     }
 

@@ -1,7 +1,7 @@
 //! Log storage that buffers other nodes' log segments in memory while the disk refuses writes.
 //!
 //! Removals, revocations and private paths thus take effect even on a full disk. Nothing may rely on a buffered
-//! segment: [`SegmentStorage::sync`] fails until it is written, and after a restart it is fetched again.
+//! segment: [`LogStore::sync`] fails until it is written, and after a restart it is fetched again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;

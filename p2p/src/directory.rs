@@ -9,7 +9,7 @@
 //! - A removal on request also leaves a tombstone, which ends every record that only repeats an earlier push
 //!   ([`Directory::removed_since`]).
 //! - Each log is folded in order, without gaps. A segment that names records of another log waits for them
-//!   ([`SegmentRejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
+//!   ([`Rejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate counts only in its own
 //!   node's log.
 //! - All records of a node that forks its log are ignored. A revocation states how much of the node's log counts.
@@ -18,7 +18,7 @@
 //!   state is kept separate, so digests and public holders are the same with and without keys.
 //!
 //! **Memory**: paths are only indexed, at a measured 70 to 125 bytes for a path with ten holders.
-//! References add 16 bytes, and 4 for each. The records are read back from the [`SegmentStorage`].
+//! References add 16 bytes, and 4 for each. The records are read back from the [`LogStore`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

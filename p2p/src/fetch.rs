@@ -7,7 +7,7 @@
 //! - A client reads in order, so the [`WINDOW_SECTIONS`] sections at its position are fetched first, in order. The
 //!   others, up to the caller's read-ahead limit, are fetched rarest first, and the seed breaks ties. Nodes that fetch
 //!   the same NAR thus get different sections, and can trade them.
-//! - A request covers a block of one section. [`PeerStatsTable`] bounds the bytes in flight per peer, and
+//! - A request covers a block of one section. [`PeerTable`] bounds the bytes in flight per peer, and
 //!   [`ACTIVE_SOURCES_MAX`] the number of peers. The better of two random sources gets the request, so that nodes with
 //!   the same information do not all choose the same peer.
 //! - Downloads share a peer by [`DownloadUrgency`]. A request that is queued behind others does not count as late: a
@@ -16,7 +16,7 @@
 //!   NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of wrong bytes is banned.
 //! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one node to fetch
 //!   each scarce section. The others wait, and take over if it makes no progress.
-//! - Near sources come before far ones, by their [`SourceTier`]. A node announces an *intent* for the sections that it
+//! - Near sources come before far ones, by their [`Tier`]. A node announces an *intent* for the sections that it
 //!   requests from a far source. Its neighbours wait for those, so that each crosses their shared line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
@@ -153,7 +153,7 @@ impl Fetch {
     }
 
     /// Marks chunks as stored, but cancels no request for them. Sections that become complete appear in
-    /// [`FetchScheduler::stored_sections`], and cause no action.
+    /// [`FetchScheduler::stored`], and cause no action.
     pub fn hold(&mut self, chunks: impl IntoIterator<Item = u32>) {
         for chunk in chunks {
             self.chunks.hold(chunk);

@@ -12,7 +12,7 @@
 
 use crate::ids::NodeId;
 
-/// A node's promise and handover state for one path. The node's `PromiseLedger` and the simulator drive it.
+/// A node's promise and handover state for one path. The node's `Promises` and the simulator drive it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Handover {
     is_promised: bool,

@@ -6,7 +6,7 @@
 //!
 //! Two properties of a peer outlive its connections, and are stored elsewhere: its abilities are in its signed log
 //! ([`Directory::has_ability`](crate::directory::Directory::has_ability)), and its strikes for misbehaviour are in the
-//! [`PeerStatsTable`](crate::peer_stats::PeerStatsTable).
+//! [`PeerTable`](crate::peer_stats::PeerTable).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

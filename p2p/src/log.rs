@@ -23,7 +23,7 @@ use crate::segment::Segment;
 /// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all
 /// earlier appends *for the same node* are. A segment that was [staged](Log::stage) must be durable
 /// when `append` returns, or this node could reuse a number and fork its log. All other changes may
-/// be lost until [`SegmentStorage::sync`], and lost segments are fetched again.
+/// be lost until [`LogStore::sync`], and lost segments are fetched again.
 pub trait Log {
     /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
     ///

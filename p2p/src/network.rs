@@ -1,4 +1,4 @@
-//! The node's interface to the peer-to-peer network: a [`NetworkHandle`] for commands and a [`NetworkInbox`] for
+//! The node's interface to the peer-to-peer network: a [`Network`] for commands and a [`NetworkInbox`] for
 //! events.
 //!
 //! One task owns all connections and never waits for the node. If the node is too slow, events are
@@ -57,7 +57,7 @@ const STREAMS_MAX: usize = 256;
 const COMMANDS_MAX: usize = 256;
 
 /// A handle to the running network. The network ends when the last one is dropped, and when
-/// [`NetworkHandle::shutdown`] is called.
+/// [`Network::shutdown`] is called.
 #[derive(Clone, Debug)]
 pub struct Network {
     pub(crate) commands: mpsc::Sender<Command>,
@@ -123,7 +123,7 @@ impl Network {
     /// Queues a control request, sends it, and waits for the reply as long as the link makes progress. The request is
     /// sent again if its connection is replaced.
     ///
-    /// **Errors**: [`ControlRequestError`]; the peer may have seen the request.
+    /// **Errors**: [`RequestError`]; the peer may have seen the request.
     pub async fn request(
         &self,
         node: NodeId,
@@ -222,7 +222,7 @@ impl Network {
         let _ = timeout(NEED_PATIENCE, dial).await;
     }
 
-    /// Like [`NetworkHandle::connect_to_any`], but does not wait. The caller repeats it while it needs the connection.
+    /// Like [`Network::reach`], but does not wait. The caller repeats it while it needs the connection.
     pub fn need(&self, nodes: Vec<NodeId>) {
         let _ = self
             .commands

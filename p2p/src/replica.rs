@@ -1,7 +1,7 @@
 //! A node's copy of all logs. Writes and publishes its own log and fetches missing segments.
 //!
 //! Uses no clock, randomness or network: [`Replica::handle`] takes a [`ReplicaEvent`] and returns [`ReplicaAction`]s.
-//! It writes to its [`SegmentStorage`] directly, because every folded segment must be stored. To *fold* a segment is to
+//! It writes to its [`LogStore`] directly, because every folded segment must be stored. To *fold* a segment is to
 //! apply its records to the directory. A *refold* rebuilds the directory from all logs.
 //!
 //! Gossip only speeds things up. The replica compares log *tips* (last segments) with a peer and fetches the difference
@@ -61,7 +61,7 @@ mod write;
 ///
 /// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in `WritePhase::Running`,
 /// one at a time. `actions` is empty between events. A segment goes to `waiting` if earlier ones of its own log are
-/// missing (`SegmentRejection::Gap`), or if it depends on a missing part of another log (`SegmentRejection::Waiting`).
+/// missing (`Rejection::Gap`), or if it depends on a missing part of another log (`Rejection::Waiting`).
 ///
 /// | file | changes |
 /// |---|---|
@@ -164,7 +164,7 @@ pub enum Event {
     PeerDown(NodeId),
     /// Gossip to this peer was dropped.
     Unsent(NodeId),
-    /// The time of the last [`ReplicaAction::Wake`] has come, or a pending [`SegmentStorage::stage`] is over. Any
+    /// The time of the last [`ReplicaAction::Wake`] has come, or a pending [`LogStore::stage`] is over. Any
     /// other time does no harm.
     Tick,
 }

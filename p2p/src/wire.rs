@@ -13,7 +13,7 @@
 //! |---|---|---|---|
 //! | 1 | [`StreamHello`] | both, once, first | protocol `u16`, capabilities `u32`, window `u32`, cluster 16 |
 //! | 2 | [`Frame::HaveQuery`] | requester | object |
-//! | 3 | [`Frame::Have`] | responder | [`SectionAvailability`] |
+//! | 3 | [`Frame::Have`] | responder | [`Have`] |
 //! | 4 | [`Frame::HaveDelta`] | responder | sections, `u32` each |
 //! | 5 | [`Frame::Get`] | requester | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
 //! | 6 | [`Frame::GetMany`] | requester | objects |

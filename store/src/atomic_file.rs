@@ -30,7 +30,7 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 #[derive(Debug)]
 pub struct AtomicFile {
     file: File,
-    temporary: Temporary,
+    temporary: TempFileGuard,
     path: PathBuf,
 }
 
@@ -56,7 +56,7 @@ impl AtomicFile {
         options.read(true).write(true).create_new(true).mode(mode);
         Ok(AtomicFile {
             file: options.open(&temporary)?,
-            temporary: Temporary {
+            temporary: TempFileGuard {
                 path: temporary,
                 is_renamed: false,
             },
@@ -112,12 +112,12 @@ impl Write for AtomicFile {
 
 /// A file that is removed on drop unless it was renamed.
 #[derive(Debug)]
-struct Temporary {
+struct TempFileGuard {
     path: PathBuf,
     is_renamed: bool,
 }
 
-impl Temporary {
+impl TempFileGuard {
     fn rename_to(&mut self, path: &Path) -> io::Result<()> {
         fs::rename(&self.path, path)?;
         self.is_renamed = true;
@@ -125,7 +125,7 @@ impl Temporary {
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         if !self.is_renamed {
             let _ = fs::remove_file(&self.path);

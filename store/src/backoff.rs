@@ -13,8 +13,8 @@ pub struct Backoff {
 
 impl Backoff {
     /// The pause after a failure, given the number of consecutive failures before it.
-    pub fn pause(self, earlier: u32) -> Duration {
-        let factor = 2_u32.saturating_pow(earlier);
+    pub fn pause(self, earlier_failures: u32) -> Duration {
+        let factor = 2_u32.saturating_pow(earlier_failures);
         self.first.saturating_mul(factor).min(self.max)
     }
 }
@@ -29,7 +29,8 @@ mod tests {
             first: Duration::from_secs(1),
             max: Duration::from_secs(300),
         };
-        let seconds = [0, 1, 2, 8, 9, u32::MAX].map(|earlier| backoff.pause(earlier).as_secs());
+        let seconds = [0, 1, 2, 8, 9, u32::MAX]
+            .map(|earlier_failures| backoff.pause(earlier_failures).as_secs());
         assert_eq!(seconds, [1, 2, 4, 256, 300, 300]);
     }
 }

@@ -9,7 +9,7 @@ use crate::backoff::Backoff;
 
 /// Keeps requests from a server that fails, except for periodic probes.
 #[derive(Clone, Debug)]
-pub struct Breaker {
+pub struct CircuitBreaker {
     policy: BreakerPolicy,
     /// Consecutive failures.
     failures: u32,
@@ -28,10 +28,10 @@ pub struct BreakerPolicy {
     pub pause_max: Duration,
 }
 
-impl Breaker {
+impl CircuitBreaker {
     /// A closed breaker.
-    pub fn new(policy: BreakerPolicy) -> Breaker {
-        Breaker {
+    pub fn new(policy: BreakerPolicy) -> CircuitBreaker {
+        CircuitBreaker {
             policy,
             failures: 0,
             last_failure: None,
@@ -41,7 +41,7 @@ impl Breaker {
 
     /// Whether a request may be sent now. If the breaker is open, that request is the probe, and
     /// counts even if it never completes.
-    pub fn admits(&mut self, now: Instant) -> bool {
+    pub fn try_admit(&mut self, now: Instant) -> bool {
         match self.open_until {
             None => true,
             Some(until) if now < until => false,
@@ -59,12 +59,12 @@ impl Breaker {
 
     /// Closes the breaker and forgets the failures.
     pub fn close(&mut self) {
-        *self = Breaker::new(self.policy);
+        *self = CircuitBreaker::new(self.policy);
     }
 
     /// Counts a failure, and opens the breaker once there are enough in a row.
-    pub fn failed(&mut self, now: Instant) {
-        self.count(now);
+    pub fn record_failure(&mut self, now: Instant) {
+        self.count_failure(now);
         if let Some(doublings) = self.failures.checked_sub(self.policy.failures_max) {
             let backoff = Backoff {
                 first: self.policy.pause_min,
@@ -76,19 +76,19 @@ impl Breaker {
 
     /// Counts the failure of a request unless another has failed since it `began`. When a server
     /// stops, all requests in flight fail together, which is one failure.
-    pub fn failed_concurrently(&mut self, now: Instant, began: Instant) {
+    pub fn record_concurrent_failure(&mut self, now: Instant, began: Instant) {
         if self.last_failure.is_none_or(|last| last <= began) {
-            self.failed(now);
+            self.record_failure(now);
         }
     }
 
     /// Counts a failure that opens the breaker at once, for the longest pause.
     pub fn trip(&mut self, now: Instant) {
-        self.count(now);
+        self.count_failure(now);
         self.open(now, self.policy.pause_max);
     }
 
-    fn count(&mut self, now: Instant) {
+    fn count_failure(&mut self, now: Instant) {
         self.failures = self.failures.saturating_add(1);
         self.last_failure = Some(now);
     }
@@ -112,37 +112,37 @@ mod tests {
 
     #[test]
     fn opens_after_five_failures_in_a_row() {
-        let mut breaker = Breaker::new(POLICY);
+        let mut breaker = CircuitBreaker::new(POLICY);
         let start = Instant::now();
         for _ in 0..4 {
-            breaker.failed(start);
+            breaker.record_failure(start);
         }
         breaker.close();
         for _ in 0..4 {
-            breaker.failed(start);
+            breaker.record_failure(start);
         }
-        assert!(breaker.admits(start));
-        breaker.failed(start);
-        assert!(!breaker.admits(start));
+        assert!(breaker.try_admit(start));
+        breaker.record_failure(start);
+        assert!(!breaker.try_admit(start));
         assert_eq!(breaker.open_until(), Some(start + SECOND * 5));
         breaker.close();
-        assert!(breaker.admits(start) && breaker.admits(start));
+        assert!(breaker.try_admit(start) && breaker.try_admit(start));
     }
 
     #[test]
     fn open_breaker_admits_one_probe_every_five_seconds() {
-        let mut breaker = Breaker::new(POLICY);
+        let mut breaker = CircuitBreaker::new(POLICY);
         let start = Instant::now();
-        (0..5).for_each(|_| breaker.failed(start));
+        (0..5).for_each(|_| breaker.record_failure(start));
         let mut admitted = Vec::new();
         for second in 0..16 {
             let now = start + SECOND * second;
             for _ in 0..3 {
-                if breaker.admits(now) {
+                if breaker.try_admit(now) {
                     admitted.push(second);
                     // Every second probe never completes.
                     if second % 2 == 0 {
-                        breaker.failed(now);
+                        breaker.record_failure(now);
                     }
                 }
             }
@@ -153,14 +153,14 @@ mod tests {
     #[test]
     fn pauses_double_up_to_the_longest() {
         let pause_max = SECOND * 30;
-        let mut breaker = Breaker::new(BreakerPolicy {
+        let mut breaker = CircuitBreaker::new(BreakerPolicy {
             pause_max,
             ..POLICY
         });
         let start = Instant::now();
         let pauses: Vec<_> = (0..100)
             .filter_map(|_| {
-                breaker.failed(start);
+                breaker.record_failure(start);
                 Some((breaker.open_until()? - start).as_secs())
             })
             .collect();
@@ -170,15 +170,15 @@ mod tests {
 
     #[test]
     fn requests_that_fail_together_count_once() {
-        let mut breaker = Breaker::new(POLICY);
+        let mut breaker = CircuitBreaker::new(POLICY);
         let start = Instant::now();
         for round in 1..=4 {
             let began = start + SECOND * round;
             let ended = start + SECOND * (round + 1);
-            (0..32).for_each(|_| breaker.failed_concurrently(ended, began));
+            (0..32).for_each(|_| breaker.record_concurrent_failure(ended, began));
             assert_eq!(breaker.open_until(), None);
         }
-        breaker.failed_concurrently(start + SECOND * 6, start + SECOND * 5);
+        breaker.record_concurrent_failure(start + SECOND * 6, start + SECOND * 5);
         assert!(breaker.open_until().is_some());
     }
 }

@@ -71,7 +71,7 @@ pub trait Bucket: Send + Sync {
     ///
     /// `prefix` need not end at a slash, and may be empty. `after` may be any string, because a
     /// page can end with a key written by another program.
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page>;
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage>;
 
     /// Deletes an object, with retries. Succeeds if the object does not exist.
     ///
@@ -81,25 +81,25 @@ pub trait Bucket: Send + Sync {
 
     /// A client with the same access key, connections of its own, and pages of `page_len` objects.
     /// `None` if the bucket has no connections.
-    fn another_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
+    fn new_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
         None
     }
 
     /// Request counters since startup.
-    fn counters(&self) -> Counters;
+    fn counters(&self) -> BucketCounters;
 
     /// The server's health.
-    fn health(&self) -> Health;
+    fn health(&self) -> BucketHealth;
 }
 
 /// Visits, in order, every object whose key starts with `prefix` and sorts after `after`.
 ///
 /// **Errors**: any bucket error. Some objects may already have been visited.
-pub async fn each_object(
+pub async fn for_each_object(
     bucket: &dyn Bucket,
     prefix: &str,
     mut after: Option<String>,
-    mut visit: impl FnMut(Object),
+    mut visit: impl FnMut(ListedObject),
 ) -> Result<(), BucketError> {
     loop {
         let page = bucket.list(prefix, after.as_deref()).await?;
@@ -114,9 +114,9 @@ pub async fn each_object(
 
 /// One page of a bucket's listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
+pub struct ListPage {
     /// Objects by ascending key.
-    pub objects: Vec<Object>,
+    pub objects: Vec<ListedObject>,
     /// Whether this is the last page. If not, this page is non-empty and the next one starts after
     /// its last key.
     pub is_last: bool,
@@ -124,7 +124,7 @@ pub struct Page {
 
 /// An entry of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Object {
+pub struct ListedObject {
     /// The key, relative to the bucket's prefix. Keys from other programs may violate [`is_key`].
     pub key: String,
     /// Its length in bytes.
@@ -135,7 +135,7 @@ pub struct Object {
 
 /// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Operation {
+pub enum BucketOp {
     /// Writes an object.
     Put,
     /// Reads all or part of an object.
@@ -148,17 +148,17 @@ pub enum Operation {
     Delete,
 }
 
-impl Operation {
+impl BucketOp {
     /// All operations.
-    pub const ALL: [Operation; 5] = [Self::Put, Self::Get, Self::Head, Self::List, Self::Delete];
+    pub const ALL: [BucketOp; 5] = [Self::Put, Self::Get, Self::Head, Self::List, Self::Delete];
 
-    fn writes(self) -> bool {
-        matches!(self, Operation::Put | Operation::Delete)
+    fn is_write(self) -> bool {
+        matches!(self, BucketOp::Put | BucketOp::Delete)
     }
 
     /// Checks the key of a request, or the prefix of a listing.
     fn check_key(self, key: &str) -> Result<(), BucketError> {
-        if is_key(key) || (self == Operation::List && is_key_prefix(key)) {
+        if is_key(key) || (self == BucketOp::List && is_key_prefix(key)) {
             Ok(())
         } else {
             Err(BucketError::Key { key: key.into() })
@@ -166,21 +166,21 @@ impl Operation {
     }
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for BucketOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Operation::Put => "put",
-            Operation::Get => "get",
-            Operation::Head => "head",
-            Operation::List => "list",
-            Operation::Delete => "delete",
+            BucketOp::Put => "put",
+            BucketOp::Get => "get",
+            BucketOp::Head => "head",
+            BucketOp::List => "list",
+            BucketOp::Delete => "delete",
         })
     }
 }
 
 /// Request counters since startup, by operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct BucketCounters {
     /// Counters for [`Bucket::put`].
     pub put: OperationCounters,
     /// Counters for [`Bucket::get`] and [`Bucket::get_range`].
@@ -193,25 +193,25 @@ pub struct Counters {
     pub delete: OperationCounters,
 }
 
-impl Counters {
+impl BucketCounters {
     /// The counters for `operation`.
-    pub fn of(&self, operation: Operation) -> &OperationCounters {
+    pub fn for_operation(&self, operation: BucketOp) -> &OperationCounters {
         match operation {
-            Operation::Put => &self.put,
-            Operation::Get => &self.get,
-            Operation::Head => &self.head,
-            Operation::List => &self.list,
-            Operation::Delete => &self.delete,
+            BucketOp::Put => &self.put,
+            BucketOp::Get => &self.get,
+            BucketOp::Head => &self.head,
+            BucketOp::List => &self.list,
+            BucketOp::Delete => &self.delete,
         }
     }
 
-    pub(crate) fn of_mut(&mut self, operation: Operation) -> &mut OperationCounters {
+    pub(crate) fn of_mut(&mut self, operation: BucketOp) -> &mut OperationCounters {
         match operation {
-            Operation::Put => &mut self.put,
-            Operation::Get => &mut self.get,
-            Operation::Head => &mut self.head,
-            Operation::List => &mut self.list,
-            Operation::Delete => &mut self.delete,
+            BucketOp::Put => &mut self.put,
+            BucketOp::Get => &mut self.get,
+            BucketOp::Head => &mut self.head,
+            BucketOp::List => &mut self.list,
+            BucketOp::Delete => &mut self.delete,
         }
     }
 }
@@ -233,7 +233,7 @@ pub struct OperationCounters {
 
 /// The health of a bucket's server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Health {
+pub struct BucketHealth {
     /// The last error message.
     pub last_error: Option<String>,
     /// Start of the current run of failures. Reset by a success or an object-specific error.
@@ -251,17 +251,17 @@ pub struct Health {
     pub keeps_versions: bool,
 }
 
-impl Health {
+impl BucketHealth {
     /// Records the outcome of an operation. Returns whether it counts as a failure.
     fn record(
         &mut self,
-        operation: Operation,
+        operation: BucketOp,
         error: Option<&BucketError>,
         now: SystemTime,
     ) -> bool {
-        let is_failing = error.is_some_and(|error| !error.is_of_object());
+        let is_failing = error.is_some_and(|error| !error.is_object_specific());
         self.failing_since = is_failing.then_some(self.failing_since.unwrap_or(now));
-        self.reads_fail = is_failing && (self.reads_fail || !operation.writes());
+        self.reads_fail = is_failing && (self.reads_fail || !operation.is_write());
         let failure = error.filter(|error| !matches!(error, BucketError::NotFound { .. }));
         if let Some(error) = failure {
             self.last_error = Some(error.to_string());
@@ -340,7 +340,7 @@ pub enum BucketError {
     #[error("no answer to {operation} {key}: {reason}")]
     Unclear {
         /// The operation.
-        operation: Operation,
+        operation: BucketOp,
         /// The object's key.
         key: String,
         /// The cause.
@@ -360,7 +360,7 @@ pub enum BucketError {
     #[error("bucket answers {operation} {key} with a contradiction: {reason}")]
     InvalidResponse {
         /// The operation.
-        operation: Operation,
+        operation: BucketOp,
         /// The key or prefix.
         key: String,
         /// The inconsistency.
@@ -386,7 +386,7 @@ pub enum BucketError {
     #[error("bucket refuses {operation} {key}: {reason}")]
     Other {
         /// The operation.
-        operation: Operation,
+        operation: BucketOp,
         /// The key or prefix.
         key: String,
         /// The server's error message.
@@ -396,7 +396,7 @@ pub enum BucketError {
 
 impl BucketError {
     /// Whether the error concerns the object rather than the server.
-    pub fn is_of_object(&self) -> bool {
+    pub fn is_object_specific(&self) -> bool {
         matches!(
             self,
             BucketError::NotFound { .. }

@@ -7,7 +7,7 @@ use crate::text_form::ParseError;
 
 /// The contents of `nix-cache-info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CacheInfo {
+pub struct NixCacheInfo {
     /// The store directory its paths belong to.
     pub store_dir: StoreDir,
     /// Whether clients may query paths in bulk.
@@ -16,7 +16,7 @@ pub struct CacheInfo {
     pub priority: i32,
 }
 
-impl CacheInfo {
+impl NixCacheInfo {
     /// The longest text that [`parse`](Self::parse) reads, in bytes.
     pub const LEN_MAX: usize = 64 << 10;
 
@@ -50,7 +50,7 @@ impl CacheInfo {
     }
 }
 
-impl fmt::Display for CacheInfo {
+impl fmt::Display for NixCacheInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "StoreDir: {}", self.store_dir)?;
         writeln!(f, "WantMassQuery: {}", u8::from(self.want_mass_query))?;

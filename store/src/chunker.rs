@@ -65,13 +65,13 @@ impl Chunker {
     pub fn push(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(&[u8])) {
         let window = 4 * self.params.lens().2;
         while !bytes.is_empty() {
-            let room = window - self.pending.len();
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
+            let capacity = window - self.pending.len();
+            let (now, later) = bytes.split_at(capacity.min(bytes.len()));
             self.pending.extend_from_slice(now);
             bytes = later;
             let is_full = self.pending.len() == window;
             if is_full || self.pending.len() - self.start >= self.scanned + SCAN_LEN_MIN {
-                self.cut_certain(emit);
+                self.emit_final_chunks(emit);
             }
             if is_full {
                 self.pending.drain(..self.start);
@@ -90,7 +90,7 @@ impl Chunker {
 
     /// Emits the chunks that later input cannot change: a chunk is final if it ends before the
     /// pending data does or has the maximum length.
-    fn cut_certain(&mut self, emit: &mut impl FnMut(&[u8])) {
+    fn emit_final_chunks(&mut self, emit: &mut impl FnMut(&[u8])) {
         let (_, _, max) = self.params.lens();
         loop {
             let len = self.next_len();

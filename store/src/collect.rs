@@ -16,29 +16,29 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
 
 use crate::cache_name::CacheName;
-use crate::cap_share::Pressure;
+use crate::cap_thresholds::EvictLimits;
 use crate::collect::live::LiveRecord;
 use crate::error::{Result, StoreError};
-use crate::guard::{Clearance, Guard, PathList};
+use crate::guard::{CachePathList, EvictPermit, EvictionGuard};
 use crate::hash::NarHash;
-use crate::index::{Index, NarRow};
-use crate::liveness::{Candidate, Candidates, LastUse, eviction_order};
-use crate::record::Change;
+use crate::index::{NarRow, StoreIndex};
+use crate::liveness::{EvictionCandidate, EvictionCandidates, LastUse, eviction_order};
+use crate::record::MetaChange;
 use crate::store::Store;
-use crate::store::inner::Inner;
-use crate::store::progress::CollectProgress;
+use crate::store::inner::StoreInner;
+use crate::store::progress::CollectionProgress;
 use crate::store::timeline::now;
 use crate::store_path::StorePathHash;
 
 mod live;
-mod pace;
 mod packs;
+mod throttle;
 
-pub(crate) use live::LiveSet;
+pub(crate) use live::LiveHashSet;
 
 /// Options for a collection.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CollectOptions {
+pub struct CollectionOptions {
     /// Only report what would be done.
     pub dry_run: bool,
     /// Rewrite every pack with any dead bytes, ignoring the threshold.
@@ -71,20 +71,20 @@ pub struct CollectReport {
 impl Store {
     /// Collects garbage, concurrently with uploads, publishes and downloads.
     /// Work completed before an error remains valid.
-    pub fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
+    pub fn collect(&self, options: &CollectionOptions) -> Result<CollectReport> {
         let _housekeeping = self.inner.housekeeping.lock();
         if options.dry_run {
             return self.inner.dry_run(options, &HashSet::new());
         }
         self.inner
-            .ballast
+            .emergency_space
             .with_release(|| self.inner.collect(options))
     }
 
     /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
     pub fn collect_dry_run(
         &self,
-        options: &CollectOptions,
+        options: &CollectionOptions,
         without: &HashSet<(CacheName, StorePathHash)>,
     ) -> Result<CollectReport> {
         let _housekeeping = self.inner.housekeeping.lock();
@@ -92,7 +92,7 @@ impl Store {
     }
 
     /// Progress of the running or most recent collection. Does not wait for it.
-    pub fn collect_progress(&self) -> CollectProgress {
+    pub fn collect_progress(&self) -> CollectionProgress {
         *self.inner.collect_progress.lock()
     }
 
@@ -101,12 +101,12 @@ impl Store {
     /// `clearance` runs during eviction, and must be quick. `confirm` gets the unconfirmed paths
     /// that are next in line, and may take seconds: paths are served and published meanwhile.
     /// Neither may publish, remove or pin anything.
-    pub fn guard_eviction(
+    pub fn set_eviction_guard(
         &self,
-        clearance: impl Fn(&CacheName, &StorePathHash) -> Clearance + Send + Sync + 'static,
+        clearance: impl Fn(&CacheName, &StorePathHash) -> EvictPermit + Send + Sync + 'static,
         confirm: impl Fn(Vec<(CacheName, StorePathHash)>) + Send + Sync + 'static,
     ) {
-        let _ = self.inner.guard.set(Guard {
+        let _ = self.inner.guard.set(EvictionGuard {
             clearance: Box::new(clearance),
             confirm: Box::new(confirm),
         });
@@ -114,38 +114,38 @@ impl Store {
 
     /// The least recently used paths accepted by `may_evict` whose files add up to `bytes`, with their NARs. Ignores
     /// the eviction guard.
-    pub fn evictable(
+    pub fn find_evictable(
         &self,
         bytes: u64,
-        may: impl FnMut(&CacheName, &StorePathHash, &NarHash) -> bool,
+        may_evict: impl FnMut(&CacheName, &StorePathHash, &NarHash) -> bool,
     ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>> {
-        self.inner.evictable(bytes, may)
+        self.inner.find_evictable(bytes, may_evict)
     }
 
     /// Evicts those of these paths that the eviction guard allows, even pinned ones. Their attachments stay.
     pub fn evict_paths(&self, cache: &CacheName, mut hashes: Vec<StorePathHash>) -> Result<()> {
-        let _alone = self.inner.publishing.write();
-        hashes.retain(|hash| self.inner.clearance(cache, hash) == Clearance::Granted);
+        let _exclusive = self.inner.publishing.write();
+        hashes.retain(|hash| self.inner.clearance(cache, hash) == EvictPermit::Granted);
         self.inner.remove_evicted(cache, hashes)
     }
 
     /// Runs `work` with eviction and expiry blocked.
-    pub fn while_nothing_is_evicted<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn with_eviction_blocked<T>(&self, work: impl FnOnce() -> T) -> T {
         let _shared = self.inner.publishing.read();
         work()
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Shrinks the store below the target size, as far as pins and leases allow, so that `len` more bytes fit.
-    pub(crate) fn shrink(&self, pressure: Pressure, len: u64) -> Result<()> {
+    pub(crate) fn shrink(&self, thresholds: EvictLimits, len: u64) -> Result<()> {
         let _housekeeping = self.housekeeping.lock();
         self.measure_size();
-        if self.size.total() <= pressure.target {
+        if self.size.total() <= thresholds.target {
             return Ok(());
         }
         let mut report = CollectReport::default();
-        let outcome = self.free_space(pressure, len, &mut report);
+        let outcome = self.free_space(thresholds, len, &mut report);
         self.count_freed(&report);
         if report.evicted_paths > 0 {
             tracing::info!(
@@ -163,7 +163,11 @@ impl Inner {
     }
 
     /// Predicts [`collect`](Self::collect) without these paths. Estimates only the first eviction round.
-    fn dry_run(&self, options: &CollectOptions, without: &PathSet) -> Result<CollectReport> {
+    fn dry_run(
+        &self,
+        options: &CollectionOptions,
+        without: &CachePathSet,
+    ) -> Result<CollectReport> {
         let bytes_before = self.packs.size_bytes();
         let new_report = |scan: &PathScan| CollectReport {
             bytes_before,
@@ -172,18 +176,18 @@ impl Inner {
         };
         let scan = self.scan_paths(without)?;
         let mut report = new_report(&scan);
-        let held_back = self.dry_run_packs(options, &scan, &mut report)?;
-        if let Some(pressure) = self.pressure() {
+        let deferred_garbage = self.dry_run_packs(options, &scan, &mut report)?;
+        if let Some(thresholds) = self.eviction_thresholds() {
             let left = self.size.total().saturating_sub(report.freed_bytes);
-            let wanted = pressure.wanted(left, 0, held_back);
-            if left > pressure.start && wanted > 0 {
-                let (granted, unconfirmed) = self.eviction_plan(wanted)?;
+            let bytes_to_evict = thresholds.bytes_to_evict(left, 0, deferred_garbage);
+            if left > thresholds.start && bytes_to_evict > 0 {
+                let (granted, unconfirmed) = self.eviction_plan(bytes_to_evict)?;
                 let mut removed = without.clone();
                 removed.extend(granted.into_iter().chain(unconfirmed));
                 let scan = self.scan_paths(&removed)?;
                 report = new_report(&scan);
                 report.evicted_paths = (removed.len() - without.len()) as u64;
-                let full = CollectOptions {
+                let full = CollectionOptions {
                     full: true,
                     ..*options
                 };
@@ -195,13 +199,13 @@ impl Inner {
     }
 
     /// The thresholds for the size cap, if one is set.
-    pub(crate) fn pressure(&self) -> Option<Pressure> {
+    pub(crate) fn eviction_thresholds(&self) -> Option<EvictLimits> {
         let cap = self.options.size_cap?;
-        Some(Pressure::below(cap, self.options.pack_len_target))
+        Some(EvictLimits::for_cap(cap, self.options.pack_len_target))
     }
 
-    fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
-        self.flush_touches(0)?;
+    fn collect(&self, options: &CollectionOptions) -> Result<CollectReport> {
+        self.flush_access_times(0)?;
         self.measure_size();
         let bytes_before = self.packs.size_bytes();
         let mut report = CollectReport {
@@ -211,10 +215,10 @@ impl Inner {
         let scan = self.drop_nars()?;
         report.dropped_nars = scan.unreferenced.len() as u64;
         self.collect_packs(options, &scan, &mut report)?;
-        if let Some(pressure) = self.pressure()
-            && self.size.total() > pressure.start
+        if let Some(thresholds) = self.eviction_thresholds()
+            && self.size.total() > thresholds.start
         {
-            self.free_space(pressure, 0, &mut report)?;
+            self.free_space(thresholds, 0, &mut report)?;
         }
         self.measure_size();
         self.count_freed(&report);
@@ -227,7 +231,7 @@ impl Inner {
     /// other's removals alive until merged.
     fn collect_packs(
         &self,
-        options: &CollectOptions,
+        options: &CollectionOptions,
         scan: &PathScan,
         report: &mut CollectReport,
     ) -> Result<()> {
@@ -261,15 +265,21 @@ impl Inner {
     /// Garbage in packs being written or read counts as freed, so the store may temporarily exceed
     /// the target by that much. This applies only up to a quarter of the way from `start` to the
     /// cap; disk usage never exceeds the cap.
-    fn free_space(&self, pressure: Pressure, len: u64, report: &mut CollectReport) -> Result<()> {
-        let mut cleared = self.clear_garbage(pressure, report)?;
+    fn free_space(
+        &self,
+        thresholds: EvictLimits,
+        len: u64,
+        report: &mut CollectReport,
+    ) -> Result<()> {
+        let mut cleared = self.clear_garbage(thresholds, report)?;
         for _ in 0..EVICTION_ROUNDS_MAX {
-            let wanted = pressure.wanted(self.size.total(), len, cleared.held_back);
-            if wanted == 0 {
+            let bytes_to_evict =
+                thresholds.bytes_to_evict(self.size.total(), len, cleared.deferred_garbage);
+            if bytes_to_evict == 0 {
                 return Ok(());
             }
-            report.evicted_paths += self.evict(wanted)?;
-            cleared = self.clear_garbage(pressure, report)?;
+            report.evicted_paths += self.evict(bytes_to_evict)?;
+            cleared = self.clear_garbage(thresholds, report)?;
             // Evicting more would free nothing either.
             if cleared.freed == 0 {
                 return Ok(());
@@ -279,19 +289,23 @@ impl Inner {
     }
 
     /// Drops and rewrites until the target is reached or no garbage is left that can be freed now.
-    fn clear_garbage(&self, pressure: Pressure, report: &mut CollectReport) -> Result<Cleared> {
+    fn clear_garbage(
+        &self,
+        thresholds: EvictLimits,
+        report: &mut CollectReport,
+    ) -> Result<ClearedGarbage> {
         let scan = self.drop_nars()?;
         report.dropped_nars += scan.unreferenced.len() as u64;
         self.seal_for_collection()?;
         let before = self.size.total();
-        let options = CollectOptions {
+        let options = CollectionOptions {
             dry_run: false,
             full: true,
         };
-        let held_back = self.rewrite_packs(&options, &scan, Some(pressure), report)?;
+        let deferred_garbage = self.rewrite_packs(&options, &scan, Some(thresholds), report)?;
         self.measure_size();
-        Ok(Cleared {
-            held_back,
+        Ok(ClearedGarbage {
+            deferred_garbage,
             freed: before.saturating_sub(self.size.total()),
         })
     }
@@ -299,33 +313,33 @@ impl Inner {
     /// Removes the least recently used paths whose files add up to `excess` bytes.
     fn evict(&self, excess: u64) -> Result<u64> {
         let mut confirmations = 0;
-        let (_alone, granted) = loop {
+        let (_exclusive, granted) = loop {
             // Block publishing and pinning, so a stale plan cannot evict their paths.
-            let alone = self.publishing.write();
+            let exclusive = self.publishing.write();
             let (granted, unconfirmed) = self.eviction_plan(excess)?;
             if unconfirmed.is_empty() || confirmations == CONFIRMATIONS_MAX {
-                break (alone, granted);
+                break (exclusive, granted);
             }
-            drop(alone);
+            drop(exclusive);
             if let Some(guard) = self.guard.get() {
                 (guard.confirm)(unconfirmed);
             }
             confirmations += 1;
         };
-        let mut gone: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
+        let mut by_cache: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
         for (cache, hash) in granted {
-            gone.entry(cache).or_default().push(hash);
+            by_cache.entry(cache).or_default().push(hash);
         }
-        if gone.is_empty() {
+        if by_cache.is_empty() {
             return Ok(0);
         }
         let now = now();
-        for (cache, hashes) in &gone {
-            self.evicted.note(cache, hashes.iter().copied(), now);
+        for (cache, hashes) in &by_cache {
+            self.evicted.record(cache, hashes.iter().copied(), now);
         }
         self.evicted.save(&self.dir);
         let mut count = 0;
-        for (cache, hashes) in gone {
+        for (cache, hashes) in by_cache {
             count += hashes.len() as u64;
             self.remove_evicted(&cache, hashes)?;
         }
@@ -334,7 +348,7 @@ impl Inner {
 
     fn remove_evicted(&self, cache: &CacheName, hashes: Vec<StorePathHash>) -> Result<()> {
         let len = hashes.len() as u64;
-        let remove = |hash| Change::RemovePath(cache.clone(), hash);
+        let remove = |hash| MetaChange::RemovePath(cache.clone(), hash);
         self.commit(hashes.into_iter().map(remove).collect())?;
         self.size.evicted_paths.fetch_add(len, Ordering::Release);
         Ok(())
@@ -342,14 +356,14 @@ impl Inner {
 
     /// The least recently used unprotected paths whose files add up to `excess` bytes: those that
     /// may be evicted, and those that are unconfirmed.
-    fn eviction_plan(&self, excess: u64) -> Result<(PathList, PathList)> {
+    fn eviction_plan(&self, excess: u64) -> Result<(CachePathList, CachePathList)> {
         let mut granted = Vec::new();
         let mut unconfirmed = Vec::new();
-        self.evictable(excess, |cache, hash, _| {
+        self.find_evictable(excess, |cache, hash, _| {
             match self.clearance(cache, hash) {
-                Clearance::Granted => granted.push((cache.clone(), *hash)),
-                Clearance::Unconfirmed => unconfirmed.push((cache.clone(), *hash)),
-                Clearance::Refused => return false,
+                EvictPermit::Granted => granted.push((cache.clone(), *hash)),
+                EvictPermit::Unconfirmed => unconfirmed.push((cache.clone(), *hash)),
+                EvictPermit::Refused => return false,
             }
             true
         })?;
@@ -358,21 +372,21 @@ impl Inner {
 
     /// The least recently used paths accepted by `may_evict` whose files add up to `excess` bytes. Skips paths with a
     /// leased NAR: a push in flight just published them, and evicting them frees nothing.
-    fn evictable(
+    fn find_evictable(
         &self,
         excess: u64,
-        mut may: impl FnMut(&CacheName, &StorePathHash, &NarHash) -> bool,
+        mut may_evict: impl FnMut(&CacheName, &StorePathHash, &NarHash) -> bool,
     ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>> {
         let mut sum = 0;
         let mut order = Vec::new();
         let mut counted = HashSet::new();
-        let order_of_all = self.eviction_order(|nar| self.leases.holds(nar))?;
+        let order_of_all = self.eviction_order(|nar| self.leases.is_nar_leased(nar))?;
         let index = self.index()?;
         for (cache, hash, nar) in order_of_all {
             if sum >= excess {
                 break;
             }
-            if !may(&cache, &hash, &nar) {
+            if !may_evict(&cache, &hash, &nar) {
                 continue;
             }
             if counted.insert(nar) {
@@ -383,10 +397,10 @@ impl Inner {
         Ok(order)
     }
 
-    fn clearance(&self, cache: &CacheName, hash: &StorePathHash) -> Clearance {
+    fn clearance(&self, cache: &CacheName, hash: &StorePathHash) -> EvictPermit {
         match self.guard.get() {
             Some(guard) => (guard.clearance)(cache, hash),
-            None => Clearance::Granted,
+            None => EvictPermit::Granted,
         }
     }
 
@@ -394,32 +408,35 @@ impl Inner {
     /// with its closure.
     fn eviction_order(
         &self,
-        held: impl Fn(&NarHash) -> bool,
+        is_leased: impl Fn(&NarHash) -> bool,
     ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>> {
-        let mut caches: BTreeMap<CacheName, Candidates> = BTreeMap::new();
+        let mut caches: BTreeMap<CacheName, EvictionCandidates> = BTreeMap::new();
         let mut nars = BTreeMap::new();
-        let mut held_paths: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
+        let mut leased_paths: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
         let index = self.index()?;
         for row in index.numbered_paths() {
             let (row, seq) = row?;
             let at = self.accessed_at(&index, &row)?;
             let references = row.info.references.iter().map(|path| *path.hash());
-            let candidate = Candidate {
+            let candidate = EvictionCandidate {
                 references: references.collect(),
                 last_use: LastUse { at, seq },
             };
             let hash = *row.info.path.hash();
             nars.insert((row.cache.clone(), hash), row.info.nar_hash);
-            if held(&row.info.nar_hash) {
-                held_paths.entry(row.cache.clone()).or_default().push(hash);
+            if is_leased(&row.info.nar_hash) {
+                leased_paths
+                    .entry(row.cache.clone())
+                    .or_default()
+                    .push(hash);
             }
             caches.entry(row.cache).or_default().insert(hash, candidate);
         }
         let mut all = Vec::new();
         for (cache, candidates) in &caches {
             let pinned = index.pins(cache)?.into_iter().map(|pin| *pin.path.hash());
-            let held = held_paths.get(cache).into_iter().flatten().copied();
-            for (hash, last_use) in eviction_order(candidates, pinned.chain(held)) {
+            let leased = leased_paths.get(cache).into_iter().flatten().copied();
+            for (hash, last_use) in eviction_order(candidates, pinned.chain(leased)) {
                 let nar = nars[&(cache.clone(), hash)];
                 all.push((last_use, (cache.clone(), hash, nar)));
             }
@@ -431,35 +448,35 @@ impl Inner {
 
     /// Bytes of NARs protected by pins or the eviction guard.
     pub(crate) fn protected_bytes(&self) -> Result<u64> {
-        let evictable: PathSet = self
+        let evictable: CachePathSet = self
             .eviction_order(|_| false)?
             .into_iter()
-            .filter(|(cache, hash, _)| self.clearance(cache, hash) != Clearance::Refused)
+            .filter(|(cache, hash, _)| self.clearance(cache, hash) != EvictPermit::Refused)
             .map(|(cache, hash, _)| (cache, hash))
             .collect();
         let index = self.index()?;
         let mut pinned = HashSet::new();
-        each_referenced(&index, &evictable, |nar, _| _ = pinned.insert(nar))?;
+        for_each_referenced(&index, &evictable, |nar, _| _ = pinned.insert(nar))?;
         pinned.iter().try_fold(0, |sum, nar| {
             Ok(sum + index.nar(nar)?.map_or(0, |row| row.file_size))
         })
     }
 
     /// Scans all paths outside `removed`.
-    fn scan_paths(&self, removed: &PathSet) -> Result<PathScan> {
+    fn scan_paths(&self, removed: &CachePathSet) -> Result<PathScan> {
         let index = self.index()?;
-        let mut referenced = LiveSet::default();
-        let mut rows = LiveSet::default();
-        each_referenced(&index, removed, |nar, seq| {
+        let mut referenced = LiveHashSet::default();
+        let mut rows = LiveHashSet::default();
+        for_each_referenced(&index, removed, |nar, seq| {
             referenced.insert(nar.as_bytes());
             rows.insert_record(LiveRecord::Row { seq });
         })?;
         let referenced = referenced.seal();
-        let is_unheld = self.is_unheld();
+        let is_droppable = self.droppable_predicate();
         let mut unreferenced = BTreeSet::new();
         for nar in index.nars() {
             let (hash, row) = nar?;
-            if !referenced.contains(hash.as_bytes()) && is_unheld(&hash, &row) {
+            if !referenced.contains(hash.as_bytes()) && is_droppable(&hash, &row) {
                 unreferenced.insert(hash);
             }
         }
@@ -470,10 +487,10 @@ impl Inner {
     }
 
     /// Returns a predicate for whether a NAR is unleased and past its grace period.
-    fn is_unheld(&self) -> impl Fn(&NarHash, &NarRow) -> bool {
-        let over_since = self.timeline.time_before(self.options.upload_grace);
+    fn droppable_predicate(&self) -> impl Fn(&NarHash, &NarRow) -> bool {
+        let grace_cutoff = self.timeline.time_before(self.options.upload_grace);
         move |hash, row| {
-            (row.published || row.imported_at <= over_since) && !self.leases.holds(hash)
+            (row.published || row.imported_at <= grace_cutoff) && !self.leases.is_nar_leased(hash)
         }
     }
 
@@ -484,18 +501,18 @@ impl Inner {
         // A NAR whose manifest has vanished is listed only in the set of damaged NARs.
         candidates.extend(self.damaged.read().iter());
         let mut dropped = BTreeSet::new();
-        let is_unheld = self.is_unheld();
-        for candidates in candidates.chunks(DROPPED_AT_ONCE) {
-            let _alone = self.publishing.write();
+        let is_droppable = self.droppable_predicate();
+        for candidates in candidates.chunks(DROP_BATCH_LEN) {
+            let _exclusive = self.publishing.write();
             let index = self.writable_index()?;
-            index.make_room_to_remove(DROPPED_LEN)?;
+            index.reserve_space_for_removal(DROP_BATCH_INDEX_BYTES)?;
             let caches = index.caches()?;
             for hash in candidates {
                 let is_free = match index.nar(hash)? {
-                    Some(row) => is_unheld(hash, &row),
-                    None => self.is_damaged(hash) && !self.leases.holds(hash),
+                    Some(row) => is_droppable(hash, &row),
+                    None => self.is_damaged(hash) && !self.leases.is_nar_leased(hash),
                 };
-                if is_free && !index.is_shown(&caches, hash)? {
+                if is_free && !index.is_nar_referenced(&caches, hash)? {
                     index.remove_nar(hash)?;
                     self.nars.forget(hash);
                     self.damaged.write().remove(hash);
@@ -511,8 +528,8 @@ impl Inner {
 
     /// Every chunk that a lease, a NAR or a small object needs, and the manifests of the NARs. Leaves out the NARs in
     /// `without`.
-    pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveSet> {
-        let mut live = LiveSet::default();
+    pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveHashSet> {
+        let mut live = LiveHashSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
         self.leases.for_each_chunk(|id| live.insert(id.as_bytes()));
         for nar in self.index()?.nars() {
@@ -543,9 +560,9 @@ impl Inner {
 }
 
 /// Visits the NAR and the row's sequence number of each path outside `removed`.
-fn each_referenced(
-    index: &Index,
-    removed: &PathSet,
+fn for_each_referenced(
+    index: &StoreIndex,
+    removed: &CachePathSet,
     mut visit: impl FnMut(NarHash, u64),
 ) -> Result<()> {
     for row in index.numbered_paths() {
@@ -562,20 +579,20 @@ struct PathScan {
     /// Unleased NARs past their grace period that no path refers to.
     unreferenced: BTreeSet<NarHash>,
     /// The rows of the paths.
-    rows: LiveSet,
+    rows: LiveHashSet,
 }
 
-struct Cleared {
+struct ClearedGarbage {
     /// Garbage bytes left in packs that are in use.
-    held_back: u64,
+    deferred_garbage: u64,
     freed: u64,
 }
 
-type PathSet = HashSet<(CacheName, StorePathHash)>;
+type CachePathSet = HashSet<(CacheName, StorePathHash)>;
 
 /// NARs dropped between index space checks, and the index space they may need.
-const DROPPED_AT_ONCE: usize = 256;
-const DROPPED_LEN: u64 = 16 << 10;
+const DROP_BATCH_LEN: usize = 256;
+const DROP_BATCH_INDEX_BYTES: u64 = 16 << 10;
 /// The first round frees nearly everything, the second the records that the first merged.
 const FULL_ROUNDS_MAX: usize = 4;
 /// The most confirmation rounds. Each takes the next paths in line, to replace those that the previous one refused.

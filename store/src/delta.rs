@@ -16,24 +16,24 @@ pub const REGION_LEN_MAX: u32 = 768 << 10;
 
 /// A byte range of the base's uncompressed NAR, against which one delta is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Region {
+pub struct BaseRegion {
     /// The first byte.
     pub offset: u64,
     /// The number of bytes.
     pub len: u32,
 }
 
-impl Region {
+impl BaseRegion {
     /// The region's bytes in a base of this size. `None` if it is too long, or ends beyond the base.
-    pub fn within(self, base_size: u64) -> Option<Range<u64>> {
+    pub fn range_within(self, base_size: u64) -> Option<Range<u64>> {
         let end = self.offset.checked_add(self.len.into())?;
         (self.len <= REGION_LEN_MAX && end <= base_size).then_some(self.offset..end)
     }
 
-    fn around(offset: u64, len: u64, margin: u64, base_size: u64) -> Region {
+    fn around(offset: u64, len: u64, margin: u64, base_size: u64) -> BaseRegion {
         let start = offset.saturating_sub(margin).min(base_size);
         let end = offset.saturating_add(len + margin).min(base_size);
-        Region {
+        BaseRegion {
             offset: start,
             len: (end - start).min(REGION_LEN_MAX.into()) as u32,
         }
@@ -76,7 +76,7 @@ pub fn chunk_regions(
     chunks: &[ManifestEntry],
     base_size: u64,
     offset_in_base: impl Fn(&ChunkId) -> Option<u64>,
-) -> Vec<Region> {
+) -> Vec<BaseRegion> {
     let mut regions = Vec::with_capacity(chunks.len());
     // The chunks since the last anchor, and where that anchor ends in the base.
     let mut gap_start = 0;
@@ -88,7 +88,7 @@ pub fn chunk_regions(
         let len = u64::from(entry.raw_len);
         let gap = &chunks[gap_start..index];
         regions.extend(gap_regions(gap, base_start..offset, base_size));
-        regions.push(Region::around(offset, len, 0, base_size));
+        regions.push(BaseRegion::around(offset, len, 0, base_size));
         gap_start = index + 1;
         base_start = offset + len;
     }
@@ -98,9 +98,9 @@ pub fn chunk_regions(
 }
 
 /// The region for a part of a NAR whose chunks are unknown: its offset, scaled by the ratio of the two sizes.
-pub fn scaled_region(part: Range<u64>, nar_size: u64, base_size: u64) -> Region {
+pub fn scaled_region(part: Range<u64>, nar_size: u64, base_size: u64) -> BaseRegion {
     let offset = scaled(part.start, nar_size, base_size);
-    Region::around(offset, part.end - part.start, SCALED_MARGIN, base_size)
+    BaseRegion::around(offset, part.end - part.start, SCALED_MARGIN, base_size)
 }
 
 /// Spreads consecutive chunks over the bytes between their anchors.
@@ -108,7 +108,7 @@ fn gap_regions(
     chunks: &[ManifestEntry],
     between: Range<u64>,
     base_size: u64,
-) -> impl Iterator<Item = Region> {
+) -> impl Iterator<Item = BaseRegion> {
     let gap_len: u64 = chunks.iter().map(|entry| u64::from(entry.raw_len)).sum();
     // If the anchors are in reverse order in the base, only the first says anything about what follows it.
     let base_len = between.end.checked_sub(between.start).unwrap_or(gap_len);
@@ -117,7 +117,7 @@ fn gap_regions(
         let len = u64::from(entry.raw_len);
         let offset = between.start + scaled(position, gap_len, base_len);
         position += len;
-        Region::around(offset, len, CHUNK_MARGIN, base_size)
+        BaseRegion::around(offset, len, CHUNK_MARGIN, base_size)
     })
 }
 
@@ -185,7 +185,7 @@ mod tests {
             _ => None,
         };
         let regions = chunk_regions(&chunks, 10 * MIB, offset_in_base);
-        let in_kib = |region: &Region| ((region.offset - MIB) >> 10, region.len >> 10);
+        let in_kib = |region: &BaseRegion| ((region.offset - MIB) >> 10, region.len >> 10);
         let regions: Vec<_> = regions.iter().map(in_kib).collect();
         assert_eq!(regions, [(0, 100), (36, 228), (236, 228), (500, 100)]);
     }
@@ -201,7 +201,7 @@ mod tests {
                 |id: &ChunkId| chunks[entries.iter().position(|entry| entry.id == *id)?].1;
             let regions = chunk_regions(&entries, base_size, offset_in_base);
             prop_assert_eq!(regions.len(), chunks.len());
-            prop_assert!(regions.iter().all(|region| region.within(base_size).is_some()));
+            prop_assert!(regions.iter().all(|region| region.range_within(base_size).is_some()));
         }
 
         #[test]

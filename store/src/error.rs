@@ -96,7 +96,7 @@ impl StoreError {
 
     /// Wraps an I/O error, mapping a full disk to `NoSpace`.
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> StoreError {
-        if is_full(&source) {
+        if is_disk_full(&source) {
             let what = format!("{action} {}", path.display());
             let cap = None;
             let source = Some(source);
@@ -111,11 +111,11 @@ impl StoreError {
 }
 
 /// Adds the failed action and its file to an I/O error.
-pub(crate) trait Context<T> {
+pub(crate) trait IoContext<T> {
     fn context(self, action: &'static str, path: &Path) -> Result<T>;
 }
 
-impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
     fn context(self, action: &'static str, path: &Path) -> Result<T> {
         self.map_err(|error| StoreError::io(action, path, error.into()))
     }
@@ -124,7 +124,7 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
 impl From<LocatorError> for StoreError {
     fn from(error: LocatorError) -> StoreError {
         match error {
-            LocatorError::Write { path, source } if is_full(&source) => {
+            LocatorError::Write { path, source } if is_disk_full(&source) => {
                 StoreError::io("write locator table", &path, source)
             }
             error => StoreError::Locator(error),
@@ -135,7 +135,7 @@ impl From<LocatorError> for StoreError {
 impl From<sled::Error> for StoreError {
     fn from(error: sled::Error) -> StoreError {
         match error {
-            sled::Error::Io(source) if is_full(&source) => StoreError::NoSpace {
+            sled::Error::Io(source) if is_disk_full(&source) => StoreError::NoSpace {
                 what: "write index".to_owned(),
                 cap: None,
                 source: Some(source),
@@ -146,7 +146,7 @@ impl From<sled::Error> for StoreError {
 }
 
 /// Whether a write failed because the disk or a quota is full, or the file is too large.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
@@ -178,7 +178,7 @@ pub enum ImportError {
     WrongChunk(ChunkId),
     /// The frames differ from those that a manifest names, or from those that a store makes.
     #[error("the frames are not those of the manifest")]
-    OtherFrames,
+    FrameMismatch,
     /// The NAR has too many chunks.
     #[error("manifest")]
     Manifest(#[from] ManifestError),

@@ -21,28 +21,29 @@ use crate::lock::Mutex;
 use crate::store_path::StorePathHash;
 
 #[derive(Debug, Default)]
-pub(crate) struct Evicted {
+pub(crate) struct RecentEvictions {
     state: Mutex<EvictionTimes>,
 }
 
-type Key = (CacheName, StorePathHash);
+type CachePathKey = (CacheName, StorePathHash);
 
 #[derive(Debug, Default)]
 struct EvictionTimes {
     /// Eviction times, in seconds since 1970.
-    at: BTreeMap<Key, u64>,
+    at: BTreeMap<CachePathKey, u64>,
     /// All evictions, oldest first. Unlike `at`, includes paths republished since.
-    order: VecDeque<(u64, Key)>,
+    order: VecDeque<(u64, CachePathKey)>,
 }
 
-impl Evicted {
+impl RecentEvictions {
     /// Loads the file written by [`save`](Self::save). Empty if the file is unreadable.
-    pub(crate) fn load(dir: &Path) -> Evicted {
+    pub(crate) fn load(dir: &Path) -> RecentEvictions {
         let saved = fs::read(dir.join(FILE)).ok();
-        let rows = saved.and_then(|saved| postcard::from_bytes::<Vec<(u64, Key)>>(&saved).ok());
-        let evicted = Evicted::default();
+        let rows =
+            saved.and_then(|saved| postcard::from_bytes::<Vec<(u64, CachePathKey)>>(&saved).ok());
+        let evicted = RecentEvictions::default();
         for (at, (cache, hash)) in rows.unwrap_or_default() {
-            evicted.note(&cache, [hash], at);
+            evicted.record(&cache, [hash], at);
         }
         evicted
     }
@@ -51,7 +52,7 @@ impl Evicted {
     /// concurrently.
     pub(crate) fn save(&self, dir: &Path) {
         let state = self.state.lock();
-        let is_current = |(at, key): &&(u64, Key)| state.at.get(key) == Some(at);
+        let is_current = |(at, key): &&(u64, CachePathKey)| state.at.get(key) == Some(at);
         let rows: Vec<_> = state.order.iter().filter(is_current).collect();
         let bytes = postcard::to_stdvec(&rows).expect("plain data always encodes");
         drop(state);
@@ -62,7 +63,7 @@ impl Evicted {
     }
 
     /// Records paths as evicted at `now`.
-    pub(crate) fn note(
+    pub(crate) fn record(
         &self,
         cache: &CacheName,
         hashes: impl IntoIterator<Item = StorePathHash>,
@@ -110,14 +111,14 @@ impl EvictionTimes {
 }
 
 fn is_recent(at: u64, now: u64) -> bool {
-    now.saturating_sub(at) < KEPT_FOR
+    now.saturating_sub(at) < RETENTION_SECONDS
 }
 
 const FILE: &str = "evicted";
 /// Maximum paths tracked (about 10 MB of memory). The oldest are dropped first.
 const EVICTED_MAX: usize = 1 << 16;
 /// Retention in seconds: longer than copying a closure takes, including a retry.
-const KEPT_FOR: u64 = 24 * 3600;
+const RETENTION_SECONDS: u64 = 24 * 3600;
 
 #[cfg(test)]
 mod tests {
@@ -137,15 +138,15 @@ mod tests {
     fn a_path_is_remembered_in_its_cache_until_it_is_back_or_a_day_has_passed() {
         let main = &cache("main");
         let other = &cache("other");
-        let evicted = Evicted::default();
-        evicted.note(main, [hash(1), hash(2)], 1000);
-        evicted.note(other, [hash(3)], 1000);
+        let evicted = RecentEvictions::default();
+        evicted.record(main, [hash(1), hash(2)], 1000);
+        evicted.record(other, [hash(3)], 1000);
         evicted.forget(main, &hash(2));
         evicted.forget_cache(other);
         let rows = [
             (main, 1, 1000, true),
-            (main, 1, 1000 + KEPT_FOR - 1, true),
-            (main, 1, 1000 + KEPT_FOR, false),
+            (main, 1, 1000 + RETENTION_SECONDS - 1, true),
+            (main, 1, 1000 + RETENTION_SECONDS, false),
             (main, 2, 1000, false),
             (other, 1, 1000, false),
             (other, 3, 1000, false),
@@ -158,13 +159,13 @@ mod tests {
 
     #[test]
     fn the_latest_are_kept_when_there_are_too_many() {
-        let evicted = Evicted::default();
+        let evicted = RecentEvictions::default();
         let main = &cache("main");
         let many = EVICTED_MAX as u32;
-        evicted.note(main, [hash(0)], 1000);
-        evicted.note(main, (0..many).map(hash), 1000);
+        evicted.record(main, [hash(0)], 1000);
+        evicted.record(main, (0..many).map(hash), 1000);
         assert!(evicted.contains(main, &hash(1), 1000));
-        evicted.note(main, [hash(many), hash(many + 1)], 1000);
+        evicted.record(main, [hash(many), hash(many + 1)], 1000);
         assert!(!evicted.contains(main, &hash(1), 1000));
         assert!(evicted.contains(main, &hash(2), 1000));
         let state = evicted.state.lock();
@@ -178,11 +179,11 @@ mod tests {
     fn save_and_load_round_trip() {
         let dir = tempfile::tempdir().expect("a folder");
         let main = &cache("main");
-        let evicted = Evicted::default();
-        evicted.note(main, [hash(1), hash(2)], 1000);
+        let evicted = RecentEvictions::default();
+        evicted.record(main, [hash(1), hash(2)], 1000);
         evicted.forget(main, &hash(1));
         evicted.save(dir.path());
-        let loaded = Evicted::load(dir.path());
+        let loaded = RecentEvictions::load(dir.path());
         let found = [1, 2].map(|index| loaded.contains(main, &hash(index), 1000));
         assert_eq!(found, [false, true]);
     }
@@ -191,6 +192,6 @@ mod tests {
     fn damaged_file_loads_as_empty() {
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join(FILE), [0xff; 40]).expect("write");
-        assert!(Evicted::load(dir.path()).state.lock().at.is_empty());
+        assert!(RecentEvictions::load(dir.path()).state.lock().at.is_empty());
     }
 }

@@ -19,19 +19,19 @@ use crate::chunker::CHUNK_LEN_MAX;
 /// The versioned rule that turns a chunk into its frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
-pub enum Codec {
+pub enum FrameCodec {
     /// zstd level 2 with the content size and without checksum; a chunk that shrinks by less than
     /// 1/32 is kept as raw blocks, which decode at memory speed.
     V1 = 1,
 }
 
-impl Codec {
+impl FrameCodec {
     /// The codec new frames are made with.
-    pub const CURRENT: Codec = Codec::V1;
+    pub const CURRENT: FrameCodec = FrameCodec::V1;
 
     /// Decodes a stored codec byte. `None` if unknown.
-    pub fn from_byte(byte: u8) -> Option<Codec> {
-        (byte == Codec::V1 as u8).then_some(Codec::V1)
+    pub fn from_byte(byte: u8) -> Option<FrameCodec> {
+        (byte == FrameCodec::V1 as u8).then_some(FrameCodec::V1)
     }
 }
 
@@ -66,12 +66,12 @@ pub struct FrameEncoder {
 impl FrameEncoder {
     /// An encoder for [`FrameCodec::CURRENT`].
     pub fn new() -> FrameEncoder {
-        FrameEncoder::of_level(V1_LEVEL)
+        FrameEncoder::with_level(V1_LEVEL)
     }
 
     /// An encoder for sending chunks to a store. Favours speed, since the store recompresses them.
     pub fn for_sending() -> FrameEncoder {
-        FrameEncoder::of_level(SENDING_LEVEL)
+        FrameEncoder::with_level(SENDING_LEVEL)
     }
 
     /// An encoder for a store on the same machine. Emits raw blocks, because compressing and
@@ -80,7 +80,7 @@ impl FrameEncoder {
         FrameEncoder { compressor: None }
     }
 
-    fn of_level(level: i32) -> FrameEncoder {
+    fn with_level(level: i32) -> FrameEncoder {
         let compressor =
             Compressor::new(level).expect("allocating a zstd context fails only without memory");
         FrameEncoder {
@@ -93,7 +93,7 @@ impl FrameEncoder {
         check_chunk_len(chunk.len())?;
         Ok(self.compress(chunk).unwrap_or_else(|| {
             let mut frame = Vec::new();
-            raw_block_frame(chunk, &mut frame);
+            write_raw_frame(chunk, &mut frame);
             frame
         }))
     }
@@ -105,7 +105,7 @@ impl FrameEncoder {
         let start = out.len();
         match self.compress(chunk) {
             Some(frame) => out.extend_from_slice(&frame),
-            None => raw_block_frame(chunk, out),
+            None => write_raw_frame(chunk, out),
         }
         Ok(out.len() - start)
     }
@@ -175,7 +175,7 @@ impl FrameDecoder {
 ///
 /// Detects bit rot, and a differently compressed copy where the served bytes must be stable. Forged
 /// frames are detected by the [`ChunkId`](crate::ChunkId) instead.
-pub fn check(frame: &[u8]) -> u64 {
+pub fn checksum(frame: &[u8]) -> u64 {
     XxHash3_64::oneshot(frame)
 }
 
@@ -207,7 +207,7 @@ pub(crate) fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError
 
 /// Whether a frame is a single segment of this length, as those of [`FrameCodec::V1`] are. A client then needs no
 /// larger window to decode it.
-pub fn states_len(frame: &[u8], raw_len: u32) -> bool {
+pub fn declares_len(frame: &[u8], raw_len: u32) -> bool {
     let is_single_segment = frame
         .get(4)
         .is_some_and(|flags| flags & SINGLE_SEGMENT != 0);
@@ -217,7 +217,7 @@ pub fn states_len(frame: &[u8], raw_len: u32) -> bool {
 
 /// Appends a zstd frame of raw blocks (RFC 8878, sections 3.1.1.1 and 3.1.1.2): single segment, four
 /// bytes of content size, no checksum.
-fn raw_block_frame(chunk: &[u8], frame: &mut Vec<u8>) {
+fn write_raw_frame(chunk: &[u8], frame: &mut Vec<u8>) {
     frame.reserve(frame_len_max(chunk.len()));
     frame.extend_from_slice(&MAGIC.to_le_bytes());
     frame.push(SINGLE_SEGMENT_SIZE_4);
@@ -297,9 +297,9 @@ mod tests {
             .flat_map(|i| i.to_string().into_bytes())
             .collect();
         let frame = round_trip(&text);
-        assert_eq!((frame.len(), check(&frame)), GOLDEN_TEXT);
+        assert_eq!((frame.len(), checksum(&frame)), GOLDEN_TEXT);
         let frame = round_trip(&noise("", 200_000));
-        assert_eq!((frame.len(), check(&frame)), GOLDEN_NOISE);
+        assert_eq!((frame.len(), checksum(&frame)), GOLDEN_NOISE);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::store_path::StorePathHash;
 
 /// The decision of the [eviction guard](crate::Store::set_eviction_guard) for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Clearance {
+pub enum EvictPermit {
     /// The path may be evicted.
     Granted,
     /// The path can probably be evicted, but the guard has to confirm that first.
@@ -14,10 +14,10 @@ pub enum Clearance {
     Refused,
 }
 
-pub(crate) struct Guard {
-    pub(crate) clearance: Box<ClearanceOf>,
-    pub(crate) confirm: Box<dyn Fn(PathList) + Send + Sync>,
+pub(crate) struct EvictionGuard {
+    pub(crate) clearance: Box<ClearanceCallback>,
+    pub(crate) confirm: Box<dyn Fn(CachePathList) + Send + Sync>,
 }
 
-pub(crate) type PathList = Vec<(CacheName, StorePathHash)>;
-type ClearanceOf = dyn Fn(&CacheName, &StorePathHash) -> Clearance + Send + Sync;
+pub(crate) type CachePathList = Vec<(CacheName, StorePathHash)>;
+type ClearanceCallback = dyn Fn(&CacheName, &StorePathHash) -> EvictPermit + Send + Sync;

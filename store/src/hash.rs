@@ -108,7 +108,7 @@ impl FromStr for ChunkId {
 
     fn from_str(text: &str) -> Result<Self, HashError> {
         check_len(text, 64)?;
-        exact(HEXLOWER.decode(text.as_bytes()).ok(), "hex").map(Self)
+        expect_32_bytes(HEXLOWER.decode(text.as_bytes()).ok(), "hex").map(Self)
     }
 }
 
@@ -129,18 +129,18 @@ fn parse_sha256(text: &str) -> Result<[u8; 32], HashError> {
     let digits = text.strip_prefix("sha256:").ok_or_else(no_prefix)?;
     match digits.len() {
         52 => decode_nix32(digits),
-        64 => exact(HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok(), "hex"),
+        64 => expect_32_bytes(HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok(), "hex"),
         _ => decode_base64(digits),
     }
 }
 
 fn decode_base64(digits: &str) -> Result<[u8; 32], HashError> {
     check_len(digits, 44)?;
-    exact(base64::decode(digits), "base64")
+    expect_32_bytes(base64::decode(digits), "base64")
 }
 
 /// Requires that decoding succeeded and produced exactly 32 bytes.
-fn exact(bytes: Option<Vec<u8>>, form: &'static str) -> Result<[u8; 32], HashError> {
+fn expect_32_bytes(bytes: Option<Vec<u8>>, form: &'static str) -> Result<[u8; 32], HashError> {
     bytes
         .and_then(|bytes| bytes.try_into().ok())
         .ok_or_else(|| HashError(format!("is not {form}")))

@@ -18,7 +18,7 @@ use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use self::proxy::Connector;
+use self::proxy::ProxyConnector;
 
 pub use self::proxy::Proxies;
 
@@ -27,14 +27,14 @@ mod proxy;
 /// Sends requests with bodies of type `B`. Clones share connections.
 #[derive(Debug)]
 pub struct HttpClient<B> {
-    pool: Client<HttpsConnector<Connector>, B>,
-    connector: Connector,
+    pool: Client<HttpsConnector<ProxyConnector>, B>,
+    connector: ProxyConnector,
     response_timeout: Duration,
 }
 
 /// Options of an [`HttpClient`]. The default is HTTP/1.1 without limits.
 #[derive(Clone, Debug, Default)]
-pub struct HttpOptions {
+pub struct HttpClientOptions {
     /// Time to open a TCP connection.
     pub connect_timeout: Option<Duration>,
     /// Time from the start of a request to the head of its response.
@@ -71,12 +71,12 @@ where
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static,
 {
     /// A client that trusts the servers that `tls` trusts. Opens no connection.
-    pub fn new(tls: ClientConfig, options: HttpOptions) -> HttpClient<B> {
+    pub fn new(tls: ClientConfig, options: HttpClientOptions) -> HttpClient<B> {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(options.connect_timeout);
-        let connector = Connector::new(tcp, &options.proxies, options.watches_addresses);
+        let connector = ProxyConnector::new(tcp, &options.proxies, options.watches_addresses);
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()

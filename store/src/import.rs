@@ -21,20 +21,20 @@ use crate::error::{ImportError, Result};
 use crate::frame::{self, FrameEncoder};
 use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::lease::Lease;
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::manifest::{CHUNKS_MAX, Manifest, ManifestEntry, ManifestError};
-use crate::nar::{Listing, NarLimits, NarParser};
-use crate::pool::Scratch;
+use crate::nar::{NarLimits, NarListing, NarParser};
+use crate::pool::WorkerCodecs;
 use crate::sha256::Sha256;
 use crate::store::Store;
-use crate::store::append::{Appender, Cap, Stored};
-use crate::store::inner::{COPIES_MAX, Inner};
+use crate::store::append::{ChunkWrite, RecordAppender, SizeCap};
+use crate::store::inner::{COPIES_MAX, StoreInner};
 
 mod verified;
 
 /// A NAR that is in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Imported {
+pub struct ImportedNar {
     /// SHA-256 of the NAR.
     pub nar_hash: NarHash,
     /// Bytes of the NAR.
@@ -51,9 +51,9 @@ pub struct Imported {
 
 /// The outcome of [`Store::assemble`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Assembled {
+pub enum AssembleResult {
     /// The NAR is imported.
-    Done(Imported),
+    Done(ImportedNar),
     /// These positions of the chunk list are not in the store, or damaged. Nothing was stored.
     Missing(Vec<u32>),
 }
@@ -63,13 +63,13 @@ impl Store {
     ///
     /// The thread must not be killed midway. Any error, including one from `nar`, leaves only
     /// garbage for the next collection.
-    pub fn import(&self, lease: &Lease, nar: &mut dyn Read) -> Result<Imported, ImportError> {
-        let mut import = Import {
-            tasks: Tasks(VecDeque::new()),
-            appender: Appender::new(&self.inner),
+    pub fn import(&self, lease: &Lease, nar: &mut dyn Read) -> Result<ImportedNar, ImportError> {
+        let mut import = StreamingImport {
+            tasks: OrderedPoolTasks(VecDeque::new()),
+            appender: RecordAppender::new(&self.inner),
             store: &self.inner,
             lease,
-            state: NarState::new(self.inner.options.nar_size_max),
+            state: NarAccumulator::new(self.inner.options.nar_size_max),
         };
         import.read(nar)?;
         // Return the writer, so that the manifest follows its chunks in the pack.
@@ -87,26 +87,26 @@ impl Store {
         lease: &Lease,
         frames: &[(ChunkId, u32, &[u8])],
     ) -> Result<(), ImportError> {
-        let mut appender = Appender::new(&self.inner);
-        let mut tasks = Tasks(VecDeque::new());
+        let mut appender = RecordAppender::new(&self.inner);
+        let mut tasks = OrderedPoolTasks(VecDeque::new());
         let mut frames = frames.iter();
         let mut outcome = Ok(());
         loop {
             while outcome.is_ok()
-                && tasks.0.len() < WINDOW
+                && tasks.0.len() < IN_FLIGHT_MAX
                 && let Some(&(id, raw_len, frame)) = frames.next()
             {
                 let frame = frame.to_vec();
-                tasks.submit(&self.inner, lease, move |store, lease, scratch| {
-                    check_frame(store, lease, id, raw_len, &frame, scratch)
+                tasks.submit(&self.inner, lease, move |store, lease, codecs| {
+                    check_frame(store, lease, id, raw_len, &frame, codecs)
                 });
             }
             let Some(checked) = tasks.wait()? else {
                 return outcome;
             };
             outcome = outcome.and(checked.and_then(|checked| {
-                if let Some(Framed { entry, frame }) = checked {
-                    appender.chunk(lease, &entry, &frame, Cap::Enforced)?;
+                if let Some(FramedChunk { entry, frame }) = checked {
+                    appender.chunk(lease, &entry, &frame, SizeCap::Enforced)?;
                 }
                 Ok(())
             }));
@@ -121,35 +121,35 @@ impl Store {
         &self,
         lease: &Lease,
         chunks: &[ChunkId],
-        seen: &mut dyn FnMut(&ChunkId, &[u8]),
-    ) -> Result<Assembled, ImportError> {
+        on_chunk: &mut dyn FnMut(&ChunkId, &[u8]),
+    ) -> Result<AssembleResult, ImportError> {
         if chunks.len() > CHUNKS_MAX {
             return Err(ManifestError::Chunks(chunks.len()).into());
         }
         let found = self.inner.lookup_many(chunks)?;
         let mut missing: Vec<u32> = (0..)
             .zip(chunks.iter().zip(&found))
-            .filter(|(_, (id, at))| !at.is_some_and(|at| self.inner.hold(lease, id, &at)))
+            .filter(|(_, (id, at))| !at.is_some_and(|at| self.inner.retain(lease, id, &at)))
             .map(|(index, _)| index)
             .collect();
         if !missing.is_empty() {
-            return Ok(Assembled::Missing(missing));
+            return Ok(AssembleResult::Missing(missing));
         }
         let mut located = chunks.iter().zip(found.into_iter().flatten());
-        let mut state = NarState::new(self.inner.options.nar_size_max);
-        let mut tasks = Tasks(VecDeque::new());
+        let mut state = NarAccumulator::new(self.inner.options.nar_size_max);
+        let mut tasks = OrderedPoolTasks(VecDeque::new());
         for index in 0.. {
-            for (&id, at) in located.by_ref().take(WINDOW - tasks.0.len()) {
-                tasks.submit(&self.inner, lease, move |store, lease, scratch| {
-                    store.read_chunk(lease, &id, at, scratch)
+            for (&id, at) in located.by_ref().take(IN_FLIGHT_MAX - tasks.0.len()) {
+                tasks.submit(&self.inner, lease, move |store, lease, codecs| {
+                    store.read_chunk(lease, &id, at, codecs)
                 });
             }
             let Some(decoded) = tasks.wait()? else { break };
             match decoded? {
                 Some((framed, chunk)) if missing.is_empty() => {
-                    state.nar_bytes(&chunk)?;
-                    state.add(&framed, Stored::Before)?;
-                    seen(&framed.entry.id, &chunk);
+                    state.add_nar_bytes(&chunk)?;
+                    state.add(&framed, ChunkWrite::AlreadyStored)?;
+                    on_chunk(&framed.entry.id, &chunk);
                 }
                 // Once a chunk is missing, only further missing positions matter.
                 Some(_) => {}
@@ -157,15 +157,15 @@ impl Store {
             }
         }
         if missing.is_empty() {
-            state.finish(&self.inner, lease).map(Assembled::Done)
+            state.finish(&self.inner, lease).map(AssembleResult::Done)
         } else {
-            Ok(Assembled::Missing(missing))
+            Ok(AssembleResult::Missing(missing))
         }
     }
 }
 
 /// Accumulates a NAR during its import: hashes, parser and chunk list.
-struct NarState {
+struct NarAccumulator {
     nar_size_max: u64,
     nar_size: u64,
     nar_hash: Sha256,
@@ -176,9 +176,9 @@ struct NarState {
     new_bytes: u64,
 }
 
-impl NarState {
-    fn new(nar_size_max: u64) -> NarState {
-        NarState {
+impl NarAccumulator {
+    fn new(nar_size_max: u64) -> NarAccumulator {
+        NarAccumulator {
             nar_size_max,
             nar_size: 0,
             nar_hash: Sha256::default(),
@@ -190,7 +190,7 @@ impl NarState {
         }
     }
 
-    fn nar_bytes(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
+    fn add_nar_bytes(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
         self.nar_size += bytes.len() as u64;
         if self.nar_size > self.nar_size_max {
             return Err(ImportError::TooLarge(self.nar_size_max));
@@ -200,12 +200,16 @@ impl NarState {
         Ok(())
     }
 
-    fn add(&mut self, Framed { entry, frame }: &Framed, stored: Stored) -> Result<(), ImportError> {
+    fn add(
+        &mut self,
+        FramedChunk { entry, frame }: &FramedChunk,
+        stored: ChunkWrite,
+    ) -> Result<(), ImportError> {
         if self.entries.len() == CHUNKS_MAX {
             return Err(ManifestError::Chunks(CHUNKS_MAX + 1).into());
         }
         self.file_hash.update(frame);
-        if stored == Stored::Now {
+        if stored == ChunkWrite::NewlyStored {
             self.new_raw_bytes += u64::from(entry.raw_len);
             self.new_bytes += u64::from(entry.frame_len);
         }
@@ -214,11 +218,11 @@ impl NarState {
     }
 
     /// Stores listing and manifest.
-    fn finish(self, store: &Inner, lease: &Lease) -> Result<Imported, ImportError> {
+    fn finish(self, store: &StoreInner, lease: &Lease) -> Result<ImportedNar, ImportError> {
         let listing = self.parser.finish()?;
         let nar_hash = NarHash::from_bytes(self.nar_hash.finish());
         let file_hash = FileHash::from_bytes(self.file_hash.finish());
-        Ok(Imported {
+        Ok(ImportedNar {
             new_raw_bytes: self.new_raw_bytes,
             new_bytes: self.new_bytes,
             ..store.store_manifest(lease, (nar_hash, file_hash), self.entries, &listing)?
@@ -227,42 +231,42 @@ impl NarState {
 }
 
 /// A frame with its manifest entry.
-struct Framed {
+struct FramedChunk {
     entry: ManifestEntry,
     frame: Vec<u8>,
 }
 
-impl Framed {
-    fn new(id: ChunkId, raw_len: u32, (frame, frame_check): (Vec<u8>, u64)) -> Framed {
+impl FramedChunk {
+    fn new(id: ChunkId, raw_len: u32, (frame, frame_check): (Vec<u8>, u64)) -> FramedChunk {
         let entry = ManifestEntry {
             id,
             raw_len,
             frame_len: frame.len() as u32,
             frame_check,
         };
-        Framed { entry, frame }
+        FramedChunk { entry, frame }
     }
 
-    fn encode(encoder: &mut FrameEncoder, id: ChunkId, chunk: &[u8]) -> Framed {
+    fn encode(encoder: &mut FrameEncoder, id: ChunkId, chunk: &[u8]) -> FramedChunk {
         let frame = encoder.encode(chunk).expect("a chunk is within its bounds");
-        let check = frame::check(&frame);
-        Framed::new(id, chunk.len() as u32, (frame, check))
+        let check = frame::checksum(&frame);
+        FramedChunk::new(id, chunk.len() as u32, (frame, check))
     }
 }
 
 /// Tasks on the store's pool, oldest first.
-struct Tasks<T>(VecDeque<Receiver<T>>);
+struct OrderedPoolTasks<T>(VecDeque<Receiver<T>>);
 
-impl<T: Send + 'static> Tasks<T> {
+impl<T: Send + 'static> OrderedPoolTasks<T> {
     fn submit(
         &mut self,
-        store: &Arc<Inner>,
+        store: &Arc<StoreInner>,
         lease: &Lease,
-        task: impl FnOnce(&Inner, &Lease, &mut Scratch) -> T + Send + 'static,
+        task: impl FnOnce(&StoreInner, &Lease, &mut WorkerCodecs) -> T + Send + 'static,
     ) {
-        let held = Arc::clone(store);
+        let shared_store = Arc::clone(store);
         let lease = lease.clone();
-        let task = move |scratch: &mut Scratch| task(&held, &lease, scratch);
+        let task = move |codecs: &mut WorkerCodecs| task(&shared_store, &lease, codecs);
         self.0.push_back(store.pool.submit(task));
     }
 
@@ -282,7 +286,7 @@ impl<T: Send + 'static> Tasks<T> {
     }
 }
 
-impl<T> Drop for Tasks<T> {
+impl<T> Drop for OrderedPoolTasks<T> {
     /// Waits for the tasks in flight, because they keep the store open.
     fn drop(&mut self) {
         for task in self.0.drain(..) {
@@ -292,18 +296,18 @@ impl<T> Drop for Tasks<T> {
 }
 
 /// A streaming import: chunks are hashed and compressed on the pool, and written in order.
-struct Import<'a> {
-    tasks: Tasks<Result<Prepared>>,
-    appender: Appender<'a>,
-    store: &'a Arc<Inner>,
+struct StreamingImport<'a> {
+    tasks: OrderedPoolTasks<Result<PreparedChunk>>,
+    appender: RecordAppender<'a>,
+    store: &'a Arc<StoreInner>,
     lease: &'a Lease,
-    state: NarState,
+    state: NarAccumulator,
 }
 
 /// A chunk's frame and the location it was read from; `None` if it was newly encoded.
-type Prepared = (Framed, Option<Location>);
+type PreparedChunk = (FramedChunk, Option<ChunkLocation>);
 
-impl Import<'_> {
+impl StreamingImport<'_> {
     /// Stores all chunks of `nar`.
     fn read(&mut self, nar: &mut dyn Read) -> Result<(), ImportError> {
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
@@ -316,7 +320,7 @@ impl Import<'_> {
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(ImportError::Source(error)),
             };
-            self.state.nar_bytes(bytes)?;
+            self.state.add_nar_bytes(bytes)?;
             // Write finished chunks now, so a slow source does not delay them.
             while let Some(prepared) = self.tasks.poll()? {
                 self.write(prepared?)?;
@@ -330,10 +334,10 @@ impl Import<'_> {
     }
 
     fn push(&mut self, chunk: Vec<u8>) -> Result<(), ImportError> {
-        self.drain(WINDOW - 1)?;
+        self.drain(IN_FLIGHT_MAX - 1)?;
         self.tasks
-            .submit(self.store, self.lease, move |store, lease, scratch| {
-                prepare(store, lease, &chunk, scratch)
+            .submit(self.store, self.lease, move |store, lease, codecs| {
+                prepare_chunk(store, lease, &chunk, codecs)
             });
         Ok(())
     }
@@ -348,17 +352,17 @@ impl Import<'_> {
         Ok(())
     }
 
-    fn write(&mut self, (mut framed, read_at): Prepared) -> Result<(), ImportError> {
+    fn write(&mut self, (mut framed, read_at): PreparedChunk) -> Result<(), ImportError> {
         let ManifestEntry { id, raw_len, .. } = framed.entry;
         let (at, stored) =
             self.appender
-                .chunk(self.lease, &framed.entry, &framed.frame, Cap::Enforced)?;
+                .chunk(self.lease, &framed.entry, &framed.frame, SizeCap::Enforced)?;
         // The manifest must describe the stored frame, even if another import wrote it.
-        if stored == Stored::Before
+        if stored == ChunkWrite::AlreadyStored
             && read_at != Some(at)
-            && let Some(there) = self.store.frame_of(self.lease, &id, at)?
+            && let Some(there) = self.store.read_leased_frame(self.lease, &id, at)?
         {
-            framed = Framed::new(id, raw_len, there);
+            framed = FramedChunk::new(id, raw_len, there);
         }
         self.state.add(&framed, stored)?;
         Ok(())
@@ -367,14 +371,14 @@ impl Import<'_> {
 
 /// Verifies a received frame and re-encodes it. `None` if the chunk is already stored.
 fn check_frame(
-    store: &Inner,
+    store: &StoreInner,
     lease: &Lease,
     id: ChunkId,
     raw_len: u32,
     frame: &[u8],
-    scratch: &mut Scratch,
-) -> Result<Option<Framed>, ImportError> {
-    let chunk = scratch
+    codecs: &mut WorkerCodecs,
+) -> Result<Option<FramedChunk>, ImportError> {
+    let chunk = codecs
         .decoder
         .decode(frame, raw_len as usize)
         .map_err(|source| ImportError::Frame { id, source })?;
@@ -382,39 +386,44 @@ fn check_frame(
         return Err(ImportError::WrongChunk(id));
     }
     let is_new = store.locate(lease, &id)?.is_none();
-    Ok(is_new.then(|| Framed::encode(&mut scratch.encoder, id, &chunk)))
+    Ok(is_new.then(|| FramedChunk::encode(&mut codecs.encoder, id, &chunk)))
 }
 
 /// The frame of a chunk: the stored one if there is one, since the manifest pins its bytes.
-fn prepare(store: &Inner, lease: &Lease, chunk: &[u8], scratch: &mut Scratch) -> Result<Prepared> {
+fn prepare_chunk(
+    store: &StoreInner,
+    lease: &Lease,
+    chunk: &[u8],
+    codecs: &mut WorkerCodecs,
+) -> Result<PreparedChunk> {
     let id = ChunkId::of(chunk);
     if let Some(at) = store.locate(lease, &id)?
         && let Some(stored) = store.read_frame(&id, &at)?
     {
-        return Ok((Framed::new(id, chunk.len() as u32, stored), Some(at)));
+        return Ok((FramedChunk::new(id, chunk.len() as u32, stored), Some(at)));
     }
-    Ok((Framed::encode(&mut scratch.encoder, id, chunk), None))
+    Ok((FramedChunk::encode(&mut codecs.encoder, id, chunk), None))
 }
 
-impl Inner {
+impl StoreInner {
     /// Completes the import of a NAR whose chunks are stored.
     fn store_manifest(
         &self,
         lease: &Lease,
         (nar_hash, file_hash): (NarHash, FileHash),
         entries: Vec<ManifestEntry>,
-        listing: &Listing,
-    ) -> Result<Imported, ImportError> {
+        listing: &NarListing,
+    ) -> Result<ImportedNar, ImportError> {
         let listing = match listing.json() {
             // A listing is stored even when the size cap leaves no space for another NAR.
-            Some(json) => self.store_small(lease, json.as_bytes(), Cap::Ignored)?,
+            Some(json) => self.store_small(lease, json.as_bytes(), SizeCap::Ignored)?,
             None => Vec::new(),
         };
         let manifest = Manifest::new(nar_hash, file_hash, entries, listing)?;
-        lease.hold(nar_hash);
-        Appender::new(self).manifest(&manifest)?;
+        lease.retain_nar(nar_hash);
+        RecordAppender::new(self).manifest(&manifest)?;
         self.set_damaged(&nar_hash, false)?;
-        Ok(Imported {
+        Ok(ImportedNar {
             nar_hash,
             nar_size: manifest.nar_size(),
             file_hash,
@@ -429,15 +438,17 @@ impl Inner {
         &self,
         lease: &Lease,
         id: &ChunkId,
-        at: Location,
-        scratch: &mut Scratch,
-    ) -> Result<Option<(Framed, Vec<u8>)>> {
+        at: ChunkLocation,
+        codecs: &mut WorkerCodecs,
+    ) -> Result<Option<(FramedChunk, Vec<u8>)>> {
         let mut at = Some(at);
         for _ in 0..COPIES_MAX {
             let Some(here) = at else { return Ok(None) };
             if let Some(stored) = self.read_frame(id, &here)? {
-                match scratch.decoder.decode(&stored.0, here.raw_len as usize) {
-                    Ok(chunk) => return Ok(Some((Framed::new(*id, here.raw_len, stored), chunk))),
+                match codecs.decoder.decode(&stored.0, here.raw_len as usize) {
+                    Ok(chunk) => {
+                        return Ok(Some((FramedChunk::new(*id, here.raw_len, stored), chunk)));
+                    }
                     Err(_) => self.quarantine(id, &here)?,
                 }
             }
@@ -448,11 +459,11 @@ impl Inner {
 
     /// Reads a leased chunk's frame from `at`, or from its new location if a collection moved it.
     /// `None` if no intact copy exists.
-    fn frame_of(
+    fn read_leased_frame(
         &self,
         lease: &Lease,
         id: &ChunkId,
-        at: Location,
+        at: ChunkLocation,
     ) -> Result<Option<(Vec<u8>, u64)>> {
         let mut at = Some(at);
         for _ in 0..COPIES_MAX {
@@ -470,13 +481,14 @@ impl Inner {
         &self,
         lease: &Lease,
         bytes: &[u8],
-        cap: Cap,
+        cap: SizeCap,
     ) -> Result<Vec<ManifestEntry>> {
         let mut encoder = FrameEncoder::new();
-        let mut appender = Appender::new(self);
+        let mut appender = RecordAppender::new(self);
         let mut entries = Vec::new();
         let mut store = |chunk: &[u8]| {
-            let Framed { entry, frame } = Framed::encode(&mut encoder, ChunkId::of(chunk), chunk);
+            let FramedChunk { entry, frame } =
+                FramedChunk::encode(&mut encoder, ChunkId::of(chunk), chunk);
             entries.push(appender.chunk(lease, &entry, &frame, cap).map(|_| entry));
         };
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
@@ -515,5 +527,5 @@ fn worker_lost() -> ImportError {
 }
 
 /// Chunks in flight per import: at most 8 MiB (16 × 512 KiB), typically 2 MiB.
-const WINDOW: usize = 16;
+const IN_FLIGHT_MAX: usize = 16;
 const READ_LEN: usize = 256 << 10;

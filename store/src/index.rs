@@ -27,21 +27,21 @@ use sled::{Db, IVec, Tree};
 use crate::cache_name::CacheName;
 use crate::error::{Result, StoreError};
 use crate::hash::{ChunkId, FileHash, NarHash};
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::lock::Mutex;
 use crate::manifest::Manifest;
 use crate::pack::FooterEntry;
 use crate::pack_id::PackId;
-use crate::record::{BlobRow, Change, ImportedManifest, PathRow, Pin, Row, UploadName};
+use crate::record::{BlobRow, ImportedManifest, MetaChange, MetadataRow, PathRow, Pin, UploadName};
 use crate::store_path::{StorePath, StorePathHash};
 
 pub use families::FAMILY_NAR_LEN_MIN;
-use families::{Families, Scan};
+use families::{FamilyScanState, FamilyTable};
 use panics::catch_panic;
-use reserve::Reserve;
-use seal::{Seal, Sealed};
+use reserve::LogSpaceReserve;
+use seal::{IndexSealGuard, SealStatus};
 pub use summary::CacheTotals;
-use summary::{SizedPath, Summaries, Summary};
+use summary::{CacheSummary, CacheSummaryTable, PathWithFileSize};
 
 /// The index's row for a stored NAR: its sizes, and the location of its manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,17 +111,17 @@ impl SeqRange {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Numbered<T> {
+struct SequencedRow<T> {
     seq: u64,
     row: T,
 }
 
 /// The index of one store.
-pub(crate) struct Index {
+pub(crate) struct StoreIndex {
     db: Db,
     paths: Tree,
     /// Secondary index of `paths` by cache and NAR.
-    nar_of: Tree,
+    paths_by_nar: Tree,
     nars: Tree,
     blobs: Tree,
     pins: Tree,
@@ -137,50 +137,50 @@ pub(crate) struct Index {
     replacing_nar: Mutex<()>,
     /// Whether the files were unchanged since a clean close.
     pub(crate) was_sealed: bool,
-    reserve: Reserve,
+    reserve: LogSpaceReserve,
     /// Must follow the database, so that it is closed before it is sealed.
-    _seal: Seal,
-    summaries: Summaries,
-    families: Mutex<Families>,
+    _seal: IndexSealGuard,
+    summaries: CacheSummaryTable,
+    families: Mutex<FamilyTable>,
 }
 
-impl Drop for Index {
+impl Drop for StoreIndex {
     fn drop(&mut self) {
         // Summaries must not be ahead of the rows on disk.
-        if !self.takes_writes() || self.db.flush().is_err() {
+        if !self.is_writable() || self.db.flush().is_err() {
             self.summaries.by_cache.lock().clear();
         }
     }
 }
 
-impl Index {
+impl StoreIndex {
     /// Opens or creates the index in `dir`, with a disk reserve of `reserve` bytes for its writes.
     ///
     /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
-    pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Index> {
-        let seal = Seal::read(dir);
-        let sealed = Seal::check_and_remove(dir);
-        if sealed == Sealed::Changed {
+    pub(crate) fn open(dir: &Path, reserve: u64) -> Result<StoreIndex> {
+        let seal = IndexSealGuard::read(dir);
+        let sealed = IndexSealGuard::check_and_remove(dir);
+        if sealed == SealStatus::Changed {
             let why = "its files changed since they were closed";
             return Err(StoreError::IndexDamaged(why.to_owned()));
         }
         catch_panic(|| {
-            let index = Index::open_files(dir, reserve, seal)?;
-            if sealed == Sealed::Absent {
+            let index = StoreIndex::open_files(dir, reserve, seal)?;
+            if sealed == SealStatus::Absent {
                 index.read_all()?;
             }
-            index.complete_nar_of()?;
+            index.rebuild_paths_by_nar()?;
             Ok(index)
         })
     }
 
-    fn open_files(dir: &Path, reserve: u64, seal: Option<[u8; 8]>) -> Result<Index> {
+    fn open_files(dir: &Path, reserve: u64, seal: Option<[u8; 8]>) -> Result<StoreIndex> {
         let db = open_when_free(dir)?;
         let tree = |name: &str| db.open_tree(name);
-        Ok(Index {
+        Ok(StoreIndex {
             paths: tree("paths")?,
-            nar_of: tree("nar_of")?,
+            paths_by_nar: tree("nar_of")?,
             nars: tree("nars")?,
             blobs: tree("blobs")?,
             pins: tree("pins")?,
@@ -193,9 +193,9 @@ impl Index {
             db,
             replacing_nar: Mutex::default(),
             was_sealed: seal.is_some(),
-            reserve: Reserve::open(dir.join("db"), reserve)?,
-            _seal: Seal::new(dir),
-            summaries: Summaries::open(dir, seal),
+            reserve: LogSpaceReserve::open(dir.join("db"), reserve)?,
+            _seal: IndexSealGuard::new(dir),
+            summaries: CacheSummaryTable::open(dir, seal),
             families: Mutex::default(),
         })
     }
@@ -216,31 +216,31 @@ impl Index {
     }
 
     /// Whether the index is writable. After a failed write, false until it is reopened.
-    pub(crate) fn takes_writes(&self) -> bool {
+    pub(crate) fn is_writable(&self) -> bool {
         self.db.context.global_error().is_ok()
     }
 
     /// Builds `paths_by_nar` from `paths` if needed: an index may predate that tree.
-    fn complete_nar_of(&self) -> Result<()> {
-        if self.nar_of.contains_key(COMPLETE)? {
+    fn rebuild_paths_by_nar(&self) -> Result<()> {
+        if self.paths_by_nar.contains_key(COMPLETE_MARKER)? {
             return Ok(());
         }
         for row in self.all_paths() {
-            self.nar_of.insert(keys::nar_of(&row?), &[])?;
+            self.paths_by_nar.insert(keys::path_by_nar(&row?), &[])?;
         }
-        self.nar_of.insert(COMPLETE, &[])?;
+        self.paths_by_nar.insert(COMPLETE_MARKER, &[])?;
         Ok(())
     }
 
     /// Reserves space for `len` bytes of rows. Call before writing them.
     ///
     /// **Errors**: [`StoreError::NoSpace`]; the index itself must never meet a full disk.
-    pub(crate) fn make_room(&self, len: u64) -> Result<()> {
+    pub(crate) fn reserve_space(&self, len: u64) -> Result<()> {
         self.reserve.ensure(len * LOG_FACTOR)
     }
 
     /// Like [`reserve_space`](Self::reserve_space), for writes that remove or shrink rows.
-    pub(crate) fn make_room_to_remove(&self, len: u64) -> Result<()> {
+    pub(crate) fn reserve_space_for_removal(&self, len: u64) -> Result<()> {
         self.reserve.ensure_for_removal(len * LOG_FACTOR)
     }
 
@@ -251,30 +251,30 @@ impl Index {
     }
 
     /// Applies a row, unless a later one for its key was applied before.
-    pub(crate) fn apply(&self, row: &Row) -> Result<()> {
+    pub(crate) fn apply(&self, row: &MetadataRow) -> Result<()> {
         let seq = row.seq;
         match &row.change {
-            Change::Path(path) => self.put_path(path, seq),
-            Change::RemovePath(cache, hash) => self.remove_path(cache, hash, seq),
-            Change::Blob(blob) => {
+            MetaChange::Path(path) => self.put_path(path, seq),
+            MetaChange::RemovePath(cache, hash) => self.remove_path(cache, hash, seq),
+            MetaChange::Blob(blob) => {
                 let key = keys::named(&blob.cache, &blob.key);
                 self.put(&self.blobs, BLOBS, &blob.cache, key, seq, blob)
             }
-            Change::Pin(pin) => {
+            MetaChange::Pin(pin) => {
                 let key = keys::pin(&pin.cache, &pin.name, &pin.path);
                 self.put(&self.pins, PINS, &pin.cache, key, seq, pin)
             }
-            Change::Unpin(cache, name, path) => {
+            MetaChange::Unpin(cache, name, path) => {
                 self.remove(&self.pins, PINS, keys::pin(cache, name, path), seq)
             }
-            Change::UploadName(upload) => {
+            MetaChange::UploadName(upload) => {
                 let key = keys::named(&upload.cache, &upload.file);
                 self.put(&self.uploads, UPLOADS, &upload.cache, key, seq, upload)
             }
-            Change::RemoveBlob(cache, key) => {
+            MetaChange::RemoveBlob(cache, key) => {
                 self.remove(&self.blobs, BLOBS, keys::named(cache, key), seq)
             }
-            Change::PurgeCache(cache) => self.purge(cache, seq),
+            MetaChange::PurgeCache(cache) => self.purge(cache, seq),
         }
     }
 
@@ -292,14 +292,14 @@ impl Index {
             .as_ref()
             .filter(|old| old.info.nar_hash != path.info.nar_hash)
         {
-            self.nar_of.remove(keys::nar_of(old))?;
+            self.paths_by_nar.remove(keys::path_by_nar(old))?;
         }
         self.replace_path(&path.cache, hash, old.as_ref(), Some(path), || {
-            let row = encode(&Numbered { seq, row: path });
+            let row = encode(&SequencedRow { seq, row: path });
             self.paths.insert(key, row)?;
             Ok(())
         })?;
-        self.nar_of.insert(keys::nar_of(path), &[])?;
+        self.paths_by_nar.insert(keys::path_by_nar(path), &[])?;
         self.families.lock().add(path);
         self.mark_published(&path.info.nar_hash)
     }
@@ -310,7 +310,7 @@ impl Index {
         if let Some(row) = self.path(cache, hash)? {
             self.mark_published(&row.info.nar_hash)?;
             if seq_at(&self.paths, &key)? <= Some(seq) {
-                self.nar_of.remove(keys::nar_of(&row))?;
+                self.paths_by_nar.remove(keys::path_by_nar(&row))?;
                 self.families.lock().remove(&row);
                 gone = Some(row);
             }
@@ -333,11 +333,11 @@ impl Index {
     ) -> Result<()> {
         let mut summaries = self.summaries.by_cache.lock();
         if !summaries.contains_key(cache) && new.is_some() {
-            let is_whole = self.paths(cache, None).next().is_none();
-            summaries.entry(cache.clone()).or_default().is_whole = is_whole;
+            let is_complete = self.paths(cache, None).next().is_none();
+            summaries.entry(cache.clone()).or_default().is_whole = is_complete;
         }
-        let old = old.map(|row| self.sized(row)).transpose()?;
-        let new = new.map(|row| self.sized(row)).transpose()?;
+        let old = old.map(|row| self.with_file_size(row)).transpose()?;
+        let new = new.map(|row| self.with_file_size(row)).transpose()?;
         change()?;
         if let Some(summary) = summaries
             .get_mut(cache)
@@ -345,19 +345,23 @@ impl Index {
         {
             summary.replace(old, new);
             if summary.is_bloated() {
-                *summary = Summary::default();
+                *summary = CacheSummary::default();
             }
         }
         Ok(())
     }
 
-    fn sized<'a>(&self, row: &'a PathRow) -> Result<SizedPath<'a>> {
+    fn with_file_size<'a>(&self, row: &'a PathRow) -> Result<PathWithFileSize<'a>> {
         let nar = self.nar(&row.info.nar_hash)?;
         Ok((&row.info, nar.map(|nar| nar.file_size)))
     }
 
     /// Reads a cache's summary. An incomplete one is counted first, a page at a time so that writers can go on.
-    fn with_summary<T>(&self, cache: &CacheName, read: impl FnOnce(&Summary) -> T) -> Result<T> {
+    fn with_summary<T>(
+        &self,
+        cache: &CacheName,
+        read: impl FnOnce(&CacheSummary) -> T,
+    ) -> Result<T> {
         loop {
             let mut summaries = self.summaries.by_cache.lock();
             let summary = summaries.entry(cache.clone()).or_default();
@@ -366,13 +370,13 @@ impl Index {
             }
             let mut len = 0;
             let after = summary.counted;
-            for row in self.paths(cache, after.as_ref()).take(COUNTED_AT_ONCE) {
+            for row in self.paths(cache, after.as_ref()).take(COUNT_BATCH_LEN) {
                 let row = row?;
-                summary.replace(None, Some(self.sized(&row)?));
+                summary.replace(None, Some(self.with_file_size(&row)?));
                 summary.counted = Some(*row.info.path.hash());
                 len += 1;
             }
-            summary.is_whole = len < COUNTED_AT_ONCE;
+            summary.is_whole = len < COUNT_BATCH_LEN;
             drop(summaries);
             thread::yield_now();
         }
@@ -415,11 +419,11 @@ impl Index {
     /// The newest paths of a cache in the family of `path`, as far as the index has been read.
     pub(crate) fn family(&self, cache: &CacheName, path: &StorePath) -> Result<Vec<StorePathHash>> {
         let mut families = self.families.lock();
-        if matches!(families.scan, Scan::NotBegun) {
-            families.scan = Scan::From(Vec::new());
+        if matches!(families.scan, FamilyScanState::NotBegun) {
+            families.scan = FamilyScanState::From(Vec::new());
         }
         self.scan_page(&mut families)?;
-        Ok(families.of(cache, path))
+        Ok(families.members_of(cache, path))
     }
 
     /// Reads more paths for [`family`](Self::family), once that was called. Returns whether any are left.
@@ -427,19 +431,19 @@ impl Index {
         self.scan_page(&mut self.families.lock())
     }
 
-    fn scan_page(&self, families: &mut Families) -> Result<bool> {
-        let Scan::From(from) = families.scan.clone() else {
+    fn scan_page(&self, families: &mut FamilyTable) -> Result<bool> {
+        let FamilyScanState::From(from) = families.scan.clone() else {
             return Ok(false);
         };
         for (number, row) in self.paths.range(from..).enumerate() {
             let (key, row) = row?;
-            if number == SCANNED_AT_ONCE {
-                families.scan = Scan::From(key.to_vec());
+            if number == SCAN_BATCH_LEN {
+                families.scan = FamilyScanState::From(key.to_vec());
                 return Ok(true);
             }
             families.add(&decode_row(&row, "path")?);
         }
-        families.scan = Scan::Done;
+        families.scan = FamilyScanState::Done;
         Ok(false)
     }
 
@@ -459,36 +463,38 @@ impl Index {
     ///
     /// `oldest_elsewhere` is the lowest sequence number of any row outside of the row's own pack: a
     /// removal older than that has nothing left to suppress.
-    pub(crate) fn is_current(&self, row: &Row, oldest_elsewhere: u64) -> Result<bool> {
+    pub(crate) fn is_current(&self, row: &MetadataRow, oldest_elsewhere: u64) -> Result<bool> {
         if let Some((kind, key)) = removal_key(&row.change) {
-            let seq = self.removal(kind, &key)?;
+            let seq = self.removal_seq(kind, &key)?;
             return Ok(seq == Some(row.seq) && oldest_elsewhere < row.seq);
         }
         let live = |tree, key: Vec<u8>| seq_at(tree, &key).map(|seq| seq == Some(row.seq));
         match &row.change {
-            Change::Path(path) => live(&self.paths, keys::path(&path.cache, path.info.path.hash())),
-            Change::Blob(blob) => live(&self.blobs, keys::named(&blob.cache, &blob.key)),
-            Change::Pin(pin) => live(&self.pins, keys::pin(&pin.cache, &pin.name, &pin.path)),
-            Change::UploadName(upload) => {
+            MetaChange::Path(path) => {
+                live(&self.paths, keys::path(&path.cache, path.info.path.hash()))
+            }
+            MetaChange::Blob(blob) => live(&self.blobs, keys::named(&blob.cache, &blob.key)),
+            MetaChange::Pin(pin) => live(&self.pins, keys::pin(&pin.cache, &pin.name, &pin.path)),
+            MetaChange::UploadName(upload) => {
                 let nar_here = self.nars.contains_key(upload.nar_hash.as_bytes())?;
                 Ok(nar_here && live(&self.uploads, keys::named(&upload.cache, &upload.file))?)
             }
-            Change::RemovePath(..)
-            | Change::Unpin(..)
-            | Change::PurgeCache(..)
-            | Change::RemoveBlob(..) => Ok(false),
+            MetaChange::RemovePath(..)
+            | MetaChange::Unpin(..)
+            | MetaChange::PurgeCache(..)
+            | MetaChange::RemoveBlob(..) => Ok(false),
         }
     }
 
     /// Drops the index state of a row that leaves the packs because it is no longer
     /// [current](Self::is_current): an obsolete tombstone, or the upload name of a dropped NAR.
-    pub(crate) fn forget(&self, row: &Row) -> Result<()> {
+    pub(crate) fn forget(&self, row: &MetadataRow) -> Result<()> {
         if let Some((kind, key)) = removal_key(&row.change)
-            && self.removal(kind, &key)? == Some(row.seq)
+            && self.removal_seq(kind, &key)? == Some(row.seq)
         {
             self.removed.remove(keys::removal(kind, &key))?;
         }
-        if let Change::UploadName(upload) = &row.change {
+        if let MetaChange::UploadName(upload) = &row.change {
             let key = keys::named(&upload.cache, &upload.file);
             if seq_at(&self.uploads, &key)? == Some(row.seq) {
                 self.uploads.remove(key)?;
@@ -507,7 +513,7 @@ impl Index {
         row: &T,
     ) -> Result<()> {
         if self.is_newest(tree, prefix, cache, &key, seq)? {
-            tree.insert(key, encode(&Numbered { seq, row }))?;
+            tree.insert(key, encode(&SequencedRow { seq, row }))?;
         }
         Ok(())
     }
@@ -522,8 +528,8 @@ impl Index {
         seq: u64,
     ) -> Result<bool> {
         let newest = seq_at(tree, key)?
-            .max(self.removal(prefix, key)?)
-            .max(self.removal(CACHES, &keys::cache(cache))?);
+            .max(self.removal_seq(prefix, key)?)
+            .max(self.removal_seq(CACHES, &keys::cache(cache))?);
         Ok(newest.is_none_or(|newest| newest <= seq))
     }
 
@@ -531,7 +537,7 @@ impl Index {
         if seq_at(tree, &key)? > Some(seq) {
             return Ok(());
         }
-        if self.removal(prefix, &key)? < Some(seq) {
+        if self.removal_seq(prefix, &key)? < Some(seq) {
             self.removed
                 .insert(keys::removal(prefix, &key), &seq.to_be_bytes())?;
         }
@@ -541,14 +547,14 @@ impl Index {
 
     fn purge(&self, cache: &CacheName, seq: u64) -> Result<()> {
         let key = keys::cache(cache);
-        if self.removal(CACHES, &key)? >= Some(seq) {
+        if self.removal_seq(CACHES, &key)? >= Some(seq) {
             return Ok(());
         }
         for row in self.paths(cache, None) {
             let row = row?;
             self.mark_published(&row.info.nar_hash)?;
             if seq_at(&self.paths, &keys::path(cache, row.info.path.hash()))? < Some(seq) {
-                self.nar_of.remove(keys::nar_of(&row))?;
+                self.paths_by_nar.remove(keys::path_by_nar(&row))?;
             }
         }
         for tree in [&self.paths, &self.blobs, &self.pins, &self.uploads] {
@@ -570,7 +576,7 @@ impl Index {
         Ok(())
     }
 
-    fn removal(&self, prefix: u8, key: &[u8]) -> Result<Option<u64>> {
+    fn removal_seq(&self, prefix: u8, key: &[u8]) -> Result<Option<u64>> {
         number_at(&self.removed, &keys::removal(prefix, key))
     }
 
@@ -597,15 +603,15 @@ impl Index {
     }
 
     /// Whether a path of the cache has this NAR.
-    pub(crate) fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
-        let first = self.nar_of.scan_prefix(keys::nar(cache, nar)).next();
+    pub(crate) fn has_path_with_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
+        let first = self.paths_by_nar.scan_prefix(keys::nar(cache, nar)).next();
         Ok(first.transpose()?.is_some())
     }
 
     /// Whether a path of any of these caches has the NAR.
-    pub(crate) fn is_shown(&self, caches: &[CacheName], nar: &NarHash) -> Result<bool> {
+    pub(crate) fn is_nar_referenced(&self, caches: &[CacheName], nar: &NarHash) -> Result<bool> {
         for cache in caches {
-            if self.shows_nar(cache, nar)? {
+            if self.has_path_with_nar(cache, nar)? {
                 return Ok(true);
             }
         }
@@ -618,7 +624,7 @@ impl Index {
         cache: &CacheName,
         nar: &NarHash,
     ) -> impl Iterator<Item = Result<StorePathHash>> {
-        let keys = self.nar_of.scan_prefix(keys::nar(cache, nar)).keys();
+        let keys = self.paths_by_nar.scan_prefix(keys::nar(cache, nar)).keys();
         keys.map(|key| {
             let hash = key?
                 .last_chunk()
@@ -636,7 +642,7 @@ impl Index {
     /// Like [`all_paths`](Self::all_paths), with the sequence numbers of their rows.
     pub(crate) fn numbered_paths(&self) -> impl Iterator<Item = Result<(PathRow, u64)>> {
         self.paths.iter().map(|row| {
-            let Numbered { seq, row } = decode(&row?.1, "path")?;
+            let SequencedRow { seq, row } = decode(&row?.1, "path")?;
             Ok((row, seq))
         })
     }
@@ -666,7 +672,7 @@ impl Index {
     }
 
     /// Whether the index has a row whose number is not in `known`.
-    pub(crate) fn is_row_outside(&self, known: &HashSet<u64>) -> Result<bool> {
+    pub(crate) fn has_row_outside(&self, known: &HashSet<u64>) -> Result<bool> {
         for tree in [&self.paths, &self.blobs, &self.pins, &self.uploads] {
             for value in tree.iter().values() {
                 if seq_of(&value?).is_none_or(|seq| !known.contains(&seq)) {
@@ -678,14 +684,20 @@ impl Index {
     }
 
     /// The rows whose numbers are not in `known`, to be written again.
-    pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<Change>> {
-        type Decode = fn(&[u8]) -> Result<Change>;
-        let trees: [(&Tree, Decode); 4] = [
-            (&self.paths, |row| decode_row(row, "path").map(Change::Path)),
-            (&self.blobs, |row| decode_row(row, "blob").map(Change::Blob)),
-            (&self.pins, |row| decode_row(row, "pin").map(Change::Pin)),
+    pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<MetaChange>> {
+        type RowDecoder = fn(&[u8]) -> Result<MetaChange>;
+        let trees: [(&Tree, RowDecoder); 4] = [
+            (&self.paths, |row| {
+                decode_row(row, "path").map(MetaChange::Path)
+            }),
+            (&self.blobs, |row| {
+                decode_row(row, "blob").map(MetaChange::Blob)
+            }),
+            (&self.pins, |row| {
+                decode_row(row, "pin").map(MetaChange::Pin)
+            }),
             (&self.uploads, |row| {
-                decode_row(row, "upload").map(Change::UploadName)
+                decode_row(row, "upload").map(MetaChange::UploadName)
             }),
         ];
         let mut changes = Vec::new();
@@ -702,18 +714,18 @@ impl Index {
 
     /// The pins of a cache, by name, the newest generation first.
     pub(crate) fn pins(&self, cache: &CacheName) -> Result<Vec<Pin>> {
-        self.pins_below(keys::cache(cache))
+        self.pins_with_prefix(keys::cache(cache))
     }
 
     /// The generations of one pin, the newest first.
     pub(crate) fn pins_named(&self, cache: &CacheName, name: &str) -> Result<Vec<Pin>> {
-        self.pins_below([keys::named(cache, name), vec![0]].concat())
+        self.pins_with_prefix([keys::named(cache, name), vec![0]].concat())
     }
 
-    fn pins_below(&self, prefix: Vec<u8>) -> Result<Vec<Pin>> {
+    fn pins_with_prefix(&self, prefix: Vec<u8>) -> Result<Vec<Pin>> {
         let rows = self.pins.scan_prefix(prefix);
         let numbered = rows.map(|row| decode(&row?.1, "pin"));
-        let mut pins: Vec<Numbered<Pin>> = numbered.collect::<Result<_>>()?;
+        let mut pins: Vec<SequencedRow<Pin>> = numbered.collect::<Result<_>>()?;
         // A cluster's pins arrive in any order.
         pins.sort_by(|a, b| {
             let newest_first = (b.row.created_at, b.seq).cmp(&(a.row.created_at, a.seq));
@@ -735,7 +747,7 @@ impl Index {
 
     /// Records a manifest, unless a later import of the NAR is already recorded.
     pub(crate) fn put_nar(&self, hash: &NarHash, mut row: NarRow) -> Result<()> {
-        let _alone = self.replacing_nar.lock();
+        let _exclusive = self.replacing_nar.lock();
         let mut is_resized = false;
         if let Some(known) = self.nar(hash)? {
             if known.seq > row.seq {
@@ -766,21 +778,21 @@ impl Index {
 
     /// Forgets a NAR's location until its manifest is recorded again.
     pub(crate) fn forget_nar(&self, hash: &NarHash) -> Result<()> {
-        let _alone = self.replacing_nar.lock();
+        let _exclusive = self.replacing_nar.lock();
         self.nars.remove(hash.as_bytes())?;
         self.summaries.by_cache.lock().clear();
         Ok(())
     }
 
     pub(crate) fn remove_nar(&self, hash: &NarHash) -> Result<()> {
-        let _alone = self.replacing_nar.lock();
+        let _exclusive = self.replacing_nar.lock();
         self.nars.remove(hash.as_bytes())?;
         self.damaged.remove(hash.as_bytes())?;
         Ok(())
     }
 
     fn mark_published(&self, hash: &NarHash) -> Result<()> {
-        let _alone = self.replacing_nar.lock();
+        let _exclusive = self.replacing_nar.lock();
         if let Some(mut row) = self.nar(hash)?.filter(|row| !row.published) {
             row.published = true;
             self.nars.insert(hash.as_bytes(), encode(&row))?;
@@ -831,20 +843,21 @@ impl Index {
     }
 
     /// Quarantines one copy of a chunk.
-    pub(crate) fn add_bad_copy(&self, id: &ChunkId, at: &Location) -> Result<()> {
+    pub(crate) fn add_bad_copy(&self, id: &ChunkId, at: &ChunkLocation) -> Result<()> {
         let value = encode(&(*id, at.raw_len, at.frame_len));
         self.bad_copies
-            .insert(keys::copy(at.pack, at.offset), value)?;
+            .insert(keys::chunk_copy(at.pack, at.offset), value)?;
         Ok(())
     }
 
     /// All quarantined copies.
-    pub(crate) fn bad_copies(&self) -> Result<Vec<(ChunkId, Location)>> {
+    pub(crate) fn bad_copies(&self) -> Result<Vec<(ChunkId, ChunkLocation)>> {
         let row = |row: sled::Result<(IVec, IVec)>| {
             let (key, value) = row?;
-            let (pack, offset) = keys::parse_copy(&key).ok_or(StoreError::IndexRow("copy"))?;
+            let (pack, offset) =
+                keys::parse_chunk_copy(&key).ok_or(StoreError::IndexRow("copy"))?;
             let (id, raw_len, frame_len) = decode(&value, "copy")?;
-            let at = Location {
+            let at = ChunkLocation {
                 pack,
                 offset,
                 raw_len,
@@ -857,13 +870,13 @@ impl Index {
 
     /// Records when access times were lost, in seconds since 1970.
     pub(crate) fn set_rebuilt_at(&self, at: u64) -> Result<()> {
-        self.accessed.insert(REBUILT, &at.to_be_bytes())?;
+        self.accessed.insert(REBUILT_AT_KEY, &at.to_be_bytes())?;
         Ok(())
     }
 
     /// When access times were lost; 0 if they never were.
     pub(crate) fn rebuilt_at(&self) -> Result<u64> {
-        Ok(number_at(&self.accessed, &REBUILT)?.unwrap_or(0))
+        Ok(number_at(&self.accessed, &REBUILT_AT_KEY)?.unwrap_or(0))
     }
 
     /// Records when a path was last served, in seconds since 1970.
@@ -885,13 +898,16 @@ impl Index {
 }
 
 /// The kind and key that a change removes, if any.
-fn removal_key(change: &Change) -> Option<(u8, Vec<u8>)> {
+fn removal_key(change: &MetaChange) -> Option<(u8, Vec<u8>)> {
     match change {
-        Change::RemovePath(cache, hash) => Some((PATHS, keys::path(cache, hash))),
-        Change::Unpin(cache, name, path) => Some((PINS, keys::pin(cache, name, path))),
-        Change::RemoveBlob(cache, key) => Some((BLOBS, keys::named(cache, key))),
-        Change::PurgeCache(cache) => Some((CACHES, keys::cache(cache))),
-        Change::Path(_) | Change::Blob(_) | Change::Pin(_) | Change::UploadName(_) => None,
+        MetaChange::RemovePath(cache, hash) => Some((PATHS, keys::path(cache, hash))),
+        MetaChange::Unpin(cache, name, path) => Some((PINS, keys::pin(cache, name, path))),
+        MetaChange::RemoveBlob(cache, key) => Some((BLOBS, keys::named(cache, key))),
+        MetaChange::PurgeCache(cache) => Some((CACHES, keys::cache(cache))),
+        MetaChange::Path(_)
+        | MetaChange::Blob(_)
+        | MetaChange::Pin(_)
+        | MetaChange::UploadName(_) => None,
     }
 }
 
@@ -906,7 +922,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
 
 /// Decodes a numbered row and discards its number.
 fn decode_row<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
-    decode(bytes, kind).map(|numbered: Numbered<T>| numbered.row)
+    decode(bytes, kind).map(|numbered: SequencedRow<T>| numbered.row)
 }
 
 fn decode_key<const N: usize>(key: &[u8], kind: &'static str) -> Result<[u8; N]> {
@@ -960,17 +976,17 @@ const CACHE_BYTES: u64 = 32 << 20;
 /// Rows that were not flushed are replayed from their pack, so this only bounds that work.
 const FLUSH_EVERY_MS: u64 = 5000;
 /// Paths counted per lock acquisition.
-const COUNTED_AT_ONCE: usize = 256;
+const COUNT_BATCH_LEN: usize = 256;
 /// Paths that are read in one step for the table of families. A search waits for one step at most.
-const SCANNED_AT_ONCE: usize = 8192;
+const SCAN_BATCH_LEN: usize = 8192;
 /// Log bytes per byte of rows, allowing for several trees and rewritten pages.
 const LOG_FACTOR: u64 = 4;
 
 /// Marker key: `paths_by_nar` covers every path. Cannot collide with a cache's keys.
-const COMPLETE: [u8; 1] = [0];
+const COMPLETE_MARKER: [u8; 1] = [0];
 /// Key in `accessed` for the time since which access times are complete. Cannot collide with a
 /// path's key.
-const REBUILT: [u8; 1] = [0];
+const REBUILT_AT_KEY: [u8; 1] = [0];
 
 const PATHS: u8 = b'p';
 const BLOBS: u8 = b'b';

@@ -23,11 +23,11 @@ use crate::pack_id::PackId;
 /// Retains the chunks of an upload in flight, and releases them when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Lease {
-    holder: Arc<Holder>,
+    inner: Arc<LeaseInner>,
 }
 
 #[derive(Debug)]
-struct Holder {
+struct LeaseInner {
     table: Arc<LeaseTable>,
     /// The lease's key in the table.
     number: u64,
@@ -38,11 +38,11 @@ struct Holder {
 /// A store's leases and condemned packs.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
-    state: Mutex<Holdings>,
+    state: Mutex<LeaseTableState>,
 }
 
 #[derive(Debug, Default)]
-struct Holdings {
+struct LeaseTableState {
     /// The number of the next lease.
     next: u64,
     /// The chunks that each lease retains; leases without any are not listed.
@@ -64,7 +64,7 @@ impl Lease {
         let number = state.next;
         state.next += 1;
         Lease {
-            holder: Arc::new(Holder {
+            inner: Arc::new(LeaseInner {
                 table: Arc::clone(table),
                 number,
                 pinned,
@@ -74,10 +74,10 @@ impl Lease {
     }
 
     /// Retains a NAR, protecting its paths and their closures from eviction.
-    pub(crate) fn hold(&self, nar: NarHash) {
-        let mut nars = self.holder.nars.lock();
+    pub(crate) fn retain_nar(&self, nar: NarHash) {
+        let mut nars = self.inner.nars.lock();
         if nars.insert(nar) {
-            *self.holder.table.state.lock().nars.entry(nar).or_insert(0) += 1;
+            *self.inner.table.state.lock().nars.entry(nar).or_insert(0) += 1;
         }
     }
 
@@ -86,23 +86,23 @@ impl Lease {
     ///
     /// `exists` runs under the table's lock, so the pack cannot be deleted before the chunk is retained. A chunk that
     /// this lease already retains stays live in any pack.
-    pub(crate) fn hold_chunk(
+    pub(crate) fn retain_chunk(
         &self,
         id: &ChunkId,
         pack: PackId,
-        is_there: impl FnOnce() -> bool,
+        exists: impl FnOnce() -> bool,
     ) -> bool {
-        let mut pinned = self.holder.pinned.lock();
-        let number = self.holder.number;
-        let mut state = self.holder.table.state.lock();
-        let mine = state.chunks.get(&number);
-        if mine.is_some_and(|mine| mine.contains(id)) {
+        let mut pinned = self.inner.pinned.lock();
+        let number = self.inner.number;
+        let mut state = self.inner.table.state.lock();
+        let own_chunks = state.chunks.get(&number);
+        if own_chunks.is_some_and(|own_chunks| own_chunks.contains(id)) {
             return true;
         }
-        if state.condemned.contains(&pack) || !is_there() {
+        if state.condemned.contains(&pack) || !exists() {
             return false;
         }
-        if state.chunks_len < CHUNKS_MAX {
+        if state.chunks_len < LEASED_CHUNKS_MAX {
             state.chunks.entry(number).or_default().insert(*id);
             state.chunks_len += 1;
         } else if pinned.insert(pack) {
@@ -113,11 +113,11 @@ impl Lease {
 
     /// Pins a pack. `false` if it is condemned: its chunks must then not be relied on.
     pub(crate) fn pin(&self, pack: PackId) -> bool {
-        let mut pinned = self.holder.pinned.lock();
+        let mut pinned = self.inner.pinned.lock();
         if pinned.contains(&pack) {
             return true;
         }
-        let mut state = self.holder.table.state.lock();
+        let mut state = self.inner.table.state.lock();
         if state.condemned.contains(&pack) {
             return false;
         }
@@ -127,7 +127,7 @@ impl Lease {
     }
 }
 
-impl Drop for Holder {
+impl Drop for LeaseInner {
     fn drop(&mut self) {
         let pinned = self.pinned.lock();
         let nars = self.nars.lock();
@@ -163,7 +163,7 @@ impl LeaseTable {
         free
     }
 
-    pub(crate) fn pins(&self, pack: &PackId) -> bool {
+    pub(crate) fn is_pinned(&self, pack: &PackId) -> bool {
         self.state.lock().pins.contains_key(pack)
     }
 
@@ -180,13 +180,13 @@ impl LeaseTable {
         }
     }
 
-    pub(crate) fn holds(&self, nar: &NarHash) -> bool {
+    pub(crate) fn is_nar_leased(&self, nar: &NarHash) -> bool {
         self.state.lock().nars.contains_key(nar)
     }
 }
 
 /// The most individually retained chunks across all leases: about 50 MB of memory for 64 GB of NARs in flight.
-const CHUNKS_MAX: usize = 1 << 20;
+const LEASED_CHUNKS_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -227,19 +227,19 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_is_held_unless_its_pack_is_condemned_or_gone() {
+    fn a_chunk_is_retained_unless_its_pack_is_condemned_or_gone() {
         let table = Arc::default();
         let lease = Lease::new(&table);
         let first = ChunkId::of(b"first");
         let second = ChunkId::of(b"second");
-        assert!(lease.hold_chunk(&first, pack(1), || true));
+        assert!(lease.retain_chunk(&first, pack(1), || true));
         // The pack can still be condemned, but the collector then sees the held chunk.
         assert_eq!(table.condemn([pack(1)]), [pack(1)].into());
         assert_eq!(held(&table), [first]);
-        assert!(lease.hold_chunk(&first, pack(1), || true), "it is copied");
-        assert!(!lease.hold_chunk(&second, pack(1), || true));
-        assert!(!Lease::new(&table).hold_chunk(&first, pack(1), || true));
-        assert!(!lease.hold_chunk(&second, pack(2), || false));
+        assert!(lease.retain_chunk(&first, pack(1), || true), "it is copied");
+        assert!(!lease.retain_chunk(&second, pack(1), || true));
+        assert!(!Lease::new(&table).retain_chunk(&first, pack(1), || true));
+        assert!(!lease.retain_chunk(&second, pack(2), || false));
         assert_eq!(held(&table), [first]);
         drop(lease);
         assert!(held(&table).is_empty());

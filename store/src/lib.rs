@@ -88,7 +88,7 @@ pub mod store_path;
 pub mod topological;
 
 mod base64;
-mod cap_share;
+mod cap_thresholds;
 mod fields;
 mod text_form;
 
@@ -124,29 +124,29 @@ mod store;
 mod verify;
 
 pub use backoff::Backoff;
-pub use cache_info::CacheInfo;
+pub use cache_info::NixCacheInfo;
 pub use cache_name::CacheName;
-pub use cap_share::CapShare;
+pub use cap_thresholds::CapThreshold;
 pub use hash::{ChunkId, FileHash, NarHash};
 pub use narinfo::{NarInfo, PathInfo};
 pub use pack_id::PackId;
 pub use sha256::Sha256;
-pub use signature::{Fingerprint, PublicKey, SecretKey, Signature, TrustedKeys};
+pub use signature::{PathFingerprint, PublicKey, SecretKey, Signature, TrustedKeys};
 pub use store_path::{StoreDir, StorePath, StorePathHash};
 pub use text_form::ParseError;
 
 #[cfg(all(feature = "backends", feature = "testing"))]
-pub use crate::locator::probe::LocatorProbe;
+pub use crate::locator::probe::BenchmarkLocator;
 #[cfg(feature = "backends")]
 pub use crate::{
-    collect::{CollectOptions, CollectReport},
+    collect::{CollectReport, CollectionOptions},
     error::{ImportError, StoreError},
-    guard::Clearance,
-    import::{Assembled, Imported},
+    guard::EvictPermit,
+    import::{AssembleResult, ImportedNar},
     index::{CacheTotals, FAMILY_NAR_LEN_MIN, NarRow},
     lease::Lease,
     locator::LocatorError,
-    reader::{BLOCK_LEN, BlockReader, NarReader},
-    store::{Store, cap::Usage, options::Options, progress::CollectProgress},
+    reader::{BLOCK_LEN, NarBlockReader, NarReader},
+    store::{Store, cap::StorageStats, options::StoreOptions, progress::CollectionProgress},
     verify::{DamagedNar, VerifyOptions, VerifyProgress, VerifyReport},
 };

@@ -5,7 +5,7 @@
 //! - A path is kept while it is in a pin's closure.
 //! - Access times propagate from referrer to reference: a library is as recent as the most recent
 //!   program that needs it. LRU eviction therefore never removes the references of a remaining
-//!   path. Neither does retention ([`PathUseGraph`]), unless configured to ([`ProtectionScope`]).
+//!   path. Neither does retention ([`PathUseGraph`]), unless configured to ([`GcScope`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -14,7 +14,7 @@ use crate::topological::references_first;
 
 /// A path considered for eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct EvictionCandidate {
     /// The path's references; may include itself.
     pub references: Vec<StorePathHash>,
     /// When it was last published or served.
@@ -32,13 +32,13 @@ pub struct LastUse {
 }
 
 /// All paths of one cache.
-pub type Candidates = BTreeMap<StorePathHash, Candidate>;
+pub type EvictionCandidates = BTreeMap<StorePathHash, EvictionCandidate>;
 
 /// The paths that `roots` reach through references, the roots included.
 ///
 /// Unknown paths are skipped: a cache need not contain all that its paths refer to.
 pub fn closure(
-    candidates: &Candidates,
+    candidates: &EvictionCandidates,
     roots: impl IntoIterator<Item = StorePathHash>,
 ) -> BTreeSet<StorePathHash> {
     let mut reached = BTreeSet::new();
@@ -59,7 +59,7 @@ pub fn closure(
 /// Each path comes with its effective last use, which includes uses of its referrers. On a tie the
 /// referrer comes first. In a cycle, which Nix never creates, the order is arbitrary but stable.
 pub fn eviction_order(
-    candidates: &Candidates,
+    candidates: &EvictionCandidates,
     pinned: impl IntoIterator<Item = StorePathHash>,
 ) -> Vec<(StorePathHash, LastUse)> {
     let kept = closure(candidates, pinned);
@@ -92,7 +92,7 @@ pub fn eviction_order(
 
 /// The paths that a use protects from expiry. A pin always protects the whole closure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum GcScope {
     /// The path and its transitive references.
     Closure,
     /// The path alone.
@@ -102,7 +102,7 @@ pub enum Reach {
 /// Last-use times and references of one cache's paths. Takes about 60 bytes per path and 8 per
 /// reference.
 #[derive(Clone, Debug, Default)]
-pub struct Uses {
+pub struct PathUseGraph {
     numbers: HashMap<StorePathHash, u32>,
     /// Indexed by number. `None` for a path that was referenced but not inserted.
     used_at: Vec<Option<u64>>,
@@ -110,7 +110,7 @@ pub struct Uses {
     references: Vec<(u32, u32)>,
 }
 
-impl Uses {
+impl PathUseGraph {
     /// Adds a path last used at `used_at`, in seconds since 1970. Inserting a path again keeps the
     /// latest use and merges the references.
     pub fn insert(
@@ -119,16 +119,16 @@ impl Uses {
         used_at: u64,
         references: impl IntoIterator<Item = StorePathHash>,
     ) {
-        let path = self.number(path);
+        let path = self.intern(path);
         let known = &mut self.used_at[path as usize];
         *known = (*known).max(Some(used_at));
         for reference in references {
-            let reference = self.number(reference);
+            let reference = self.intern(reference);
             self.references.push((path, reference));
         }
     }
 
-    fn number(&mut self, path: StorePathHash) -> u32 {
+    fn intern(&mut self, path: StorePathHash) -> u32 {
         let next = u32::try_from(self.used_at.len()).expect("fewer than 2^32 paths fit in memory");
         *self.numbers.entry(path).or_insert_with(|| {
             self.used_at.push(None);
@@ -141,14 +141,14 @@ impl Uses {
     pub fn unused_since(
         mut self,
         time: u64,
-        reach: Reach,
+        scope: GcScope,
         pinned: impl IntoIterator<Item = StorePathHash>,
-    ) -> Unused {
-        self.propagate(reach, pinned);
-        let mut unused = Unused::default();
+    ) -> UnusedPaths {
+        self.propagate(scope, pinned);
+        let mut unused = UnusedPaths::default();
         for (hash, path) in self.numbers {
             match self.used_at[path as usize] {
-                None | Some(FOR_EVER) => {}
+                None | Some(PINNED_TIME) => {}
                 Some(used_at) if used_at < time => unused.paths.push(hash),
                 Some(used_at) => unused.later.push(used_at),
             }
@@ -160,11 +160,11 @@ impl Uses {
     /// The reference count and the uses of each path, in no order.
     pub fn summaries(
         mut self,
-        reach: Reach,
+        scope: GcScope,
         pinned: impl IntoIterator<Item = StorePathHash>,
     ) -> impl Iterator<Item = (StorePathHash, UseSummary)> {
         let own_uses = self.used_at.clone();
-        self.propagate(reach, pinned);
+        self.propagate(scope, pinned);
         let mut referrers = vec![0; own_uses.len()];
         for (_, to) in self.references.iter().filter(|(from, to)| from != to) {
             referrers[*to as usize] += 1;
@@ -173,21 +173,21 @@ impl Uses {
             let summary = UseSummary {
                 referrers: referrers[path as usize],
                 used_at: own_uses[path as usize]?,
-                protected_at: self.used_at[path as usize].filter(|time| *time != FOR_EVER),
+                protected_at: self.used_at[path as usize].filter(|time| *time != PINNED_TIME),
             };
             Some((hash, summary))
         })
     }
 
     /// Gives each path the latest time among the pins and uses that protect it.
-    fn propagate(&mut self, reach: Reach, pinned: impl IntoIterator<Item = StorePathHash>) {
+    fn propagate(&mut self, scope: GcScope, pinned: impl IntoIterator<Item = StorePathHash>) {
         self.references.sort_unstable();
         self.references.dedup();
         let pinned = pinned
             .into_iter()
             .filter_map(|path| self.numbers.get(&path));
-        let mut roots: Vec<(u64, u32)> = pinned.map(|path| (FOR_EVER, *path)).collect();
-        if reach == Reach::Closure {
+        let mut roots: Vec<(u64, u32)> = pinned.map(|path| (PINNED_TIME, *path)).collect();
+        if scope == GcScope::Closure {
             let used = (0..).zip(&self.used_at);
             roots.extend(used.filter_map(|(path, used_at)| Some(((*used_at)?, path))));
         }
@@ -223,7 +223,7 @@ pub struct UseSummary {
 
 /// The result of [`PathUseGraph::unused_since`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unused {
+pub struct UnusedPaths {
     /// The unused paths, ascending.
     pub paths: Vec<StorePathHash>,
     /// For each other path that no pin keeps, the last use that protects it. In no order.
@@ -231,7 +231,7 @@ pub struct Unused {
 }
 
 /// The time of use of a pinned path.
-const FOR_EVER: u64 = u64::MAX;
+const PINNED_TIME: u64 = u64::MAX;
 
 #[cfg(test)]
 mod tests {
@@ -247,13 +247,13 @@ mod tests {
         LastUse { at, seq: 0 }
     }
 
-    fn graph(rows: &[(u8, &[u8], u64)]) -> Candidates {
+    fn graph(rows: &[(u8, &[u8], u64)]) -> EvictionCandidates {
         rows.iter()
             .map(|(index, references, accessed_at)| {
                 let references = references.iter().copied().map(hash).collect();
                 (
                     hash(*index),
-                    Candidate {
+                    EvictionCandidate {
                         references,
                         last_use: at(*accessed_at),
                     },
@@ -262,7 +262,7 @@ mod tests {
             .collect()
     }
 
-    fn order(candidates: &Candidates, pinned: &[u8]) -> Vec<(u8, u64)> {
+    fn order(candidates: &EvictionCandidates, pinned: &[u8]) -> Vec<(u8, u64)> {
         eviction_order(candidates, pinned.iter().copied().map(hash))
             .into_iter()
             .map(|(hash, last_use)| (hash.as_bytes()[0], last_use.at))
@@ -291,26 +291,26 @@ mod tests {
     }
 
     fn unused(rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
-        unused_beyond(Reach::Closure, rows, pinned)
+        unused_beyond(GcScope::Closure, rows, pinned)
     }
 
-    fn unused_beyond(reach: Reach, rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
-        let mut uses = Uses::default();
+    fn unused_beyond(scope: GcScope, rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
+        let mut uses = PathUseGraph::default();
         for (path, references, used_at) in rows {
             uses.insert(hash(*path), *used_at, references.iter().copied().map(hash));
         }
-        let unused = uses.unused_since(100, reach, pinned.iter().copied().map(hash));
+        let unused = uses.unused_since(100, scope, pinned.iter().copied().map(hash));
         unused.paths.iter().map(|hash| hash.as_bytes()[0]).collect()
     }
 
     #[test]
     fn a_library_expires_with_its_last_referrer_and_a_pinned_path_never() {
-        let mut uses = Uses::default();
+        let mut uses = PathUseGraph::default();
         uses.insert(hash(1), 300, [hash(3)]);
         uses.insert(hash(2), 200, [hash(3)]);
         uses.insert(hash(3), 10, [hash(9)]);
         uses.insert(hash(4), 150, []);
-        let mut later = uses.unused_since(100, Reach::Closure, [hash(4)]).later;
+        let mut later = uses.unused_since(100, GcScope::Closure, [hash(4)]).later;
         later.sort_unstable();
         assert_eq!(later, [200, 300, 300]);
     }
@@ -339,10 +339,10 @@ mod tests {
     }
 
     #[test]
-    fn reach_limits_uses_but_not_pins() {
+    fn protection_scope_limits_uses_but_not_pins() {
         let rows: [(u8, &[u8], u64); 4] =
             [(1, &[2], 100), (2, &[3], 99), (3, &[], 100), (4, &[2], 1)];
-        let unused = |pinned: &[u8]| unused_beyond(Reach::Path, &rows, pinned);
+        let unused = |pinned: &[u8]| unused_beyond(GcScope::Path, &rows, pinned);
         assert_eq!(unused(&[]), [2, 4]);
         assert_eq!(unused(&[4]), [] as [u8; 0]);
     }
@@ -395,7 +395,7 @@ mod tests {
                     .map(|(_, to)| hash(*to))
                     .collect();
                 let last_use = LastUse { at: *time, seq: numbers[index] };
-                candidates.insert(hash(index as u8), Candidate { references, last_use });
+                candidates.insert(hash(index as u8), EvictionCandidate { references, last_use });
             }
             let mut left = candidates.clone();
             for (gone, _) in eviction_order(&candidates, pinned.iter().copied().map(hash)) {

@@ -17,18 +17,18 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// Tracks the local addresses that sockets use, each with port 0. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct LocalAddresses(Arc<Mutex<BTreeMap<SocketAddr, CancellationToken>>>);
+pub struct LocalAddressMonitor(Arc<Mutex<BTreeMap<SocketAddr, CancellationToken>>>);
 
 /// A future that resolves to an error when its address is gone.
 #[derive(Debug)]
-pub struct AddressLoss(Pin<Box<WaitForCancellationFutureOwned>>);
+pub struct AddressLossFuture(Pin<Box<WaitForCancellationFutureOwned>>);
 
-impl LocalAddresses {
+impl LocalAddressMonitor {
     /// Returns a future for the loss of a socket's local address.
-    pub fn loss_of(&self, mut address: SocketAddr) -> AddressLoss {
+    pub fn watch_for_loss(&self, mut address: SocketAddr) -> AddressLossFuture {
         address.set_port(0);
         let token = self.lock().entry(address).or_default().clone();
-        AddressLoss(Box::pin(token.cancelled_owned()))
+        AddressLossFuture(Box::pin(token.cancelled_owned()))
     }
 
     /// Yields when the machine has gained or lost an address. Sockets fail only while this is polled.
@@ -65,7 +65,7 @@ impl LocalAddresses {
     }
 }
 
-impl Future for AddressLoss {
+impl Future for AddressLossFuture {
     type Output = io::Error;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Error> {

@@ -44,20 +44,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 
 use crate::atomic_file::TEMPORARY_EXTENSION;
 use crate::hash::ChunkId;
-use crate::locator::merge::{MergeError, Merged, RunLen, merge, plan};
-use crate::locator::run::Run;
+use crate::locator::merge::{MergeError, MergeResult, RunEntryCounts, merge, plan_merge};
+use crate::locator::run::SortedRun;
 use crate::locator::run_writer::RunWriter;
-use crate::locator::state::{Batch, LocatorState};
+use crate::locator::state::{FlushBatch, LocatorState};
 use crate::pack_id::PackId;
 
 pub use crate::locator::error::LocatorError;
-pub(crate) use crate::locator::location::Location;
+pub(crate) use crate::locator::location::ChunkLocation;
 
 /// The chunk location table. All methods are thread-safe.
 ///
 /// The caller must ensure that only one process has the directory open.
 #[derive(Debug)]
-pub(crate) struct Locator {
+pub(crate) struct ChunkLocator {
     dir: PathBuf,
     /// [`maintain`](Self::maintain) writes a run once complete packs have this many entries in memory.
     /// Each takes about 110 bytes, twice that during the write.
@@ -70,15 +70,15 @@ pub(crate) struct Locator {
     flushing: AtomicUsize,
 }
 
-impl Locator {
+impl ChunkLocator {
     /// Opens the table in `dir`, creating it if it is absent.
     ///
     /// Reads the filters and fences of all runs, but no pages. Deletes runs that are unfinished,
     /// damaged or were replaced by a merge before a crash. All packs in the runs count as live
     /// until [`retain_packs`](Self::retain_packs) is called.
-    pub(crate) fn open(dir: &Path) -> Result<Locator, LocatorError> {
+    pub(crate) fn open(dir: &Path) -> Result<ChunkLocator, LocatorError> {
         let runs = open_runs(dir)?;
-        Ok(Locator {
+        Ok(ChunkLocator {
             dir: dir.to_owned(),
             memory_entries: 1 << 16,
             state: RwLock::new(LocatorState::new(runs)),
@@ -90,8 +90,8 @@ impl Locator {
     /// The fully indexed packs. The caller must insert the entries of all other live packs.
     ///
     /// After opening, these are the packs in runs; a crash loses the in-memory entries.
-    pub(crate) fn covered(&self) -> BTreeSet<PackId> {
-        self.read().whole_packs()
+    pub(crate) fn covered_packs(&self) -> BTreeSet<PackId> {
+        self.read().fully_indexed_packs()
     }
 
     /// Drops every known pack not in `live`, like [`drop_pack`](Self::drop_pack).
@@ -104,14 +104,14 @@ impl Locator {
     ///
     /// Does nothing if the pack is complete or dropped: complete packs are immutable and ids are
     /// never reused. Never blocks on I/O; [`maintain`](Self::maintain) bounds memory use.
-    pub(crate) fn insert(&self, id: ChunkId, at: Location) {
+    pub(crate) fn insert(&self, id: ChunkId, at: ChunkLocation) {
         self.write().insert(id, at);
     }
 
     /// Declares that all entries of a pack, perhaps none, were inserted.
     ///
     /// Until then they stay in memory and are not covered.
-    pub(crate) fn pack_complete(&self, pack: PackId) {
+    pub(crate) fn mark_pack_complete(&self, pack: PackId) {
         self.write().complete_pack(pack);
     }
 
@@ -120,7 +120,7 @@ impl Locator {
     /// **Errors**: [`LocatorError::Damaged`] or [`LocatorError::Read`] if it may be in a page that cannot be read.
     /// [`covered_packs`](Self::covered_packs) then omits the packs of that run; once they are inserted again, lookups
     /// succeed.
-    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>, LocatorError> {
+    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<ChunkLocation>, LocatorError> {
         loop {
             let snapshot = match self.read().find(id) {
                 Ok(at) => return Ok(Some(at)),
@@ -139,7 +139,7 @@ impl Locator {
     pub(crate) fn lookup_many(
         &self,
         ids: &[ChunkId],
-    ) -> Result<Vec<Option<Location>>, LocatorError> {
+    ) -> Result<Vec<Option<ChunkLocation>>, LocatorError> {
         ids.iter().map(|id| self.lookup(id)).collect()
     }
 
@@ -151,13 +151,13 @@ impl Locator {
     /// Hides a bad copy from lookups until the table is reopened.
     ///
     /// Other copies remain visible. The copy need not have been inserted yet.
-    pub(crate) fn forget(&self, id: &ChunkId, at: &Location) {
-        self.write().forget(*id, at);
+    pub(crate) fn hide_copy(&self, id: &ChunkId, at: &ChunkLocation) {
+        self.write().hide_copy(*id, at);
     }
 
     /// Clears the bad marks of a pack's copies.
-    pub(crate) fn trust(&self, pack: PackId) {
-        self.write().trust(pack);
+    pub(crate) fn restore_copies(&self, pack: PackId) {
+        self.write().restore_copies(pack);
     }
 
     /// Runs one maintenance step: writes a run, or deletes dead runs and merges others. Returns
@@ -168,23 +168,23 @@ impl Locator {
     /// skipped and reported by the lookups that need it.
     /// After an error, the table is as before.
     pub(crate) fn maintain(&self) -> Result<bool, LocatorError> {
-        let _maintenance = self.maintenance();
+        let _maintenance = self.lock_maintenance();
         if self.is_memory_full() {
-            self.write_memory()?;
+            self.flush_memory()?;
             return Ok(true);
         }
         self.delete_dead_runs();
         self.merge_runs()?;
-        Ok(self.is_memory_full() || self.planned().is_some())
+        Ok(self.is_memory_full() || self.planned_merge().is_some())
     }
 
     /// Persists the entries of all complete packs as a run. Aborts a running merge.
     /// After an error, the entries stay in memory.
     pub(crate) fn flush(&self) -> Result<(), LocatorError> {
         self.flushing.fetch_add(1, Ordering::Relaxed);
-        let _maintenance = self.maintenance();
+        let _maintenance = self.lock_maintenance();
         self.flushing.fetch_sub(1, Ordering::Relaxed);
-        self.write_memory()
+        self.flush_memory()
     }
 
     /// Number of entries in live packs, counting every copy of a chunk.
@@ -193,26 +193,26 @@ impl Locator {
     }
 }
 
-impl Locator {
+impl ChunkLocator {
     /// Searches newest run first. An unreadable run is an error only if no other run has the chunk.
     /// Sets `outdated` on meeting a retired copy or run.
     fn find_in_runs(
         &self,
-        runs: &[Arc<Run>],
+        runs: &[Arc<SortedRun>],
         id: &ChunkId,
         outdated: &mut bool,
-    ) -> Result<Option<Location>, LocatorError> {
+    ) -> Result<Option<ChunkLocation>, LocatorError> {
         let mut failure = None;
         for run in runs.iter().rev() {
             let found = run.find(id, |at| {
-                let serves = self.read().serves(id, at);
-                *outdated |= !serves;
-                serves
+                let is_servable = self.read().is_servable(id, at);
+                *outdated |= !is_servable;
+                is_servable
             });
             match found {
                 Ok(Some(at)) => return Ok(Some(at)),
                 Ok(None) => {}
-                Err(error) if self.set_aside(run) => failure = Some(error),
+                Err(error) if self.retire_damaged_run(run) => failure = Some(error),
                 Err(_) => *outdated = true,
             }
         }
@@ -221,7 +221,7 @@ impl Locator {
 
     /// Marks a run as damaged and unlinks it, so the next open finds its packs uncovered. Its
     /// readable pages stay in use. Returns `false` if all its packs are dead or indexed elsewhere.
-    fn set_aside(&self, run: &Run) -> bool {
+    fn retire_damaged_run(&self, run: &SortedRun) -> bool {
         let lost = self.write().set_damaged(run);
         delete(&run.path);
         lost
@@ -238,8 +238,8 @@ impl Locator {
 
 // Maintenance, under the maintenance lock.
 
-impl Locator {
-    fn maintenance(&self) -> MutexGuard<'_, ()> {
+impl ChunkLocator {
+    fn lock_maintenance(&self) -> MutexGuard<'_, ()> {
         let guard = self.maintenance.lock();
         guard.unwrap_or_else(PoisonError::into_inner)
     }
@@ -248,14 +248,14 @@ impl Locator {
         self.read().complete_len() >= self.memory_entries
     }
 
-    fn write_memory(&self) -> Result<(), LocatorError> {
-        let Some(batch) = self.write().freeze() else {
+    fn flush_memory(&self) -> Result<(), LocatorError> {
+        let Some(batch) = self.write().begin_flush() else {
             return Ok(());
         };
         let run = write_run(&self.dir, &batch)
-            .inspect_err(|_| self.write().thaw(&batch))
+            .inspect_err(|_| self.write().abort_flush(&batch))
             .map_err(|error| write_error(&self.dir, error))?;
-        self.write().thaw_into(&batch, run);
+        self.write().finish_flush(&batch, run);
         Ok(())
     }
 
@@ -270,18 +270,18 @@ impl Locator {
     }
 
     fn merge_runs(&self) -> Result<(), LocatorError> {
-        let Some(runs) = self.planned() else {
+        let Some(runs) = self.planned_merge() else {
             return Ok(());
         };
         let live = |pack| self.read().is_live(pack);
         let stop = || self.flushing.load(Ordering::Relaxed) > 0;
         let merged = match merge(&self.dir, &runs, live, stop) {
-            Ok(Merged::Stopped) => return Ok(()),
-            Ok(Merged::Nothing) => None,
-            Ok(Merged::Run(run)) => Some(run),
+            Ok(MergeResult::Stopped) => return Ok(()),
+            Ok(MergeResult::NoLivePacks) => None,
+            Ok(MergeResult::Run(run)) => Some(run),
             Err(MergeError::Source(run, error)) => {
                 tracing::warn!(%error, "locator run set aside");
-                self.set_aside(&run);
+                self.retire_damaged_run(&run);
                 return Ok(());
             }
             Err(MergeError::Target(error)) => return Err(write_error(&self.dir, error)),
@@ -296,17 +296,17 @@ impl Locator {
     }
 
     /// The runs to merge now. Damaged runs are skipped; their packs must be reinserted.
-    fn planned(&self) -> Option<Vec<Arc<Run>>> {
+    fn planned_merge(&self) -> Option<Vec<Arc<SortedRun>>> {
         let state = self.read();
-        let sound: Vec<Arc<Run>> = state.sound_runs().cloned().collect();
-        let lens: Vec<RunLen> = sound
+        let intact_runs: Vec<Arc<SortedRun>> = state.intact_runs().cloned().collect();
+        let lens: Vec<RunEntryCounts> = intact_runs
             .iter()
-            .map(|run| RunLen {
+            .map(|run| RunEntryCounts {
                 entries: run.tail.entries,
                 live: state.live_entries(run),
             })
             .collect();
-        plan(&lens).map(|range| sound[range].to_vec())
+        plan_merge(&lens).map(|range| intact_runs[range].to_vec())
     }
 }
 
@@ -315,7 +315,7 @@ fn write_error(dir: &Path, source: io::Error) -> LocatorError {
     LocatorError::Write { path, source }
 }
 
-fn write_run(dir: &Path, batch: &Batch) -> io::Result<Run> {
+fn write_run(dir: &Path, batch: &FlushBatch) -> io::Result<SortedRun> {
     let (packs, entries_max) = batch.packs();
     let mut writer = RunWriter::create(dir, batch.span, packs.iter().copied(), entries_max)?;
     for entry in batch.entries(&packs) {
@@ -325,12 +325,12 @@ fn write_run(dir: &Path, batch: &Batch) -> io::Result<Run> {
 }
 
 /// Opens all good runs, oldest first, and deletes the rest.
-fn open_runs(dir: &Path) -> Result<Vec<Arc<Run>>, LocatorError> {
-    let listed = fs::create_dir_all(dir).and_then(|()| list(dir));
+fn open_runs(dir: &Path) -> Result<Vec<Arc<SortedRun>>, LocatorError> {
+    let listed = fs::create_dir_all(dir).and_then(|()| list_runs(dir));
     let paths = listed.map_err(|error| write_error(dir, error))?;
-    let mut runs: Vec<Run> = Vec::new();
+    let mut runs: Vec<SortedRun> = Vec::new();
     for path in paths {
-        match Run::open(&path) {
+        match SortedRun::open(&path) {
             Ok(Some(run)) => runs.push(run),
             Ok(None) => delete(&path),
             Err(error) => {
@@ -341,7 +341,7 @@ fn open_runs(dir: &Path) -> Result<Vec<Arc<Run>>, LocatorError> {
     }
     // Longest span first, so that a merged run precedes those it replaced.
     runs.sort_by_key(|run| (run.tail.span.first, u64::MAX - run.tail.span.last));
-    let mut current: Vec<Arc<Run>> = Vec::new();
+    let mut current: Vec<Arc<SortedRun>> = Vec::new();
     for run in runs {
         match current.last() {
             Some(last) if last.tail.span.contains(run.tail.span) => delete(&run.path),
@@ -352,7 +352,7 @@ fn open_runs(dir: &Path) -> Result<Vec<Arc<Run>>, LocatorError> {
 }
 
 /// The runs in `dir`; unfinished ones are deleted, other files left alone.
-fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_runs(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();

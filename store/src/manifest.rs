@@ -32,7 +32,7 @@ use thiserror::Error;
 
 use crate::chunker::{CHUNK_LEN_MAX, ChunkerParams};
 use crate::fields::{array_at, u32_at, u64_at};
-use crate::frame::{Codec, frame_len_max};
+use crate::frame::{FrameCodec, frame_len_max};
 use crate::hash::{ChunkId, FileHash, NarHash};
 
 /// The most chunks a NAR can have: 256 GiB at the average chunk length.
@@ -58,7 +58,7 @@ pub struct ManifestEntry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     params: ChunkerParams,
-    codec: Codec,
+    codec: FrameCodec,
     nar_hash: NarHash,
     nar_size: u64,
     file_hash: FileHash,
@@ -100,12 +100,12 @@ impl Manifest {
             return Err(ManifestError::Chunks(count));
         }
         let mut entries = chunks.iter().chain(&listing);
-        if let Some(index) = entries.position(|entry| !possible(entry)) {
+        if let Some(index) = entries.position(|entry| !has_valid_lengths(entry)) {
             return Err(ManifestError::Entry(index));
         }
         Ok(Manifest {
             params: ChunkerParams::CURRENT,
-            codec: Codec::CURRENT,
+            codec: FrameCodec::CURRENT,
             nar_hash,
             nar_size: chunks.iter().map(|entry| u64::from(entry.raw_len)).sum(),
             file_hash,
@@ -181,7 +181,7 @@ impl Manifest {
             .filter(|(head, _)| head[6..8] == [0, 0] && head[96..] == [0; 32])
             .ok_or(ManifestError::Version)?;
         let params = ChunkerParams::from_byte(head[4]).ok_or(ManifestError::Version)?;
-        let codec = Codec::from_byte(head[5]).ok_or(ManifestError::Version)?;
+        let codec = FrameCodec::from_byte(head[5]).ok_or(ManifestError::Version)?;
         let chunks = u32_at(head, 88) as usize;
         let listing = u32_at(head, 92) as usize;
         if chunks.max(listing) > CHUNKS_MAX {
@@ -206,7 +206,7 @@ impl Manifest {
     }
 }
 
-fn possible(entry: &ManifestEntry) -> bool {
+fn has_valid_lengths(entry: &ManifestEntry) -> bool {
     let raw_len = entry.raw_len as usize;
     let frame_len = entry.frame_len as usize;
     (1..=CHUNK_LEN_MAX).contains(&raw_len) && (1..=frame_len_max(raw_len)).contains(&frame_len)

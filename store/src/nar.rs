@@ -21,7 +21,7 @@
 
 pub use crate::nar::encode::{NarWriteError, NarWriter};
 pub use crate::nar::grammar::{LISTING_LEN_MAX, NAME_LEN_MAX, TARGET_LEN_MAX};
-pub use crate::nar::listing::{Listing, Unlisted};
+pub use crate::nar::listing::{NarListing, NoListingReason};
 pub use crate::nar::parser::{NarError, NarLimits, NarParser};
 
 mod encode;

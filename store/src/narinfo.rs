@@ -14,10 +14,10 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub use crate::narinfo::content_address::ContentAddress;
-pub use crate::narinfo::other_lines::OtherLines;
+pub use crate::narinfo::other_lines::UnknownLines;
 
 use crate::hash::{FileHash, NarHash};
-use crate::signature::{Fingerprint, KeyError, Signature, TrustedKeys};
+use crate::signature::{KeyError, PathFingerprint, Signature, TrustedKeys};
 use crate::store_path::{StoreDir, StorePath};
 use crate::text_form::ParseError;
 
@@ -60,7 +60,7 @@ impl NarInfo {
             let fault = "not UTF-8";
             NarInfoError::Line { line, fault }
         })?;
-        let mut draft = Draft::default();
+        let mut draft = PartialNarInfo::default();
         for (index, line) in text.split_inclusive('\n').enumerate() {
             draft.line(index + 1, line, store_dir)?;
         }
@@ -124,8 +124,8 @@ pub struct PathInfo {
     /// Signatures; sorted if parsed or added with [`PathInfo::add_signature`].
     pub signatures: Vec<Signature>,
     /// Unrecognised narinfo lines, preserved verbatim.
-    #[serde(default, skip_serializing_if = "OtherLines::is_empty")]
-    pub other_lines: OtherLines,
+    #[serde(default, skip_serializing_if = "UnknownLines::is_empty")]
+    pub other_lines: UnknownLines,
 }
 
 impl PathInfo {
@@ -139,13 +139,13 @@ impl PathInfo {
             deriver: None,
             ca: None,
             signatures: Vec::new(),
-            other_lines: OtherLines::default(),
+            other_lines: UnknownLines::default(),
         }
     }
 
     /// The fingerprint that this path's signatures cover.
-    pub fn fingerprint(&self, store_dir: &StoreDir) -> Fingerprint {
-        Fingerprint::new(
+    pub fn fingerprint(&self, store_dir: &StoreDir) -> PathFingerprint {
+        PathFingerprint::new(
             store_dir,
             &self.path,
             &self.nar_hash,
@@ -255,11 +255,11 @@ impl Unverified<NarInfo> {
     /// The narinfo, if one of `keys` signed it.
     ///
     /// A content address alone is not enough, since verifying it requires the NAR.
-    pub fn verify(self, keys: &TrustedKeys, store_dir: &StoreDir) -> Result<NarInfo, Untrusted> {
+    pub fn verify(self, keys: &TrustedKeys, store_dir: &StoreDir) -> Result<NarInfo, TrustError> {
         let info = &self.0.info;
         match keys.verify(&info.fingerprint(store_dir), &info.signatures) {
             Some(_) => Ok(self.0),
-            None => Err(Untrusted {
+            None => Err(TrustError {
                 path: self.0.info.path,
             }),
         }
@@ -269,7 +269,7 @@ impl Unverified<NarInfo> {
 /// No trusted key signed this path.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path} has no signature by a trusted key")]
-pub struct Untrusted {
+pub struct TrustError {
     /// The path in question.
     pub path: StorePath,
 }
@@ -310,11 +310,11 @@ pub enum NarInfoError {
 }
 
 /// Why the value of a known field is wrong.
-type FieldFault = Box<dyn Error>;
+type FieldError = Box<dyn Error>;
 
 /// A partially parsed narinfo.
 #[derive(Default)]
-struct Draft {
+struct PartialNarInfo {
     path: Option<StorePath>,
     url: Option<String>,
     compression: Option<Compression>,
@@ -326,10 +326,10 @@ struct Draft {
     deriver: Option<Option<StorePath>>,
     ca: Option<Option<ContentAddress>>,
     signatures: BTreeSet<Signature>,
-    other_lines: OtherLines,
+    other_lines: UnknownLines,
 }
 
-impl Draft {
+impl PartialNarInfo {
     /// Parses one line, including its newline.
     fn line(&mut self, line: usize, text: &str, store_dir: &StoreDir) -> Result<(), NarInfoError> {
         let wrong = |fault| Err(NarInfoError::Line { line, fault });
@@ -349,7 +349,7 @@ impl Draft {
         })
     }
 
-    fn field(&mut self, name: &str, value: &str, store_dir: &StoreDir) -> Result<(), FieldFault> {
+    fn field(&mut self, name: &str, value: &str, store_dir: &StoreDir) -> Result<(), FieldError> {
         let is_url = || !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic());
         match name {
             "StorePath" => set(&mut self.path, StorePath::parse_full(store_dir, value)?),
@@ -408,7 +408,7 @@ impl Draft {
     }
 }
 
-fn set<T>(slot: &mut Option<T>, value: T) -> Result<(), FieldFault> {
+fn set<T>(slot: &mut Option<T>, value: T) -> Result<(), FieldError> {
     match slot.replace(value) {
         None => Ok(()),
         Some(_) => Err("given twice".into()),
@@ -416,7 +416,7 @@ fn set<T>(slot: &mut Option<T>, value: T) -> Result<(), FieldFault> {
 }
 
 /// A decimal number; `u64::from_str` alone would take a leading `+`.
-fn parse_size(value: &str) -> Result<u64, FieldFault> {
+fn parse_size(value: &str) -> Result<u64, FieldError> {
     if value.starts_with('+') {
         return Err("not a number".into());
     }

@@ -9,23 +9,23 @@ use std::io::{self, ErrorKind, Read};
 ///
 /// **Errors** of all methods: those of the source; [`ErrorKind::UnexpectedEof`] if it ends early.
 #[derive(Clone, Copy, Debug)]
-pub struct WireReader<R> {
+pub struct NixWireReader<R> {
     /// The underlying reader. It is never read beyond the values that were returned.
     pub source: R,
     text_len_max: u64,
 }
 
-impl<R: Read> WireReader<R> {
+impl<R: Read> NixWireReader<R> {
     /// A reader that refuses texts of more than `text_len_max` bytes.
-    pub fn new(source: R, text_len_max: u32) -> WireReader<R> {
-        WireReader {
+    pub fn new(source: R, text_len_max: u32) -> NixWireReader<R> {
+        NixWireReader {
             source,
             text_len_max: text_len_max.into(),
         }
     }
 
     /// Reads a number.
-    pub fn number(&mut self) -> io::Result<u64> {
+    pub fn read_number(&mut self) -> io::Result<u64> {
         let mut bytes = [0; 8];
         self.source.read_exact(&mut bytes)?;
         Ok(u64::from_le_bytes(bytes))
@@ -34,8 +34,8 @@ impl<R: Read> WireReader<R> {
     /// Reads a text. Bytes that are not UTF-8 are replaced.
     ///
     /// **Errors**: [`ErrorKind::InvalidData`] if it is too long; only its length has been read then.
-    pub fn text(&mut self) -> io::Result<String> {
-        let len = self.number()?;
+    pub fn read_text(&mut self) -> io::Result<String> {
+        let len = self.read_number()?;
         if len > self.text_len_max {
             let message = format!("Nix sends a text of {len} bytes");
             return Err(io::Error::new(ErrorKind::InvalidData, message));
@@ -53,8 +53,8 @@ impl<R: Read> WireReader<R> {
     }
 
     /// Reads a list of texts.
-    pub fn texts(&mut self) -> io::Result<Vec<String>> {
-        (0..self.number()?).map(|_| self.text()).collect()
+    pub fn read_texts(&mut self) -> io::Result<Vec<String>> {
+        (0..self.read_number()?).map(|_| self.read_text()).collect()
     }
 }
 
@@ -111,10 +111,13 @@ mod tests {
     #[test]
     fn a_claimed_length_costs_nothing() {
         let bytes = WireMessage::default().number(u64::MAX).bytes;
-        let reader = || WireReader::new(&bytes[..], u32::MAX);
-        assert_eq!(reader().text().unwrap_err().kind(), ErrorKind::InvalidData);
+        let reader = || NixWireReader::new(&bytes[..], u32::MAX);
         assert_eq!(
-            reader().texts().unwrap_err().kind(),
+            reader().read_text().unwrap_err().kind(),
+            ErrorKind::InvalidData
+        );
+        assert_eq!(
+            reader().read_texts().unwrap_err().kind(),
             ErrorKind::UnexpectedEof
         );
     }
@@ -123,13 +126,13 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_message_is_read_whole_or_not_at_all(texts in prop::collection::vec(".{0,20}", 0..5)) {
+        fn a_message_is_read_completely_or_not_at_all(texts in prop::collection::vec(".{0,20}", 0..5)) {
             let bytes = WireMessage::default().texts(&texts).bytes;
-            let mut reader = WireReader::new(&bytes[..], 100);
-            prop_assert_eq!(reader.texts().unwrap(), texts);
+            let mut reader = NixWireReader::new(&bytes[..], 100);
+            prop_assert_eq!(reader.read_texts().unwrap(), texts);
             prop_assert!(reader.source.is_empty());
             for len in 0..bytes.len() {
-                let error = WireReader::new(&bytes[..len], 100).texts().unwrap_err();
+                let error = NixWireReader::new(&bytes[..len], 100).read_texts().unwrap_err();
                 prop_assert_eq!(error.kind(), ErrorKind::UnexpectedEof);
             }
         }

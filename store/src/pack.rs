@@ -24,13 +24,13 @@ use rustix::buffer::spare_capacity;
 use rustix::io::{Errno, pread};
 use twox_hash::XxHash3_64;
 
-use crate::error::{Context, Result, StoreError};
+use crate::error::{IoContext, Result, StoreError};
 use crate::fields::{array_at, u32_at, u64_at};
 use crate::frame;
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::lock::Mutex;
 use crate::pack_id::PackId;
-use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind, Row};
+use crate::record::{HEADER_LEN, MetadataRow, PackSalt, RecordHeader, RecordKind};
 
 /// A record's location in a pack, as listed in the footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +55,8 @@ impl FooterEntry {
     }
 
     /// The location of this chunk record in `pack`.
-    pub(crate) fn location(&self, pack: PackId) -> Location {
-        Location {
+    pub(crate) fn location(&self, pack: PackId) -> ChunkLocation {
+        ChunkLocation {
             pack,
             offset: self.offset,
             raw_len: self.raw_len,
@@ -157,12 +157,12 @@ impl PackFile {
     }
 
     /// `None` unless the record is an intact row.
-    pub(crate) fn read_row(&self, at: &FooterEntry) -> Result<Option<Row>> {
-        if at.kind != RecordKind::Row {
+    pub(crate) fn read_row(&self, at: &FooterEntry) -> Result<Option<MetadataRow>> {
+        if at.kind != RecordKind::MetadataRow {
             return Ok(None);
         }
         let record = self.read_record(at)?;
-        Ok(record.and_then(|(_, body)| Row::decode(&body)))
+        Ok(record.and_then(|(_, body)| MetadataRow::decode(&body)))
     }
 
     /// Makes everything written so far durable.
@@ -187,7 +187,7 @@ impl PackFile {
     }
 
     /// The file length in bytes; `None` if the file was unlinked.
-    pub(crate) fn len_if_named(&self) -> Result<Option<u64>> {
+    pub(crate) fn len_if_linked(&self) -> Result<Option<u64>> {
         let metadata = self.file.metadata().context("stat pack", &self.path)?;
         Ok((metadata.nlink() > 0).then_some(metadata.len()))
     }
@@ -203,16 +203,16 @@ pub(crate) fn intact(bytes: &[u8], at: &FooterEntry, salt: &PackSalt) -> Option<
     let (header, body) = bytes.split_first_chunk::<HEADER_LEN>()?;
     let header = RecordHeader::decode(header, salt)?;
     let named = header.kind == at.kind && header.key == at.key && header.body_len == at.body_len;
-    (named && body.len() == header.body_len as usize && frame::check(body) == header.body_check)
+    (named && body.len() == header.body_len as usize && frame::checksum(body) == header.body_check)
         .then_some(header)
 }
 
-pub(crate) fn head(id: PackId, salt: PackSalt) -> Vec<u8> {
+pub(crate) fn encode_head(id: PackId, salt: PackSalt) -> Vec<u8> {
     [&HEAD_MAGIC[..], id.as_bytes(), salt.as_bytes()].concat()
 }
 
 /// Encodes the footer record and tail of a pack whose records end at `at`.
-pub(crate) fn footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u8> {
+pub(crate) fn encode_footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u8> {
     let mut body = Vec::with_capacity(entries.len() * FOOTER_ENTRY_LEN);
     for entry in entries {
         entry.encode(&mut body);
@@ -263,7 +263,7 @@ fn write_again(pack: &PackFile, part: Range<u64>) -> Result<()> {
     };
     let mut at = part.start;
     if at < HEAD_LEN {
-        write(&head(pack.id, pack.salt), 0)?;
+        write(&encode_head(pack.id, pack.salt), 0)?;
         at = HEAD_LEN;
     }
     while at < part.end {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::atomic_file::sync_parent;
-use crate::error::{Context, Result, StoreError};
+use crate::error::{IoContext, Result, StoreError};
 use crate::hash::ChunkId;
 use crate::index::SeqRange;
 use crate::lock::Mutex;
@@ -20,25 +20,25 @@ use crate::record::PackSalt;
 ///
 /// Each import checks out its own writer, so a NAR's chunks stay contiguous under concurrent
 /// imports. A returned writer is reused until its pack is full.
-pub(crate) struct PackSet {
+pub(crate) struct PackDirectory {
     root: PathBuf,
     len_target: u64,
-    state: Mutex<PackTable>,
+    state: Mutex<PackDirectoryState>,
 }
 
 #[derive(Default)]
-struct PackTable {
+struct PackDirectoryState {
     /// Every pack on disk and its last known length.
     packs: BTreeMap<PackId, u64>,
     idle: Vec<PackWriter>,
     /// Packs whose writers are checked out or idle.
-    open: BTreeMap<PackId, Open>,
+    open: BTreeMap<PackId, OpenPack>,
     /// Open sealed packs, the most recently used last.
     handles: VecDeque<Arc<PackFile>>,
 }
 
 /// A pack that is being written.
-struct Open {
+struct OpenPack {
     file: Arc<PackFile>,
     /// The sequence numbers of its rows so far.
     seqs: SeqRange,
@@ -46,16 +46,16 @@ struct Open {
     chunks: Vec<(ChunkId, u64)>,
 }
 
-impl PackSet {
+impl PackDirectory {
     /// Opens the folder, creating it if it is absent. Looks at names and lengths only.
-    pub(crate) fn open(root: &Path, len_target: u64) -> Result<PackSet> {
+    pub(crate) fn open(root: &Path, len_target: u64) -> Result<PackDirectory> {
         fs::create_dir_all(root).context("create folder", root)?;
         let packs = list_packs(root).context("list packs", root)?;
-        let state = Mutex::new(PackTable {
+        let state = Mutex::new(PackDirectoryState {
             packs,
-            ..PackTable::default()
+            ..PackDirectoryState::default()
         });
-        Ok(PackSet {
+        Ok(PackDirectory {
             root: root.to_owned(),
             len_target,
             state,
@@ -90,9 +90,9 @@ impl PackSet {
     }
 
     /// Checks out a writer: an idle one, or a new pack.
-    pub(crate) fn writer(&self) -> Result<PackWriter> {
-        while let Some(writer) = self.idle_writer() {
-            if writer.file().len_if_named()?.is_some() {
+    pub(crate) fn check_out_writer(&self) -> Result<PackWriter> {
+        while let Some(writer) = self.pop_idle_writer() {
+            if writer.file().len_if_linked()?.is_some() {
                 return Ok(writer);
             }
             // The file was unlinked, so further writes would be lost on restart.
@@ -105,7 +105,7 @@ impl PackSet {
         let id = PackId::from_bytes(random());
         let salt = PackSalt::from_bytes(random());
         let writer = PackWriter::create(&self.root, id, salt)?;
-        let open = Open {
+        let open = OpenPack {
             file: Arc::clone(writer.file()),
             seqs: SeqRange::EMPTY,
             chunks: Vec::new(),
@@ -116,12 +116,12 @@ impl PackSet {
         Ok(writer)
     }
 
-    fn idle_writer(&self) -> Option<PackWriter> {
+    fn pop_idle_writer(&self) -> Option<PackWriter> {
         self.state.lock().idle.pop()
     }
 
     /// Records a pack's current length, for the store's size.
-    pub(crate) fn grown(&self, id: PackId, len: u64) {
+    pub(crate) fn set_len(&self, id: PackId, len: u64) {
         self.state.lock().packs.insert(id, len);
     }
 
@@ -132,7 +132,7 @@ impl PackSet {
 
     /// Takes a writer back for the next import.
     pub(crate) fn check_in(&self, writer: PackWriter) {
-        self.grown(writer.file().id, writer.len());
+        self.set_len(writer.file().id, writer.len());
         self.state.lock().idle.push(writer);
     }
 
@@ -150,8 +150,8 @@ impl PackSet {
     }
 
     /// Records that a writer's pack is sealed and durable.
-    pub(crate) fn sealed_now(&self, writer: PackWriter) {
-        self.grown(writer.file().id, writer.len());
+    pub(crate) fn mark_sealed(&self, writer: PackWriter) {
+        self.set_len(writer.file().id, writer.len());
         self.state.lock().open.remove(&writer.file().id);
     }
 
@@ -162,7 +162,7 @@ impl PackSet {
     }
 
     /// Records a chunk that was appended to an open pack.
-    pub(crate) fn note_chunk(&self, id: PackId, chunk: ChunkId, record_len: u64) {
+    pub(crate) fn record_chunk(&self, id: PackId, chunk: ChunkId, record_len: u64) {
         if let Some(open) = self.state.lock().open.get_mut(&id) {
             open.chunks.push((chunk, record_len));
         }
@@ -176,7 +176,7 @@ impl PackSet {
     }
 
     /// Records the sequence number of a row about to be written to an open pack.
-    pub(crate) fn note_seq(&self, id: PackId, seq: u64) {
+    pub(crate) fn record_seq(&self, id: PackId, seq: u64) {
         if let Some(open) = self.state.lock().open.get_mut(&id) {
             open.seqs = open.seqs.with(seq);
         }
@@ -196,7 +196,7 @@ impl PackSet {
 
     /// The pack for reading; `None` if it is gone.
     pub(crate) fn file(&self, id: PackId) -> Result<Option<Arc<PackFile>>> {
-        if let Some(file) = self.cached(id) {
+        if let Some(file) = self.cached_handle(id) {
             return Ok(Some(file));
         }
         let file = match PackFile::open(&self.root, id) {
@@ -219,7 +219,7 @@ impl PackSet {
         let Some(file) = self.file(id)? else {
             return Ok(None);
         };
-        let len = file.len_if_named()?;
+        let len = file.len_if_linked()?;
         if len.is_none() {
             self.state.lock().handles.retain(|file| file.id != id);
         }
@@ -245,7 +245,7 @@ impl PackSet {
         sync_parent(&path).context("sync the folder of", &path)
     }
 
-    fn cached(&self, id: PackId) -> Option<Arc<PackFile>> {
+    fn cached_handle(&self, id: PackId) -> Option<Arc<PackFile>> {
         let mut state = self.state.lock();
         if let Some(open) = state.open.get(&id) {
             return Some(Arc::clone(&open.file));
@@ -266,7 +266,7 @@ fn list_packs(root: &Path) -> io::Result<BTreeMap<PackId, u64>> {
         }
         for file in fs::read_dir(&folder)? {
             let file = file?;
-            if let Some(id) = id_of(&file.path()) {
+            if let Some(id) = parse_pack_path(&file.path()) {
                 packs.insert(id, file.metadata()?.len());
             }
         }
@@ -275,7 +275,7 @@ fn list_packs(root: &Path) -> io::Result<BTreeMap<PackId, u64>> {
 }
 
 /// Parses a pack's file name. `None` for other files, which must be left alone.
-fn id_of(path: &Path) -> Option<PackId> {
+fn parse_pack_path(path: &Path) -> Option<PackId> {
     let name = path.file_name()?.to_str()?;
     name.strip_suffix(".pack")?.parse().ok()
 }

@@ -9,27 +9,27 @@ use crate::lock::Mutex;
 
 /// Per-thread state reused across tasks.
 #[derive(Default)]
-pub(crate) struct Scratch {
+pub(crate) struct WorkerCodecs {
     pub(crate) encoder: FrameEncoder,
     pub(crate) decoder: FrameDecoder,
 }
 
-type Task = Box<dyn FnOnce(&mut Scratch) + Send>;
+type PoolTask = Box<dyn FnOnce(&mut WorkerCodecs) + Send>;
 
 /// Threads that run tasks in no particular order.
 ///
 /// The queue holds one task per thread and [`submit`](Self::submit) blocks when it is full, so memory in
 /// flight is bounded by the callers' windows plus two tasks per thread.
-pub(crate) struct Pool {
-    tasks: Option<SyncSender<Task>>,
+pub(crate) struct ThreadPool {
+    tasks: Option<SyncSender<PoolTask>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Pool {
+impl ThreadPool {
     /// Starts `threads` threads, at least one.
-    pub(crate) fn new(threads: usize) -> Pool {
+    pub(crate) fn new(threads: usize) -> ThreadPool {
         let threads = threads.max(1);
-        let (tasks, queue) = sync_channel::<Task>(threads);
+        let (tasks, queue) = sync_channel::<PoolTask>(threads);
         let queue = Arc::new(Mutex::new(queue));
         let threads = (0..threads)
             .map(|_| {
@@ -37,7 +37,7 @@ impl Pool {
                 thread::spawn(move || run(&queue))
             })
             .collect();
-        Pool {
+        ThreadPool {
             tasks: Some(tasks),
             threads,
         }
@@ -48,12 +48,12 @@ impl Pool {
     /// A task that panics closes its receiver without a result.
     pub(crate) fn submit<T: Send + 'static>(
         &self,
-        task: impl FnOnce(&mut Scratch) -> T + Send + 'static,
+        task: impl FnOnce(&mut WorkerCodecs) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (done, result) = sync_channel(1);
-        let task: Task = Box::new(move |scratch| {
+        let task: PoolTask = Box::new(move |codecs| {
             // The caller may have dropped the receiver.
-            let _ = done.send(task(scratch));
+            let _ = done.send(task(codecs));
         });
         let sent = self.tasks.as_ref().and_then(|tasks| tasks.send(task).ok());
         sent.expect("queue and threads live until the pool is dropped");
@@ -61,7 +61,7 @@ impl Pool {
     }
 }
 
-impl Drop for Pool {
+impl Drop for ThreadPool {
     fn drop(&mut self) {
         self.tasks = None;
         for thread in self.threads.drain(..) {
@@ -74,15 +74,15 @@ impl Drop for Pool {
     }
 }
 
-fn run(queue: &Mutex<Receiver<Task>>) {
-    let mut scratch = Scratch::default();
+fn run(queue: &Mutex<Receiver<PoolTask>>) {
+    let mut codecs = WorkerCodecs::default();
     loop {
         let task = queue.lock().recv();
         let Ok(task) = task else { return };
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| task(&mut scratch)));
+        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| task(&mut codecs)));
         if outcome.is_err() {
             tracing::error!("a chunk job panicked; its upload fails");
-            scratch = Scratch::default();
+            codecs = WorkerCodecs::default();
         }
     }
 }
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn results_arrive_and_a_panic_harms_only_its_own_task() {
-        let pool = Pool::new(2);
+        let pool = ThreadPool::new(2);
         let bad = pool.submit(|_| -> u32 { panic!("on purpose") });
         let good: Vec<_> = (0..20u32).map(|n| pool.submit(move |_| n * 2)).collect();
         assert!(bad.recv().is_err());

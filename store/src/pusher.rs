@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// One member's first push of a path version (a store path with one particular NAR).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pusher {
+pub struct PathPusher {
     /// The member's id.
     pub node: [u8; 32],
     /// The name that the member gave itself at the time. Empty if that is not known.
@@ -25,17 +25,17 @@ pub struct Pusher {
 ///
 /// The first is the one to display. The second shows that the path does not depend on trust in the first alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<Pusher>")]
-pub struct Pushers(Vec<Pusher>);
+#[serde(from = "Vec<PathPusher>")]
+pub struct FirstPushers(Vec<PathPusher>);
 
-impl Pushers {
+impl FirstPushers {
     /// The earliest comes first.
-    pub fn iter(&self) -> impl Iterator<Item = &Pusher> {
+    pub fn iter(&self) -> impl Iterator<Item = &PathPusher> {
         self.0.iter()
     }
 
     /// The member that pushed first.
-    pub fn first(&self) -> Option<&Pusher> {
+    pub fn first(&self) -> Option<&PathPusher> {
         self.0.first()
     }
 
@@ -55,7 +55,7 @@ impl Pushers {
     }
 
     /// Adds a push that happens now. It comes after the known ones, whatever the clocks say.
-    pub fn add_latest(&mut self, mut pusher: Pusher) {
+    pub fn add_latest(&mut self, mut pusher: PathPusher) {
         if self.contains(&pusher.node) {
             return;
         }
@@ -66,13 +66,13 @@ impl Pushers {
     }
 
     /// Marks these pushers as claimed by a record that `author` has signed: it becomes a witness for all others.
-    pub fn stated_by(mut self, author: &[u8; 32]) -> Pushers {
+    pub fn stated_by(mut self, author: &[u8; 32]) -> FirstPushers {
         for pusher in &mut self.0 {
             if pusher.node == *author {
                 pusher.witnesses.clear();
             } else if !pusher.witnesses.contains(author) {
                 pusher.witnesses.push(*author);
-                pusher.shorten();
+                pusher.sanitize();
             }
         }
         self
@@ -80,31 +80,31 @@ impl Pushers {
 }
 
 /// Keeps the earliest push of each member, and of equal ones that with the fewest witnesses.
-impl Extend<Pusher> for Pushers {
-    fn extend<I: IntoIterator<Item = Pusher>>(&mut self, more: I) {
+impl Extend<PathPusher> for FirstPushers {
+    fn extend<I: IntoIterator<Item = PathPusher>>(&mut self, more: I) {
         let mut all = std::mem::take(&mut self.0);
         all.extend(more);
         all.sort_by_key(|pusher| (pusher.at, pusher.node, pusher.witnesses.len()));
         for mut pusher in all {
             if self.0.len() < PUSHERS_MAX && !self.contains(&pusher.node) {
-                pusher.shorten();
+                pusher.sanitize();
                 self.0.push(pusher);
             }
         }
     }
 }
 
-impl From<Vec<Pusher>> for Pushers {
-    fn from(all: Vec<Pusher>) -> Pushers {
-        let mut pushers = Pushers::default();
+impl From<Vec<PathPusher>> for FirstPushers {
+    fn from(all: Vec<PathPusher>) -> FirstPushers {
+        let mut pushers = FirstPushers::default();
         pushers.extend(all);
         pushers
     }
 }
 
-impl Pusher {
+impl PathPusher {
     /// Limits and cleans the fields, because another member chooses them and people read them on a terminal.
-    fn shorten(&mut self) {
+    fn sanitize(&mut self) {
         for text in [&mut self.name, &mut self.subject] {
             text.retain(|c| c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric());
             *text = text.chars().take(TEXT_LEN_MAX).collect();
@@ -122,11 +122,11 @@ const TEXT_LEN_MAX: usize = 128;
 mod tests {
     use super::*;
 
-    fn pusher(node: u8, at: u64) -> Pusher {
-        Pusher {
+    fn pusher(node: u8, at: u64) -> PathPusher {
+        PathPusher {
             node: [node; 32],
             at,
-            ..Pusher::default()
+            ..PathPusher::default()
         }
     }
 
@@ -135,7 +135,7 @@ mod tests {
         let mut pushes = vec![pusher(1, 30), pusher(2, 20), pusher(2, 10), pusher(3, 40)];
         for _ in 0..pushes.len() {
             pushes.rotate_left(1);
-            let mut pushers = Pushers::default();
+            let mut pushers = FirstPushers::default();
             for push in &pushes {
                 pushers.extend([push.clone()]);
             }
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_member_with_a_slow_clock_does_not_become_the_first() {
-        let mut pushers = Pushers::from(vec![pusher(2, 100)]);
+        let mut pushers = FirstPushers::from(vec![pusher(2, 100)]);
         pushers.add_latest(pusher(1, 50));
         pushers.add_latest(pusher(2, 10));
         assert_eq!(pushers.0, [pusher(2, 100), pusher(1, 101)]);
@@ -153,12 +153,12 @@ mod tests {
 
     #[test]
     fn an_author_cannot_hide_behind_made_up_witnesses() {
-        let made_up = Pusher {
+        let made_up = PathPusher {
             witnesses: (10..200).map(|node| [node; 32]).collect(),
             name: "\u{1b}[2Jdesk\u{202e}".repeat(100),
             ..pusher(1, 5)
         };
-        let stated = Pushers::from(vec![made_up]).stated_by(&[9; 32]);
+        let stated = FirstPushers::from(vec![made_up]).stated_by(&[9; 32]);
         let first = stated.first().unwrap();
         assert_eq!(first.witnesses.len(), WITNESSES_MAX);
         assert!(first.witnesses.contains(&[9; 32]));

@@ -14,17 +14,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::{Result, StoreError};
-use crate::frame::{FrameDecoder, check};
+use crate::frame::{FrameDecoder, checksum};
 use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
 use crate::lease::Lease;
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::pack::FooterEntry;
 use crate::record::{HEADER_LEN, ImportedManifest, PackSalt, RecordHeader, RecordKind};
 use crate::store::Store;
-use crate::store::inner::{COPIES_MAX, Inner};
-use crate::store::located::{Located, record_end};
+use crate::store::inner::{COPIES_MAX, StoreInner};
+use crate::store::located_nar::{LocatedNar, record_end};
 
 /// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;
@@ -34,15 +34,15 @@ pub const BLOCK_LEN: usize = 1 << 20;
 /// Holds a lease, so its data is not collected while it is read.
 #[derive(Clone)]
 pub struct NarReader {
-    store: Arc<Inner>,
+    store: Arc<StoreInner>,
     row: NarRow,
-    nar: Arc<Located>,
+    nar: Arc<LocatedNar>,
     _lease: Lease,
 }
 
 /// The output format of a [`NarBlockReader`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum OutputFormat {
     /// Concatenated frames: the `.nar.zst`.
     Frames,
     /// The plain NAR.
@@ -63,7 +63,7 @@ impl Store {
                 // reader looks them up again once the pack is gone.
                 lease.pin(*pack);
             }
-            if !self.inner.forget_lost(&nar)? {
+            if !self.inner.hide_lost_copies(&nar)? {
                 return Ok(Some(NarReader {
                     store: Arc::clone(&self.inner),
                     row,
@@ -109,20 +109,20 @@ impl NarReader {
     }
 
     /// The bytes `range` of the `.nar.zst`; clipped to its size.
-    pub fn frames(&self, range: Range<u64>) -> BlockReader {
-        BlockReader::new(self.clone(), Form::Frames, range)
+    pub fn frames(&self, range: Range<u64>) -> NarBlockReader {
+        NarBlockReader::new(self.clone(), OutputFormat::Frames, range)
     }
 
     /// The bytes `range` of the plain NAR; clipped to its size.
-    pub fn plain(&self, range: Range<u64>) -> BlockReader {
-        BlockReader::new(self.clone(), Form::Plain, range)
+    pub fn plain(&self, range: Range<u64>) -> NarBlockReader {
+        NarBlockReader::new(self.clone(), OutputFormat::Plain, range)
     }
 }
 
 /// Yields a range of a NAR block by block.
-pub struct BlockReader {
+pub struct NarBlockReader {
     nar: NarReader,
-    form: Form,
+    format: OutputFormat,
     /// The next chunk.
     chunk: usize,
     /// That chunk's offset in the output stream.
@@ -131,16 +131,16 @@ pub struct BlockReader {
     decoder: Option<FrameDecoder>,
 }
 
-impl BlockReader {
-    fn new(nar: NarReader, form: Form, range: Range<u64>) -> BlockReader {
-        let size = match form {
-            Form::Frames => nar.row.file_size,
-            Form::Plain => nar.row.nar_size,
+impl NarBlockReader {
+    fn new(nar: NarReader, format: OutputFormat, range: Range<u64>) -> NarBlockReader {
+        let size = match format {
+            OutputFormat::Frames => nar.row.file_size,
+            OutputFormat::Plain => nar.row.nar_size,
         };
         let range = range.start.min(size)..range.end.min(size);
-        let mut reader = BlockReader {
+        let mut reader = NarBlockReader {
             nar,
-            form,
+            format,
             chunk: 0,
             position: 0,
             range,
@@ -166,9 +166,9 @@ impl BlockReader {
         let start = self.position;
         let (run, len) = self.next_run(len_max);
         let records = self.read_run(&run)?;
-        let mut block = match self.form {
-            Form::Frames => strip_headers(records, &self.entries()[run.clone()]),
-            Form::Plain => self.decode(&records, &run, len)?,
+        let mut block = match self.format {
+            OutputFormat::Frames => strip_headers(records, &self.entries()[run.clone()]),
+            OutputFormat::Plain => self.decode(&records, &run, len)?,
         };
         self.chunk = run.end;
         self.position = start + len;
@@ -198,7 +198,7 @@ impl BlockReader {
             records = rest;
             let decoded = decoder.decode_into(frame, entry.raw_len as usize, &mut plain);
             if decoded.is_err() {
-                return Err(self.lost(entry.id)?);
+                return Err(self.on_chunk_lost(entry.id)?);
             }
         }
         Ok(plain)
@@ -207,16 +207,16 @@ impl BlockReader {
     /// The next run of adjacent chunks, up to one block, and its bytes of output.
     fn next_run(&self, len_max: usize) -> (Range<usize>, u64) {
         let entries = self.entries();
-        let at = &self.nar.nar.at;
+        let at = &self.nar.nar.locations;
         let mut end = self.chunk + 1;
         let mut len = self.len_of(&entries[self.chunk]);
         while let Some(entry) = entries.get(end) {
             let here = &at[end - 1];
             let next = &at[end];
-            let beside = here.pack == next.pack && record_end(here) == u64::from(next.offset);
-            let wanted = self.position + len < self.range.end;
+            let is_adjacent = here.pack == next.pack && record_end(here) == u64::from(next.offset);
+            let is_in_range = self.position + len < self.range.end;
             let longer = len + self.len_of(entry);
-            if !(beside && wanted && longer <= len_max as u64) {
+            if !(is_adjacent && is_in_range && longer <= len_max as u64) {
                 break;
             }
             end += 1;
@@ -228,14 +228,14 @@ impl BlockReader {
     /// The records of a run, each checked against the manifest.
     fn read_run(&self, run: &Range<usize>) -> Result<Vec<u8>> {
         let entries = &self.entries()[run.clone()];
-        let at = &self.nar.nar.at[run.clone()];
+        let at = &self.nar.nar.locations[run.clone()];
         let len: usize = entries
             .iter()
             .map(|entry| HEADER_LEN + entry.frame_len as usize)
             .sum();
         if let Some(pack) = self.nar.store.packs.file(at[0].pack)?
             && let Some(bytes) = pack.read_at(len, at[0].offset)?
-            && run_intact(&bytes, entries, &pack.salt)
+            && is_run_intact(&bytes, entries, &pack.salt)
         {
             return Ok(bytes);
         }
@@ -249,7 +249,7 @@ impl BlockReader {
     }
 
     /// Reads a frame from `at` or from another intact copy.
-    fn read_any_copy(&self, entry: &ManifestEntry, mut at: Location) -> Result<Vec<u8>> {
+    fn read_any_copy(&self, entry: &ManifestEntry, mut at: ChunkLocation) -> Result<Vec<u8>> {
         for _ in 0..COPIES_MAX {
             if let Some((frame, check)) = self.nar.store.read_frame(&entry.id, &at)?
                 && check == entry.frame_check
@@ -261,11 +261,11 @@ impl BlockReader {
                 None => break,
             }
         }
-        Err(self.lost(entry.id)?)
+        Err(self.on_chunk_lost(entry.id)?)
     }
 
     /// Hides the NAR after losing a chunk, unless the NAR was reimported meanwhile.
-    fn lost(&self, id: ChunkId) -> Result<StoreError> {
+    fn on_chunk_lost(&self, id: ChunkId) -> Result<StoreError> {
         let hash = self.nar.nar.manifest.nar_hash();
         let row = self.nar.store.index()?.nar(hash)?;
         if row.is_some_and(|row| row.seq == self.nar.row.seq) {
@@ -280,9 +280,9 @@ impl BlockReader {
     }
 
     fn len_of(&self, entry: &ManifestEntry) -> u64 {
-        match self.form {
-            Form::Frames => u64::from(entry.frame_len),
-            Form::Plain => u64::from(entry.raw_len),
+        match self.format {
+            OutputFormat::Frames => u64::from(entry.frame_len),
+            OutputFormat::Plain => u64::from(entry.raw_len),
         }
     }
 }
@@ -302,7 +302,7 @@ fn strip_headers(mut records: Vec<u8>, entries: &[ManifestEntry]) -> Vec<u8> {
 }
 
 /// Whether `bytes` are exactly the records of these chunks.
-fn run_intact(bytes: &[u8], entries: &[ManifestEntry], salt: &PackSalt) -> bool {
+fn is_run_intact(bytes: &[u8], entries: &[ManifestEntry], salt: &PackSalt) -> bool {
     let mut rest = bytes;
     for entry in entries {
         let Some((head, tail)) = rest.split_first_chunk::<HEADER_LEN>() else {
@@ -314,7 +314,7 @@ fn run_intact(bytes: &[u8], entries: &[ManifestEntry], salt: &PackSalt) -> bool 
         let named = RecordHeader::decode(head, salt).is_some_and(|header| {
             header.key == *entry.id.as_bytes() && header.body_check == entry.frame_check
         });
-        if !named || check(frame) != entry.frame_check {
+        if !named || checksum(frame) != entry.frame_check {
             return false;
         }
         rest = tail;
@@ -322,18 +322,18 @@ fn run_intact(bytes: &[u8], entries: &[ManifestEntry], salt: &PackSalt) -> bool 
     rest.is_empty()
 }
 
-impl Inner {
+impl StoreInner {
     /// A NAR that is not marked as damaged, with all its chunks located.
     ///
     /// Marks an incomplete NAR as damaged. Retries if a collection moves the manifest during the
     /// lookup; a NAR dropped meanwhile is simply missing.
-    fn find_nar(&self, hash: &NarHash) -> Result<Option<(NarRow, Arc<Located>)>> {
+    fn find_nar(&self, hash: &NarHash) -> Result<Option<(NarRow, Arc<LocatedNar>)>> {
         if self.is_damaged(hash) {
             return Ok(None);
         }
         let mut row = self.index()?.nar(hash)?;
         while let Some(here) = row {
-            if let Some(nar) = self.located(hash, &here)? {
+            if let Some(nar) = self.locate_nar(hash, &here)? {
                 return Ok(Some((here, nar)));
             }
             row = self.index()?.nar(hash)?;
@@ -347,7 +347,7 @@ impl Inner {
 
     /// Forgets the NAR's chunk copies that were lost to deleted or truncated packs, so lookups find
     /// other copies. Returns whether any were lost.
-    fn forget_lost(&self, nar: &Located) -> Result<bool> {
+    fn hide_lost_copies(&self, nar: &LocatedNar) -> Result<bool> {
         let mut lost = false;
         for (pack, end) in &nar.packs {
             let len = self.packs.len_on_disk(*pack)?.unwrap_or(0);
@@ -355,10 +355,10 @@ impl Inner {
                 continue;
             }
             lost = true;
-            let entries = nar.manifest.chunks().iter().zip(&nar.at);
+            let entries = nar.manifest.chunks().iter().zip(&nar.locations);
             entries
                 .filter(|(_, at)| at.pack == *pack && record_end(at) > len)
-                .for_each(|(entry, at)| self.locator.forget(&entry.id, at));
+                .for_each(|(entry, at)| self.locator.hide_copy(&entry.id, at));
         }
         if lost {
             self.nars.forget(nar.manifest.nar_hash());
@@ -387,12 +387,12 @@ impl Inner {
             return Ok(None);
         };
         let record = pack.read_record(&at)?;
-        let manifest = record.and_then(|(_, body)| Some(ImportedManifest::decode_whole(&body)?.1));
+        let manifest = record.and_then(|(_, body)| Some(ImportedManifest::decode_full(&body)?.1));
         Ok(manifest.filter(|manifest| manifest.nar_hash() == hash))
     }
 
     /// Locates all chunks of a NAR. `None` if any is missing.
-    fn located(&self, hash: &NarHash, row: &NarRow) -> Result<Option<Arc<Located>>> {
+    fn locate_nar(&self, hash: &NarHash, row: &NarRow) -> Result<Option<Arc<LocatedNar>>> {
         if let Some(nar) = self.nars.find(hash, row.seq) {
             return Ok(Some(nar));
         }
@@ -401,10 +401,10 @@ impl Inner {
         };
         let ids: Vec<ChunkId> = manifest.chunks().iter().map(|entry| entry.id).collect();
         let found = self.lookup_many(&ids)?;
-        let Some(at) = found.into_iter().collect::<Option<Vec<Location>>>() else {
+        let Some(at) = found.into_iter().collect::<Option<Vec<ChunkLocation>>>() else {
             return Ok(None);
         };
-        let nar = Arc::new(Located::new(manifest, at));
+        let nar = Arc::new(LocatedNar::new(manifest, at));
         self.nars.keep(row.seq, Arc::clone(&nar));
         Ok(Some(nar))
     }

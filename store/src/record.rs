@@ -29,7 +29,7 @@ use crate::fields::{array_at, u32_at, u64_at};
 use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::manifest::Manifest;
 use crate::narinfo::PathInfo;
-use crate::pusher::Pushers;
+use crate::pusher::FirstPushers;
 use crate::store_path::{StorePath, StorePathHash};
 use crate::text_form::byte_accessors;
 
@@ -48,7 +48,7 @@ pub enum RecordKind {
     /// An [`ImportedManifest`]; the key is the NarHash.
     Manifest = 2,
     /// A [`MetadataRow`]; the key is zero.
-    Row = 3,
+    MetadataRow = 3,
     /// The list of a sealed pack's records; the key is zero.
     Footer = 4,
 }
@@ -56,7 +56,7 @@ pub enum RecordKind {
 impl RecordKind {
     /// Decodes a stored kind byte. `None` if unknown.
     pub fn from_byte(byte: u8) -> Option<RecordKind> {
-        let kinds = [Self::Chunk, Self::Manifest, Self::Row, Self::Footer];
+        let kinds = [Self::Chunk, Self::Manifest, Self::MetadataRow, Self::Footer];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
@@ -103,7 +103,7 @@ impl RecordHeader {
     /// The header of a body.
     pub fn new(kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) -> RecordHeader {
         let body_len = body.len() as u32;
-        let body_check = crate::frame::check(body);
+        let body_check = crate::frame::checksum(body);
         RecordHeader {
             kind,
             key,
@@ -179,7 +179,7 @@ impl<'a> ImportedManifest<'a> {
     }
 
     /// Reads a body and its manifest; `None` if either is invalid.
-    pub fn decode_whole(body: &'a [u8]) -> Option<(ImportedManifest<'a>, Manifest)> {
+    pub fn decode_full(body: &'a [u8]) -> Option<(ImportedManifest<'a>, Manifest)> {
         let imported = ImportedManifest::decode(body)?;
         let manifest = Manifest::decode(imported.manifest).ok()?;
         Some((imported, manifest))
@@ -188,16 +188,16 @@ impl<'a> ImportedManifest<'a> {
 
 /// A change to the store's metadata. The index is rebuilt from rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
+pub struct MetadataRow {
     /// The store-wide sequence number. For rows with the same key, the higher number wins.
     pub seq: u64,
     /// The change.
-    pub change: Change,
+    pub change: MetaChange,
 }
 
 /// The change in a [`MetadataRow`]. Never reorder or remove variants; add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum MetaChange {
     /// A path is added to a cache, or replaced.
     Path(PathRow),
     /// A path is removed from a cache.
@@ -217,32 +217,35 @@ pub enum Change {
 }
 
 #[cfg(feature = "backends")]
-impl Change {
+impl MetaChange {
     /// Approximate size in the index, in bytes.
     pub(crate) fn len_estimate(&self) -> u64 {
         const KEYS: u64 = 256;
         KEYS + match self {
-            Change::Path(row) => {
+            MetaChange::Path(row) => {
                 let references = &row.info.references;
                 let signatures = &row.info.signatures;
                 let lists = 64 * references.len() + 128 * signatures.len();
                 256 + (lists + row.info.other_lines.len()) as u64
             }
-            Change::Blob(row) => row.key.len() as u64 + 40 * row.chunks.len() as u64,
-            Change::Pin(_) | Change::Unpin(..) | Change::RemovePath(..) => 128,
-            Change::UploadName(_) | Change::RemoveBlob(..) => 256,
-            Change::PurgeCache(_) => 64 << 10,
+            MetaChange::Blob(row) => row.key.len() as u64 + 40 * row.chunks.len() as u64,
+            MetaChange::Pin(_) | MetaChange::Unpin(..) | MetaChange::RemovePath(..) => 128,
+            MetaChange::UploadName(_) | MetaChange::RemoveBlob(..) => 256,
+            MetaChange::PurgeCache(_) => 64 << 10,
         }
     }
 
     /// Whether the change only removes data.
-    pub(crate) fn removes(&self) -> bool {
+    pub(crate) fn is_removal(&self) -> bool {
         match self {
-            Change::RemovePath(..)
-            | Change::Unpin(..)
-            | Change::PurgeCache(_)
-            | Change::RemoveBlob(..) => true,
-            Change::Path(_) | Change::Blob(_) | Change::Pin(_) | Change::UploadName(_) => false,
+            MetaChange::RemovePath(..)
+            | MetaChange::Unpin(..)
+            | MetaChange::PurgeCache(_)
+            | MetaChange::RemoveBlob(..) => true,
+            MetaChange::Path(_)
+            | MetaChange::Blob(_)
+            | MetaChange::Pin(_)
+            | MetaChange::UploadName(_) => false,
         }
     }
 }
@@ -263,7 +266,7 @@ pub struct PathRow {
     /// When the path was pushed, here or to the member whose copy this is.
     pub pushed_at: u64,
     /// The members that pushed this path version first, as far as they were known when it was stored.
-    pub pushers: Pushers,
+    pub pushers: FirstPushers,
 }
 
 #[derive(Deserialize)]
@@ -276,7 +279,7 @@ struct StoredPath {
     #[serde(default, deserialize_with = "time_if_any")]
     pushed_at: Option<u64>,
     #[serde(default, deserialize_with = "default_if_absent")]
-    pushers: Pushers,
+    pushers: FirstPushers,
 }
 
 fn time_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
@@ -376,14 +379,14 @@ pub struct UploadName {
     pub body_len: u64,
 }
 
-impl Row {
+impl MetadataRow {
     /// The row's bytes (postcard).
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("a row is made of plain data, which always encodes")
     }
 
     /// Decodes a row. `None` if the bytes are invalid.
-    pub fn decode(bytes: &[u8]) -> Option<Row> {
+    pub fn decode(bytes: &[u8]) -> Option<MetadataRow> {
         postcard::from_bytes(bytes).ok()
     }
 }
@@ -429,16 +432,16 @@ mod tests {
     #[test]
     fn rows_round_trip() {
         let cache: CacheName = "main".parse().expect("cache name");
-        let row = Row {
+        let row = MetadataRow {
             seq: 9,
-            change: Change::PurgeCache(cache),
+            change: MetaChange::PurgeCache(cache),
         };
-        assert_eq!(Row::decode(&row.encode()), Some(row));
+        assert_eq!(MetadataRow::decode(&row.encode()), Some(row));
     }
 
     /// A row as format version 1 has it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct OlderPath {
+    struct PathRowV1 {
         cache: CacheName,
         info: PathInfo,
         published_at: u64,
@@ -454,9 +457,9 @@ mod tests {
             info: info.expect("narinfo").info,
             published_at: 7,
             pushed_at: 7,
-            pushers: Pushers::default(),
+            pushers: FirstPushers::default(),
         };
-        let older = OlderPath {
+        let older = PathRowV1 {
             cache: row.cache.clone(),
             info: row.info.clone(),
             published_at: 7,
@@ -469,12 +472,12 @@ mod tests {
         row.pushers.add_latest(Default::default());
         let bytes = postcard::to_stdvec(&row).expect("plain data");
         assert!(bytes.starts_with(&older_bytes) && bytes.len() > older_bytes.len());
-        assert_eq!(postcard::from_bytes::<OlderPath>(&bytes), Ok(older));
-        let row = Row {
+        assert_eq!(postcard::from_bytes::<PathRowV1>(&bytes), Ok(older));
+        let row = MetadataRow {
             seq: 3,
-            change: Change::Path(row),
+            change: MetaChange::Path(row),
         };
-        assert_eq!(Row::decode(&row.encode()), Some(row));
+        assert_eq!(MetadataRow::decode(&row.encode()), Some(row));
     }
 
     #[test]
@@ -491,7 +494,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_decode_to_a_row_or_nothing(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-            let _ = Row::decode(&bytes);
+            let _ = MetadataRow::decode(&bytes);
         }
     }
 }

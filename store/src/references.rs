@@ -9,17 +9,17 @@ use crate::store_path::StorePathHash;
 
 /// The reference graph of a cache.
 #[derive(Clone, Debug, Default)]
-pub struct References {
-    of: BTreeMap<StorePathHash, Box<[StorePathHash]>>,
+pub struct ReferenceGraph {
+    edges: BTreeMap<StorePathHash, Box<[StorePathHash]>>,
 }
 
-impl References {
+impl ReferenceGraph {
     /// Adds a path.
     pub fn insert(&mut self, info: &PathInfo) {
         let own = info.path.hash();
         let hashes = info.references.iter().map(|path| *path.hash());
         let others = hashes.filter(|hash| hash != own);
-        self.of.insert(*own, others.collect());
+        self.edges.insert(*own, others.collect());
     }
 
     /// The closure of `roots`, limited to paths in the cache.
@@ -27,7 +27,7 @@ impl References {
         let mut open: Vec<_> = roots.iter().collect();
         let mut closure = BTreeSet::new();
         while let Some(path) = open.pop() {
-            if let Some(references) = self.of.get(path)
+            if let Some(references) = self.edges.get(path)
                 && closure.insert(*path)
             {
                 open.extend(references);
@@ -84,15 +84,15 @@ impl<K> ReferrerIndex<K> {
     }
 
     /// The number of paths with references that were ever added.
-    pub fn added(&self) -> u64 {
+    pub fn added_count(&self) -> u64 {
         self.referrers.len() as u64
     }
 
     /// The referrers of `paths`, and perhaps a few other paths, in the order in which they were added.
     pub fn candidates(&self, paths: &BTreeSet<StorePathHash>) -> impl Iterator<Item = &K> {
-        let wanted = Prefixes::of(paths);
+        let searched = HashPrefixSet::from_paths(paths);
         self.entries()
-            .filter(move |(_, references)| wanted.has_any(references))
+            .filter(move |(_, references)| searched.has_any(references))
             .map(|(referrer, _)| referrer)
     }
 
@@ -103,7 +103,7 @@ impl<K> ReferrerIndex<K> {
         paths: &mut BTreeSet<StorePathHash>,
         mut look_up: impl FnMut(&K) -> Result<Option<PathInfo>, E>,
     ) -> Result<(), E> {
-        let mut open = Prefixes::of(paths);
+        let mut open = HashPrefixSet::from_paths(paths);
         for (referrer, references) in self.entries() {
             if open.has_any(references)
                 && let Some(info) = look_up(referrer)?
@@ -127,27 +127,27 @@ impl<K> ReferrerIndex<K> {
 }
 
 /// The prefixes of the paths that are searched for.
-struct Prefixes {
+struct HashPrefixSet {
     counts: BTreeMap<[u8; 4], u32>,
     /// A bitmap by the first two bytes, which saves most references the lookup in `counts`.
     filter: Vec<bool>,
 }
 
-impl Prefixes {
-    fn of(paths: &BTreeSet<StorePathHash>) -> Prefixes {
+impl HashPrefixSet {
+    fn from_paths(paths: &BTreeSet<StorePathHash>) -> HashPrefixSet {
         let mut counts = BTreeMap::new();
         let mut filter = vec![false; 1 << 16];
         for prefix in paths.iter().map(prefix) {
             *counts.entry(prefix).or_default() += 1;
-            filter[slot(prefix)] = true;
+            filter[filter_index(prefix)] = true;
         }
-        Prefixes { counts, filter }
+        HashPrefixSet { counts, filter }
     }
 
     fn has_any(&self, prefixes: &[[u8; 4]]) -> bool {
         prefixes
             .iter()
-            .any(|prefix| self.filter[slot(*prefix)] && self.counts.get(prefix) > Some(&0))
+            .any(|prefix| self.filter[filter_index(*prefix)] && self.counts.get(prefix) > Some(&0))
     }
 
     fn remove(&mut self, path: &StorePathHash) {
@@ -157,7 +157,7 @@ impl Prefixes {
     }
 }
 
-fn slot([a, b, ..]: [u8; 4]) -> usize {
+fn filter_index([a, b, ..]: [u8; 4]) -> usize {
     usize::from(u16::from_le_bytes([a, b]))
 }
 
@@ -187,8 +187,8 @@ mod tests {
         }
     }
 
-    fn references(rows: &[(u8, &[u8])]) -> References {
-        let mut references = References::default();
+    fn references(rows: &[(u8, &[u8])]) -> ReferenceGraph {
+        let mut references = ReferenceGraph::default();
         for row in rows {
             references.insert(&info(row));
         }
@@ -224,9 +224,9 @@ mod tests {
 
     #[test]
     fn closures_end_at_the_edge_of_the_cache() {
-        let check = |roots: &[u8], wanted: &[u8]| {
+        let check = |roots: &[u8], searched: &[u8]| {
             let closure = references(GRAPH).closure(&set(roots));
-            assert_eq!(closure, set(wanted), "{roots:?}");
+            assert_eq!(closure, set(searched), "{roots:?}");
         };
         check(&[], &[]);
         check(&[1], &[1, 2, 3]);
@@ -236,7 +236,7 @@ mod tests {
     /// Removing a closure leaves no other closure with a hole.
     #[test]
     fn shared_references_are_not_removable() {
-        let check = |roots: &[u8], wanted: &[u8]| {
+        let check = |roots: &[u8], searched: &[u8]| {
             let closure = references(GRAPH).closure(&set(roots));
             let mut free = closure.clone();
             let Ok(()) = index(GRAPH).retain_unreferenced(&mut free, |info| {
@@ -244,7 +244,7 @@ mod tests {
                 Ok::<_, Infallible>(is_outside.then(|| info.clone()))
             });
             let removable = references(GRAPH).removable(&set(roots), &(&closure - &free));
-            assert_eq!(removable, set(wanted), "{roots:?}");
+            assert_eq!(removable, set(searched), "{roots:?}");
         };
         check(&[1], &[1]);
         check(&[1, 4], &[1, 2, 3, 4]);

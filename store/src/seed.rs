@@ -9,23 +9,23 @@ use crate::split_mix::SplitMix64;
 ///
 /// Good enough to choose moments and bytes; not for secrets.
 #[derive(Clone, Debug)]
-pub struct Seed(SplitMix64);
+pub struct TestRng(SplitMix64);
 
-impl Seed {
+impl TestRng {
     /// The stream that starts at `value`.
-    pub fn new(value: u64) -> Seed {
-        Seed(SplitMix64::new(value))
+    pub fn new(value: u64) -> TestRng {
+        TestRng(SplitMix64::new(value))
     }
 
     /// A stream for the test `name`: from `ATTIC_NODE_TEST_SEED` when that is set, else new at each
     /// run. Prints how to repeat it; the test runner shows that when the test fails.
-    pub fn for_test(name: &str) -> Seed {
+    pub fn for_test(name: &str) -> TestRng {
         let value = match env::var("ATTIC_NODE_TEST_SEED") {
             Ok(text) => text.parse().expect("ATTIC_NODE_TEST_SEED is a number"),
             Err(_) => RandomState::new().hash_one(name),
         };
         println!("{name}: repeat with ATTIC_NODE_TEST_SEED={value}");
-        Seed::new(value)
+        TestRng::new(value)
     }
 
     /// The next 64 bits.

@@ -43,7 +43,7 @@ impl SecretKey {
 
     /// The text form: a secret, to be written to a private file and nowhere else.
     pub fn to_text(&self) -> String {
-        named(&self.name, &self.key.to_keypair_bytes())
+        format_named(&self.name, &self.key.to_keypair_bytes())
     }
 
     /// Signs `message` under this key's name.
@@ -76,7 +76,7 @@ impl FromStr for SecretKey {
     /// **Errors** also when the public half does not belong to the seed.
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let (name, bytes) = parse_named::<64>(text)?;
-        let key = SigningKey::from_keypair_bytes(&bytes).map_err(|_| KeyError::Halves)?;
+        let key = SigningKey::from_keypair_bytes(&bytes).map_err(|_| KeyError::MismatchedHalves)?;
         Ok(Self { name, key })
     }
 }
@@ -108,19 +108,19 @@ impl PublicKey {
         let bytes = ed25519_dalek::Signature::from_bytes(&signature.bytes);
         let parts = [self.key.as_bytes(), &signature.bytes[..], message];
         let check = || self.key.verify_strict(message, &bytes).is_ok();
-        self.name == signature.key_name && verified_once(parts, check)
+        self.name == signature.key_name && verify_cached(parts, check)
     }
 }
 
 /// Runs `check` unless it has lately succeeded for the same key, signature and message. A path is
 /// checked at several steps on its way through a node.
-fn verified_once(parts: [&[u8]; 3], check: impl FnOnce() -> bool) -> bool {
+fn verify_cached(parts: [&[u8]; 3], check: impl FnOnce() -> bool) -> bool {
     const VERIFIED_MAX: usize = 1 << 16;
     static VERIFIED: Mutex<BTreeSet<[u8; 32]>> = Mutex::new(BTreeSet::new());
     let lock = || VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
     // Only the last part varies in length, so different inputs cannot run together.
-    let mark = *blake3::hash(&parts.concat()).as_bytes();
-    if lock().contains(&mark) {
+    let cache_key = *blake3::hash(&parts.concat()).as_bytes();
+    if lock().contains(&cache_key) {
         return true;
     }
     let is_valid = check();
@@ -129,14 +129,14 @@ fn verified_once(parts: [&[u8]; 3], check: impl FnOnce() -> bool) -> bool {
         verified.clear();
     }
     if is_valid {
-        verified.insert(mark);
+        verified.insert(cache_key);
     }
     is_valid
 }
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&named(&self.name, self.key.as_bytes()))
+        f.write_str(&format_named(&self.name, self.key.as_bytes()))
     }
 }
 
@@ -145,7 +145,7 @@ impl FromStr for PublicKey {
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let (name, bytes) = parse_named(text)?;
-        let key = VerifyingKey::from_bytes(&bytes).map_err(|_| KeyError::Point)?;
+        let key = VerifyingKey::from_bytes(&bytes).map_err(|_| KeyError::InvalidPoint)?;
         Ok(Self { name, key })
     }
 }
@@ -199,7 +199,7 @@ impl PartialOrd for Signature {
 
 impl fmt::Display for Signature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&named(&self.key_name, &self.bytes))
+        f.write_str(&format_named(&self.key_name, &self.bytes))
     }
 }
 
@@ -236,7 +236,7 @@ impl TrustedKeys {
     /// untrusted input.
     pub fn verify(
         &self,
-        fingerprint: &Fingerprint,
+        fingerprint: &PathFingerprint,
         signatures: &[Signature],
     ) -> Option<&PublicKey> {
         self.0
@@ -265,9 +265,9 @@ impl FromIterator<PublicKey> for TrustedKeys {
 ///
 /// **Source** `ValidPathInfo::fingerprint` in `src/libstore/path-info.cc` of Nix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fingerprint(String);
+pub struct PathFingerprint(String);
 
-impl Fingerprint {
+impl PathFingerprint {
     /// The fingerprint of a path with these properties.
     pub fn new(
         store_dir: &StoreDir,
@@ -278,8 +278,8 @@ impl Fingerprint {
     ) -> Self {
         let mut text = format!("1;{store_dir}/{path};{nar_hash};{nar_size};");
         text.reserve(references.len() * 80);
-        for (place, reference) in references.iter().enumerate() {
-            let separator = if place == 0 { "" } else { "," };
+        for (index, reference) in references.iter().enumerate() {
+            let separator = if index == 0 { "" } else { "," };
             write!(text, "{separator}{store_dir}/{reference}").expect("a string takes any text");
         }
         Self(text)
@@ -290,19 +290,19 @@ impl Fingerprint {
     /// **Shape** JSON without spaces. No name of a path or an output has a character to escape.
     ///
     /// **Source** `UnkeyedRealisation::fingerprint` in `src/libstore/realisation.cc` of Nix.
-    pub fn of_build_trace(derivation: &StorePath, output: &str, path: &StorePath) -> Self {
+    pub fn for_build_trace(derivation: &StorePath, output: &str, path: &StorePath) -> Self {
         let key = format!(r#"{{"drvPath":"{derivation}","outputName":"{output}"}}"#);
         Self(format!(r#"{{"key":{key},"value":{{"outPath":"{path}"}}}}"#))
     }
 }
 
-impl fmt::Display for Fingerprint {
+impl fmt::Display for PathFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl AsRef<[u8]> for Fingerprint {
+impl AsRef<[u8]> for PathFingerprint {
     fn as_ref(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -313,7 +313,7 @@ impl AsRef<[u8]> for Fingerprint {
 pub enum KeyError {
     /// No `:` between name and base64.
     #[error("key has no : after its name")]
-    Colon,
+    MissingColon,
     /// The name is empty, too long, or has a colon, a space, a control or a non-ASCII character.
     #[error("key name is not 1 to {NAME_LEN_MAX} visible ASCII characters without :")]
     Name,
@@ -330,10 +330,10 @@ pub enum KeyError {
     },
     /// The public half of a secret key does not belong to its seed.
     #[error("halves of secret key do not belong together")]
-    Halves,
+    MismatchedHalves,
     /// The public key is not a point on the curve.
     #[error("public key is not a point of the curve")]
-    Point,
+    InvalidPoint,
 }
 
 /// Name of a key: visible ASCII without `:`.
@@ -352,14 +352,14 @@ impl FromStr for KeyName {
     }
 }
 
-fn named(name: &KeyName, bytes: &[u8]) -> String {
+fn format_named(name: &KeyName, bytes: &[u8]) -> String {
     let mut text = format!("{}:", name.0);
     BASE64.encode_append(bytes, &mut text);
     text
 }
 
 fn parse_named<const N: usize>(text: &str) -> Result<(KeyName, [u8; N]), KeyError> {
-    let (name, digits) = text.split_once(':').ok_or(KeyError::Colon)?;
+    let (name, digits) = text.split_once(':').ok_or(KeyError::MissingColon)?;
     let name = name.parse()?;
     let bytes = base64::decode(digits).ok_or(KeyError::Base64)?;
     let found = bytes.len();

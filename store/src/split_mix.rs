@@ -27,7 +27,7 @@ impl SplitMix64 {
 
     /// A tie-breaker derived from the current state and `index`. Does not advance the state.
     #[inline]
-    pub fn tie(&self, index: u32) -> u64 {
+    pub fn tie_breaker(&self, index: u32) -> u64 {
         mix(self.0 ^ u64::from(index).wrapping_mul(GOLDEN))
     }
 }

@@ -12,32 +12,32 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::atomic_file::{self, DEFAULT_MODE};
-use crate::error::{Context, Result, StoreError};
-use crate::evicted::Evicted;
+use crate::error::{IoContext, Result, StoreError};
+use crate::evicted::RecentEvictions;
 use crate::hash::{ChunkId, NarHash};
 use crate::lease::Lease;
-use crate::locator::{Location, Locator};
+use crate::locator::{ChunkLocation, ChunkLocator};
 use crate::lock::{Mutex, RwLock};
-use crate::pack_set::PackSet;
-use crate::pool::Pool;
-use crate::store::ballast::Ballast;
+use crate::pack_set::PackDirectory;
+use crate::pool::ThreadPool;
 use crate::store::commit_queue::CommitQueue;
-use crate::store::inner::Inner;
-use crate::store::located::NarCache;
-use crate::store::open_index::{OpenIndex, remove_dir};
-use crate::store::options::Options;
-use crate::store::sequence::Sequence;
-use crate::store::size::Size;
-use crate::store::timeline::Timeline;
+use crate::store::emergency_space::EmergencySpaceFile;
+use crate::store::inner::StoreInner;
+use crate::store::located_nar::LocatedNarCache;
+use crate::store::open_index::{ReopenableIndex, remove_dir};
+use crate::store::options::StoreOptions;
+use crate::store::sequence::SequenceAllocator;
+use crate::store::size::DiskUsageCounters;
+use crate::store::timeline::ClockHistory;
 
 pub(crate) mod append;
 mod attachments;
-mod ballast;
 pub(crate) mod cap;
 mod commit;
 mod commit_queue;
+mod emergency_space;
 pub(crate) mod inner;
-pub(crate) mod located;
+pub(crate) mod located_nar;
 mod open_index;
 pub(crate) mod options;
 pub(crate) mod progress;
@@ -52,7 +52,7 @@ mod withheld;
 /// A store of chunks, manifests and paths in one directory.
 #[derive(Clone)]
 pub struct Store {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<StoreInner>,
 }
 
 impl Store {
@@ -62,52 +62,53 @@ impl Store {
     ///
     /// **Errors**: [`StoreError::Locked`] if another process has it open, [`StoreError::Format`] if
     /// it is of another version, [`StoreError::Io`] if the directory or a pack cannot be read.
-    pub fn open(dir: &Path, mut options: Options) -> Result<Store> {
+    pub fn open(dir: &Path, mut options: StoreOptions) -> Result<Store> {
         if let Some(cap) = options.size_cap {
             options.pack_len_target = options.pack_len_target.min(cap / PACKS_UNDER_CAP);
         }
-        let lock = lock(dir)?;
+        let lock = lock_dir(dir)?;
         check_format(dir)?;
-        let packs = PackSet::open(&dir.join("packs"), options.pack_len_target)?;
+        let packs = PackDirectory::open(&dir.join("packs"), options.pack_len_target)?;
         let reserve = match options.size_cap {
             Some(cap) => INDEX_RESERVE.min(cap / 32),
             None => INDEX_RESERVE,
         };
-        let ballast = Ballast::new(dir, reserve / 2);
-        let index = ballast.with_release(|| OpenIndex::new(dir.join("index"), reserve))?;
-        let locator = Locator::open(&dir.join("locator"))?;
-        let mut inner = Inner {
+        let emergency_space = EmergencySpaceFile::new(dir, reserve / 2);
+        let index =
+            emergency_space.with_release(|| ReopenableIndex::new(dir.join("index"), reserve))?;
+        let locator = ChunkLocator::open(&dir.join("locator"))?;
+        let mut inner = StoreInner {
             lost_packs: 0,
             dir: dir.to_owned(),
-            pool: Pool::new(options.threads),
+            pool: ThreadPool::new(options.threads),
             packs,
             index,
             locator,
             leases: Arc::default(),
-            nars: NarCache::default(),
+            nars: LocatedNarCache::default(),
             damaged: RwLock::default(),
             withheld: RwLock::default(),
             losses: AtomicU64::new(0),
-            seq: Sequence::open(dir)?,
-            timeline: Timeline::open(dir),
+            seq: SequenceAllocator::open(dir)?,
+            timeline: ClockHistory::open(dir),
             commits: CommitQueue::default(),
             guard: OnceLock::new(),
             touches: Mutex::default(),
             publishing: RwLock::default(),
             housekeeping: Mutex::default(),
             collect_progress: Mutex::default(),
-            size: Size::default(),
-            evicted: Evicted::load(dir),
-            ballast,
+            size: DiskUsageCounters::default(),
+            evicted: RecentEvictions::load(dir),
+            emergency_space,
             options,
             _lock: lock,
         };
         // Recovery writes to the index, so reserve space first if possible.
-        let _ = inner.index()?.make_room(0);
+        let _ = inner.index()?.reserve_space(0);
         inner.lost_packs = recover::run(&inner)?;
         // Ignore a full disk; space may free up later.
-        let _ = inner.index()?.make_room(0);
-        inner.ballast.grow();
+        let _ = inner.index()?.reserve_space(0);
+        inner.emergency_space.grow();
         inner.measure_size();
         Ok(Store {
             inner: Arc::new(inner),
@@ -119,7 +120,7 @@ impl Store {
     /// Access times are lost: no path [expires](Store::expire) until a full retention period has
     /// passed, and eviction falls back to publish order.
     pub fn forget_index(dir: &Path) -> Result<()> {
-        let _lock = lock(dir)?;
+        let _lock = lock_dir(dir)?;
         remove_dir(&dir.join("index"))?;
         remove_dir(&dir.join("locator"))
     }
@@ -129,7 +130,7 @@ impl Store {
     pub fn close(&self) -> Result<()> {
         self.inner.evicted.save(&self.inner.dir);
         self.inner.timeline.save();
-        self.inner.flush_touches(0)?;
+        self.inner.flush_access_times(0)?;
         self.inner.seal_idle()?;
         self.inner.locator.flush()?;
         self.inner.index()?.flush()
@@ -147,18 +148,18 @@ impl Store {
 
     /// Protects the paths with these NARs, and their closures, from eviction. Check which NARs are
     /// present only after this call.
-    pub fn hold(&self, lease: &Lease, nars: impl IntoIterator<Item = NarHash>) {
+    pub fn retain_nars(&self, lease: &Lease, nars: impl IntoIterator<Item = NarHash>) {
         // Must not run between planning an eviction and finishing it.
         let _shared = self.inner.publishing.read();
-        nars.into_iter().for_each(|nar| lease.hold(nar));
+        nars.into_iter().for_each(|nar| lease.retain_nar(nar));
     }
 
     /// Like [`Store::retain_nars`], but returns `false` instead of waiting for an eviction and its syncs.
-    pub fn try_hold(&self, lease: &Lease, nar: NarHash) -> bool {
+    pub fn try_retain_nar(&self, lease: &Lease, nar: NarHash) -> bool {
         let Some(_shared) = self.inner.publishing.try_read() else {
             return false;
         };
-        lease.hold(nar);
+        lease.retain_nar(nar);
         true
     }
 
@@ -168,11 +169,11 @@ impl Store {
     /// After an error, the next step does the rest.
     pub fn maintain(&self) -> Result<bool> {
         self.inner.timeline.check();
-        self.inner.writable_index()?.make_room(0)?;
-        self.inner.ballast.grow();
-        self.inner.flush_touches(TOUCH_GRAIN)?;
+        self.inner.writable_index()?.reserve_space(0)?;
+        self.inner.emergency_space.grow();
+        self.inner.flush_access_times(ACCESS_TIME_GRANULARITY)?;
         self.inner.measure_size();
-        replay::locate_again(&self.inner.packs, &self.inner.locator)?;
+        replay::reindex_lost_packs(&self.inner.packs, &self.inner.locator)?;
         let has_more_paths = self.inner.index()?.scan_families()?;
         Ok(self.inner.locator.maintain()? || has_more_paths)
     }
@@ -180,10 +181,10 @@ impl Store {
     /// Returns whether each chunk must be uploaded. The lease retains the chunks already present.
     pub fn missing(&self, lease: &Lease, ids: &[ChunkId]) -> Result<Vec<bool>> {
         let found = self.inner.lookup_many(ids)?;
-        let is_held = |(id, at): (&ChunkId, Option<Location>)| {
-            at.is_some_and(|at| self.inner.hold(lease, id, &at))
+        let is_retained = |(id, at): (&ChunkId, Option<ChunkLocation>)| {
+            at.is_some_and(|at| self.inner.retain(lease, id, &at))
         };
-        Ok(ids.iter().zip(found).map(|at| !is_held(at)).collect())
+        Ok(ids.iter().zip(found).map(|at| !is_retained(at)).collect())
     }
 
     /// The plain bytes of a chunk; `None` if no undamaged copy of it is here.
@@ -192,7 +193,7 @@ impl Store {
     }
 }
 
-fn lock(dir: &Path) -> Result<File> {
+fn lock_dir(dir: &Path) -> Result<File> {
     fs::create_dir_all(dir).context("create folder", dir)?;
     let path = dir.join("lock");
     let mut options = File::options();
@@ -233,7 +234,7 @@ fn check_format(dir: &Path) -> Result<()> {
 }
 
 /// Minimum seconds between persisted access times of a path.
-const TOUCH_GRAIN: u64 = 600;
+const ACCESS_TIME_GRANULARITY: u64 = 600;
 /// Minimum number of packs that fit under a size cap.
 const PACKS_UNDER_CAP: u64 = 16;
 /// Bytes reserved so the index never hits a full disk; less under a small cap.

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
-use crate::frame::check;
+use crate::frame::checksum;
 use crate::nixbase32;
 use crate::text_form::{byte_accessors, debug_as_display, serde_as_text, serde_as_text_or_bytes};
 
@@ -103,7 +103,7 @@ impl StorePath {
     pub fn family(&self) -> u64 {
         let is_version = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
         let words = self.name.split('-').filter(|word| !is_version(word));
-        check(words.collect::<String>().as_bytes())
+        checksum(words.collect::<String>().as_bytes())
     }
 
     /// Reads a full path: `store_dir`, `/` and a base name, nothing below it.

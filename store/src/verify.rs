@@ -13,10 +13,10 @@ use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
 use crate::pack::scan::read_contents;
 use crate::pack::{FooterEntry, PackFile};
-use crate::record::{ImportedManifest, PathRow, RecordKind, Row};
+use crate::record::{ImportedManifest, MetadataRow, PathRow, RecordKind};
 use crate::sha256::Sha256;
 use crate::store::Store;
-use crate::store::inner::{Inner, footer_entry};
+use crate::store::inner::{StoreInner, footer_entry};
 
 /// How to verify.
 #[derive(Clone, Copy, Debug, Default)]
@@ -92,7 +92,7 @@ impl Store {
             total: (packs.len() + nars.len()) as u64,
         };
         let mut report = VerifyReport::default();
-        let mut scan = PackScan::default();
+        let mut scan = VerifyFindings::default();
         for pack in packs.keys() {
             if let Some(file) = store.packs.file(*pack)? {
                 store.verify_pack(&file, &mut scan, &mut report)?;
@@ -115,10 +115,10 @@ impl Store {
             at.done += 1;
             progress(at);
         }
-        report.damaged_nars = store.name_damage(&bad)?;
+        report.damaged_nars = store.describe_damaged_nars(&bad)?;
         store.assess_damage(&scan, &mut report)?;
         if options.repair {
-            store.drop_damage(&scan)?;
+            store.drop_damaged_records(&scan)?;
         }
         Ok(report)
     }
@@ -128,7 +128,7 @@ impl Store {
     pub fn recheck(&self, hash: &NarHash) -> Result<bool> {
         // Retry if a collection moved the NAR during the read.
         while let Some(row) = self.nar(hash)? {
-            if self.inner.reads_back(hash, &row)? {
+            if self.inner.is_nar_intact(hash, &row)? {
                 return Ok(true);
             }
             if self.inner.index()?.nar(hash)?.as_ref() == Some(&row) {
@@ -149,22 +149,22 @@ impl Store {
     ) -> Result<bool> {
         report.nars += 1;
         let was_damaged = self.inner.is_damaged(hash);
-        let whole = self.inner.reads_back(hash, row)?;
+        let is_intact = self.inner.is_nar_intact(hash, row)?;
         let unchanged =
             || Ok::<_, StoreError>(self.inner.index()?.nar(hash)?.as_ref() == Some(row));
-        if was_damaged == whole && (options.repair || !whole) && unchanged()? {
-            self.inner.set_damaged(hash, !whole)?;
-            report.healed_nars += u64::from(whole);
+        if was_damaged == is_intact && (options.repair || !is_intact) && unchanged()? {
+            self.inner.set_damaged(hash, !is_intact)?;
+            report.healed_nars += u64::from(is_intact);
         }
-        Ok(whole)
+        Ok(is_intact)
     }
 }
 
-impl Inner {
+impl StoreInner {
     fn verify_pack(
         &self,
         pack: &Arc<PackFile>,
-        scan: &mut PackScan,
+        scan: &mut VerifyFindings,
         report: &mut VerifyReport,
     ) -> Result<()> {
         let mut decoder = FrameDecoder::new();
@@ -173,7 +173,7 @@ impl Inner {
         report.bytes += contents.len;
         for entry in &contents.entries {
             report.records += 1;
-            if record_holds(pack, entry, &mut decoder)? {
+            if is_intact(pack, entry, &mut decoder)? {
                 scan.rows.extend(pack.read_row(entry)?.map(|row| row.seq));
                 continue;
             }
@@ -190,15 +190,15 @@ impl Inner {
     ///
     /// A damaged row cannot be identified, so all damaged rows count as needed while the index has a row that is in no
     /// pack.
-    fn assess_damage(&self, scan: &PackScan, report: &mut VerifyReport) -> Result<()> {
+    fn assess_damage(&self, scan: &VerifyFindings, report: &mut VerifyReport) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
         }
         let live = self.live_chunks(&BTreeSet::new())?;
-        let row_lost = self.index()?.is_row_outside(&scan.rows)?;
+        let row_lost = self.index()?.has_row_outside(&scan.rows)?;
         for (pack, entry) in &scan.damaged {
             let needed = match entry.kind {
-                RecordKind::Row => row_lost,
+                RecordKind::MetadataRow => row_lost,
                 RecordKind::Chunk | RecordKind::Manifest | RecordKind::Footer => {
                     self.is_needed(pack, entry, &live)?
                 }
@@ -211,24 +211,24 @@ impl Inner {
 
     /// Rewrites the rows that only the index has, then rewrites the damaged packs without their bad
     /// records. Skips packs pinned by a lease.
-    fn drop_damage(&self, scan: &PackScan) -> Result<()> {
+    fn drop_damaged_records(&self, scan: &VerifyFindings) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
         }
         if scan
             .damaged
             .iter()
-            .any(|(_, entry)| entry.kind == RecordKind::Row)
+            .any(|(_, entry)| entry.kind == RecordKind::MetadataRow)
         {
             // A path that was removed between the two steps would come back.
-            self.commit_alone(|| self.index()?.rows_outside(&scan.rows))?;
+            self.commit_exclusively(|| self.index()?.rows_outside(&scan.rows))?;
         }
         let packs = scan.damaged.iter().map(|(pack, _)| pack.id).collect();
         self.rewrite_damaged(&packs)
     }
 
     /// Whether all chunks of a NAR can be read and make up the NAR; marks nothing.
-    fn reads_back(&self, hash: &NarHash, row: &NarRow) -> Result<bool> {
+    fn is_nar_intact(&self, hash: &NarHash, row: &NarRow) -> Result<bool> {
         let Some(manifest) = self.manifest_at(hash, row)? else {
             return Ok(false);
         };
@@ -257,7 +257,7 @@ impl Inner {
         Ok(NarHash::from_bytes(digest.finish()) == *hash)
     }
 
-    fn name_damage(&self, bad: &BTreeSet<NarHash>) -> Result<Vec<DamagedNar>> {
+    fn describe_damaged_nars(&self, bad: &BTreeSet<NarHash>) -> Result<Vec<DamagedNar>> {
         let mut damage: Vec<DamagedNar> = bad
             .iter()
             .map(|hash| DamagedNar {
@@ -280,14 +280,14 @@ impl Inner {
 
 /// The results of scanning the packs.
 #[derive(Default)]
-struct PackScan {
+struct VerifyFindings {
     damaged: Vec<(Arc<PackFile>, FooterEntry)>,
     /// Sequence numbers of the intact rows.
     rows: HashSet<u64>,
 }
 
 /// Whether a record is intact and matches its key.
-fn record_holds(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder) -> Result<bool> {
+fn is_intact(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder) -> Result<bool> {
     let Some((_, body)) = pack.read_record(entry)? else {
         return Ok(false);
     };
@@ -295,9 +295,9 @@ fn record_holds(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder
         RecordKind::Chunk => decoder
             .decode(&body, entry.raw_len as usize)
             .is_ok_and(|chunk| ChunkId::of(&chunk).as_bytes() == &entry.key),
-        RecordKind::Manifest => ImportedManifest::decode_whole(&body)
+        RecordKind::Manifest => ImportedManifest::decode_full(&body)
             .is_some_and(|(_, manifest)| manifest.nar_hash().as_bytes() == &entry.key),
-        RecordKind::Row => Row::decode(&body).is_some(),
+        RecordKind::MetadataRow => MetadataRow::decode(&body).is_some(),
         RecordKind::Footer => false,
     })
 }

@@ -12,7 +12,7 @@ use crate::http::Request;
 use crate::netns::Netns;
 use crate::program::{self, Daemon};
 use crate::s3::S3Access;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sys::{free_loopback, temp_dir};
 use crate::tools;
 
@@ -39,7 +39,7 @@ impl Garage {
     pub fn start_on(place: Netns, address: IpAddr) -> Garage {
         let program = tools::garage();
         let dir = temp_dir();
-        let mut random = Seed::for_test("garage");
+        let mut random = TestRng::for_test("garage");
         let access = S3Access {
             endpoint: format!("http://{}", SocketAddr::new(address, S3_PORT)),
             region: REGION.to_owned(),
@@ -78,7 +78,7 @@ impl Garage {
     #[track_caller]
     pub fn replace_key(&mut self) {
         self.run(&format!("key delete --yes {}", self.access.key_id));
-        let mut random = Seed::for_test("garage's second key");
+        let mut random = TestRng::for_test("garage's second key");
         // With a fixed seed, these bytes made the first key.
         random.bytes(12);
         self.access.key_id = format!("GK{}", hex(&random.bytes(12)));

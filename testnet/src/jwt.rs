@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::program;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sys::{temp_dir, unix_time, write_private};
 
 /// The claims of a token.
@@ -116,7 +116,7 @@ pub enum RsaFile {
 
 impl TokenKey {
     /// A secret of 64 bytes, which the node has as well.
-    pub fn hs256(seed: &mut Seed) -> TokenKey {
+    pub fn hs256(seed: &mut TestRng) -> TokenKey {
         let secret = seed.bytes(64);
         let key = EncodingKey::from_secret(&secret).expect("it is not empty");
         TokenKey::new(temp_dir(), Algorithm::HS256, key, &BASE64.encode(&secret))
@@ -188,7 +188,7 @@ mod tests {
         let claims = claims.allow("dev-*", "r w").allow("Prod", "r");
         let wanted = r#"{"exp":2,"nbf":1,"sub":"alice","https://jwt.attic.rs/v1":{"caches":{"dev-*":{"r":1,"w":1},"Prod":{"r":1}}}}"#;
         assert_eq!(serde_json::to_string(&claims).expect("JSON"), wanted);
-        let key = TokenKey::hs256(&mut Seed::new(1));
+        let key = TokenKey::hs256(&mut TestRng::new(1));
         let token = key.sign(&claims);
         let parts: Vec<&str> = token.split('.').collect();
         let part = |number: usize| BASE64URL_NOPAD.decode(parts[number].as_bytes());

@@ -34,7 +34,7 @@
 //! ```
 //!
 //! Nothing here relies on sleeps, fixed ports or test order. All randomness comes from a printed
-//! [`Seed`](seed::Seed). Simulated clusters are in `testnet_sim`.
+//! [`TestRng`](seed::TestRng). Simulated clusters are in `testnet_sim`.
 
 pub use attic_store::seed;
 

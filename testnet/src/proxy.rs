@@ -27,7 +27,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::program::until;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// The request data available for choosing a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,7 +132,7 @@ impl FaultProxy {
 
     /// A proxy that fails this share of all requests, in every way a network has: an error status,
     /// a closed connection, a request cut short, an answer lost after the work was done.
-    pub fn seeded(upstream: SocketAddr, seed: Seed, share: f64) -> FaultProxy {
+    pub fn seeded(upstream: SocketAddr, seed: TestRng, share: f64) -> FaultProxy {
         let seed = Mutex::new(seed);
         FaultProxy::new(upstream, move |_| {
             let mut seed = lock(&seed);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use attic_node_core::sys::tls::client_config;
-use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
+use attic_store::bucket::s3::{S3Bucket, S3Credentials, S3Options, S3RetryPolicy};
 use tempfile::TempDir;
 
 use crate::node::ISOLATED;
@@ -38,10 +38,10 @@ impl S3Access {
             bucket: self.bucket.clone(),
             prefix: String::new(),
             path_style: None,
-            credentials: Credentials::new(&self.key_id, &self.secret),
+            credentials: S3Credentials::new(&self.key_id, &self.secret),
             tls: client_config(Vec::new()),
             page_len: Some(4),
-            policy: Policy::default(),
+            policy: S3RetryPolicy::default(),
         }
     }
 

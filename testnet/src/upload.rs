@@ -4,7 +4,7 @@ use attic_store::hash::{FileHash, NarHash};
 
 use crate::http::Request;
 use crate::nar::Node;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// A store path with its NAR, as plain `nix copy --to http://…?compression=none` would upload it.
 ///
@@ -27,24 +27,24 @@ pub struct Upload {
 
 impl Upload {
     /// A path holding one file, with a random hash part.
-    pub fn file(seed: &mut Seed, name: &str, contents: impl Into<Vec<u8>>) -> Upload {
+    pub fn file(seed: &mut TestRng, name: &str, contents: impl Into<Vec<u8>>) -> Upload {
         Upload::of_nar(seed, name, Node::file(contents).to_nar())
     }
 
     /// A path holding one file of random bytes, with a random hash part.
-    pub fn random(seed: &mut Seed, name: &str, len: usize) -> Upload {
+    pub fn random(seed: &mut TestRng, name: &str, len: usize) -> Upload {
         let contents = seed.bytes(len);
         Upload::file(seed, name, contents)
     }
 
     /// `count` [`random`](Upload::random) paths, called `<name>-<number>`.
-    pub fn many(seed: &mut Seed, name: &str, count: usize, len: usize) -> Vec<Upload> {
+    pub fn many(seed: &mut TestRng, name: &str, count: usize, len: usize) -> Vec<Upload> {
         let make = |number| Upload::random(seed, &format!("{name}-{number}"), len);
         (0..count).map(make).collect()
     }
 
     /// A path with this NAR, right or wrong, and a random hash part.
-    pub fn of_nar(seed: &mut Seed, name: &str, nar: Vec<u8>) -> Upload {
+    pub fn of_nar(seed: &mut TestRng, name: &str, nar: Vec<u8>) -> Upload {
         Upload {
             hash: attic_store::nixbase32::encode(&seed.bytes(20)),
             name: name.to_owned(),

@@ -5,7 +5,7 @@
 
 use std::io::{self, BufReader, Chain, Cursor, Read, Write};
 
-use attic_store::nix_wire::WireReader;
+use attic_store::nix_wire::NixWireReader;
 use serde_json::json;
 
 use crate::ui::escape::inline;
@@ -30,7 +30,7 @@ pub(super) enum Reply {
 }
 
 /// Reads Nix's messages, and keeps their bytes for Nix's own hook.
-pub(crate) struct Input<R>(WireReader<Recorder<R>>);
+pub(crate) struct Input<R>(NixWireReader<Recorder<R>>);
 
 struct Recorder<R> {
     reader: BufReader<R>,
@@ -51,28 +51,28 @@ impl<R: Read> Input<R> {
             reader: BufReader::new(reader),
             bytes: Vec::new(),
         };
-        Input(WireReader::new(recorder, TEXT_LEN_MAX))
+        Input(NixWireReader::new(recorder, TEXT_LEN_MAX))
     }
 
     /// Reads the first message, Nix's settings. They contain secrets, such as `access-tokens`.
     pub(crate) fn settings(&mut self) -> Option<Vec<(String, String)>> {
         let mut settings = Vec::new();
         while self.flag()? {
-            settings.push((self.0.text().ok()?, self.0.text().ok()?));
+            settings.push((self.0.read_text().ok()?, self.0.read_text().ok()?));
         }
         Some(settings)
     }
 
     /// Returns `None` at the end of the input, and for a message in an unknown format.
     pub(crate) fn request(&mut self) -> Option<Request> {
-        if self.0.text().ok()? != "try" {
+        if self.0.read_text().ok()? != "try" {
             return None;
         }
         let request = Request {
             has_free_slot: self.flag()?,
-            system: self.0.text().ok()?,
-            derivation: self.0.text().ok()?,
-            features: self.0.texts().ok()?,
+            system: self.0.read_text().ok()?,
+            derivation: self.0.read_text().ok()?,
+            features: self.0.read_texts().ok()?,
         };
         // Nix sends nothing more before it has the reply, so these bytes would be further fields.
         self.0.source.reader.buffer().is_empty().then_some(request)
@@ -90,7 +90,7 @@ impl<R: Read> Input<R> {
     }
 
     fn flag(&mut self) -> Option<bool> {
-        match self.0.number().ok()? {
+        match self.0.read_number().ok()? {
             0 => Some(false),
             1 => Some(true),
             _ => None,

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use attic_node_core::sys::decode::{Decoder, Encoding};
 use attic_node_core::sys::web::Web;
-use attic_store::cache_info::CacheInfo;
+use attic_store::cache_info::NixCacheInfo;
 use attic_store::narinfo::NarInfo;
 use attic_store::signature::TrustedKeys;
 use attic_store::store_path::{StoreDir, StorePathHash};
@@ -43,8 +43,8 @@ impl StaticCache {
         };
         let store_dir = StoreDir::default();
         let mut cache = StaticCache { place, store_dir };
-        if let Some(text) = cache.small(CACHE_INFO, CacheInfo::LEN_MAX).await? {
-            let info = CacheInfo::parse(&text, &cache.store_dir)
+        if let Some(text) = cache.small(CACHE_INFO, NixCacheInfo::LEN_MAX).await? {
+            let info = NixCacheInfo::parse(&text, &cache.store_dir)
                 .map_err(|error| ImportError::Malformed(error.to_string()))?;
             cache.store_dir = info.store_dir;
         } else if let Location::Directory(dir) = &cache.place

@@ -100,7 +100,7 @@ pub(super) fn with_source(config: Option<&[u8]>, is_source: bool) -> Option<Stri
 }
 
 const OWN_NAME: &str = "attic-node.netrc";
-/// The block of nix.conf that names a [`NetrcLocation::BesideUserConf`] file.
+/// The block of nix.conf that names a [`NetrcFile::BesideUserConf`] file.
 pub(super) const BLOCK: SettingsBlock = SettingsBlock {
     name: "(token)",
     is_ours: |line| line.starts_with("netrc-file = ") && line.ends_with(OWN_NAME),

@@ -1,4 +1,4 @@
-//! Takes a snapshot of a machine's files and system state, and derives its current [`MachineSetup`] from that.
+//! Takes a snapshot of a machine's files and system state, and derives its current [`Setup`] from that.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! Computes the ordered steps that take a machine from one [`MachineSetup`] to another. Does no I/O.
+//! Computes the ordered steps that take a machine from one [`Setup`] to another. Does no I/O.
 
 use std::path::Path;
 

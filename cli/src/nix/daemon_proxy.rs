@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use attic_store::nix_wire::WireReader;
+use attic_store::nix_wire::NixWireReader;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
@@ -179,23 +179,23 @@ enum Message {
 }
 
 fn read_message(bytes: &[u8]) -> io::Result<Message> {
-    let mut reader = WireReader::new(bytes, TEXT_LEN_MAX);
-    match reader.number()? {
+    let mut reader = NixWireReader::new(bytes, TEXT_LEN_MAX);
+    match reader.read_number()? {
         START_ACTIVITY => {}
-        STOP_ACTIVITY => return Ok(Message::Stopped(reader.number()?)),
+        STOP_ACTIVITY => return Ok(Message::Stopped(reader.read_number()?)),
         LAST | ERROR => return Ok(Message::Finished),
         _ => return Ok(Message::Other),
     }
-    let id = reader.number()?;
-    let _level = reader.number()?;
-    let kind = reader.number()?;
+    let id = reader.read_number()?;
+    let _level = reader.read_number()?;
+    let kind = reader.read_number()?;
     if kind != BUILD && kind != POST_BUILD_HOOK {
         return Ok(Message::Other);
     }
-    let _message = reader.text()?;
-    let _fields = reader.number()?;
-    let _field_type = reader.number()?;
-    let path = reader.text()?;
+    let _message = reader.read_text()?;
+    let _fields = reader.read_number()?;
+    let _field_type = reader.read_number()?;
+    let path = reader.read_text()?;
     Ok(match kind {
         _ if !path.ends_with(".drv") => Message::Other,
         BUILD => Message::Started(id, path),

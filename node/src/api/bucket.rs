@@ -91,10 +91,10 @@ pub struct DurableRequest {
     pub timeout_seconds: u64,
 }
 
-/// Most paths of a [`DurableWaitRequest`].
+/// Most paths of a [`DurableRequest`].
 pub const DURABLE_PATHS_MAX: usize = 1000;
 
-/// Result of a [`DurableWaitRequest`].
+/// Result of a [`DurableRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurableReply {
     /// Paths not yet durable. Includes uploaded paths while the key to their cache is missing from the bucket.

@@ -152,7 +152,7 @@ pub struct CachePatch {
 pub struct KeyImport {
     /// The key. `Debug` does not show it.
     pub secret_key: String,
-    /// See [`KeyRotateRequest::keep_old_seconds`].
+    /// See [`KeyRotate::keep_old_seconds`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_old_seconds: Option<u64>,
 }

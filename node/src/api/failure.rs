@@ -133,7 +133,7 @@ impl From<ImportError> for Failure {
             | ImportError::Source(_)
             | ImportError::Frame { .. }
             | ImportError::WrongChunk(_)
-            | ImportError::OtherFrames
+            | ImportError::FrameMismatch
             | ImportError::Manifest(_) => Failure::bad_request(chain(&error)),
         }
     }

@@ -1,11 +1,11 @@
 //! API types of the read-only routes with which the web page, `status` and `doctor` inspect a node and its paths.
 //!
 //! ```text
-//! GET  about?clock=<bool>             -> NodeDescription    needs no token
+//! GET  about?clock=<bool>             -> NodeSummary    needs no token
 //! POST caches/{name}/sample           -> StorePath          for readers of the cache
 //! GET  caches/{name}/search?q=<text>  -> SearchResults      needs the right to pull; pages with `after`
 //! GET  caches/{name}/paths/{hash}     -> PathReport         needs the right to pull
-//! GET  caches/{name}/lifetimes        -> LifetimeTable      needs the right to pull
+//! GET  caches/{name}/lifetimes        -> Lifetimes      needs the right to pull
 //! GET  pushes                         -> [RecentPush]       of the caches that the token may pull
 //! GET  traffic                        -> [HourlyTraffic]    the last 24 hours, oldest first
 //! GET  gc/next                        -> GcReply            a dry run on this node's disk

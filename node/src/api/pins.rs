@@ -16,7 +16,7 @@ pub struct PinView {
     pub keep: u32,
     /// When it was set.
     pub created_at: u64,
-    /// See [`PinPutRequest::publish`].
+    /// See [`PinPut::publish`].
     #[serde(default)]
     pub published: bool,
 }

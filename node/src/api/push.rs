@@ -124,7 +124,7 @@ pub struct PushSession {
     /// NAR bytes left under the cache's quota, if any, for all missing paths together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_left: Option<u64>,
-    /// Whether this push could make private paths public. A [`PrivatePathsQuery`] finds them.
+    /// Whether this push could make private paths public. A [`PrivateQuery`] finds them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_private: bool,
     /// Whether the cache is private.
@@ -163,7 +163,7 @@ pub struct PrivateQuery {
     pub cache: CacheName,
     /// The paths with the signatures that the client's Nix has; at most [`PLAN_PATHS_MAX`].
     pub paths: Vec<PathInfo>,
-    /// Whether the client takes a [`PrivatePathsReply::Report`]. An older node ignores this.
+    /// Whether the client takes a [`PrivateReply::Report`]. An older node ignores this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report_unknown: bool,
     /// The keys that the client's Nix trusts, which show the tenants' caches that it uses. Without
@@ -172,7 +172,7 @@ pub struct PrivateQuery {
     pub trusted_keys: Option<Vec<PublicKey>>,
 }
 
-/// The response to a [`PrivatePathsQuery`].
+/// The response to a [`PrivateQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum PrivateReply {
@@ -182,7 +182,7 @@ pub enum PrivateReply {
     Report(PrivateReport),
 }
 
-/// The paths of a [`PrivatePathsQuery`] that are not known to be public, in order.
+/// The paths of a [`PrivateQuery`] that are not known to be public, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrivateReport {
     /// The paths that come from a private cache.

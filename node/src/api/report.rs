@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_store::{CollectProgress, CollectReport, VerifyReport};
+use attic_store::{CollectReport, CollectionProgress, VerifyReport};
 
 use crate::api::gc::{GcProgress, GcReply};
 use crate::api::verify::{DAMAGED_LISTED_MAX, DamagedNar, VerifyReply};
@@ -23,7 +23,7 @@ pub(crate) fn gc_reply(report: &CollectReport, dry_run: bool, took: Duration) ->
     }
 }
 
-pub(crate) fn gc_progress(progress: CollectProgress) -> GcProgress {
+pub(crate) fn gc_progress(progress: CollectionProgress) -> GcProgress {
     GcProgress {
         packs_done: progress.packs_done,
         packs: progress.packs,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! GET    cluster/tickets                             -> [TicketView]
-//! POST   cluster/tickets/revoke  TicketRevokeRequest -> TicketRevokeReply  404 `NoSuchTicket` for an unknown id
+//! POST   cluster/tickets/revoke  TicketRevoke -> TicketRevokeReply  404 `NoSuchTicket` for an unknown id
 //! ```
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};

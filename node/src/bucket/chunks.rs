@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::LocalCopy;
 use attic_p2p::wire::{ChunkRange, Have, Layout, Object, Priority, SectionSet};
-use attic_store::bucket::pack::BucketPlace;
+use attic_store::bucket::pack::BucketLocation;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -47,7 +47,7 @@ struct Located {
     encoded: Bytes,
     manifest: Manifest,
     have: Have,
-    places: Vec<Option<BucketPlace>>,
+    places: Vec<Option<BucketLocation>>,
     at: Instant,
 }
 
@@ -247,7 +247,7 @@ impl BucketChunks {
 }
 
 /// The available sections of a NAR. `None` if it has no layout.
-fn have(manifest: &Manifest, places: &[Option<BucketPlace>]) -> Option<Have> {
+fn have(manifest: &Manifest, places: &[Option<BucketLocation>]) -> Option<Have> {
     if places.iter().all(Option::is_some) {
         return Some(Have::Complete);
     }

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_p2p::membership::time::UnixTime;
-use attic_store::bucket::{BucketError, Object, each_object};
+use attic_store::bucket::{BucketError, ListedObject, for_each_object};
 
 use crate::bucket::SharedBucket;
 use crate::sys::random::random;
@@ -14,8 +14,8 @@ pub(crate) async fn server_time(shared: &SharedBucket) -> Result<UnixTime, Bucke
     let key = format!("check/clock-{number:016x}");
     shared.remote.put(&key, Vec::new().into()).await?;
     let mut modified = None;
-    let look = |object: Object| modified = Some(object.modified);
-    each_object(&*shared.remote, &key, None, look).await?;
+    let look = |object: ListedObject| modified = Some(object.modified);
+    for_each_object(&*shared.remote, &key, None, look).await?;
     // A leftover probe is harmless.
     let _ = shared.remote.delete(&key).await;
     let gone = BucketError::NotFound { key };

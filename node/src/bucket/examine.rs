@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use attic_store::PackId;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{BucketPlace, damaged_copies};
+use attic_store::bucket::pack::{BucketLocation, damaged_copies};
 use bytes::Bytes;
 use tokio::time::sleep;
 
@@ -30,7 +30,7 @@ pub(crate) enum Examined {
 
 impl SharedBucket {
     /// Stops using a bad copy and queues its pack for verification by a keeper.
-    pub(crate) fn avoid_copy(&self, key: &[u8; 32], at: &BucketPlace) {
+    pub(crate) fn avoid_copy(&self, key: &[u8; 32], at: &BucketLocation) {
         // The pack may have been collected.
         if !self.index.packs().contains(&at.pack) {
             return;
@@ -92,7 +92,7 @@ impl SharedBucket {
             match found {
                 None => {
                     self.damage().examined(pack);
-                    self.index.trust(pack);
+                    self.index.restore_copies(pack);
                 }
                 Some(copies) if self.damage().failed(pack) >= FAILURES_MAX => {
                     for (key, place) in copies {
@@ -117,7 +117,7 @@ impl SharedBucket {
             if let Ok(None) = self.examine(pack).await {
                 self.remote.delete(&mark_key(&pack)).await?;
                 self.damage().forget(&pack);
-                self.index.trust(pack);
+                self.index.restore_copies(pack);
                 acquitted += 1;
             }
         }
@@ -146,7 +146,7 @@ impl SharedBucket {
     async fn examine(
         &self,
         pack: PackId,
-    ) -> Result<Option<Vec<([u8; 32], BucketPlace)>>, BucketError> {
+    ) -> Result<Option<Vec<([u8; 32], BucketLocation)>>, BucketError> {
         let bytes = match self.remote.get(&pack.object_key(), EXAMINED_LEN_MAX).await {
             Err(BucketError::NotFound { .. }) => {
                 if self.index.packs().contains(&pack) {
@@ -155,7 +155,7 @@ impl SharedBucket {
                 return Ok(None);
             }
             // Includes a pack in cold storage: paths that rely on it cannot be restored.
-            Err(error) if error.is_of_object() => return Ok(Some(Vec::new())),
+            Err(error) if error.is_object_specific() => return Ok(Some(Vec::new())),
             read => read?,
         };
         Ok(match blocking(move || damaged_copies(pack, &bytes)).await {
@@ -221,8 +221,8 @@ fn mark_key(pack: &PackId) -> String {
 #[cfg(test)]
 mod tests {
     use attic_p2p::ids::ClusterId;
-    use attic_store::bucket::Operation;
-    use attic_store::bucket::memory::{Fault, MemoryBucket};
+    use attic_store::bucket::BucketOp;
+    use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
     use attic_store::bucket::pack::PackBuilder;
     use tempfile::TempDir;
 
@@ -240,7 +240,7 @@ mod tests {
             let mut builder = PackBuilder::new([number; 24]);
             builder.add_manifest(&[number; 100]);
             let built = builder.finish();
-            remote.set(&built.id.object_key(), built.bytes);
+            remote.insert_object(&built.id.object_key(), built.bytes);
             shared.index().add(built.id, &built.contents);
             shared.suspect(built.id);
             built.id
@@ -254,7 +254,7 @@ mod tests {
         let (_dir, remote, shared, [first, _]) = suspicious().await;
         for round in 1..=FAILURES_MAX {
             assert_eq!(shared.damaged_count(), 0);
-            remote.script_next(Operation::Get, Fault::AnswerLost);
+            remote.inject_next_fault(BucketOp::Get, InjectedFault::ResponseLost);
             let is_last = round == FAILURES_MAX;
             let wanted = [Examined::Again, Examined::All][usize::from(is_last)];
             assert_eq!(shared.examine_suspects().await, wanted, "{round}");
@@ -284,11 +284,11 @@ mod tests {
     #[tokio::test]
     async fn an_outage_damages_nothing() {
         let (_dir, remote, shared, _) = suspicious().await;
-        remote.down(true);
+        remote.set_down(true);
         for _ in 0..=FAILURES_MAX {
             assert_eq!(shared.examine_suspects().await, Examined::Unanswered);
         }
-        remote.down(false);
+        remote.set_down(false);
         assert_eq!(shared.examine_suspects().await, Examined::All);
         assert_eq!(shared.damaged_count(), 0);
     }

@@ -3,7 +3,7 @@
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{before_entry, journal_prefix, read_entry_key};
-use attic_store::bucket::{Bucket, BucketError, Object, Page};
+use attic_store::bucket::{Bucket, BucketError, ListPage, ListedObject};
 
 pub(crate) struct JournalEnd {
     /// The key of the last entry, or of one that was written during the search.
@@ -64,10 +64,10 @@ pub(super) async fn entries_after(
     keeper: &NodeId,
     after: &str,
     enough: usize,
-) -> Result<Page, BucketError> {
+) -> Result<ListPage, BucketError> {
     let prefix = journal_prefix(keeper);
     let mut after = after.to_owned();
-    let mut entries = Page::default();
+    let mut entries = ListPage::default();
     while !entries.is_last && entries.objects.len() < enough {
         let page = remote.list(&prefix, Some(&after)).await?;
         entries.is_last = page.is_last || page.objects.is_empty();
@@ -81,7 +81,7 @@ pub(super) async fn entries_after(
     Ok(entries)
 }
 
-fn is_entry(object: &Object) -> bool {
+fn is_entry(object: &ListedObject) -> bool {
     read_entry_key(&object.key).is_some()
 }
 
@@ -114,14 +114,14 @@ mod tests {
         ];
         for numbers in journals {
             let bucket = MemoryBucket::new();
-            bucket.page_len(2);
+            bucket.set_page_len(2);
             for foreign in [".a", ".b", ".c", "x", "y", "z"] {
-                bucket.set(&(journal_prefix(&keeper) + foreign), Bytes::new());
+                bucket.insert_object(&(journal_prefix(&keeper) + foreign), Bytes::new());
             }
             let mut last = None;
             for (random, number) in (0..).zip(&numbers) {
                 let key = entry_key(&keeper, *number, random);
-                bucket.set(&key, Bytes::new());
+                bucket.insert_object(&key, Bytes::new());
                 last = Some(key);
             }
             for number in [0, 1, 3, 4, 99, 100, 101, 1 << 40, u64::MAX] {

@@ -19,7 +19,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::bucket::s3::{Policy, S3Bucket, S3Options};
+use attic_store::bucket::s3::{S3Bucket, S3Options, S3RetryPolicy};
 use attic_store::bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use thiserror::Error;
@@ -71,7 +71,7 @@ impl Objects {
             credentials: access_key::from_aws_settings(&region),
             tls: client_config(Vec::new()),
             page_len: None,
-            policy: Policy::default(),
+            policy: S3RetryPolicy::default(),
         };
         for (name, value) in url.query_pairs() {
             match &*name {

@@ -1,6 +1,6 @@
 //! Tests whether an S3 server lists keys in order. If it does not, a cluster cannot be rebuilt from the bucket.
 
-use attic_store::bucket::{Bucket, BucketError, Operation};
+use attic_store::bucket::{Bucket, BucketError, BucketOp};
 use bytes::Bytes;
 use futures::future::join_all;
 
@@ -11,7 +11,7 @@ use crate::sys::random::random;
 ///
 /// **Errors**: those of the bucket; [`BucketError::InvalidResponse`] if the listing is wrong.
 pub(crate) async fn check(bucket: &dyn Bucket) -> Result<(), BucketError> {
-    let Some(client) = bucket.another_client(PAGE_LEN) else {
+    let Some(client) = bucket.new_client(PAGE_LEN) else {
         return Ok(());
     };
     let folder = format!("check/{:016x}/", u64::from_le_bytes(random()));
@@ -30,7 +30,7 @@ pub(crate) async fn check(bucket: &dyn Bucket) -> Result<(), BucketError> {
     written.sort();
     if listed? != written {
         return Err(BucketError::InvalidResponse {
-            operation: Operation::List,
+            operation: BucketOp::List,
             key: folder,
             reason: "the listing is out of order or incomplete".to_owned(),
         });

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Page};
+use attic_store::bucket::{Bucket, BucketCounters, BucketFuture, BucketHealth, ListPage};
 use bytes::Bytes;
 
 pub(crate) struct Prefixed {
@@ -38,7 +38,7 @@ impl Bucket for Prefixed {
         Box::pin(async move { self.whole.head(&self.key(key)).await })
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
         let prefix = self.key(prefix);
         let after = after.map(|after| self.key(after));
         Box::pin(async move {
@@ -56,11 +56,11 @@ impl Bucket for Prefixed {
         Box::pin(async move { self.whole.delete(&self.key(key)).await })
     }
 
-    fn counters(&self) -> Counters {
+    fn counters(&self) -> BucketCounters {
         self.whole.counters()
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> BucketHealth {
         self.whole.health()
     }
 }

@@ -11,8 +11,8 @@ use attic_p2p::collector::ListedPack;
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{Entry, before_entry, journal_prefix};
 use attic_store::PackId;
-use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, PackEnd, read_pack_end};
-use attic_store::bucket::{BucketError, Object, Operation, each_object};
+use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, ParsedPackEnd, read_pack_end};
+use attic_store::bucket::{BucketError, BucketOp, ListedObject, for_each_object};
 use futures::StreamExt;
 
 use crate::bucket::clock::unix_time;
@@ -44,8 +44,8 @@ impl SharedBucket {
     /// Lists all packs and records their lengths.
     pub(crate) async fn list_packs(&self) -> Result<Vec<ListedPack>, BucketError> {
         let mut listed = Vec::new();
-        let look = |object: Object| {
-            if let Some(pack) = PackId::of_object_key(&object.key) {
+        let look = |object: ListedObject| {
+            if let Some(pack) = PackId::from_object_key(&object.key) {
                 self.note_len(pack, object.len);
                 listed.push(ListedPack {
                     pack,
@@ -54,7 +54,7 @@ impl SharedBucket {
                 });
             }
         };
-        each_object(&*self.remote, PACKS, None, look).await?;
+        for_each_object(&*self.remote, PACKS, None, look).await?;
         Ok(listed)
     }
 
@@ -215,7 +215,7 @@ impl SharedBucket {
         self: &Arc<Self>,
         keeper: NodeId,
         after: Option<String>,
-        entries: &[Object],
+        entries: &[ListedObject],
     ) -> Result<(Stretch, BTreeSet<PackId>), BucketError> {
         let keys: Vec<_> = entries
             .iter()
@@ -268,7 +268,7 @@ impl SharedBucket {
     /// Reads an entry of a keeper's journal. `None` if it is missing or damaged.
     pub(crate) async fn entry(&self, of: &NodeId, key: &str) -> Result<Option<Entry>, BucketError> {
         match read_entry(&*self.remote, &self.cluster, of, key).await {
-            Err(error) if error.is_of_object() => Ok(None),
+            Err(error) if error.is_object_specific() => Ok(None),
             read => read,
         }
     }
@@ -279,7 +279,7 @@ impl SharedBucket {
         let mut left_out = self.read_ends(packs).await;
         // Retry once, in case of a brief outage.
         let failed = left_out
-            .extract_if(.., |unread| !unread.error.is_of_object())
+            .extract_if(.., |unread| !unread.error.is_object_specific())
             .map(|unread| (unread.pack, unread.len))
             .collect();
         left_out.extend(self.read_ends(failed).await);
@@ -323,13 +323,13 @@ impl SharedBucket {
         for _ in 0..2 {
             let end = self.remote.get_range(&key, from..len).await?;
             match read_pack_end(len, &end) {
-                PackEnd::Whole(contents) => return Ok(contents),
-                PackEnd::Longer(at) => from = at,
-                PackEnd::Damaged => break,
+                ParsedPackEnd::Complete(contents) => return Ok(contents),
+                ParsedPackEnd::NeedsMore(at) => from = at,
+                ParsedPackEnd::Damaged => break,
             }
         }
         Err(BucketError::InvalidResponse {
-            operation: Operation::Get,
+            operation: BucketOp::Get,
             key,
             reason: "not a complete pack".to_owned(),
         })
@@ -337,7 +337,7 @@ impl SharedBucket {
 }
 
 /// Groups entries that fit in memory together.
-fn batches(entries: &[Object]) -> impl Iterator<Item = &[Object]> {
+fn batches(entries: &[ListedObject]) -> impl Iterator<Item = &[ListedObject]> {
     let mut len = 0;
     entries.split_inclusive(move |entry| {
         len += entry.len;

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use attic_store::PackId;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::BucketPlace;
+use attic_store::bucket::pack::BucketLocation;
 use bytes::Bytes;
 
 use crate::bucket::SharedBucket;
@@ -13,7 +13,7 @@ impl SharedBucket {
     /// Reads the bytes of each item, unverified. Leaves out the items whose packs are gone.
     pub(crate) async fn read_all<T>(
         &self,
-        items: Vec<(T, BucketPlace)>,
+        items: Vec<(T, BucketLocation)>,
     ) -> Result<Vec<(T, Bytes)>, BucketError> {
         let mut found = Vec::new();
         for mut run in runs(items) {
@@ -32,19 +32,19 @@ impl SharedBucket {
 pub(super) struct Run<T> {
     pub(super) pack: PackId,
     pub(super) range: Range<u64>,
-    pub(super) items: Vec<(T, BucketPlace)>,
+    pub(super) items: Vec<(T, BucketLocation)>,
 }
 
 impl<T> Run<T> {
     /// Returns the bytes of one item, given the bytes of the run's entire range.
-    pub(super) fn cut(&self, bytes: &Bytes, place: &BucketPlace) -> Bytes {
+    pub(super) fn cut(&self, bytes: &Bytes, place: &BucketLocation) -> Bytes {
         let start = (u64::from(place.offset) - self.range.start) as usize;
         bytes.slice(start..start + place.len as usize)
     }
 }
 
 /// Groups neighbouring items into runs, which are ordered by their first item.
-pub(super) fn runs<T>(items: Vec<(T, BucketPlace)>) -> Vec<Run<T>> {
+pub(super) fn runs<T>(items: Vec<(T, BucketLocation)>) -> Vec<Run<T>> {
     let mut runs: Vec<Run<T>> = Vec::new();
     for (item, place) in items {
         let range = place.range();
@@ -79,8 +79,8 @@ const RUNS_LOOKED_AT: usize = 4;
 mod tests {
     use super::*;
 
-    fn place(pack: u8, offset: u32, len: u32) -> BucketPlace {
-        BucketPlace {
+    fn place(pack: u8, offset: u32, len: u32) -> BucketLocation {
+        BucketLocation {
             pack: PackId::from_bytes([pack; 16]),
             offset,
             len,

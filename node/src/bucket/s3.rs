@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use attic_store::bucket::Bucket;
-use attic_store::bucket::s3::{Credentials, S3Bucket, S3OptionsError};
+use attic_store::bucket::s3::{S3Bucket, S3Credentials, S3OptionsError};
 use thiserror::Error;
 
 use crate::config::S3Config;
@@ -32,10 +32,10 @@ pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String),
 }
 
 /// Sets up the credentials. An unreadable key file or profile is no error: the bucket is down until it can be read.
-async fn credentials(config: &S3Config) -> io::Result<Credentials> {
+async fn credentials(config: &S3Config) -> io::Result<S3Credentials> {
     let credentials = match config.key_files.clone() {
         // The bucket's errors show only the root cause, so that has to name the file.
-        Some((id, secret)) => Credentials::read_with(move || {
+        Some((id, secret)) => S3Credentials::read_with(move || {
             access_key::read_files(&id, &secret)
                 .map_err(|error| io::Error::other(format!("{}; {REMEDY}", chain(&error))))
         }),

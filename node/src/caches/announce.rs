@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
-use attic_store::pusher::Pushers;
+use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, PublicKey, StorePathHash};
 use parking_lot::RwLock;
 
@@ -59,7 +59,7 @@ pub(crate) trait Announce: Send + Sync {
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64;
 
     /// The members that first pushed this version of the path, according to the live records.
-    fn pushers(&self, id: CacheId, info: &PathInfo) -> Pushers;
+    fn pushers(&self, id: CacheId, info: &PathInfo) -> FirstPushers;
 
     /// Durably records paths before they are committed, so that a crash cannot leave them unannounced.
     /// Returns the paths that need a new record.

@@ -2,7 +2,7 @@
 //!
 //! Since 2.36, Nix ignores a trace that no trusted key has signed.
 
-use attic_store::{Fingerprint, Signature, StorePath};
+use attic_store::{PathFingerprint, Signature, StorePath};
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use crate::caches::Cache;
 /// A parsed trace. The original JSON is kept, so that signing preserves unknown fields.
 pub(crate) struct BuildTrace {
     pub(crate) output: StorePath,
-    fingerprint: Fingerprint,
+    fingerprint: PathFingerprint,
     json: Value,
 }
 
@@ -23,7 +23,7 @@ impl BuildTrace {
         let mut json: Value = serde_json::from_slice(text).ok()?;
         let output = value_of(&mut json).get("outPath")?.as_str()?.parse().ok()?;
         Some(BuildTrace {
-            fingerprint: Fingerprint::of_build_trace(
+            fingerprint: PathFingerprint::for_build_trace(
                 &derivation.parse().ok()?,
                 output_name,
                 &output,

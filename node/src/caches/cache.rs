@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
-use attic_store::{CacheInfo, CacheName, PublicKey, SecretKey, TrustedKeys};
+use attic_store::{CacheName, NixCacheInfo, PublicKey, SecretKey, TrustedKeys};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
@@ -73,7 +73,7 @@ impl Cache {
         lifecycle: Arc<Lifecycle>,
     ) -> Cache {
         let (secret, old_secrets) = keys;
-        let info = CacheInfo {
+        let info = NixCacheInfo {
             store_dir: settings.store_dir.clone(),
             want_mass_query: true,
             priority: settings.priority,

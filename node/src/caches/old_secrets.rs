@@ -48,7 +48,7 @@ impl Caches {
 
 #[cfg(test)]
 mod tests {
-    use attic_store::{Options, Store};
+    use attic_store::{Store, StoreOptions};
 
     use super::*;
     use crate::api::CachePatch;
@@ -79,7 +79,7 @@ mod tests {
         // A damaged file does not keep the node from starting.
         std::fs::write(dir.cache_old_keys(&name), "torn").unwrap();
         assert_eq!(signers(&load()), [&*third]);
-        let store = Store::open(&dir.store(), Options::default()).unwrap();
+        let store = Store::open(&dir.store(), StoreOptions::default()).unwrap();
         caches.destroy(&name, &store).unwrap();
         assert!(!dir.cache_old_keys(&name).exists());
     }

@@ -1,6 +1,6 @@
 //! Gathers the inputs from which [`decide_audience`] decides who may see a path. All of it may block on the disk.
 //!
-//! Call [`PrivacyChecker::snapshot`] once for a batch of paths, then [`PrivacySnapshot::audience_of_path`] for each,
+//! Call [`PrivacyChecker::snapshot`] once for a batch of paths, then [`PrivacySnapshot::of_path`] for each,
 //! or [`PrivacySnapshot::audience_of_hash`] if only the hash is known. The inputs come from the store, from the
 //! cluster's logs, and from the [history](super::private_history), which remembers what both have dropped.
 //!

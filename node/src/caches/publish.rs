@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_store::pusher::Pushers;
+use attic_store::pusher::FirstPushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
@@ -39,10 +39,10 @@ pub(crate) enum Arrival {
     /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
     /// identical contents. Its references must not have been recently evicted.
     Put,
-    /// From an upstream, on demand. Like [`PathArrival::Put`], but references are fetched only when
+    /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when
     /// requested.
     Pulled,
-    /// From a member's Nix store, on demand. Like [`PathArrival::Pulled`], but no push: it never brings
+    /// From a member's Nix store, on demand. Like [`Arrival::Pulled`], but no push: it never brings
     /// a removed path back.
     Offered,
     /// As part of a batch, in a push session or from the cluster. It replaces different contents.
@@ -456,7 +456,7 @@ impl Publisher {
         }
         let pushers = match &old {
             Some(row) if row.info.nar_hash == merged.nar_hash => row.pushers.clone(),
-            Some(_) | None => Pushers::default(),
+            Some(_) | None => FirstPushers::default(),
         };
         let same = old.filter(|row| row.info == merged);
         let needs_write = same.is_none();

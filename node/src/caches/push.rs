@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::StorePathHash;
-use attic_store::pusher::Pusher;
+use attic_store::pusher::PathPusher;
 
 /// The member that pushes, and what it knows about each path of the push.
 #[derive(Clone, Debug)]
 pub(crate) struct Push {
     /// The pusher. Its build time is unset, because that differs for each path.
-    pub(crate) by: Pusher,
+    pub(crate) by: PathPusher,
     pub(crate) build_seconds: BTreeMap<StorePathHash, u32>,
     /// The paths that the pusher has only fetched, and sends because other paths need them.
     pub(crate) references: BTreeSet<StorePathHash>,
 }
 
 impl Push {
-    pub(crate) fn pusher_of(&self, hash: &StorePathHash) -> Pusher {
-        Pusher {
+    pub(crate) fn pusher_of(&self, hash: &StorePathHash) -> PathPusher {
+        PathPusher {
             build_seconds: self.build_seconds.get(hash).copied(),
             ..self.by.clone()
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, ClusterId};
-use attic_store::liveness::Reach;
+use attic_store::liveness::GcScope;
 use attic_store::{CacheName, PublicKey, StoreDir};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -175,11 +175,11 @@ impl Settings {
     }
 
     /// Whether using a path retains its closure or only the path.
-    pub(crate) fn reach(&self) -> Reach {
+    pub(crate) fn reach(&self) -> GcScope {
         if self.keep_references {
-            Reach::Closure
+            GcScope::Closure
         } else {
-            Reach::Path
+            GcScope::Path
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Signs store paths with a cache's keys, and checks the signatures that they arrive with.
 
-use attic_store::{Fingerprint, PathInfo, PublicKey, SecretKey, Signature};
+use attic_store::{PathFingerprint, PathInfo, PublicKey, SecretKey, Signature};
 
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, content_path};
@@ -87,7 +87,7 @@ pub(crate) fn drop_invalid_signatures(cache: &Cache, info: &mut PathInfo) {
 }
 
 /// Whether a signature has the name of a known key, but no key of that name verifies it.
-fn is_invalid(cache: &Cache, fingerprint: &Fingerprint, signature: &Signature) -> bool {
+fn is_invalid(cache: &Cache, fingerprint: &PathFingerprint, signature: &Signature) -> bool {
     let keys = cache.known_keys.keys().iter();
     let mut named = keys
         .filter(|key| key.name() == signature.key_name())

@@ -123,7 +123,7 @@ impl ClusterFiles {
         self.write_credentials(credentials)
     }
 
-    /// Returns the addresses that were given to [`save_as_joiner`](Self::save_as_joiner), until the join is finished.
+    /// Returns the addresses that were given to [`join`](Self::join), until the join is finished.
     pub(crate) fn joining(&self) -> Option<Vec<Multiaddr>> {
         self.path(JOINING).exists().then(|| self.addresses(JOINING))
     }

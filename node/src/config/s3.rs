@@ -1,11 +1,11 @@
 //! Turns the `[s3]` section into options for a client.
 
-use attic_store::bucket::s3::{Credentials, Policy, S3Options};
+use attic_store::bucket::s3::{S3Credentials, S3Options, S3RetryPolicy};
 
 use crate::config::S3Config;
 use crate::sys::tls::client_config;
 
-pub(crate) fn options(config: &S3Config, credentials: Credentials) -> S3Options {
+pub(crate) fn options(config: &S3Config, credentials: S3Credentials) -> S3Options {
     S3Options {
         endpoint: config.endpoint.clone(),
         region: Some(config.region.clone()),
@@ -15,6 +15,6 @@ pub(crate) fn options(config: &S3Config, credentials: Credentials) -> S3Options 
         credentials,
         tls: client_config(Vec::new()),
         page_len: None,
-        policy: Policy::default(),
+        policy: S3RetryPolicy::default(),
     }
 }

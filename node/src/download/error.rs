@@ -47,7 +47,7 @@ impl From<io::Error> for DownloadError {
 impl From<ImportError> for DownloadError {
     fn from(error: ImportError) -> DownloadError {
         match error {
-            ImportError::OtherFrames => DownloadError::WrongNar,
+            ImportError::FrameMismatch => DownloadError::WrongNar,
             error => DownloadError::Store(Arc::new(error)),
         }
     }

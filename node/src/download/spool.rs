@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use attic_store::frame::check;
+use attic_store::frame::checksum;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -55,7 +55,7 @@ impl Spool {
             file,
             offset: offset as u32,
             len: bytes.len() as u32,
-            check: check(bytes),
+            check: checksum(bytes),
         })
     }
 
@@ -80,7 +80,7 @@ impl Extent {
     pub(super) fn read(&self) -> io::Result<Bytes> {
         let mut bytes = vec![0; self.len as usize];
         self.file.read_exact_at(&mut bytes, self.offset.into())?;
-        if check(&bytes) != self.check {
+        if checksum(&bytes) != self.check {
             return Err(io::Error::other("the disk returned other bytes"));
         }
         Ok(bytes.into())

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use attic_store::Imported;
-use attic_store::nar::Listing;
+use attic_store::ImportedNar;
+use attic_store::nar::NarListing;
 use bytes::{Buf, Bytes};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -123,7 +123,7 @@ impl StoreTask {
     }
 
     /// Compares the NAR with its hash, and returns its listing.
-    fn hash(&self) -> Result<Option<Listing>, DownloadError> {
+    fn hash(&self) -> Result<Option<NarListing>, DownloadError> {
         let mut hasher = NarHasher::new(&self.download);
         let blocks = self.download.state.borrow().all_blocks();
         for block in blocks.into_iter().flatten() {
@@ -164,8 +164,8 @@ impl StoreTask {
         &self,
         source: &dyn RemoteNar,
         map: &ChunkMap,
-        listing: &Listing,
-    ) -> Result<Imported, DownloadError> {
+        listing: &NarListing,
+    ) -> Result<ImportedNar, DownloadError> {
         let Download { storage, lease, .. } = &*self.download;
         let is_trusted = source.has_trusted_frames();
         if !is_trusted {
@@ -184,7 +184,7 @@ impl StoreTask {
             .import_verified(lease, (&map.manifest, listing), &mut frame_at)
     }
 
-    fn import(&self) -> Result<Imported, DownloadError> {
+    fn import(&self) -> Result<ImportedNar, DownloadError> {
         let Download { storage, lease, .. } = &*self.download;
         let mut nar = PlainNar {
             task: self,

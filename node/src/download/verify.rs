@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use attic_store::Sha256;
-use attic_store::nar::{Listing, NarLimits, NarParser};
+use attic_store::nar::{NarLimits, NarListing, NarParser};
 use futures::future::try_join;
 
 use crate::download::active::Download;
@@ -20,7 +20,7 @@ use crate::sys::task::blocking;
 /// The check that a downloaded NAR has passed.
 pub(super) enum Verified {
     /// The NAR's hash is right. The listing is present if the store will need it and the NAR is well-formed.
-    ByHash(Option<Listing>),
+    ByHash(Option<NarListing>),
     /// Each chunk matches the manifest. That suffices for readers, but the store of all caches needs the hash.
     ByManifest,
 }
@@ -72,7 +72,7 @@ impl NarHasher {
         }
     }
 
-    pub(super) fn finish(self, spec: &DownloadSpec) -> Result<Option<Listing>, DownloadError> {
+    pub(super) fn finish(self, spec: &DownloadSpec) -> Result<Option<NarListing>, DownloadError> {
         if self.len != spec.nar_size || self.digest.finish() != *spec.key.nar.as_bytes() {
             return Err(DownloadError::WrongNar);
         }

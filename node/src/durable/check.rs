@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::bucket::check::{CheckReport, Verdict, check};
-use attic_store::bucket::{BucketError, Operation};
+use attic_store::bucket::check::{CheckStatus, ConsistencyReport, check};
+use attic_store::bucket::{BucketError, BucketOp};
 use parking_lot::Mutex;
 
 use crate::api::ErrorKind;
@@ -38,17 +38,17 @@ impl BucketChecker {
         let Some(step) = report
             .steps
             .iter()
-            .find(|step| step.verdict != Verdict::Holds)
+            .find(|step| step.status != CheckStatus::Holds)
         else {
             return Ok(());
         };
         if !is_answered(&report) {
-            let message = format!("{name} does not always answer: {}", step.verdict);
+            let message = format!("{name} does not always answer: {}", step.status);
             return Err(Failure::new(ErrorKind::BucketFailed, message));
         }
         let message = format!(
             "the bucket does not keep a guarantee that collection relies on ({}: {}): see `s3 check`",
-            step.guarantee, step.verdict
+            step.guarantee, step.status
         );
         Err(Failure::new(ErrorKind::Conflict, message))
     }
@@ -58,37 +58,37 @@ impl BucketChecker {
         let steps = report.steps.iter().map(|step| BucketCheckStep {
             guarantee: step.guarantee.to_string(),
             tries: step.tries,
-            holds: step.verdict == Verdict::Holds,
-            found: step.verdict.to_string(),
+            holds: step.status == CheckStatus::Holds,
+            found: step.status.to_string(),
         });
         Ok(BucketCheck {
             name,
-            holds: report.holds(),
+            holds: report.is_consistent(),
             answered: is_answered(&report),
             steps: steps.collect(),
-            left_behind: report.left_behind.clone(),
+            left_behind: report.cleanup_error.clone(),
             keeps_versions: report.keeps_versions,
         })
     }
 
     /// Runs a check. Also returns the bucket's name.
-    async fn report(&self) -> Result<(CheckReport, String), Failure> {
+    async fn report(&self) -> Result<(ConsistencyReport, String), Failure> {
         let (remote, name) = self.local.bucket.get().cloned().ok_or_else(no_bucket)?;
         let clients: Option<Vec<_>> = (0..CHECK_CLIENTS)
-            .map(|_| remote.another_client(CHECK_PAGE_LEN))
+            .map(|_| remote.new_client(CHECK_PAGE_LEN))
             .collect();
         let clients = clients.unwrap_or_else(|| vec![remote]);
         let report = check(&clients, CHECK_ROUNDS).await;
-        *self.passed_at.lock() = report.holds().then(Instant::now);
+        *self.passed_at.lock() = report.is_consistent().then(Instant::now);
         Ok((report, name))
     }
 }
 
-fn is_answered(report: &CheckReport) -> bool {
+fn is_answered(report: &ConsistencyReport) -> bool {
     report
         .steps
         .iter()
-        .all(|step| !matches!(step.verdict, Verdict::Unknown { .. }))
+        .all(|step| !matches!(step.status, CheckStatus::Unknown { .. }))
 }
 
 /// Converts a collection's bucket error to a failure. Any failed write gets the hint about quotas, because not every
@@ -98,11 +98,11 @@ pub(super) fn uncollected(error: &BucketError) -> Failure {
         BucketError::Full { .. }
         | BucketError::Denied { .. }
         | BucketError::Other {
-            operation: Operation::Put,
+            operation: BucketOp::Put,
             ..
         }
         | BucketError::Unclear {
-            operation: Operation::Put,
+            operation: BucketOp::Put,
             ..
         } => {
             let cause = error.to_string();

@@ -11,7 +11,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, Dot, NodeId};
 use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry_key};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::{BucketError, Operation};
+use attic_store::bucket::{BucketError, BucketOp};
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::journals::{last_entry, number_of};
@@ -253,7 +253,7 @@ async fn check_order(local: &Local) -> Result<(), WriteError> {
     };
     order::check(&**whole).await.map_err(|error| match error {
         BucketError::InvalidResponse {
-            operation: Operation::List,
+            operation: BucketOp::List,
             ..
         } => WriteError::BadListing(error),
         error => error.into(),

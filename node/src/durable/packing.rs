@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::Dot;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{BucketPlace, BuiltPack, PackBuilder, holds_chunk};
+use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackBuilder, is_frame_of_chunk};
 use attic_store::manifest::{Manifest, ManifestEntry};
 use attic_store::{PackId, Store, StoreError};
 use tokio::task::JoinSet;
@@ -211,12 +211,12 @@ enum Chunk {
     /// The chunk has to be uploaded, and this is its zstd frame.
     New(bytes::Bytes),
     /// The local store has no intact copy. The location, if there is one, is in an excluded pack.
-    Missing(Option<BucketPlace>),
+    Missing(Option<BucketLocation>),
 }
 
 /// Verifies a chunk's frame. A pack with a wrong chunk would spoil every path that relies on it.
 fn is_frame_of(entry: &ManifestEntry, frame: &[u8]) -> bool {
-    frame.len() == entry.frame_len as usize && holds_chunk(&entry.id, entry.raw_len, frame)
+    frame.len() == entry.frame_len as usize && is_frame_of_chunk(&entry.id, entry.raw_len, frame)
 }
 
 /// A path that is ready for upload, with its manifest and the ids (`dots`) of the log records that become durable.

@@ -70,7 +70,7 @@ impl Worker for Scrubber {
         let shared = &self.collector.writer.bucket;
         shared.known().await;
         for pack in shared.damage().expired_suspicions() {
-            shared.index.trust(pack);
+            shared.index.restore_copies(pack);
         }
         if !context.am_keeper() {
             // A report fails if no keeper is reached, or if this node is about to become the keeper.
@@ -240,7 +240,7 @@ async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) ->
     }
 }
 
-/// This file has [`ScrubSchedule::scheduled_until`] in seconds, so that packs due during downtime are scrubbed later.
+/// This file has [`ScrubSchedule::done`] in seconds, so that packs due during downtime are scrubbed later.
 const SCRUBBED: &str = "bucket/scrubbed";
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);

@@ -459,7 +459,7 @@ impl WriteBehind {
         self.context
             .local
             .store
-            .hold(&lease, [record.info.nar_hash]);
+            .retain_nars(&lease, [record.info.nar_hash]);
         // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
         let here = self
             .context

@@ -4,7 +4,7 @@
 //! receive [`ReplyBody::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
-//! peer's credit are [`ProtocolViolation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
+//! peer's credit are [`Violation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
 //! dropped, which bounds memory whatever the peer does. A link stops reading when the memory budget that all links
 //! share is exhausted.
 
@@ -21,7 +21,7 @@ use attic_p2p::wire::{
     BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, Encoded, Frame, Have, MANIFEST_LEN_MAX,
     Object, Priority, RequestNumber,
 };
-use attic_store::frame::check;
+use attic_store::frame::checksum;
 use attic_store::manifest::ManifestEntry;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -148,7 +148,7 @@ impl Drop for ReceivedFrame {
 
 /// Returns whether a frame has the length and checksum that its manifest entry states.
 pub(crate) fn matches_entry(frame: &[u8], entry: &ManifestEntry) -> bool {
-    frame.len() == entry.frame_len as usize && check(frame) == entry.frame_check
+    frame.len() == entry.frame_len as usize && checksum(frame) == entry.frame_check
 }
 
 /// Freed bytes whose credit has not been returned yet.

@@ -1,6 +1,6 @@
 //! The admin API: caches, paths, pins, garbage collection, verification. See [`crate::api`] for its types.
 //!
-//! Except for pushes, every route needs the admin token or a token with a [right](has_cache_right) on the cache
+//! Except for pushes, every route needs the admin token or a token with a [right](has_right) on the cache
 //! concerned. This is checked before routing.
 
 use std::sync::Arc;

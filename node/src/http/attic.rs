@@ -10,7 +10,7 @@ use std::slice::from_ref;
 use std::sync::Arc;
 
 use attic_store::{
-    Imported, NarHash, PathInfo, PublicKey, SecretKey, StoreDir, StorePath, StorePathHash,
+    ImportedNar, NarHash, PathInfo, PublicKey, SecretKey, StoreDir, StorePath, StorePathHash,
 };
 use axum::extract::{Path, Request};
 use axum::response::{IntoResponse, Response};
@@ -262,7 +262,7 @@ fn store_path(
     path: UploadedPath,
     nar_len: Option<u64>,
     body: &mut dyn Read,
-) -> Result<(Imported, Publishing), Failure> {
+) -> Result<(ImportedNar, Publishing), Failure> {
     let mut info = path_info(&path, &cache.settings.store_dir)?;
     drop_invalid_signatures(cache, &mut info);
     if nar_len.is_some_and(|len| len != info.nar_size) {

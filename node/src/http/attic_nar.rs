@@ -61,7 +61,7 @@ async fn find_of_attic(
     let name = cache.name.clone();
     let here = server.read("nar", move |store| {
         for compression in OF_ATTIC {
-            if let Some(upload) = store.shown_upload(&name, &name_at_attic(&path, compression))? {
+            if let Some(upload) = store.visible_upload(&name, &name_at_attic(&path, compression))? {
                 return Ok(Some((upload.nar_hash, compression)));
             }
         }

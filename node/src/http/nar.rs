@@ -359,7 +359,7 @@ fn find(
             NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => {}
         }
     }
-    let Some(upload) = store.shown_upload(&cache.name, &file.to_string())? else {
+    let Some(upload) = store.visible_upload(&cache.name, &file.to_string())? else {
         return Ok(None);
     };
     if reads && !store.shows_nar(&cache.name, &upload.nar_hash)? {

@@ -149,7 +149,7 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 
 #[cfg(test)]
 mod tests {
-    use attic_store::{Options, Store};
+    use attic_store::{Store, StoreOptions};
     use axum::extract::State;
 
     use super::*;
@@ -169,7 +169,7 @@ mod tests {
         let services = Arc::new(Services::new(
             Config::load(&Sources::only(vec![flag])).unwrap(),
             attic_p2p::identity::Identity::from_seed([1; 32]),
-            Store::open(&data.store(), Options::default()).unwrap(),
+            Store::open(&data.store(), StoreOptions::default()).unwrap(),
             Caches::load(data.clone()).unwrap(),
             Authenticator {
                 admin: AdminToken::load_or_create(&data.admin_token()).unwrap(),

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
-use attic_store::{BlockReader, NarHash};
+use attic_store::{NarBlockReader, NarHash};
 use bytes::{Buf, Bytes};
 use futures::{StreamExt, stream};
 use hyper::Response;
@@ -61,7 +61,7 @@ fn read_piece(encoder: Encoder) -> io::Result<Option<(Bytes, Encoder)>> {
 
 /// Adapts the blocks of an uncompressed NAR to [`Read`].
 struct Blocks {
-    blocks: BlockReader,
+    blocks: NarBlockReader,
     current: Bytes,
 }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use attic_store::{BlockReader, FileHash, NarReader, StoreError};
+use attic_store::{FileHash, NarBlockReader, NarReader, StoreError};
 use bytes::Bytes;
 use futures::future::{self, BoxFuture};
 use tokio::sync::OwnedSemaphorePermit;
@@ -98,7 +98,7 @@ impl Repair {
         self,
         services: Arc<Services>,
         left: u64,
-        reader: BlockReader,
+        reader: NarBlockReader,
         error: StoreError,
     ) -> BlockRead {
         let repaired = services.resolver.repair(&self.query, Purpose::Client).await;
@@ -124,7 +124,7 @@ pub(super) fn read_stored(
     nar: &NarReader,
     encoding: NarEncoding,
     range: Range<u64>,
-) -> BlockReader {
+) -> NarBlockReader {
     match encoding {
         NarEncoding::Frames => nar.frames(range),
         NarEncoding::Plain => nar.plain(range),
@@ -132,4 +132,4 @@ pub(super) fn read_stored(
 }
 
 /// The result of a read, with the reader handed back.
-pub(crate) type BlockRead = (BlockReader, Result<Option<Bytes>, StoreError>);
+pub(crate) type BlockRead = (NarBlockReader, Result<Option<Bytes>, StoreError>);

@@ -107,7 +107,7 @@ fn attach(
             _ => None,
         },
     };
-    let mut logs = local.store.unattached(&cache.name, LOGS)?;
+    let mut logs = local.store.unattached_keys(&cache.name, LOGS)?;
     logs.retain(|key| !orphans.contains(&(cache.serial, key.clone())));
     let mut ties = paths.of_realisations()?;
     ties.extend(paths.of_logs(&mut logs)?);
@@ -145,7 +145,7 @@ fn announce_debug_links(
     let writer = cluster.owners.attachments.writer();
     let mut commit = Commit::default();
     let mut announced = Vec::new();
-    for key in local.store.unattached(&cache.name, DEBUG_LINKS)? {
+    for key in local.store.unattached_keys(&cache.name, DEBUG_LINKS)? {
         let entry = (cache.serial, key);
         if !done.contains(&entry)
             && let Some(appended) =
@@ -177,7 +177,7 @@ impl Paths<'_> {
         let name = &self.cache.name;
         let mut ties = Vec::new();
         for prefix in REALISATIONS {
-            for key in store.unattached(name, prefix)? {
+            for key in store.unattached_keys(name, prefix)? {
                 let Some(hash) = store
                     .blob(name, &key)?
                     .and_then(|text| realised_path(&text))

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
-use attic_store::{CacheName, Clearance, StorePathHash};
+use attic_store::{CacheName, EvictPermit, StorePathHash};
 
 use crate::cluster::paths::eviction::clearance;
 use crate::jobs::state::Jobs;
@@ -16,15 +16,15 @@ use crate::jobs::state::Jobs;
 pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
     let asked = Arc::downgrade(jobs);
     let confirming = Arc::downgrade(jobs);
-    jobs.local.store.guard_eviction(
+    jobs.local.store.set_eviction_guard(
         move |cache, hash| {
             let Some(jobs) = asked.upgrade() else {
-                return Clearance::Refused;
+                return EvictPermit::Refused;
             };
             let cluster = jobs.cluster.get();
             let announcer = cluster.as_ref().map(|cluster| &*cluster.owners.announcer);
             let clearance = clearance(&jobs.local, announcer, cache, hash);
-            if clearance == Clearance::Granted
+            if clearance == EvictPermit::Granted
                 && let Some(cluster) = cluster
             {
                 cluster.owners.retention.note_use(cache, hash);
@@ -39,7 +39,7 @@ pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
     );
 }
 
-/// Looks for paths in the bucket, which resolves a [`EvictionClearance::Unconfirmed`] for those that it finds. Blocks.
+/// Looks for paths in the bucket, which resolves a [`EvictPermit::Unconfirmed`] for those that it finds. Blocks.
 fn confirm(jobs: &Jobs, paths: Vec<(CacheName, StorePathHash)>) {
     let Some(cluster) = jobs.cluster.get() else {
         return;

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use attic_p2p::wire::BaseName;
-use attic_store::delta::{Region, chunk_regions};
+use attic_store::delta::{BaseRegion, chunk_regions};
 use attic_store::manifest::ManifestEntry;
 use attic_store::{ChunkId, NarReader, PathInfo, Store};
 
@@ -71,8 +71,8 @@ impl Base {
     }
 
     /// Reads a region of the plain NAR. Returns `None` if it is out of bounds or cannot be read.
-    pub(crate) fn read(&self, region: Region) -> Option<Vec<u8>> {
-        let range = region.within(self.size)?;
+    pub(crate) fn read(&self, region: BaseRegion) -> Option<Vec<u8>> {
+        let range = region.range_within(self.size)?;
         match &self.place {
             BasePlace::NixStore(checked) => checked.read(range),
             BasePlace::Store(reader) => {
@@ -87,7 +87,7 @@ impl Base {
     }
 
     /// Finds the region that matches a piece of a newer NAR. This needs file names, which only a Nix store knows.
-    pub(crate) fn piece_region(&self, newer: &Checked, number: u64) -> Option<Region> {
+    pub(crate) fn piece_region(&self, newer: &Checked, number: u64) -> Option<BaseRegion> {
         match &self.place {
             BasePlace::NixStore(checked) => newer.region_in(checked, number),
             BasePlace::Store(_) => None,
@@ -95,7 +95,7 @@ impl Base {
     }
 
     /// Finds the region of this base that matches each chunk of a newer NAR.
-    pub(crate) fn regions(&self, chunks: &[ManifestEntry]) -> Vec<Region> {
+    pub(crate) fn regions(&self, chunks: &[ManifestEntry]) -> Vec<BaseRegion> {
         match &self.place {
             BasePlace::NixStore(checked) => {
                 chunk_regions(chunks, self.size, |id| checked.offset_of(id))

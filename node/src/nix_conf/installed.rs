@@ -1,6 +1,6 @@
 //! Finds the settings that `attic-node install` wrote to nix.conf and that are gone, for example after a Nix upgrade.
 //!
-//! `install` keeps a copy of its lines in [`RECORD_FILE`], in nix.conf syntax. A second `post-build-hook` there names
+//! `install` keeps a copy of its lines in [`RECORD`], in nix.conf syntax. A second `post-build-hook` there names
 //! the operator's own hook, which called ours when root last checked it.
 
 use std::fs;

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use attic_store::frame::check;
+use attic_store::frame::checksum;
 use attic_store::{NarHash, Sha256};
 
 use crate::nix_store::dump::{DumpError, dump_framing};
@@ -80,7 +80,7 @@ impl Archive {
         for number in self.pieces() {
             let piece = self.read(piece_range(number, self.len))?;
             hasher.update(&piece);
-            checks.push(check(&piece));
+            checks.push(checksum(&piece));
         }
         self.checks = Some(checks);
         Ok(NarHash::from_bytes(hasher.finish()))
@@ -116,7 +116,7 @@ impl Archive {
         }
         let bytes = self.read(piece_range(number, self.len)).ok()?;
         match &self.checks {
-            Some(checks) if checks[number as usize] != check(&bytes) => None,
+            Some(checks) if checks[number as usize] != checksum(&bytes) => None,
             Some(_) | None => Some(bytes),
         }
     }

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use attic_store::chunker::{Chunker, ChunkerParams};
-use attic_store::delta::{Region, scaled_region};
+use attic_store::delta::{BaseRegion, scaled_region};
 use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
@@ -87,7 +87,7 @@ impl Checked {
     }
 
     /// The region of `base`, an older version, that has the files of piece `number`. `None` if it has none of them.
-    pub(crate) fn region_in(&self, base: &Checked, number: u64) -> Option<Region> {
+    pub(crate) fn region_in(&self, base: &Checked, number: u64) -> Option<BaseRegion> {
         let piece = piece_range(number, self.archive.len);
         let len = piece.end - piece.start;
         let start = self.files().start_in(base.files(), piece)?;

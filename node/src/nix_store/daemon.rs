@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use attic_store::StorePathHash;
-use attic_store::nix_wire::{WireMessage, WireReader};
+use attic_store::nix_wire::{NixWireReader, WireMessage};
 
 use crate::nix_store::entry::{CatalogEntry, Details};
 
 /// A connection to the Nix daemon. It must not be used after an error.
-pub(super) struct Daemon<S = UnixStream>(WireReader<BufReader<S>>);
+pub(super) struct Daemon<S = UnixStream>(NixWireReader<BufReader<S>>);
 
 impl Daemon {
     pub(super) fn connect(socket: &Path) -> io::Result<Daemon> {
@@ -34,19 +34,19 @@ impl Daemon {
 
 impl<S: Read + Write> Daemon<S> {
     fn greet(stream: S) -> io::Result<Daemon<S>> {
-        let mut daemon = Daemon(WireReader::new(BufReader::new(stream), TEXT_LEN_MAX));
+        let mut daemon = Daemon(NixWireReader::new(BufReader::new(stream), TEXT_LEN_MAX));
         daemon.send(WireMessage::default().number(CLIENT_MAGIC))?;
-        if daemon.0.number()? != DAEMON_MAGIC {
+        if daemon.0.read_number()? != DAEMON_MAGIC {
             return Err(io::Error::other("not a Nix daemon"));
         }
-        let version = daemon.0.number()?;
+        let version = daemon.0.read_number()?;
         // The zeros decline two obsolete options.
         daemon.send(WireMessage::default().number(VERSION).number(0).number(0))?;
         if version >= SENDS_RELEASE {
-            daemon.0.text()?;
+            daemon.0.read_text()?;
         }
         if version >= SENDS_TRUST {
-            daemon.0.number()?;
+            daemon.0.read_number()?;
         }
         daemon.skip_log()?;
         Ok(daemon)
@@ -55,18 +55,18 @@ impl<S: Read + Write> Daemon<S> {
     /// Keeps Nix from collecting `path` while this connection is open.
     pub(super) fn add_temp_root(&mut self, path: &str) -> io::Result<()> {
         self.call(ADD_TEMP_ROOT, path)?;
-        self.0.number().map(drop)
+        self.0.read_number().map(drop)
     }
 
     pub(super) fn all_paths(&mut self) -> io::Result<Vec<String>> {
         self.send(WireMessage::default().number(QUERY_ALL_VALID_PATHS))?;
         self.skip_log()?;
-        self.0.texts()
+        self.0.read_texts()
     }
 
     pub(super) fn find(&mut self, hash: &StorePathHash) -> io::Result<Option<Details>> {
         self.call(QUERY_PATH_FROM_HASH_PART, &hash.to_string())?;
-        match self.0.text()? {
+        match self.0.read_text()? {
             path if path.is_empty() => Ok(None),
             path => self.details(path),
         }
@@ -74,19 +74,19 @@ impl<S: Read + Write> Daemon<S> {
 
     pub(super) fn details(&mut self, path: String) -> io::Result<Option<Details>> {
         self.call(QUERY_PATH_INFO, &path)?;
-        if self.0.number()? == 0 {
+        if self.0.read_number()? == 0 {
             return Ok(None);
         }
-        let deriver = self.0.text()?;
-        let nar_hash = format!("sha256:{}", self.0.text()?);
-        let references = self.0.texts()?;
-        let registered_at = self.0.number()?;
-        let nar_size = self.0.number()?;
+        let deriver = self.0.read_text()?;
+        let nar_hash = format!("sha256:{}", self.0.read_text()?);
+        let references = self.0.read_texts()?;
+        let registered_at = self.0.read_number()?;
+        let nar_size = self.0.read_number()?;
         let entry = CatalogEntry {
             path,
-            built_here: self.0.number()? != 0,
-            signatures: self.0.texts()?.join(" "),
-            content_address: self.0.text()?,
+            built_here: self.0.read_number()? != 0,
+            signatures: self.0.read_texts()?.join(" "),
+            content_address: self.0.read_text()?,
         };
         Ok(Some(Details {
             entry,
@@ -100,12 +100,12 @@ impl<S: Read + Write> Daemon<S> {
 
     pub(super) fn derivations_of(&mut self, output: &str) -> io::Result<Vec<String>> {
         self.call(QUERY_VALID_DERIVERS, output)?;
-        self.0.texts()
+        self.0.read_texts()
     }
 
     pub(super) fn referrers(&mut self, path: &str) -> io::Result<Vec<String>> {
         self.call(QUERY_REFERRERS, path)?;
-        self.0.texts()
+        self.0.read_texts()
     }
 
     fn call(&mut self, operation: u64, argument: &str) -> io::Result<()> {
@@ -119,9 +119,9 @@ impl<S: Read + Write> Daemon<S> {
 
     fn skip_log(&mut self) -> io::Result<()> {
         loop {
-            match self.0.number()? {
+            match self.0.read_number()? {
                 LOG_END => return Ok(()),
-                LOG_LINE => self.0.text()?,
+                LOG_LINE => self.0.read_text()?,
                 _ => return Err(io::Error::other("the Nix daemon refused a request")),
             };
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -150,7 +150,7 @@ struct Piece {
     passed: Check,
     is_of_small_nar: bool,
     /// The region of the offered base that has the same files.
-    region: Option<Region>,
+    region: Option<BaseRegion>,
 }
 
 impl NixStoreProvider {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use attic_p2p::ids::NodeId;
-use attic_store::delta::{self, Region};
+use attic_store::delta::{self, BaseRegion};
 use attic_store::frame::FrameEncoder;
 use prometheus_client::metrics::counter::Counter;
 
@@ -53,7 +53,7 @@ impl DeltaDecoder {
     /// cases look the same, so nobody is blamed, and the rest of the NAR is requested without the base.
     pub(super) fn decode(
         &self,
-        region: Region,
+        region: BaseRegion,
         delta: &[u8],
         len: usize,
         is_right: impl FnOnce(&Decoded) -> bool,
@@ -68,7 +68,7 @@ impl DeltaDecoder {
         Some(decoded)
     }
 
-    fn try_decode(&self, region: Region, delta: &[u8], len: usize) -> Option<Decoded> {
+    fn try_decode(&self, region: BaseRegion, delta: &[u8], len: usize) -> Option<Decoded> {
         let plain = delta::decode(&self.base.read(region)?, delta, len)?;
         let frame = FrameEncoder::new().encode(&plain).ok()?;
         Some(Decoded { plain, frame })

@@ -6,15 +6,15 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-use attic_store::bucket::s3::{AwsSettings, Credentials};
+use attic_store::bucket::s3::{AwsSettings, S3Credentials};
 
 use crate::sys::file::{FileError, read_secret};
 use crate::sys::text::{decode, unquote};
 use crate::sys::tls::client_config;
 
 /// Credentials from the environment, an AWS profile or a role.
-pub(crate) fn from_aws_settings(region: &str) -> Credentials {
-    Credentials::chain(region, client_config(Vec::new()), read_aws_settings)
+pub(crate) fn from_aws_settings(region: &str) -> S3Credentials {
+    S3Credentials::from_aws_chain(region, client_config(Vec::new()), read_aws_settings)
 }
 
 /// Reads a key's ID and its secret. Blocks on the disk.

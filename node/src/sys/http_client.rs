@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::http_client::{HttpClient, HttpOptions, Proxies};
+use attic_store::http_client::{HttpClient, HttpClientOptions, Proxies};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
@@ -65,7 +65,7 @@ impl Client {
         connect_timeout: Duration,
         read_timeout: Duration,
     ) -> Client {
-        let options = HttpOptions {
+        let options = HttpClientOptions {
             connect_timeout: Some(connect_timeout),
             response_timeout: Some(read_timeout),
             idle_connections_max: Some(IDLE_CONNECTIONS_MAX),
@@ -96,7 +96,7 @@ impl Client {
         }
     }
 
-    /// Like [`DownloadClient::fetch_optional`], but a missing file is an error with the server's status.
+    /// Like [`DownloadClient::small`], but a missing file is an error with the server's status.
     pub(crate) async fn required(&self, url: &Url, len_max: usize) -> Fetched<Bytes> {
         let response = self.get(url, &Resume::default()).await?;
         if response.status() != StatusCode::OK {

@@ -13,9 +13,9 @@ use attic_p2p::journal::{
 };
 use attic_p2p::record::{Del, DelReason, Record};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::memory::{Fault, MemoryBucket};
+use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use attic_store::bucket::pack::PACKS;
-use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Operation, Page};
+use attic_store::bucket::{Bucket, BucketCounters, BucketFuture, BucketHealth, BucketOp, ListPage};
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -81,7 +81,7 @@ impl Keeper {
 
     pub(super) fn lose(self) -> Remains {
         let key = self.cluster_key();
-        let bucket = self.bucket.beside();
+        let bucket = self.bucket.new_shared_client();
         Remains { key, bucket }
     }
 
@@ -100,7 +100,7 @@ impl Keeper {
             cluster.id,
             condemnations_key(&cluster.context.me, 1, 0)
         );
-        self.bucket.set(&key, signed.encode().into());
+        self.bucket.insert_object(&key, signed.encode().into());
     }
 
     /// Makes a private cache with something in it.
@@ -115,7 +115,7 @@ impl Keeper {
     /// Admits another keeper on the same bucket and waits until both see each other.
     async fn admit_keeper(&self) -> Keeper {
         let keepers = self.member.cluster().view.keepers().len() + 1;
-        let other = Keeper::start(self.bucket.beside()).await;
+        let other = Keeper::start(self.bucket.new_shared_client()).await;
         let terms = json!({
             "role": "keeper", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
         });
@@ -149,8 +149,8 @@ impl Keeper {
 
     /// Lets the bucket pass the pre-collection check, which also tests paginated listing.
     fn allow_collection(&self) {
-        self.bucket.clock(SystemTime::now());
-        self.bucket.page_len(4);
+        self.bucket.set_clock(SystemTime::now());
+        self.bucket.set_page_len(4);
     }
 
     /// Runs a forced bucket collection once this keeper has loaded its journal.
@@ -267,7 +267,7 @@ impl Keeper {
         let objects = self.objects();
         let packs = objects.keys().filter(|key| key.starts_with(PACKS));
         packs
-            .map(|key| PackId::of_object_key(key).unwrap())
+            .map(|key| PackId::from_object_key(key).unwrap())
             .collect()
     }
 
@@ -313,7 +313,7 @@ pub(super) struct Remains {
 
 impl Remains {
     pub(super) async fn rebuild(&self) -> (Keeper, Value) {
-        let keeper = Keeper::start(self.bucket.beside()).await;
+        let keeper = Keeper::start(self.bucket.new_shared_client()).await;
         let request = json!({ "cluster_key": self.key });
         let reply = keeper.member.post("/cluster/rebuild", request).await;
         (keeper, reply)
@@ -339,7 +339,7 @@ async fn find(member: &Member, path: StorePathHash) -> Option<RemotePath> {
 fn flip(bucket: &MemoryBucket, object: &str, at: usize) {
     let mut bytes = bucket.objects()[object].to_vec();
     bytes[at] ^= 1;
-    bucket.set(object, bytes.into());
+    bucket.insert_object(object, bytes.into());
 }
 
 async fn member_with(bucket: Arc<dyn Bucket>) -> Member {
@@ -384,7 +384,7 @@ async fn a_cluster_is_rebuilt_from_its_bucket_alone() {
         fetch(&rebuilt.member, wanted).await.unwrap();
     }
     // The recovered records are already durable, so nothing is rewritten.
-    let counters = |keeper: &Keeper| keeper.bucket.counters().of(Operation::Put).bytes;
+    let counters = |keeper: &Keeper| keeper.bucket.counters().for_operation(BucketOp::Put).bytes;
     assert!(counters(&rebuilt) < 100_000, "{}", counters(&rebuilt));
 }
 
@@ -404,7 +404,7 @@ async fn a_download_uses_packs_that_appear_after_it_began() {
     let objects = writer.bucket.objects();
     for pack in writer.packs() {
         let body = objects[&writer.object_of(&pack)].clone();
-        reader.bucket.set(&reader.object_of(&pack), body);
+        reader.bucket.insert_object(&reader.object_of(&pack), body);
     }
     cluster.bucket().unwrap().index_all().await.unwrap();
     handle.stored().await.unwrap();
@@ -450,7 +450,7 @@ async fn a_forged_path_is_not_marked_durable() {
 async fn another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
     let (keeper, _, _) = Keeper::with_path(100_000).await;
     let other = Keeper::founding(MemoryBucket::new()).await;
-    let newcomer = Keeper::start(keeper.bucket.beside()).await;
+    let newcomer = Keeper::start(keeper.bucket.new_shared_client()).await;
     for (member, key, word) in [
         (&newcomer.member, other.cluster_key(), "404"),
         (&keeper.member, keeper.cluster_key(), "409"),
@@ -467,7 +467,11 @@ async fn another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
 /// Injects each fault into each early write. The paths still become durable and no pack is leaked.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_requests_and_answers_lose_and_leak_nothing() {
-    let loss = [Fault::RequestLost, Fault::AnswerLost, Fault::Busy];
+    let loss = [
+        InjectedFault::RequestLost,
+        InjectedFault::ResponseLost,
+        InjectedFault::Busy,
+    ];
     let rounds = loss
         .into_iter()
         .flat_map(|fault| (0..4).map(move |at| (fault, at)));
@@ -476,11 +480,11 @@ async fn lost_requests_and_answers_lose_and_leak_nothing() {
         running.spawn(async move {
             let bucket = MemoryBucket::new();
             for _ in 0..at {
-                bucket.script([None]);
+                bucket.inject_faults([None]);
             }
             let keeper = Keeper::founding(bucket).await;
-            keeper.bucket.script_next(Operation::Put, fault);
-            keeper.bucket.script_next(Operation::Put, fault);
+            keeper.bucket.inject_next_fault(BucketOp::Put, fault);
+            keeper.bucket.inject_next_fault(BucketOp::Put, fault);
             let (one, wanted) = keeper.push_durable(1, noise("one", 700_000)).await;
             let (two, _) = keeper.push_durable(2, noise("two", 500_000)).await;
             keeper.check_nothing_lost_or_leaked(&[one, two]);
@@ -514,7 +518,7 @@ async fn a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
 
     let gone = relied(&two);
     for pack in &gone {
-        keeper.bucket.unset(&keeper.object_of(pack));
+        keeper.bucket.remove_object(&keeper.object_of(pack));
     }
     let (three, _) = keeper
         .push_durable(3, [&shared[..], b"three"].concat())
@@ -627,7 +631,9 @@ async fn damaged_packs_are_rewritten_and_deleted() {
         let object = keeper.object_of(&pack);
         if is_cut {
             let bytes = keeper.bucket.objects()[&object].clone();
-            keeper.bucket.set(&object, bytes.slice(..bytes.len() / 2));
+            keeper
+                .bucket
+                .insert_object(&object, bytes.slice(..bytes.len() / 2));
             let healed = keeper.collect(false).await;
             assert_eq!(healed["healed"], 1, "{healed}");
         } else {
@@ -648,7 +654,7 @@ async fn damaged_packs_are_rewritten_and_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keeper_repairs_damage_found_by_a_reader() {
     let (keeper, path, wanted) = Keeper::with_path(500_000).await;
-    let reader = Keeper::start(keeper.bucket.beside()).await;
+    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;
     let shared = reader.member.cluster().bucket().cloned().unwrap();
     until("it knows the bucket", || shared.has(&wanted.manifest)).await;
@@ -656,7 +662,7 @@ async fn a_keeper_repairs_damage_found_by_a_reader() {
     let object = keeper.object_of(&place.pack);
     // Give the damaged pack the newest timestamp.
     let later = SystemTime::now() + Duration::from_secs(30 * 60);
-    keeper.bucket.clock(later);
+    keeper.bucket.set_clock(later);
     flip(&keeper.bucket, &object, place.offset as usize);
 
     keeper.allow_collection();
@@ -682,7 +688,7 @@ async fn a_path_recovers_from_transient_corruption() {
     assert!(fetch(&rebuilt.member, &wanted).await.is_err());
     let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
     assert!(!shared.has(&wanted.manifest));
-    remains.bucket.set(&object, whole);
+    remains.bucket.insert_object(&object, whole);
     until("it is there again", || shared.has(&wanted.manifest)).await;
     assert_eq!(shared.damaged_count(), 0);
     let fetching = async {
@@ -706,7 +712,7 @@ async fn permanently_lost_paths_are_reported() {
     let (kept, _) = keeper.push_durable(2, noise("two", 300_000)).await;
     let object = keeper.object_of(&pack);
     let remains = keeper.lose();
-    remains.bucket.unset(&object);
+    remains.bucket.remove_object(&object);
     let (rebuilt, _) = remains.rebuild().await;
     let reply = rebuilt.collect(false).await;
     let named = format!("no node that answers has a copy of {path}-");
@@ -725,7 +731,7 @@ async fn permanently_lost_paths_are_reported() {
 async fn an_outage_of_the_bucket_queues_and_replays() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (before, _) = keeper.push_durable(1, noise("before", 100_000)).await;
-    keeper.bucket.down(true);
+    keeper.bucket.set_down(true);
     let mut during = Vec::new();
     for number in 2..=20 {
         let contents = noise(&number.to_string(), 50_000);
@@ -744,7 +750,7 @@ async fn an_outage_of_the_bucket_queues_and_replays() {
     until("the outage is reported", has_error).await;
     assert!(!keeper.is_durable("main", during[0], 0).await.unwrap());
     assert!(keeper.member.row("main", &during[3]).is_some());
-    keeper.bucket.down(false);
+    keeper.bucket.set_down(false);
     for path in &during {
         keeper.until_durable(*path).await;
     }
@@ -758,7 +764,7 @@ async fn an_outage_of_the_bucket_queues_and_replays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_small_paths_take_few_requests() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    keeper.bucket.down(true);
+    keeper.bucket.set_down(true);
     let mut pushed = Vec::new();
     for number in 1..=100 {
         let contents = noise(&number.to_string(), 20_000);
@@ -771,7 +777,7 @@ async fn many_small_paths_take_few_requests() {
     })
     .await;
     let before = BTreeMap::from([(cluster.context.me, cluster.view.log_end())]);
-    keeper.bucket.down(false);
+    keeper.bucket.set_down(false);
     for path in &pushed {
         keeper.until_durable(*path).await;
     }
@@ -847,7 +853,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
     let stored = wanted.file.1;
     let mut others = Vec::new();
     for _ in 0..NODES {
-        let other = Keeper::start(keeper.bucket.beside()).await;
+        let other = Keeper::start(keeper.bucket.new_shared_client()).await;
         keeper.member.admit(&other.member, "*", &[]).await;
         others.push(other);
     }
@@ -890,7 +896,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
         });
     }
     let others: Vec<Keeper> = fetching.join_all().await;
-    let read = |keeper: &Keeper| keeper.bucket.counters().of(Operation::Get).bytes;
+    let read = |keeper: &Keeper| keeper.bucket.counters().for_operation(BucketOp::Get).bytes;
     let all: u64 = others.iter().map(read).sum();
     let ratio = all as f64 / stored as f64;
     // The exact share depends on timing, so the simulator checks it.
@@ -906,7 +912,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     let (keeper, path, wanted) = Keeper::with_path(100_000).await;
-    let bucket = Arc::new(Late::new(keeper.bucket.beside()));
+    let bucket = Arc::new(Late::new(keeper.bucket.new_shared_client()));
     let member = member_with(bucket.clone()).await;
     let cache = keeper.cache();
     keeper.member.admit(&member, "*", &[]).await;
@@ -973,7 +979,7 @@ impl Bucket for Late {
         self.answer(self.bucket.head(key))
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
         self.answer(self.bucket.list(prefix, after))
     }
 
@@ -981,11 +987,11 @@ impl Bucket for Late {
         self.answer(self.bucket.delete(key))
     }
 
-    fn counters(&self) -> Counters {
+    fn counters(&self) -> BucketCounters {
         self.bucket.counters()
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> BucketHealth {
         self.bucket.health()
     }
 }

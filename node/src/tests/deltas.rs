@@ -6,8 +6,8 @@ use std::time::Duration;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
 use attic_p2p::wire::{BaseName, BaseRegions, ChunkRange, Priority};
-use attic_store::delta::Region;
-use attic_store::{CollectOptions, StorePathHash};
+use attic_store::delta::BaseRegion;
+use attic_store::{CollectionOptions, StorePathHash};
 use bytes::Bytes;
 use futures::future::join_all;
 use http_body_util::BodyExt;
@@ -143,7 +143,7 @@ async fn a_base_that_is_collected_meanwhile_stays_readable() {
     let update = Update::new(Serving::Honestly, LEN).await;
     let old = version(1, LEN);
     update.set_base(&update.holder.import(&old), &old);
-    let everything = CollectOptions {
+    let everything = CollectionOptions {
         dry_run: false,
         full: true,
     };
@@ -160,7 +160,7 @@ async fn a_busy_sender_makes_no_further_deltas() {
     let offer = DeltaOffer {
         peer: peer.node,
         base: name(&base),
-        region: Region {
+        region: BaseRegion {
             offset: 0,
             len: 100_000,
         },
@@ -285,7 +285,7 @@ pub(super) async fn first_chunk(
     wanted: &AnnouncedNar,
     name: BaseName,
 ) -> (bool, Bytes) {
-    let regions = vec![Region {
+    let regions = vec![BaseRegion {
         offset: 0,
         len: 290_000,
     }];

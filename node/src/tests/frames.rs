@@ -1,6 +1,6 @@
 //! Tests which zstd frames a node keeps when a member announces a NAR that it has compressed in a non-standard way.
 
-use attic_store::frame::{FrameEncoder, check};
+use attic_store::frame::{FrameEncoder, checksum};
 use attic_store::manifest::{Manifest, ManifestEntry};
 use attic_store::nar::{NarLimits, NarParser};
 use attic_store::{ChunkId, FileHash, ImportError, NarHash};
@@ -56,7 +56,7 @@ pub(super) async fn store_odd_frame(member: &Member, contents: &[u8], hash: NarH
         id: ChunkId::of(&nar),
         raw_len: nar.len() as u32,
         frame_len: frame.len() as u32,
-        frame_check: check(&frame),
+        frame_check: checksum(&frame),
     };
     let manifest = Manifest::new(hash, FileHash::of(&frame), vec![entry], vec![]).unwrap();
     let mut parser = NarParser::new(NarLimits::default());

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::wire::BaseName;
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -71,7 +71,7 @@ fn query() -> impl Strategy<Value = Query> {
                 takes_any_region: true,
                 base: Some((
                     BaseName { path: hash, nar },
-                    Region {
+                    BaseRegion {
                         offset: number,
                         len: count as u32,
                     },
@@ -96,7 +96,7 @@ fn reply() -> impl Strategy<Value = Reply> {
             Reply::Store(StoreReply::Bytes(frame.clone())),
             Reply::Store(StoreReply::Delta(frame.clone())),
             Reply::Store(StoreReply::PlacedDelta(
-                Region { offset: 1, len: 2 },
+                BaseRegion { offset: 1, len: 2 },
                 frame.clone(),
             )),
             Reply::Store(StoreReply::Explanation(StoreOffer::UnknownKeys(vec![
@@ -231,7 +231,10 @@ fn a_query_for_a_piece_is_understood_across_versions() {
     let released = Released::Nar(cache, hash, nar, 7);
     let old_bytes = postcard::to_stdvec(&released).unwrap();
     assert_eq!(postcard::from_bytes(&old_bytes), Ok(query(None)));
-    let base = (BaseName { path: hash, nar }, Region { offset: 1, len: 2 });
+    let base = (
+        BaseName { path: hash, nar },
+        BaseRegion { offset: 1, len: 2 },
+    );
     let new_bytes = postcard::to_stdvec(&query(Some(base))).unwrap();
     let without_check = postcard::to_stdvec(&(&released, Some(base))).unwrap();
     assert_eq!(postcard::from_bytes(&without_check), Ok(query(Some(base))));

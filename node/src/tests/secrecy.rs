@@ -11,7 +11,7 @@ use attic_p2p::builds::claims::Report;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::NarTag;
 use attic_p2p::wire::BaseName;
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -489,7 +489,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             takes_any_region: true,
             base: Some((
                 secret.as_base(),
-                Region {
+                BaseRegion {
                     offset: 0,
                     len: 1000,
                 },

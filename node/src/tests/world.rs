@@ -16,7 +16,7 @@ use attic_p2p::network::{Network, NetworkOptions};
 use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::wire::{BaseName, Object};
 pub(super) use attic_store::seed::noise;
-use attic_store::{Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash};
+use attic_store::{Lease, NarHash, PathInfo, Store, StoreOptions, StorePath, StorePathHash};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -80,7 +80,7 @@ type Handler = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
 impl Peer {
     pub(super) async fn start(seed: u8, serving: Serving) -> Peer {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path(), Options::default()).unwrap();
+        let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
         let identity = Identity::from_seed([seed; 32]);
         let node = identity.node_id();
         let options = NetworkOptions {

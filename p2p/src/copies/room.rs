@@ -1,6 +1,6 @@
 //! Computes how many bytes a member may promise to keep for the cluster, and when it must hand some over to others.
 
-use attic_store::CapShare;
+use attic_store::CapThreshold;
 
 /// A measurement of a member's storage, in bytes. Space that it does not promise is for its own pushes and downloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,12 +20,12 @@ pub struct Room {
 impl Room {
     /// Whether the protected bytes stay within 60 % of the cap with a new promise of `len` bytes.
     pub fn takes(&self, len: u64) -> bool {
-        self.protected.saturating_add(len) <= CapShare::Promises.of(self.cap)
+        self.protected.saturating_add(len) <= CapThreshold::Promises.bytes_of(self.cap)
     }
 
     /// Whether the entire store stays within 60 % of the cap with a new copy that could be evicted again.
     pub fn takes_spare(&self, len: u64) -> bool {
-        self.used.saturating_add(len) <= CapShare::Promises.of(self.cap)
+        self.used.saturating_add(len) <= CapThreshold::Promises.bytes_of(self.cap)
     }
 
     /// Whether `len` more bytes leave a fifth of the disk free, or 10 GiB of a large one.
@@ -36,10 +36,10 @@ impl Room {
     /// The bytes to hand over before a push of `incoming` bytes: none up to 70 % of the cap, else down to 60 %.
     pub fn excess(&self, incoming: u64) -> u64 {
         let protected = self.protected.saturating_add(incoming);
-        if protected <= CapShare::Handover.of(self.cap) {
+        if protected <= CapThreshold::Handover.bytes_of(self.cap) {
             return 0;
         }
-        (protected - CapShare::Promises.of(self.cap)).min(self.protected)
+        (protected - CapThreshold::Promises.bytes_of(self.cap)).min(self.protected)
     }
 }
 

@@ -3,7 +3,7 @@
 //! A *version* is a path with one particular NAR. A *rival* is a version that wins over the stored one. A [`Dot`] is
 //! the position of a record in its author's log.
 
-use attic_store::pusher::Pusher;
+use attic_store::pusher::PathPusher;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::copies::cache_members::{CacheMembers, Copies};
@@ -303,6 +303,6 @@ impl CacheMembers {
 }
 
 /// Whether another member must have signed for this pusher: it was a CI job, or wrote none of the records `dots`.
-fn has_needed_signer(pusher: &Pusher, dots: &[Dot]) -> bool {
+fn has_needed_signer(pusher: &PathPusher, dots: &[Dot]) -> bool {
     pusher.is_job || dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
 }

@@ -28,7 +28,7 @@ mod pending;
 impl Directory {
     /// Stores `segment`, whose signature was verified, in `log` and folds it.
     ///
-    /// **Errors**: after [`SegmentRejection::Log`] the directory may be stale and must be reloaded.
+    /// **Errors**: after [`Rejection::Log`] the directory may be stale and must be reloaded.
     pub fn take<L: Log>(&mut self, segment: &Segment, log: &mut L) -> Result<Folded, Refused> {
         self.check(segment, log)?;
         self.take_checked(segment, log)

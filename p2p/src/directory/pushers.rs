@@ -3,7 +3,7 @@
 //! A record names the pushers that its author knew, so this information outlasts the pushers' own logs. Only the
 //! author's signature is checked, so its claims about other pushers are unverified, with the author as a *witness*.
 
-use attic_store::pusher::{Pusher, Pushers};
+use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::{NarHash, StorePathHash};
 
 use crate::directory::Directory;
@@ -19,8 +19,8 @@ impl Directory {
         log: &L,
         (cache, hash): (CacheId, StorePathHash),
         nar: &NarHash,
-    ) -> Result<Pushers, LogError> {
-        let mut pushers = Pushers::default();
+    ) -> Result<FirstPushers, LogError> {
+        let mut pushers = FirstPushers::default();
         for (author, record) in self.authored_records(log, cache, hash)? {
             if record.info.nar_hash == *nar {
                 pushers.extend(record.pushers_stated_by(author).iter().cloned());
@@ -88,7 +88,7 @@ impl Directory {
 /// Computes the involvement of `member` from the `records` of one path version, each with its author.
 fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (Involvement, u64) {
     let id = member.as_bytes();
-    let mut stated: Vec<Pusher> = Vec::new();
+    let mut stated: Vec<PathPusher> = Vec::new();
     let mut latest = 0;
     for (author, record) in records {
         let pushers = record.pushers_stated_by(*author);
@@ -110,6 +110,6 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (Involvemen
     (involvement, latest)
 }
 
-fn is_independent_of(member: &[u8; 32]) -> impl Fn(&Pusher) -> bool {
+fn is_independent_of(member: &[u8; 32]) -> impl Fn(&PathPusher) -> bool {
     move |pusher| pusher.node != *member && !pusher.witnesses.contains(member)
 }

@@ -59,7 +59,7 @@ impl RequestId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still
-    /// fetching sends [`SectionAvailability::Partial`], even if empty. A bitmap of the wrong length disqualifies
+    /// fetching sends [`Have::Partial`], even if empty. A bitmap of the wrong length disqualifies
     /// the peer.
     Source {
         /// The source.

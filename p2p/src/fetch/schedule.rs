@@ -194,7 +194,7 @@ impl Fetch {
     fn rank(&self, section: u32) -> (bool, u16, u64) {
         let untouched = !self.chunks.is_started(section);
         let holders = self.sources.usable_holders(section);
-        (untouched, holders, self.random.tie(section))
+        (untouched, holders, self.random.tie_breaker(section))
     }
 
     /// The better of two randomly chosen sources.

@@ -1,5 +1,5 @@
 //! Takes requests away from stalled sources, and hedges late ones: repeats them at a second source.
-//! `SourceTier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown. For 30
+//! `Tier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown. For 30
 //! s, a *demoted* source gets requests only for sections (runs of chunks) that no other has.
 
 use std::cmp::Reverse;

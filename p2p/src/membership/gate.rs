@@ -305,7 +305,7 @@ pub trait GateState: Send + Sync + 'static {
     /// **Order**: the use is durable before the future completes. **Cancellation**: dropped when
     /// the joiner disconnects. The use may then be counted, and a retry succeeds.
     ///
-    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`AdmissionRefusal::Unavailable`] if the use
+    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`Refusal::Unavailable`] if the use
     /// cannot be saved.
     fn redeem(
         &self,

@@ -130,7 +130,7 @@ impl Reply {
         encode(self)
     }
 
-    /// Encodes [`AdmissionRefusal::Revoked`] followed by the revocation, so that the dialer can verify it.
+    /// Encodes [`Refusal::Revoked`] followed by the revocation, so that the dialer can verify it.
     /// Older versions ignore the trailing bytes.
     pub fn encode_revoked(revocation: &Signed<Revocation>) -> Vec<u8> {
         encode(&(Reply::Refused(Refusal::Revoked), revocation))

@@ -1,7 +1,7 @@
 //! The connection gate of a *newcomer*: a node that has a ticket, and that no member has admitted yet.
 //!
 //! A newcomer dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's cluster,
-//! and replies [`AdmissionRefusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
+//! and replies [`Refusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
 //! and only a member sees its proof. An older member treats the reply as a refusal.
 
 use futures::future::{BoxFuture, ready};

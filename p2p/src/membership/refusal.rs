@@ -49,7 +49,7 @@ pub enum Refusal {
     /// The listener cannot redeem tickets. The joining node must try one of the issuers, which can.
     #[error("not an issuer, so cannot redeem this ticket{}", ask(issuers))]
     NotAnIssuer {
-        /// Known issuer addresses, at most [`AdmissionRefusal::ISSUERS_MAX`].
+        /// Known issuer addresses, at most [`Refusal::ISSUERS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { Refusal::ISSUERS_MAX }>")]
         issuers: Vec<Address>,
     },

@@ -5,7 +5,7 @@
 //!
 //! Certificates issued by a revoked ticket or issuer are also refused, because anyone with that key could have
 //! backdated them. A member that joined with an open ticket survives its revocation once an issuer has renewed its
-//! certificate. A [withdrawal](RevocationSubject::withdrawal) keeps all members.
+//! certificate. A [withdrawal](RevokeTarget::withdrawal) keeps all members.
 //!
 //! Only a cache's owner key, stored by the node that created it, can change or destroy it. If that node is revoked, it
 //! keeps the cache's signing keys and no member can destroy the cache. The cluster key can therefore end a cache. This

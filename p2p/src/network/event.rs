@@ -36,7 +36,7 @@ pub enum NetworkEvent {
         /// The address, without `/p2p/…`.
         address: Multiaddr,
     },
-    /// A gossip message. It is forwarded only after [`super::NetworkHandle::report_validation`] accepts it. Dropped
+    /// A gossip message. It is forwarded only after [`super::Network::report_validation`] accepts it. Dropped
     /// when the queue is full or the sender is rate-limited; anti-entropy recovers it.
     Gossip {
         /// The forwarding peer, not necessarily the author.
@@ -45,7 +45,7 @@ pub enum NetworkEvent {
         topic: Topic,
         /// At most [`super::GOSSIP_LEN_MAX`].
         bytes: Bytes,
-        /// Identifies the message for [`super::NetworkHandle::report_validation`].
+        /// Identifies the message for [`super::Network::report_validation`].
         token: GossipToken,
     },
     /// Gossip for a peer was dropped, as it is slow or its connection was replaced. Dropped when
@@ -63,7 +63,7 @@ pub enum NetworkEvent {
         /// Takes at most [`RESPONSE_LEN_MAX`](crate::control::RESPONSE_LEN_MAX), within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
         reply: oneshot::Sender<Bytes>,
     },
-    /// A peer far exceeded a rate limit. The node decides whether to call [`super::NetworkHandle::ban`]. The event is
+    /// A peer far exceeded a rate limit. The node decides whether to call [`super::Network::ban`]. The event is
     /// repeated for each further flood.
     Misbehaved {
         /// The peer.

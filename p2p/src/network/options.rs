@@ -16,7 +16,7 @@ pub struct NetworkOptions {
     pub peers: Vec<Multiaddr>,
     /// Like `peers`, from the ticket with which this node joins.
     pub from_ticket: Vec<Multiaddr>,
-    /// The members at the start: see [`super::NetworkHandle::set_members`].
+    /// The members at the start: see [`super::Network::set_members`].
     pub members: Arc<MemberList>,
     /// Addresses from [`super::NetworkEvent::AddressLearned`] in earlier runs, with `/p2p/…`.
     pub remembered: Vec<Multiaddr>,

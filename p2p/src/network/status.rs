@@ -22,7 +22,7 @@ pub struct Status {
     /// Whether, at some point since the start, every known target had connected or finished a dial
     /// attempt.
     pub tried_all: bool,
-    /// Whether a route to some node is still being searched for: see [`super::NetworkHandle::seek`].
+    /// Whether a route to some node is still being searched for: see [`super::Network::seek`].
     pub is_seeking: bool,
     /// The members that this node tries to stay connected to; `None` for all.
     pub standing: Option<Arc<BTreeSet<NodeId>>>,
@@ -31,7 +31,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// Whether a member is dialed only when it is needed: see [`super::NetworkHandle::connect_to_any`].
+    /// Whether a member is dialed only when it is needed: see [`super::Network::reach`].
     pub fn is_on_demand(&self, node: &NodeId) -> bool {
         self.standing
             .as_ref()

@@ -68,10 +68,10 @@ struct Generation {
 }
 
 impl Supervisor {
-    /// Spawns the supervisor. It ends on [`NetworkCommand::Shutdown`] or when all handles are dropped.
+    /// Spawns the supervisor. It ends on [`NetCommand::Shutdown`] or when all handles are dropped.
     pub(crate) fn start(mut self) -> Result<(), StartError> {
         let first = self.build()?;
-        // `NetworkHandle::shutdown` awaits this task by waiting for it to drop the command receiver.
+        // `Network::shutdown` awaits this task by waiting for it to drop the command receiver.
         tokio::spawn(self.run(first));
         Ok(())
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
@@ -34,7 +34,7 @@ pub struct DeltaOffer {
     /// The older NAR against which the delta is made.
     pub base: BaseName,
     /// The chunk's region of the base.
-    pub region: Region,
+    pub region: BaseRegion,
 }
 
 /// An input to a provider.

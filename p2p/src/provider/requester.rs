@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::wire::{
@@ -58,7 +58,7 @@ pub(super) struct Response {
     /// Chunks to read, in order.
     pub(super) ranges: VecDeque<ChunkRange>,
     /// The older NAR against which deltas may be made, with its regions for the next chunks.
-    pub(super) base: Option<(BaseName, VecDeque<Region>)>,
+    pub(super) base: Option<(BaseName, VecDeque<BaseRegion>)>,
     /// Chunks being read.
     pub(super) reading: usize,
 }
@@ -70,7 +70,7 @@ pub(super) enum Piece {
         req: RequestNumber,
         object: Object,
         chunk: u32,
-        base: Option<(BaseName, Region)>,
+        base: Option<(BaseName, BaseRegion)>,
         is_remote: bool,
     },
 }
@@ -218,7 +218,7 @@ impl Response {
         Some((piece, len))
     }
 
-    fn next_region(&mut self) -> Option<(BaseName, Region)> {
+    fn next_region(&mut self) -> Option<(BaseName, BaseRegion)> {
         let (name, regions) = self.base.as_mut()?;
         Some((*name, regions.pop_front()?))
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use attic_store::NarHash;
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 
 use super::requester::{PART_LEN, READING_REMOTE_MAX};
 use super::*;
@@ -463,7 +463,7 @@ fn get_with_base(count: u32, regions: impl Iterator<Item = u32>) -> Frame {
         path: attic_store::StorePathHash::from_bytes([3; 20]),
         nar: NarHash::from_bytes([4; 32]),
     };
-    let regions = regions.map(|len| Region { offset: 0, len }).collect();
+    let regions = regions.map(|len| BaseRegion { offset: 0, len }).collect();
     Frame::Get {
         req: 1,
         object: object(),

@@ -1,7 +1,7 @@
 //! The log record that publishes a store path in a cache, and its compact binary encoding.
 
 use attic_store::narinfo::ContentAddress;
-use attic_store::pusher::{Pusher, Pushers};
+use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::{FileHash, NarHash, PathInfo, Signature, StorePath, StorePathHash};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ pub struct PathRecord {
     pub seen_quarantine: Option<UnixTime>,
     /// The members that first pushed this version of the path, according to the author. They follow `seen_quarantine`
     /// on the wire, so a record without that field has none.
-    pub pushers: Pushers,
+    pub pushers: FirstPushers,
 }
 
 /// The push that a path record goes back to.
@@ -72,13 +72,15 @@ impl PathRecord {
 
     /// The pushers that the record names, given its author. An older version names none, but tells
     /// whether the record is its own push.
-    pub fn pushers_stated_by(&self, author: NodeId) -> Pushers {
+    pub fn pushers_stated_by(&self, author: NodeId) -> FirstPushers {
         match self.origin {
-            PathOrigin::Push(at) if self.pushers.is_empty() => Pushers::from(vec![Pusher {
-                node: *author.as_bytes(),
-                at: at.0,
-                ..Pusher::default()
-            }]),
+            PathOrigin::Push(at) if self.pushers.is_empty() => {
+                FirstPushers::from(vec![PathPusher {
+                    node: *author.as_bytes(),
+                    at: at.0,
+                    ..PathPusher::default()
+                }])
+            }
             _ => self.pushers.clone().stated_by(author.as_bytes()),
         }
     }
@@ -146,7 +148,7 @@ impl PathRecord {
         let (origin, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (seen_quarantine, pushers) = match postcard::take_from_bytes(rest) {
             Ok((seen, rest)) => (Some(seen), postcard::from_bytes(rest).unwrap_or_default()),
-            Err(_) => (None, Pushers::default()),
+            Err(_) => (None, FirstPushers::default()),
         };
         if renews.len() > PathRecord::RENEWS_MAX || wire.nar_size == 0 {
             return None;
@@ -319,11 +321,11 @@ mod tests {
         let mut record = sample();
         record.seen_quarantine = Some(UnixTime(0));
         let older = record.encode();
-        record.pushers.add_latest(Pusher {
+        record.pushers.add_latest(PathPusher {
             name: "build-server".to_owned(),
             at: 1_800_000_000,
             build_seconds: Some(600),
-            ..Pusher::default()
+            ..PathPusher::default()
         });
         let encoded = record.encode();
         assert!(encoded.starts_with(&older) && encoded.len() <= older.len() + 60);

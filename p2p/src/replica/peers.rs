@@ -55,7 +55,7 @@ pub(super) struct Session {
     pub(super) step: Step,
     /// The logs to fetch, each with the peer's last segment.
     pub(super) wants: Vec<Want>,
-    /// The logs for which [`SessionStep::Awaited`] was tried.
+    /// The logs for which [`SyncStep::Awaited`] was tried.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
     /// Whether segments may still be missing when the session has ended.

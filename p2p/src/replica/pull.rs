@@ -4,7 +4,7 @@
 //! one request, and the handler of the response calls it again. A session that sends no further request has ended. Each
 //! request is the first of these that applies:
 //!
-//! | [`SessionStep`] | when | requests |
+//! | [`SyncStep`] | when | requests |
 //! |---|---|---|
 //! | `Awaited` | all targets are blocked, and the peer has not offered a log that is waited for | that log |
 //! | `Probe` | the peer has compacted the first target's log, and its new start is too uncertain | one segment |
@@ -167,7 +167,7 @@ impl<L: Log> Replica<L> {
         ranges
     }
 
-    /// Applies the response to a [`SessionStep::Pull`], and requests more. `requested` is the first target's range.
+    /// Applies the response to a [`SyncStep::Pull`], and requests more. `requested` is the first target's range.
     pub(super) fn receive_pulled(
         &mut self,
         now: Millis,

@@ -1,6 +1,6 @@
 //! Anti-entropy: finds the log segments that a peer has and this node is missing, and serves such requests of peers.
 //!
-//! A *session* with a peer has one request in flight, which its [`SessionStep`] names:
+//! A *session* with a peer has one request in flight, which its [`SyncStep`] names:
 //!
 //! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's differs, it replies
 //!    with a hash for each of 64 *groups* of logs. A `u64` is a set of groups.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use attic_store::local_addresses::{AddressLoss, LocalAddresses};
+use attic_store::local_addresses::{AddressLossFuture, LocalAddressMonitor};
 use futures::AsyncWrite;
 use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use libp2p::core::transport::{
@@ -30,12 +30,12 @@ use crate::transport::tap::{Hook, Tap};
 #[derive(Default)]
 pub(crate) struct Tcp {
     listeners: tcp::tokio::Transport,
-    addresses: LocalAddresses,
+    addresses: LocalAddressMonitor,
     punch_port: Option<PunchPort>,
     congestion_control: Option<Arc<str>>,
 }
 
-type Connection = Tap<Tap<tcp::tokio::TcpStream, SocketLimit>, AddressLoss>;
+type Connection = Tap<Tap<tcp::tokio::TcpStream, SocketLimit>, AddressLossFuture>;
 
 /// A random port that the system keeps for this node. Nothing listens on it.
 pub(crate) struct PunchPort {
@@ -62,7 +62,7 @@ impl PunchPort {
 
 impl Tcp {
     pub(crate) fn new(
-        addresses: LocalAddresses,
+        addresses: LocalAddressMonitor,
         punch_port: Option<PunchPort>,
         congestion_control: Option<Arc<str>>,
     ) -> Tcp {
@@ -123,7 +123,7 @@ impl Transport for Tcp {
     }
 }
 
-impl<T: AsyncWrite + Unpin> Hook<T> for AddressLoss {
+impl<T: AsyncWrite + Unpin> Hook<T> for AddressLossFuture {
     fn poll_failure(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         self.poll_unpin(cx)
     }
@@ -147,7 +147,7 @@ fn source_of_route(remote: SocketAddr) -> io::Result<IpAddr> {
 async fn connect(
     remote: SocketAddr,
     port: Option<u16>,
-    addresses: LocalAddresses,
+    addresses: LocalAddressMonitor,
     congestion_control: Option<Arc<str>>,
 ) -> io::Result<Connection> {
     let stream = match start_connecting(remote, port) {
@@ -155,7 +155,7 @@ async fn connect(
         Err(_) if port.is_some() => start_connecting(remote, None)?,
         started => started?,
     };
-    let loss = addresses.loss_of(stream.local_addr()?);
+    let loss = addresses.watch_for_loss(stream.local_addr()?);
     tokio::select! {
         ready = stream.writable() => ready?,
         error = loss => return Err(error),
@@ -186,7 +186,7 @@ fn start_connecting(remote: SocketAddr, port: Option<u16>) -> io::Result<TcpStre
 
 fn prepare(
     stream: TcpStream,
-    addresses: &LocalAddresses,
+    addresses: &LocalAddressMonitor,
     congestion_control: Option<Arc<str>>,
 ) -> io::Result<Connection> {
     stream.set_nodelay(true)?;
@@ -206,7 +206,7 @@ fn prepare(
             }
         });
     }
-    let loss = addresses.loss_of(stream.local_addr()?);
+    let loss = addresses.watch_for_loss(stream.local_addr()?);
     Ok(loss.tap(SocketLimit::default().tap(tcp::tokio::TcpStream(stream))))
 }
 
@@ -267,7 +267,7 @@ mod tests {
             let dialed = connect(
                 listener.local_addr().unwrap(),
                 Some(port.number),
-                LocalAddresses::default(),
+                LocalAddressMonitor::default(),
                 None,
             )
             .await;

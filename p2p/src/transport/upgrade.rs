@@ -62,7 +62,7 @@ pub(crate) const STREAMS_MAX: usize = 64 + CIRCUITS_PER_PEER_MAX;
 /// The dialer's acceptance byte.
 const ACCEPTED: u8 = 1;
 
-/// A transport over TCP alone, for a test peer that runs no [`NetworkHandle`](crate::network::NetworkHandle).
+/// A transport over TCP alone, for a test peer that runs no [`Network`](crate::network::Network).
 #[cfg(feature = "testing")]
 pub fn with_streams(
     identity: &Identity,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ pub struct BaseRegions {
     /// The base.
     pub name: BaseName,
     /// A region of the base for each of the request's first chunks: 1 to [`REGIONS_MAX`].
-    pub regions: Vec<Region>,
+    pub regions: Vec<BaseRegion>,
 }
 
 /// The first frame of either side.
@@ -328,5 +328,5 @@ pub(super) const NODE_LEN: usize = 32;
 pub(super) const HELLO_LEN: usize = 2 + 4 + 4 + 16;
 pub(super) const RANGE_LEN: usize = 8;
 pub(super) const GET_HEAD_LEN: usize = OBJECT_LEN + 1 + 4;
-/// The length of a [`SectionAvailability`] before its bitmap: a state byte and the number of sections.
+/// The length of a [`Have`] before its bitmap: a state byte and the number of sections.
 pub(super) const HAVE_HEAD_LEN: usize = 5;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use attic_store::chunker::CHUNK_LEN_MAX;
-use attic_store::delta::{REGION_LEN_MAX, Region};
+use attic_store::delta::{BaseRegion, REGION_LEN_MAX};
 use attic_store::frame::frame_len_max;
 use attic_store::manifest::CHUNKS_MAX;
 use attic_store::{NarHash, StorePathHash};
@@ -143,10 +143,10 @@ pub(super) fn read_base(payload: &mut Bytes) -> Option<BaseRegions> {
     Some(BaseRegions { name, regions })
 }
 
-fn region(payload: &mut Bytes) -> Option<Region> {
+fn region(payload: &mut Bytes) -> Option<BaseRegion> {
     let offset = payload.try_get_u64().ok()?;
     let len = payload.try_get_u32().ok()?;
-    (len <= REGION_LEN_MAX).then_some(Region { offset, len })
+    (len <= REGION_LEN_MAX).then_some(BaseRegion { offset, len })
 }
 
 fn manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use attic_store::NarHash;
-use attic_store::delta::{REGION_LEN_MAX, Region};
+use attic_store::delta::{BaseRegion, REGION_LEN_MAX};
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -58,7 +58,7 @@ fn short_frame() -> impl Strategy<Value = Frame> {
     ]
 }
 
-fn base_with(regions: Vec<Region>) -> BaseRegions {
+fn base_with(regions: Vec<BaseRegion>) -> BaseRegions {
     let name = BaseName {
         path: attic_store::StorePathHash::from_bytes([3; 20]),
         nar: NarHash::from_bytes([4; 32]),
@@ -68,7 +68,7 @@ fn base_with(regions: Vec<Region>) -> BaseRegions {
 
 fn base() -> impl Strategy<Value = BaseRegions> {
     let region =
-        (any::<u64>(), 0..=REGION_LEN_MAX).prop_map(|(offset, len)| Region { offset, len });
+        (any::<u64>(), 0..=REGION_LEN_MAX).prop_map(|(offset, len)| BaseRegion { offset, len });
     prop::collection::vec(region, 1..=REGIONS_MAX).prop_map(base_with)
 }
 
@@ -233,7 +233,7 @@ fn fields_out_of_bounds_are_malformed() {
     let wrong = [
         get(0, 0),
         get_with(vec![]),
-        get_with(vec![Region {
+        get_with(vec![BaseRegion {
             offset: 0,
             len: REGION_LEN_MAX + 1,
         }]),

@@ -693,7 +693,7 @@ fn golden_frames() {
             path: attic_store::StorePathHash::from_bytes([3; 20]),
             nar: NarHash::from_bytes([4; 32]),
         },
-        regions: vec![attic_store::delta::Region {
+        regions: vec![attic_store::delta::BaseRegion {
             offset: 1 << 33,
             len: 70_000,
         }],

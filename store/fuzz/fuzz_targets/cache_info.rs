@@ -4,17 +4,17 @@
 
 #![no_main]
 
-use attic_store::cache_info::CacheInfo;
+use attic_store::cache_info::NixCacheInfo;
 use attic_store::store_path::StoreDir;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     let dir = StoreDir::default();
-    let Ok(info) = CacheInfo::parse(bytes, &dir) else {
+    let Ok(info) = NixCacheInfo::parse(bytes, &dir) else {
         return;
     };
     assert_eq!(
-        CacheInfo::parse(info.to_string().as_bytes(), &dir),
+        NixCacheInfo::parse(info.to_string().as_bytes(), &dir),
         Ok(info)
     );
 });

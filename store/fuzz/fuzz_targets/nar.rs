@@ -6,7 +6,7 @@
 
 #![no_main]
 
-use attic_store::nar::{Listing, NarError, NarLimits, NarParser, NarWriteError, NarWriter};
+use attic_store::nar::{NarError, NarLimits, NarListing, NarParser, NarWriteError, NarWriter};
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ fuzz_target!(|nar: &[u8]| {
     }
 });
 
-fn parse(piece_len: usize, nar: &[u8]) -> Result<Listing, NarError> {
+fn parse(piece_len: usize, nar: &[u8]) -> Result<NarListing, NarError> {
     // serde_json reads 128 levels, and a directory takes two.
     let limits = NarLimits {
         depth_max: 50,

@@ -16,33 +16,33 @@ use crate::clock_offset::ClockOffset;
 
 /// The results of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CheckReport {
+pub struct ConsistencyReport {
     /// The common prefix of the check's keys.
     pub folder: String,
     /// One result per guarantee, in the order of [`ConsistencyGuarantee::ALL`].
-    pub steps: Vec<Step>,
+    pub steps: Vec<GuaranteeResult>,
     /// The failed write that ended the check, if any.
     pub write_error: Option<BucketError>,
     /// The cleanup error, if any. Objects may then remain in the folder.
-    pub left_behind: Option<String>,
+    pub cleanup_error: Option<String>,
     /// Whether old versions are kept, so that a deletion frees no space.
     pub keeps_versions: bool,
 }
 
 /// The result for one guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct GuaranteeResult {
     /// The guarantee that was tested.
-    pub guarantee: Guarantee,
+    pub guarantee: ConsistencyGuarantee,
     /// Number of times it was tested.
     pub tries: u32,
     /// Whether it held.
-    pub verdict: Verdict,
+    pub status: CheckStatus,
 }
 
 /// The outcome of testing a guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum CheckStatus {
     /// The guarantee always held.
     Holds,
     /// The guarantee was violated at least once.
@@ -59,7 +59,7 @@ pub enum Verdict {
 
 /// A guarantee required of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Guarantee {
+pub enum ConsistencyGuarantee {
     /// A written object is readable, whole and in ranges.
     PutThenGet,
     /// HEAD returns a written object's length.
@@ -78,49 +78,51 @@ pub enum Guarantee {
     Clock,
 }
 
-impl Guarantee {
+impl ConsistencyGuarantee {
     /// All guarantees.
-    pub const ALL: [Guarantee; 8] = [
-        Guarantee::PutThenGet,
-        Guarantee::PutThenHead,
-        Guarantee::PutThenList,
-        Guarantee::Paging,
-        Guarantee::DeleteThenGet,
-        Guarantee::DeleteThenHead,
-        Guarantee::DeleteThenList,
-        Guarantee::Clock,
+    pub const ALL: [ConsistencyGuarantee; 8] = [
+        ConsistencyGuarantee::PutThenGet,
+        ConsistencyGuarantee::PutThenHead,
+        ConsistencyGuarantee::PutThenList,
+        ConsistencyGuarantee::Paging,
+        ConsistencyGuarantee::DeleteThenGet,
+        ConsistencyGuarantee::DeleteThenHead,
+        ConsistencyGuarantee::DeleteThenList,
+        ConsistencyGuarantee::Clock,
     ];
 }
 
-impl fmt::Display for Guarantee {
+impl fmt::Display for ConsistencyGuarantee {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Guarantee::PutThenGet => "put, then get",
-            Guarantee::PutThenHead => "put, then head",
-            Guarantee::PutThenList => "put, then list",
-            Guarantee::Paging => "pages of a listing",
-            Guarantee::DeleteThenGet => "delete, then get",
-            Guarantee::DeleteThenHead => "delete, then head",
-            Guarantee::DeleteThenList => "delete, then list",
-            Guarantee::Clock => "clock",
+            ConsistencyGuarantee::PutThenGet => "put, then get",
+            ConsistencyGuarantee::PutThenHead => "put, then head",
+            ConsistencyGuarantee::PutThenList => "put, then list",
+            ConsistencyGuarantee::Paging => "pages of a listing",
+            ConsistencyGuarantee::DeleteThenGet => "delete, then get",
+            ConsistencyGuarantee::DeleteThenHead => "delete, then head",
+            ConsistencyGuarantee::DeleteThenList => "delete, then list",
+            ConsistencyGuarantee::Clock => "clock",
         })
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for CheckStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Holds => f.write_str("holds"),
-            Verdict::Violated { reason } => write!(f, "VIOLATED: {reason}"),
-            Verdict::Unknown { reason } => write!(f, "unknown: {reason}"),
+            CheckStatus::Holds => f.write_str("holds"),
+            CheckStatus::Violated { reason } => write!(f, "VIOLATED: {reason}"),
+            CheckStatus::Unknown { reason } => write!(f, "unknown: {reason}"),
         }
     }
 }
 
-impl CheckReport {
+impl ConsistencyReport {
     /// Whether every guarantee always held.
-    pub fn holds(&self) -> bool {
-        self.steps.iter().all(|step| step.verdict == Verdict::Holds)
+    pub fn is_consistent(&self) -> bool {
+        self.steps
+            .iter()
+            .all(|step| step.status == CheckStatus::Holds)
     }
 }
 
@@ -131,16 +133,17 @@ impl CheckReport {
 /// several connections. Paging is only tested with pages of at most four objects.
 ///
 /// **Cancellation**: leaves objects under `check/`, which do no harm.
-pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
+pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyReport {
     let name = getrandom::u64().expect("the system's random source works");
     let folder = format!("check/{name:016x}");
-    let mut findings = Findings(Guarantee::ALL.map(|guarantee| Step {
-        guarantee,
-        tries: 0,
-        verdict: unknown("it could not be tried"),
-    }));
+    let mut findings =
+        ResultCollector(ConsistencyGuarantee::ALL.map(|guarantee| GuaranteeResult {
+            guarantee,
+            tries: 0,
+            status: unknown("it could not be tried"),
+        }));
     let mut write_error = None;
-    let mut left_behind = None;
+    let mut cleanup_error = None;
     if let Some(first) = clients.first() {
         for round in 0..rounds as usize {
             write_error = try_round(clients, round, &format!("{folder}/{round}"), &mut findings)
@@ -150,54 +153,54 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
                 break;
             }
         }
-        left_behind = sweep(first.as_ref(), &folder).await.err();
+        cleanup_error = delete_folder(first.as_ref(), &folder).await.err();
     }
     for client in clients {
-        findings.add(Guarantee::Clock, check_clock(client.as_ref()));
+        findings.add(ConsistencyGuarantee::Clock, check_clock(client.as_ref()));
     }
-    CheckReport {
+    ConsistencyReport {
         steps: findings.0.into(),
         folder,
         write_error,
-        left_behind: left_behind.map(|error| error.to_string()),
+        cleanup_error: cleanup_error.map(|error| error.to_string()),
         keeps_versions: clients.iter().any(|client| client.health().keeps_versions),
     }
 }
 
 /// Accumulates the results of a check, in the order of [`ConsistencyGuarantee::ALL`].
-struct Findings([Step; 8]);
+struct ResultCollector([GuaranteeResult; 8]);
 
-impl Findings {
+impl ResultCollector {
     /// Counts a try. The status is the first violation, or else the first failure.
-    fn add(&mut self, guarantee: Guarantee, finding: Result<(), Verdict>) {
+    fn add(&mut self, guarantee: ConsistencyGuarantee, finding: Result<(), CheckStatus>) {
         let step = &mut self.0[guarantee as usize];
-        let verdict = finding.err().unwrap_or(Verdict::Holds);
+        let status = finding.err().unwrap_or(CheckStatus::Holds);
         let replaces = matches!(
-            (&step.verdict, &verdict),
-            (Verdict::Holds, _) | (Verdict::Unknown { .. }, Verdict::Violated { .. })
+            (&step.status, &status),
+            (CheckStatus::Holds, _) | (CheckStatus::Unknown { .. }, CheckStatus::Violated { .. })
         );
         if step.tries == 0 || replaces {
-            step.verdict = verdict;
+            step.status = status;
         }
         step.tries = step.tries.saturating_add(1);
     }
 }
 
-impl From<BucketError> for Verdict {
-    fn from(error: BucketError) -> Verdict {
+impl From<BucketError> for CheckStatus {
+    fn from(error: BucketError) -> CheckStatus {
         let reason = error.to_string();
         match error {
             // The server did respond, but wrongly, so these errors are violations.
             BucketError::InvalidResponse { .. }
             | BucketError::NotFound { .. }
             | BucketError::TooLong { .. }
-            | BucketError::Truncated { .. } => Verdict::Violated { reason },
-            _ => Verdict::Unknown { reason },
+            | BucketError::Truncated { .. } => CheckStatus::Violated { reason },
+            _ => CheckStatus::Unknown { reason },
         }
     }
 }
 
-fn check_clock(client: &dyn Bucket) -> Result<(), Verdict> {
+fn check_clock(client: &dyn Bucket) -> Result<(), CheckStatus> {
     let ahead = client
         .health()
         .clock_ahead_seconds
@@ -207,7 +210,7 @@ fn check_clock(client: &dyn Bucket) -> Result<(), Verdict> {
             "the server's clock is {} this machine's",
             ClockOffset(ahead)
         );
-        return Err(Verdict::Violated { reason });
+        return Err(CheckStatus::Violated { reason });
     }
     Ok(())
 }
@@ -218,24 +221,24 @@ async fn try_round(
     clients: &[Arc<dyn Bucket>],
     round: usize,
     folder: &str,
-    findings: &mut Findings,
+    findings: &mut ResultCollector,
 ) -> Result<(), BucketError> {
     let client = |number: usize| Arc::clone(&clients[number % clients.len()]);
     let mut present = BTreeSet::new();
     for name in NAMES {
         let key = format!("{folder}/{name}");
         if let Err(error) = client(round).put(&key, body_of(&key)).await {
-            findings.add(Guarantee::PutThenGet, Err(error.clone().into()));
+            findings.add(ConsistencyGuarantee::PutThenGet, Err(error.clone().into()));
             // Otherwise each object would wait on a server that is down or refusing.
             return Err(error);
         }
         present.insert(key.clone());
         check_key(clients, folder, &key, &present, findings).await;
     }
-    page_through(clients, folder, &present, findings).await;
+    check_paging(clients, folder, &present, findings).await;
     for key in present.clone() {
         if let Err(error) = client(round + 1).delete(&key).await {
-            findings.add(Guarantee::DeleteThenGet, Err(error.into()));
+            findings.add(ConsistencyGuarantee::DeleteThenGet, Err(error.into()));
             return Ok(());
         }
         present.remove(&key);
@@ -250,9 +253,9 @@ async fn check_key(
     folder: &str,
     key: &str,
     present: &BTreeSet<String>,
-    findings: &mut Findings,
+    findings: &mut ResultCollector,
 ) {
-    use Guarantee::{
+    use ConsistencyGuarantee::{
         DeleteThenGet, DeleteThenHead, DeleteThenList, PutThenGet, PutThenHead, PutThenList,
     };
     let is_there = present.contains(key);
@@ -273,14 +276,14 @@ async fn check_key(
             )
         }
     });
-    for (by_get, by_head, by_list) in all(checks).await {
+    for (by_get, by_head, by_list) in run_concurrently(checks).await {
         findings.add(get, by_get);
         findings.add(head, by_head);
         findings.add(list, by_list);
     }
 }
 
-async fn check_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
+async fn check_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), CheckStatus> {
     let expected = body_of(key);
     let len = expected.len() as u64;
     if !is_there {
@@ -290,21 +293,21 @@ async fn check_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(),
             Err(error) => Err(error.into()),
         };
     }
-    let whole = client.get(key, len).await?;
+    let body = client.get(key, len).await?;
     let (first, last) = tokio::join!(
         client.get_range(key, 0..len / 2),
         client.get_range(key, len / 2..len)
     );
     let first = first?;
     let last = last?;
-    if whole == expected && [first, last].concat() == expected {
+    if body == expected && [first, last].concat() == expected {
         Ok(())
     } else {
         Err(violation(key, "is not read as it was written"))
     }
 }
 
-async fn check_head(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
+async fn check_head(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), CheckStatus> {
     let expected = is_there.then(|| body_of(key).len() as u64);
     match client.head(key).await? {
         found if found == expected => Ok(()),
@@ -319,7 +322,7 @@ async fn check_list(
     folder: &str,
     key: &str,
     is_there: bool,
-) -> Result<(), Verdict> {
+) -> Result<(), CheckStatus> {
     let keys = keys(client, folder).await?.0;
     match (keys.iter().any(|listed| listed == key), is_there) {
         (true, false) => Err(violation(key, "is listed after it was deleted")),
@@ -329,28 +332,28 @@ async fn check_list(
 }
 
 /// Lists from all clients concurrently and compares the results with `present`.
-async fn page_through(
+async fn check_paging(
     clients: &[Arc<dyn Bucket>],
     folder: &str,
     present: &BTreeSet<String>,
-    findings: &mut Findings,
+    findings: &mut ResultCollector,
 ) {
     let listings = clients.iter().map(|client| {
         let client = Arc::clone(client);
         let folder = format!("{folder}/");
         async move { keys(client.as_ref(), &folder).await }
     });
-    for listing in all(listings).await {
+    for listing in run_concurrently(listings).await {
         let finding = match listing {
             Ok((_, pages)) if pages < 2 => continue,
             Ok((keys, _)) if keys.iter().eq(present) => Ok(()),
             Ok((keys, _)) => {
                 let reason = format!("listed {keys:?}, expected {present:?}");
-                Err(Verdict::Violated { reason })
+                Err(CheckStatus::Violated { reason })
             }
             Err(error) => Err(error.into()),
         };
-        findings.add(Guarantee::Paging, finding);
+        findings.add(ConsistencyGuarantee::Paging, finding);
     }
 }
 
@@ -368,7 +371,7 @@ async fn keys(client: &dyn Bucket, prefix: &str) -> Result<(Vec<String>, usize),
 }
 
 /// Deletes every object listed under `folder`.
-async fn sweep(client: &dyn Bucket, folder: &str) -> Result<(), BucketError> {
+async fn delete_folder(client: &dyn Bucket, folder: &str) -> Result<(), BucketError> {
     let (keys, _) = keys(client, &format!("{folder}/")).await?;
     for key in keys {
         client.delete(&key).await?;
@@ -377,7 +380,7 @@ async fn sweep(client: &dyn Bucket, folder: &str) -> Result<(), BucketError> {
 }
 
 /// Runs `futures` concurrently and returns the results in input order.
-async fn all<T: Send + 'static>(
+async fn run_concurrently<T: Send + 'static>(
     futures: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
 ) -> Vec<T> {
     let mut tasks = JoinSet::new();
@@ -394,14 +397,14 @@ fn body_of(key: &str) -> Bytes {
     key.bytes().chain(0..=255).collect()
 }
 
-fn violation(key: &str, fault: &str) -> Verdict {
+fn violation(key: &str, fault: &str) -> CheckStatus {
     let reason = format!("{key} {fault}");
-    Verdict::Violated { reason }
+    CheckStatus::Violated { reason }
 }
 
-fn unknown(reason: &str) -> Verdict {
+fn unknown(reason: &str) -> CheckStatus {
     let reason = reason.to_owned();
-    Verdict::Unknown { reason }
+    CheckStatus::Unknown { reason }
 }
 
 /// The names of the test objects: unsorted, with characters that sort before, between and after the slash and digits.

@@ -4,26 +4,26 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Bucket, BucketError, Object, each_object};
+use super::{Bucket, BucketError, ListedObject, for_each_object};
 
 /// Runs the suite under `folder`, which must be empty, and describes each failure. The bucket must
 /// be fault-free and list at most four objects per page.
 ///
 /// Leaves objects in the folder.
-pub async fn violations(bucket: &dyn Bucket, folder: &str) -> Vec<String> {
+pub async fn find_violations(bucket: &dyn Bucket, folder: &str) -> Vec<String> {
     let at = |name: &str| format!("{folder}/{name}");
     let outcomes = [
-        ("put, then get", read_back(bucket, &at("read")).await),
-        ("ranges", ranges(bucket, &at("ranges")).await),
-        ("bounds", bounds(bucket, &at("bounds")).await),
-        ("lengths", lengths(bucket, &at("lengths")).await),
-        ("deletion", deletion(bucket, &at("deletion")).await),
+        ("put, then get", check_read_back(bucket, &at("read")).await),
+        ("ranges", check_ranges(bucket, &at("ranges")).await),
+        ("bounds", check_bounds(bucket, &at("bounds")).await),
+        ("lengths", check_lengths(bucket, &at("lengths")).await),
+        ("deletion", check_deletion(bucket, &at("deletion")).await),
         ("nothing", nothing(bucket, &at("nothing")).await),
-        ("order", order(bucket, &at("order")).await),
-        ("pages", pages(bucket, &at("pages")).await),
-        ("prefixes", prefixes(bucket, &at("prefixes")).await),
-        ("keys", keys(bucket).await),
-        ("counters", counters(bucket, &at("counters")).await),
+        ("order", check_order(bucket, &at("order")).await),
+        ("pages", check_pages(bucket, &at("pages")).await),
+        ("prefixes", check_prefixes(bucket, &at("prefixes")).await),
+        ("keys", check_invalid_keys(bucket).await),
+        ("counters", check_counters(bucket, &at("counters")).await),
     ];
     let failed = outcomes.into_iter().filter_map(|(claim, outcome)| {
         let reason = outcome.err()?;
@@ -32,20 +32,20 @@ pub async fn violations(bucket: &dyn Bucket, folder: &str) -> Vec<String> {
     failed.collect()
 }
 
-type Claim = Result<(), String>;
+type CheckResult = Result<(), String>;
 
-async fn read_back(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_read_back(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     for len in [0, 1, 255, 65_537, (5 << 20) + 3] {
         let key = format!("{folder}/{len}");
         let body = bytes(len);
         put(bucket, &key, body.clone()).await?;
-        same(&key, bucket.get(&key, len as u64).await, Ok(body.clone()))?;
-        same(&key, bucket.get(&key, u64::MAX >> 1).await, Ok(body))?;
+        expect_equal(&key, bucket.get(&key, len as u64).await, Ok(body.clone()))?;
+        expect_equal(&key, bucket.get(&key, u64::MAX >> 1).await, Ok(body))?;
     }
     Ok(())
 }
 
-async fn ranges(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_ranges(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     let key = format!("{folder}/object");
     let body = bytes(300_000);
     put(bucket, &key, body.clone()).await?;
@@ -62,7 +62,7 @@ async fn ranges(bucket: &dyn Bucket, folder: &str) -> Claim {
         let asked = range.start as u64..range.end as u64;
         let expected = body.slice(range);
         let got = bucket.get_range(&key, asked.clone()).await;
-        same(&format!("{asked:?}"), got, Ok(expected))?;
+        expect_equal(&format!("{asked:?}"), got, Ok(expected))?;
     }
     for range in [
         299_999..300_001,
@@ -79,7 +79,7 @@ async fn ranges(bucket: &dyn Bucket, folder: &str) -> Claim {
     Ok(())
 }
 
-async fn bounds(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_bounds(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     let key = format!("{folder}/object");
     put(bucket, &key, bytes(1000)).await?;
     let too_long = Err(BucketError::TooLong {
@@ -87,38 +87,38 @@ async fn bounds(bucket: &dyn Bucket, folder: &str) -> Claim {
         len: 1000,
         len_max: 999,
     });
-    same("999 of 1000 bytes", bucket.get(&key, 999).await, too_long)?;
-    same("1000 bytes", bucket.get(&key, 1000).await, Ok(bytes(1000)))
+    expect_equal("999 of 1000 bytes", bucket.get(&key, 999).await, too_long)?;
+    expect_equal("1000 bytes", bucket.get(&key, 1000).await, Ok(bytes(1000)))
 }
 
-async fn lengths(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_lengths(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     for len in [0, 1, 70_000] {
         let key = format!("{folder}/{len}");
-        same(&key, bucket.head(&key).await, Ok(None))?;
+        expect_equal(&key, bucket.head(&key).await, Ok(None))?;
         put(bucket, &key, bytes(len)).await?;
-        same(&key, bucket.head(&key).await, Ok(Some(len as u64)))?;
+        expect_equal(&key, bucket.head(&key).await, Ok(Some(len as u64)))?;
     }
     Ok(())
 }
 
-async fn deletion(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_deletion(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     let key = format!("{folder}/object");
-    same("never written", bucket.delete(&key).await, Ok(()))?;
+    expect_equal("never written", bucket.delete(&key).await, Ok(()))?;
     put(bucket, &key, bytes(10)).await?;
-    same("an object", bucket.delete(&key).await, Ok(()))?;
-    same("already deleted", bucket.delete(&key).await, Ok(()))?;
-    absent(bucket, &key).await?;
-    same("listed", list(bucket, folder, None).await?, Vec::new())
+    expect_equal("an object", bucket.delete(&key).await, Ok(()))?;
+    expect_equal("already deleted", bucket.delete(&key).await, Ok(()))?;
+    expect_absent(bucket, &key).await?;
+    expect_equal("listed", list(bucket, folder, None).await?, Vec::new())
 }
 
-async fn nothing(bucket: &dyn Bucket, folder: &str) -> Claim {
-    absent(bucket, &format!("{folder}/object")).await?;
+async fn nothing(bucket: &dyn Bucket, folder: &str) -> CheckResult {
+    expect_absent(bucket, &format!("{folder}/object")).await?;
     // A folder is not an object.
     put(bucket, &format!("{folder}/a/b"), bytes(1)).await?;
-    absent(bucket, &format!("{folder}/a")).await
+    expect_absent(bucket, &format!("{folder}/a")).await
 }
 
-async fn order(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_order(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     // Byte order: - . / 0 9 A Z _ a z.
     let names = [
         "a", "a-", "a.", "a/0", "a/b", "a0", "a9", "aA", "aZ", "a_", "aa", "az", "b",
@@ -131,10 +131,10 @@ async fn order(bucket: &dyn Bucket, folder: &str) -> Claim {
         .await?
         .into_iter()
         .map(|object| (object.key, object.len));
-    same("keys and lengths", listed.collect(), expected.to_vec())
+    expect_equal("keys and lengths", listed.collect(), expected.to_vec())
 }
 
-async fn pages(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_pages(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     let prefix = format!("{folder}/");
     for number in [3, 9, 1, 5, 7] {
         put(bucket, &format!("{folder}/{number}"), bytes(1)).await?;
@@ -155,12 +155,12 @@ async fn pages(bucket: &dyn Bucket, folder: &str) -> Claim {
     ] {
         let listed = list(bucket, &prefix, Some(format!("{folder}/{after}"))).await?;
         let names = listed.iter().filter_map(|object| object.key.chars().last());
-        same(after, names.collect(), expected.to_owned())?;
+        expect_equal(after, names.collect(), expected.to_owned())?;
     }
     Ok(())
 }
 
-async fn prefixes(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_prefixes(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     for name in ["pack/0a/1", "pack/0a/2", "pack/0b/1", "package", "log/1"] {
         put(bucket, &format!("{folder}/{name}"), bytes(1)).await?;
     }
@@ -175,31 +175,31 @@ async fn prefixes(bucket: &dyn Bucket, folder: &str) -> Claim {
         ("/x", 0),
     ] {
         let listed = list(bucket, &format!("{folder}{prefix}"), None).await?;
-        same(prefix, listed.len(), expected)?;
+        expect_equal(prefix, listed.len(), expected)?;
     }
     Ok(())
 }
 
-async fn keys(bucket: &dyn Bucket) -> Claim {
+async fn check_invalid_keys(bucket: &dyn Bucket) -> CheckResult {
     let before = bucket.counters();
     for key in ["", "/a", "a//b", "a/../b", "a b", "ä"] {
         let wrong = || BucketError::Key { key: key.into() };
-        same("put", bucket.put(key, Bytes::new()).await, Err(wrong()))?;
-        same("get", bucket.get(key, 1).await, Err(wrong()))?;
-        same("range", bucket.get_range(key, 0..0).await, Err(wrong()))?;
-        same("head", bucket.head(key).await, Err(wrong()))?;
-        same("delete", bucket.delete(key).await, Err(wrong()))?;
+        expect_equal("put", bucket.put(key, Bytes::new()).await, Err(wrong()))?;
+        expect_equal("get", bucket.get(key, 1).await, Err(wrong()))?;
+        expect_equal("range", bucket.get_range(key, 0..0).await, Err(wrong()))?;
+        expect_equal("head", bucket.head(key).await, Err(wrong()))?;
+        expect_equal("delete", bucket.delete(key).await, Err(wrong()))?;
     }
-    same("asked", bucket.counters(), before)
+    expect_equal("asked", bucket.counters(), before)
 }
 
-async fn counters(bucket: &dyn Bucket, folder: &str) -> Claim {
+async fn check_counters(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     let key = format!("{folder}/object");
     let before = bucket.counters();
     put(bucket, &key, bytes(10)).await?;
-    same("get", bucket.get(&key, 10).await, Ok(bytes(10)))?;
-    same("range", bucket.get_range(&key, 0..3).await, Ok(bytes(3)))?;
-    absent(bucket, &format!("{folder}/other")).await?;
+    expect_equal("get", bucket.get(&key, 10).await, Ok(bytes(10)))?;
+    expect_equal("range", bucket.get_range(&key, 0..3).await, Ok(bytes(3)))?;
+    expect_absent(bucket, &format!("{folder}/other")).await?;
     let after = bucket.counters();
     let counted = [
         after.put.requests - before.put.requests,
@@ -215,28 +215,28 @@ async fn counters(bucket: &dyn Bucket, folder: &str) -> Claim {
     }
 }
 
-async fn absent(bucket: &dyn Bucket, key: &str) -> Claim {
+async fn expect_absent(bucket: &dyn Bucket, key: &str) -> CheckResult {
     let not_found = || BucketError::NotFound { key: key.into() };
-    same("get", bucket.get(key, 10).await, Err(not_found()))?;
-    same("range", bucket.get_range(key, 0..1).await, Err(not_found()))?;
-    same("head", bucket.head(key).await, Ok(None))
+    expect_equal("get", bucket.get(key, 10).await, Err(not_found()))?;
+    expect_equal("range", bucket.get_range(key, 0..1).await, Err(not_found()))?;
+    expect_equal("head", bucket.head(key).await, Ok(None))
 }
 
-async fn put(bucket: &dyn Bucket, key: &str, body: Bytes) -> Claim {
-    same(&format!("put {key}"), bucket.put(key, body).await, Ok(()))
+async fn put(bucket: &dyn Bucket, key: &str, body: Bytes) -> CheckResult {
+    expect_equal(&format!("put {key}"), bucket.put(key, body).await, Ok(()))
 }
 
 async fn list(
     bucket: &dyn Bucket,
     prefix: &str,
     after: Option<String>,
-) -> Result<Vec<Object>, String> {
+) -> Result<Vec<ListedObject>, String> {
     let mut objects = Vec::new();
-    let listed = each_object(bucket, prefix, after, |object| objects.push(object)).await;
+    let listed = for_each_object(bucket, prefix, after, |object| objects.push(object)).await;
     listed.map(|()| objects).map_err(|error| error.to_string())
 }
 
-fn same<T: std::fmt::Debug + PartialEq>(subject: &str, got: T, expected: T) -> Claim {
+fn expect_equal<T: std::fmt::Debug + PartialEq>(subject: &str, got: T, expected: T) -> CheckResult {
     if got == expected {
         return Ok(());
     }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::bucket::pack::{BucketPlace, PackContents, places};
+use crate::bucket::pack::{BucketLocation, PackContents, locations};
 use crate::hash::ChunkId;
-use crate::locator::{Location, Locator, LocatorError};
+use crate::locator::{ChunkLocation, ChunkLocator, LocatorError};
 use crate::pack_id::PackId;
 use crate::record::HEADER_LEN;
 
@@ -14,28 +14,28 @@ use crate::record::HEADER_LEN;
 /// Entries may be stale: the data may be gone, and the caller must verify what it reads.
 #[derive(Debug)]
 pub struct BucketIndex {
-    locator: Locator,
+    locator: ChunkLocator,
 }
 
 impl BucketIndex {
     /// Opens or creates the index in `dir`. The caller must ensure that only one process has it open. After an error,
     /// the directory may be removed and filled again.
     pub fn open(dir: &Path) -> Result<BucketIndex, LocatorError> {
-        Locator::open(dir).map(|locator| BucketIndex { locator })
+        ChunkLocator::open(dir).map(|locator| BucketIndex { locator })
     }
 
     /// The indexed packs.
     pub fn packs(&self) -> BTreeSet<PackId> {
-        self.locator.covered()
+        self.locator.covered_packs()
     }
 
     /// Adds a pack that is in the bucket.
     pub fn add(&self, pack: PackId, contents: &PackContents) {
-        for (key, place) in places(pack, contents) {
+        for (key, location) in locations(pack, contents) {
             self.locator
-                .insert(ChunkId::from_bytes(key), location(&place));
+                .insert(ChunkId::from_bytes(key), to_locator_location(&location));
         }
-        self.locator.pack_complete(pack);
+        self.locator.mark_pack_complete(pack);
     }
 
     /// Forgets a pack that is not in the bucket any more.
@@ -45,14 +45,14 @@ impl BucketIndex {
 
     /// Hides a copy that seems damaged until its pack is [restored](Self::restore_copies) or the index is reopened.
     /// Other copies of the key remain visible.
-    pub fn forget_copy(&self, key: &[u8; 32], at: &BucketPlace) {
+    pub fn forget_copy(&self, key: &[u8; 32], at: &BucketLocation) {
         self.locator
-            .forget(&ChunkId::from_bytes(*key), &location(at));
+            .hide_copy(&ChunkId::from_bytes(*key), &to_locator_location(at));
     }
 
     /// Restores the individually forgotten copies in a pack.
-    pub fn trust(&self, pack: PackId) {
-        self.locator.trust(pack);
+    pub fn restore_copies(&self, pack: PackId) {
+        self.locator.restore_copies(pack);
     }
 
     /// Forgets every pack not in `packs`.
@@ -64,9 +64,9 @@ impl BucketIndex {
     ///
     /// **Errors**: [`LocatorError`]. The caller must re-add any pack now missing from
     /// [`packs`](Self::packs).
-    pub fn find(&self, key: &[u8; 32]) -> Result<Option<BucketPlace>, LocatorError> {
+    pub fn find(&self, key: &[u8; 32]) -> Result<Option<BucketLocation>, LocatorError> {
         let found = self.locator.lookup(&ChunkId::from_bytes(*key))?;
-        Ok(found.map(|at| place(&at)))
+        Ok(found.map(|at| to_bucket_location(&at)))
     }
 
     /// Number of chunks and manifests.
@@ -90,17 +90,17 @@ impl BucketIndex {
     }
 }
 
-fn location(place: &BucketPlace) -> Location {
-    Location {
-        pack: place.pack,
-        offset: place.offset - HEADER_LEN as u32,
-        raw_len: place.raw_len,
-        frame_len: place.len,
+fn to_locator_location(location: &BucketLocation) -> ChunkLocation {
+    ChunkLocation {
+        pack: location.pack,
+        offset: location.offset - HEADER_LEN as u32,
+        raw_len: location.raw_len,
+        frame_len: location.len,
     }
 }
 
-fn place(at: &Location) -> BucketPlace {
-    BucketPlace {
+fn to_bucket_location(at: &ChunkLocation) -> BucketLocation {
+    BucketLocation {
         pack: at.pack,
         offset: at.offset + HEADER_LEN as u32,
         len: at.frame_len,
@@ -127,16 +127,16 @@ mod tests {
         drop(index);
         let index = BucketIndex::open(&dir.path().join("index")).unwrap();
         assert_eq!(index.packs(), BTreeSet::from([pack.id]));
-        let place = index.find(&key).unwrap().unwrap();
-        let range = place.range();
+        let location = index.find(&key).unwrap().unwrap();
+        let range = location.range();
         assert_eq!(
             &pack.bytes[range.start as usize..range.end as usize],
             b"one"
         );
-        index.forget_copy(&key, &place);
+        index.forget_copy(&key, &location);
         assert_eq!(index.find(&key).unwrap(), None);
-        index.trust(pack.id);
-        assert_eq!(index.find(&key).unwrap(), Some(place));
+        index.restore_copies(pack.id);
+        assert_eq!(index.find(&key).unwrap(), Some(location));
         index.forget(pack.id);
         assert_eq!(index.find(&key).unwrap(), None);
         assert!(index.packs().is_empty());

@@ -14,24 +14,27 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page, is_key};
+use super::{
+    Bucket, BucketCounters, BucketError, BucketFuture, BucketHealth, BucketOp, ListPage,
+    ListedObject, is_key,
+};
 use crate::lock::Mutex;
 use crate::split_mix::SplitMix64;
 
 /// A client of an in-memory bucket.
 #[derive(Debug)]
 pub struct MemoryBucket {
-    server: Arc<Mutex<Server>>,
-    client: Mutex<Client>,
+    server: Arc<Mutex<MemoryServerState>>,
+    client: Mutex<MemoryClientState>,
 }
 
 /// A fault injected into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum InjectedFault {
     /// The request is lost and never applied. A read fails as unreachable, a write as unclear.
     RequestLost,
     /// The request is applied, but the response is lost.
-    AnswerLost,
+    ResponseLost,
     /// The response is lost, and the request is applied after a delay.
     Late {
         /// The delay, in requests from any client.
@@ -48,11 +51,11 @@ pub enum Fault {
 
 /// The probability of each fault, in thousandths. The remaining requests have no fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Chances {
+pub struct FaultProbabilities {
     /// Probability of [`InjectedFault::RequestLost`].
     pub request_lost: u32,
     /// Probability of [`InjectedFault::ResponseLost`].
-    pub answer_lost: u32,
+    pub response_lost: u32,
     /// Probability of [`InjectedFault::Late`].
     pub late: u32,
     /// Probability of [`InjectedFault::Repeated`].
@@ -65,12 +68,12 @@ pub struct Chances {
 
 /// State shared by all clients.
 #[derive(Debug)]
-struct Server {
-    objects: BTreeMap<String, Stored>,
+struct MemoryServerState {
+    objects: BTreeMap<String, StoredObject>,
     /// Writes and deletions that are yet to be applied, each after this many more requests.
-    pending: Vec<(u32, Effect)>,
+    pending: Vec<(u32, ObjectMutation)>,
     /// The previous value of each changed key, oldest first.
-    history: VecDeque<(String, Option<Stored>)>,
+    history: VecDeque<(String, Option<StoredObject>)>,
     /// How many changes listings are behind.
     list_lag: usize,
     page_len: usize,
@@ -80,25 +83,25 @@ struct Server {
 }
 
 #[derive(Clone, Debug)]
-struct Stored {
+struct StoredObject {
     body: Bytes,
     modified: SystemTime,
 }
 
 #[derive(Clone, Debug)]
-enum Effect {
+enum ObjectMutation {
     Put(String, Bytes),
     Delete(String),
 }
 
 #[derive(Debug, Default)]
-struct Client {
-    script: VecDeque<(Option<Operation>, Option<Fault>)>,
+struct MemoryClientState {
+    script: VecDeque<(Option<BucketOp>, Option<InjectedFault>)>,
     random: SplitMix64,
-    chances: Chances,
+    chances: FaultProbabilities,
     is_down: bool,
-    counters: Counters,
-    health: Health,
+    counters: BucketCounters,
+    health: BucketHealth,
 }
 
 impl Default for MemoryBucket {
@@ -110,7 +113,7 @@ impl Default for MemoryBucket {
 impl MemoryBucket {
     /// An empty, fault-free bucket whose clock is set to the Unix epoch.
     pub fn new() -> MemoryBucket {
-        let server = Server {
+        let server = MemoryServerState {
             objects: BTreeMap::new(),
             pending: Vec::new(),
             history: VecDeque::new(),
@@ -123,63 +126,63 @@ impl MemoryBucket {
     }
 
     /// Another client of the same objects, without faults of its own.
-    pub fn beside(&self) -> MemoryBucket {
+    pub fn new_shared_client(&self) -> MemoryBucket {
         MemoryBucket::client_of(Arc::clone(&self.server))
     }
 
-    fn client_of(server: Arc<Mutex<Server>>) -> MemoryBucket {
-        let client = Mutex::<Client>::default();
+    fn client_of(server: Arc<Mutex<MemoryServerState>>) -> MemoryBucket {
+        let client = Mutex::<MemoryClientState>::default();
         // Uploads complete instantly.
         client.lock().health.upload_bytes_per_second = Some(u64::MAX);
         MemoryBucket { server, client }
     }
 
     /// Injects `faults` into this client's next requests, in order, before any random faults.
-    pub fn script(&self, faults: impl IntoIterator<Item = Option<Fault>>) {
+    pub fn inject_faults(&self, faults: impl IntoIterator<Item = Option<InjectedFault>>) {
         let faults = faults.into_iter().map(|fault| (None, fault));
         self.client.lock().script.extend(faults);
     }
 
     /// Injects `fault` into the next `operation` not matched by an earlier script entry.
-    pub fn script_next(&self, operation: Operation, fault: Fault) {
+    pub fn inject_next_fault(&self, operation: BucketOp, fault: InjectedFault) {
         let line = (Some(operation), Some(fault));
         self.client.lock().script.push_back(line);
     }
 
     /// Injects random faults, determined by `seed`, into this client's later requests.
-    pub fn chances(&self, seed: u64, chances: Chances) {
+    pub fn chances(&self, seed: u64, chances: FaultProbabilities) {
         let mut client = self.client.lock();
         client.random = SplitMix64::new(seed);
         client.chances = chances;
     }
 
     /// Sets whether the server is unreachable from this client.
-    pub fn down(&self, is_down: bool) {
+    pub fn set_down(&self, is_down: bool) {
         self.client.lock().is_down = is_down;
     }
 
     /// Sets this client's reported upload speed; `None` means unknown.
-    pub fn uplink(&self, bytes_per_second: Option<u64>) {
+    pub fn set_upload_speed(&self, bytes_per_second: Option<u64>) {
         self.client.lock().health.upload_bytes_per_second = bytes_per_second;
     }
 
     /// Makes listings lag by this many changes, at most 64.
-    pub fn lists_lag(&self, changes: usize) {
+    pub fn set_list_lag(&self, changes: usize) {
         self.server.lock().list_lag = changes.min(HISTORY_MAX);
     }
 
     /// Sets the maximum number of objects per page, at least one.
-    pub fn page_len(&self, len: usize) {
+    pub fn set_page_len(&self, len: usize) {
         self.server.lock().page_len = len.max(1);
     }
 
     /// Sets the server's clock.
-    pub fn clock(&self, now: SystemTime) {
+    pub fn set_clock(&self, now: SystemTime) {
         self.server.lock().now = now;
     }
 
     /// Applies all delayed writes and deletions now and returns their count.
-    pub fn settle(&self) -> usize {
+    pub fn apply_delayed(&self) -> usize {
         let mut server = self.server.lock();
         let pending = std::mem::take(&mut server.pending);
         let count = pending.len();
@@ -199,8 +202,10 @@ impl MemoryBucket {
     }
 
     /// Writes an object, bypassing faults, to simulate another writer or corruption.
-    pub fn set(&self, key: &str, body: Bytes) {
-        self.server.lock().apply(Effect::Put(key.to_owned(), body));
+    pub fn insert_object(&self, key: &str, body: Bytes) {
+        self.server
+            .lock()
+            .apply(ObjectMutation::Put(key.to_owned(), body));
     }
 
     /// Moves an object to cold storage: it is listed and has a length, and cannot be read.
@@ -209,22 +214,24 @@ impl MemoryBucket {
     }
 
     /// Deletes an object, bypassing faults.
-    pub fn unset(&self, key: &str) {
-        self.server.lock().apply(Effect::Delete(key.to_owned()));
+    pub fn remove_object(&self, key: &str) {
+        self.server
+            .lock()
+            .apply(ObjectMutation::Delete(key.to_owned()));
     }
 
     /// Counts a request, applies its `effect` and runs `read`, as far as its fault allows.
     fn request<T>(
         &self,
-        operation: Operation,
+        operation: BucketOp,
         key: &str,
-        effect: Option<Effect>,
-        read: impl FnOnce(&Server) -> Result<T, BucketError>,
+        effect: Option<ObjectMutation>,
+        read: impl FnOnce(&MemoryServerState) -> Result<T, BucketError>,
     ) -> Result<T, BucketError> {
         operation.check_key(key)?;
         let mut client = self.client.lock();
         let mut server = self.server.lock();
-        let fault = client.fault(operation);
+        let fault = client.next_fault(operation);
         let received = if client.is_down {
             Err(unreachable("it is down"))
         } else {
@@ -249,8 +256,8 @@ impl MemoryBucket {
         key: &str,
         part: impl FnOnce(&Bytes) -> Result<Bytes, BucketError>,
     ) -> BucketFuture<'_, Bytes> {
-        let read = |server: &Server| part(server.stored(key)?);
-        let outcome = self.request(Operation::Get, key, None, read);
+        let read = |server: &MemoryServerState| part(server.stored(key)?);
+        let outcome = self.request(BucketOp::Get, key, None, read);
         self.client.lock().counters.get.bytes += outcome.as_ref().map_or(0, Bytes::len) as u64;
         Box::pin(ready(outcome))
     }
@@ -259,8 +266,8 @@ impl MemoryBucket {
 impl Bucket for MemoryBucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         let len = body.len() as u64;
-        let effect = Effect::Put(key.to_owned(), body);
-        let outcome = self.request(Operation::Put, key, Some(effect), |_| Ok(()));
+        let effect = ObjectMutation::Put(key.to_owned(), body);
+        let outcome = self.request(BucketOp::Put, key, Some(effect), |_| Ok(()));
         self.client.lock().counters.put.bytes += outcome.as_ref().map_or(0, |()| len);
         Box::pin(ready(outcome))
     }
@@ -294,40 +301,40 @@ impl Bucket for MemoryBucket {
     }
 
     fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
-        let len = |stored: &Stored| stored.body.len() as u64;
-        let read = |server: &Server| Ok(server.objects.get(key).map(len));
-        Box::pin(ready(self.request(Operation::Head, key, None, read)))
+        let len = |stored: &StoredObject| stored.body.len() as u64;
+        let read = |server: &MemoryServerState| Ok(server.objects.get(key).map(len));
+        Box::pin(ready(self.request(BucketOp::Head, key, None, read)))
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
-        let page = |server: &Server| Ok(server.page(prefix, after));
-        Box::pin(ready(self.request(Operation::List, prefix, None, page)))
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
+        let page = |server: &MemoryServerState| Ok(server.page(prefix, after));
+        Box::pin(ready(self.request(BucketOp::List, prefix, None, page)))
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
-        let effect = Effect::Delete(key.to_owned());
-        let outcome = self.request(Operation::Delete, key, Some(effect), |_| Ok(()));
+        let effect = ObjectMutation::Delete(key.to_owned());
+        let outcome = self.request(BucketOp::Delete, key, Some(effect), |_| Ok(()));
         Box::pin(ready(outcome))
     }
 
-    fn counters(&self) -> Counters {
+    fn counters(&self) -> BucketCounters {
         self.client.lock().counters.clone()
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> BucketHealth {
         self.client.lock().health.clone()
     }
 }
 
-impl Server {
+impl MemoryServerState {
     /// Applies the delayed effects that are now due, then this request's. Fails if the client gets
     /// no response.
     fn receive(
         &mut self,
-        operation: Operation,
+        operation: BucketOp,
         key: &str,
-        effect: Option<Effect>,
-        fault: Option<Fault>,
+        effect: Option<ObjectMutation>,
+        fault: Option<InjectedFault>,
     ) -> Result<(), BucketError> {
         for (delay, effect) in std::mem::take(&mut self.pending) {
             match delay {
@@ -336,22 +343,25 @@ impl Server {
             }
         }
         if let Some(effect) = effect {
-            if let Some(Fault::Late { requests } | Fault::Repeated { requests }) = fault {
+            if let Some(InjectedFault::Late { requests } | InjectedFault::Repeated { requests }) =
+                fault
+            {
                 self.pending.push((requests, effect.clone()));
             }
-            if let None | Some(Fault::AnswerLost | Fault::Repeated { .. }) = fault {
+            if let None | Some(InjectedFault::ResponseLost | InjectedFault::Repeated { .. }) = fault
+            {
                 self.apply(effect);
             }
         }
         let bucket = NAME.to_owned();
         let reason = match fault {
-            None | Some(Fault::Repeated { .. }) => return Ok(()),
-            Some(Fault::Busy) => return Err(BucketError::Busy { bucket }),
-            Some(Fault::RequestLost) => "the request got lost",
-            Some(Fault::AnswerLost) => "the answer got lost",
-            Some(Fault::Late { .. }) => "the request is late",
+            None | Some(InjectedFault::Repeated { .. }) => return Ok(()),
+            Some(InjectedFault::Busy) => return Err(BucketError::Busy { bucket }),
+            Some(InjectedFault::RequestLost) => "the request got lost",
+            Some(InjectedFault::ResponseLost) => "the answer got lost",
+            Some(InjectedFault::Late { .. }) => "the request is late",
         };
-        if !operation.writes() {
+        if !operation.is_write() {
             return Err(unreachable(reason));
         }
         Err(BucketError::Unclear {
@@ -361,15 +371,15 @@ impl Server {
         })
     }
 
-    fn apply(&mut self, effect: Effect) {
+    fn apply(&mut self, effect: ObjectMutation) {
         let (before, key) = match effect {
-            Effect::Put(key, body) => {
+            ObjectMutation::Put(key, body) => {
                 self.archived.remove(&key);
                 let modified = self.now;
-                let stored = Stored { body, modified };
+                let stored = StoredObject { body, modified };
                 (self.objects.insert(key.clone(), stored), key)
             }
-            Effect::Delete(key) => (self.objects.remove(&key), key),
+            ObjectMutation::Delete(key) => (self.objects.remove(&key), key),
         };
         self.history.push_back((key, before));
         if self.history.len() > HISTORY_MAX {
@@ -386,8 +396,8 @@ impl Server {
         stored.ok_or_else(|| BucketError::NotFound { key: key.into() })
     }
 
-    fn page(&self, prefix: &str, after: Option<&str>) -> Page {
-        let mut seen: BTreeMap<&String, &Stored> = self.objects.iter().collect();
+    fn page(&self, prefix: &str, after: Option<&str>) -> ListPage {
+        let mut seen: BTreeMap<&String, &StoredObject> = self.objects.iter().collect();
         for (key, before) in self.history.iter().rev().take(self.list_lag) {
             match before {
                 Some(stored) => seen.insert(key, stored),
@@ -397,55 +407,55 @@ impl Server {
         let mut objects = seen
             .into_iter()
             .filter(|(key, _)| key.starts_with(prefix) && Some(key.as_str()) > after)
-            .map(|(key, stored)| Object {
+            .map(|(key, stored)| ListedObject {
                 key: key.to_owned(),
                 len: stored.body.len() as u64,
                 modified: stored.modified,
             });
-        Page {
+        ListPage {
             objects: objects.by_ref().take(self.page_len).collect(),
             is_last: objects.next().is_none(),
         }
     }
 }
 
-impl Client {
+impl MemoryClientState {
     /// The fault for the next request.
-    fn fault(&mut self, operation: Operation) -> Option<Fault> {
+    fn next_fault(&mut self, operation: BucketOp) -> Option<InjectedFault> {
         let mut lines = self.script.iter();
         let line = lines.position(|(only, _)| only.is_none_or(|only| only == operation));
         match line.and_then(|line| self.script.remove(line)) {
             Some((_, fault)) => fault,
-            None => self.fault_by_chance(),
+            None => self.random_fault(),
         }
     }
 
-    fn fault_by_chance(&mut self) -> Option<Fault> {
+    fn random_fault(&mut self) -> Option<InjectedFault> {
         let chances = self.chances;
-        let mut point = self.below(1000);
+        let mut point = self.random_below(1000);
         let mut is_met = |chance: u32| {
             let is_met = point < chance;
             point = point.saturating_sub(chance);
             is_met
         };
         if is_met(chances.request_lost) {
-            Some(Fault::RequestLost)
-        } else if is_met(chances.answer_lost) {
-            Some(Fault::AnswerLost)
+            Some(InjectedFault::RequestLost)
+        } else if is_met(chances.response_lost) {
+            Some(InjectedFault::ResponseLost)
         } else if is_met(chances.busy) {
-            Some(Fault::Busy)
+            Some(InjectedFault::Busy)
         } else if is_met(chances.late) {
-            let requests = self.below(chances.delay_max.saturating_add(1));
-            Some(Fault::Late { requests })
+            let requests = self.random_below(chances.delay_max.saturating_add(1));
+            Some(InjectedFault::Late { requests })
         } else if is_met(chances.repeated) {
-            let requests = self.below(chances.delay_max.saturating_add(1));
-            Some(Fault::Repeated { requests })
+            let requests = self.random_below(chances.delay_max.saturating_add(1));
+            Some(InjectedFault::Repeated { requests })
         } else {
             None
         }
     }
 
-    fn below(&mut self, end: u32) -> u32 {
+    fn random_below(&mut self, end: u32) -> u32 {
         (self.random.bits() % u64::from(end.max(1))) as u32
     }
 }

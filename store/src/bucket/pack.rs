@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::frame;
 use crate::hash::ChunkId;
-use crate::pack::scan::{decode_footer, footer_place};
+use crate::pack::scan::{decode_footer, locate_footer};
 use crate::pack::{self, FooterEntry, TAIL_LEN};
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
@@ -19,7 +19,7 @@ use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
 pub const PACK_LEN_TARGET: usize = 16 << 20;
 
 /// Extra capacity that almost always fits the last record and the footer.
-const ROOM: usize = 512 << 10;
+const EXTRA_CAPACITY: usize = 512 << 10;
 
 /// The key prefix of all packs.
 pub const PACKS: &str = "pack/";
@@ -32,7 +32,7 @@ impl PackId {
     }
 
     /// Parses an object key. `None` if the key does not name a pack.
-    pub fn of_object_key(key: &str) -> Option<PackId> {
+    pub fn from_object_key(key: &str) -> Option<PackId> {
         let id: PackId = key.rsplit_once('/')?.1.parse().ok()?;
         (id.object_key() == key).then_some(id)
     }
@@ -40,7 +40,7 @@ impl PackId {
 
 /// The location of a chunk or manifest in a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BucketPlace {
+pub struct BucketLocation {
     /// The containing pack.
     pub pack: PackId,
     /// Byte offset in the pack.
@@ -51,7 +51,7 @@ pub struct BucketPlace {
     pub raw_len: u32,
 }
 
-impl BucketPlace {
+impl BucketLocation {
     /// The byte range within the pack object.
     pub fn range(&self) -> Range<u64> {
         let start = u64::from(self.offset);
@@ -98,8 +98,8 @@ impl PackBuilder {
         let salt = salt.first_chunk().expect("the other 8");
         let id = PackId::from_bytes(*id);
         let salt = PackSalt::from_bytes(*salt);
-        let mut bytes = Vec::with_capacity(PACK_LEN_TARGET + ROOM);
-        bytes.extend_from_slice(&pack::head(id, salt));
+        let mut bytes = Vec::with_capacity(PACK_LEN_TARGET + EXTRA_CAPACITY);
+        bytes.extend_from_slice(&pack::encode_head(id, salt));
         let entries = Vec::new();
         PackBuilder {
             id,
@@ -146,7 +146,7 @@ impl PackBuilder {
 
     /// The whole pack, with its footer.
     pub fn finish(mut self) -> BuiltPack {
-        let end = pack::footer(&self.entries, self.bytes.len() as u64, &self.salt);
+        let end = pack::encode_footer(&self.entries, self.bytes.len() as u64, &self.salt);
         self.bytes.extend_from_slice(&end);
         self.bytes.shrink_to_fit();
         BuiltPack {
@@ -161,70 +161,74 @@ impl PackBuilder {
 
 /// The result of parsing the end of a pack.
 #[derive(Clone, Debug)]
-pub enum PackEnd {
+pub enum ParsedPackEnd {
     /// The complete footer.
-    Whole(PackContents),
+    Complete(PackContents),
     /// The footer starts at this offset, before the supplied bytes.
-    Longer(u64),
+    NeedsMore(u64),
     /// The object is damaged or not a pack.
     Damaged,
 }
 
 /// Parses the footer of a `len`-byte pack from its last bytes, ideally [`PACK_END_LEN`] of them.
-pub fn read_pack_end(len: u64, end: &[u8]) -> PackEnd {
+pub fn read_pack_end(len: u64, end: &[u8]) -> ParsedPackEnd {
     let Some(start) = len.checked_sub(end.len() as u64) else {
-        return PackEnd::Damaged;
+        return ParsedPackEnd::Damaged;
     };
-    let Some((footer_at, salt)) = footer_place(end, len) else {
-        return PackEnd::Damaged;
+    let Some((footer_at, salt)) = locate_footer(end, len) else {
+        return ParsedPackEnd::Damaged;
     };
     let Some(from) = footer_at.checked_sub(start) else {
-        return PackEnd::Longer(footer_at);
+        return ParsedPackEnd::NeedsMore(footer_at);
     };
     let record = &end[from as usize..end.len() - TAIL_LEN];
-    let whole = decode_footer(record, footer_at, &salt);
+    let decoded = decode_footer(record, footer_at, &salt);
     let known =
         |entry: &FooterEntry| matches!(entry.kind, RecordKind::Chunk | RecordKind::Manifest);
-    match whole {
-        Some(entries) if entries.iter().all(known) => PackEnd::Whole(PackContents { entries }),
-        Some(_) | None => PackEnd::Damaged,
+    match decoded {
+        Some(entries) if entries.iter().all(known) => {
+            ParsedPackEnd::Complete(PackContents { entries })
+        }
+        Some(_) | None => ParsedPackEnd::Damaged,
     }
 }
 
 /// The number of bytes at the end of a pack that nearly always contain all of its footer.
 pub const PACK_END_LEN: u64 = 32 << 10;
 
-pub(super) fn places(
+pub(super) fn locations(
     pack: PackId,
     contents: &PackContents,
-) -> impl Iterator<Item = ([u8; 32], BucketPlace)> {
+) -> impl Iterator<Item = ([u8; 32], BucketLocation)> {
     contents.entries.iter().map(move |entry| {
-        let place = BucketPlace {
+        let location = BucketLocation {
             pack,
             offset: entry.offset + HEADER_LEN as u32,
             len: entry.body_len,
             raw_len: entry.raw_len,
         };
-        (entry.key, place)
+        (entry.key, location)
     })
 }
 
 /// Decompresses a whole pack and returns the records that do not match their keys. `None` if the
 /// object is not a pack.
-pub fn damaged_copies(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], BucketPlace)>> {
-    let PackEnd::Whole(contents) = read_pack_end(bytes.len() as u64, bytes) else {
+pub fn damaged_copies(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], BucketLocation)>> {
+    let ParsedPackEnd::Complete(contents) = read_pack_end(bytes.len() as u64, bytes) else {
         return None;
     };
     let kinds = contents.entries.iter().map(|entry| entry.kind);
-    let is_damaged = |(kind, (key, place)): &(RecordKind, ([u8; 32], BucketPlace))| {
-        let range = place.range();
+    let is_damaged = |(kind, (key, location)): &(RecordKind, ([u8; 32], BucketLocation))| {
+        let range = location.range();
         let body = bytes.get(range.start as usize..range.end as usize);
         !body.is_some_and(|body| match kind {
-            RecordKind::Chunk => holds_chunk(&ChunkId::from_bytes(*key), place.raw_len, body),
+            RecordKind::Chunk => {
+                is_frame_of_chunk(&ChunkId::from_bytes(*key), location.raw_len, body)
+            }
             _ => is_manifest(key, body),
         })
     };
-    let copies = kinds.zip(places(pack, &contents)).filter(is_damaged);
+    let copies = kinds.zip(locations(pack, &contents)).filter(is_damaged);
     Some(copies.map(|(_, copy)| copy).collect())
 }
 
@@ -234,7 +238,7 @@ pub fn is_manifest(key: &[u8; 32], bytes: &[u8]) -> bool {
 }
 
 /// Decompresses a frame and checks that it is chunk `id`.
-pub fn holds_chunk(id: &ChunkId, raw_len: u32, bytes: &[u8]) -> bool {
+pub fn is_frame_of_chunk(id: &ChunkId, raw_len: u32, bytes: &[u8]) -> bool {
     let chunk = frame::FrameDecoder::new().decode(bytes, raw_len as usize);
     chunk.is_ok_and(|chunk| ChunkId::of(&chunk) == *id)
 }
@@ -257,20 +261,20 @@ mod tests {
     fn footer_entries_point_at_their_records() {
         let (pack, id, frame) = built();
         let len = pack.bytes.len() as u64;
-        let PackEnd::Whole(contents) = read_pack_end(len, &pack.bytes) else {
+        let ParsedPackEnd::Complete(contents) = read_pack_end(len, &pack.bytes) else {
             panic!("a whole pack");
         };
-        let found: Vec<_> = places(pack.id, &contents).collect();
+        let found: Vec<_> = locations(pack.id, &contents).collect();
         let manifest = blake3::hash(b"a manifest");
         assert_eq!(found[0].0, *id.as_bytes());
         assert_eq!(found[1].0, *manifest.as_bytes());
-        let at = |place: &BucketPlace| {
-            &pack.bytes[place.range().start as usize..place.range().end as usize]
+        let at = |location: &BucketLocation| {
+            &pack.bytes[location.range().start as usize..location.range().end as usize]
         };
         assert_eq!(at(&found[0].1), frame);
         assert_eq!(at(&found[1].1), b"a manifest");
-        assert!(holds_chunk(&id, 5000, at(&found[0].1)));
-        assert!(!holds_chunk(
+        assert!(is_frame_of_chunk(&id, 5000, at(&found[0].1)));
+        assert!(!is_frame_of_chunk(
             &ChunkId::of(b"another"),
             5000,
             at(&found[0].1)
@@ -281,30 +285,35 @@ mod tests {
     fn short_tail_returns_the_footer_offset() {
         let (pack, ..) = built();
         let len = pack.bytes.len();
-        let PackEnd::Longer(from) = read_pack_end(len as u64, &pack.bytes[len - 40..]) else {
+        let ParsedPackEnd::NeedsMore(from) = read_pack_end(len as u64, &pack.bytes[len - 40..])
+        else {
             panic!("too short");
         };
         let end = &pack.bytes[from as usize..];
-        assert!(matches!(read_pack_end(len as u64, end), PackEnd::Whole(_)));
+        assert!(matches!(
+            read_pack_end(len as u64, end),
+            ParsedPackEnd::Complete(_)
+        ));
     }
 
     #[test]
     fn any_damage_to_the_end_is_noticed() {
         let (pack, ..) = built();
         let len = pack.bytes.len();
-        let PackEnd::Longer(from) = read_pack_end(len as u64, &pack.bytes[len - 32..]) else {
+        let ParsedPackEnd::NeedsMore(from) = read_pack_end(len as u64, &pack.bytes[len - 32..])
+        else {
             panic!("too short");
         };
         for at in from as usize..len {
             let mut bytes = pack.bytes.to_vec();
             bytes[at] ^= 1;
             let end = read_pack_end(len as u64, &bytes);
-            assert!(!matches!(end, PackEnd::Whole(_)), "byte {at}");
+            assert!(!matches!(end, ParsedPackEnd::Complete(_)), "byte {at}");
         }
         for cut in 1..100 {
             let end = &pack.bytes[..len - cut];
             let end = read_pack_end(end.len() as u64, end);
-            assert!(!matches!(end, PackEnd::Whole(_)), "cut {cut}");
+            assert!(!matches!(end, ParsedPackEnd::Complete(_)), "cut {cut}");
         }
     }
 
@@ -313,8 +322,8 @@ mod tests {
         let id = PackId::from_bytes([0xab; 16]);
         let key = id.object_key();
         assert_eq!(key, format!("pack/ab/{}", "ab".repeat(16)));
-        assert_eq!(PackId::of_object_key(&key), Some(id));
-        assert_eq!(PackId::of_object_key(&key.replacen("ab", "ac", 1)), None);
-        assert_eq!(PackId::of_object_key("pack/ab/x"), None);
+        assert_eq!(PackId::from_object_key(&key), Some(id));
+        assert_eq!(PackId::from_object_key(&key.replacen("ab", "ac", 1)), None);
+        assert_eq!(PackId::from_object_key("pack/ab/x"), None);
     }
 }

@@ -37,22 +37,25 @@ use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use bytes::Bytes;
 use clock::ServerClock;
-use failure::{Failure, Target, invalid_response};
-use limiter::{Limiter, Permit};
-use options::client;
-use response::{check_range, collect, content_length, declared_len, with_range};
+use failure::{AttemptFailure, CacheRequest, invalid_response};
+use limiter::{ConcurrencyLimiter, RequestPermit};
+use options::build_client;
+use response::{check_range, content_length, declared_len, read_body, with_range};
 use tokio::time::{sleep, timeout, timeout_at};
-use uplink::Uplink;
+use uplink::UploadSpeedMeter;
 
-use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page};
-use crate::breaker::{Breaker, BreakerPolicy};
+use super::{
+    Bucket, BucketCounters, BucketError, BucketFuture, BucketHealth, BucketOp, ListPage,
+    ListedObject,
+};
+use crate::breaker::{BreakerPolicy, CircuitBreaker};
 use crate::lock::Mutex;
 
 pub use aws_settings::AwsSettings;
-pub use credentials::{Credentials, CredentialsError};
+pub use credentials::{CredentialsError, S3Credentials};
 pub use options::{S3Options, S3OptionsError};
-pub use policy::Policy;
-pub use signer::Signer;
+pub use policy::S3RetryPolicy;
+pub use signer::S3RequestSigner;
 
 /// A bucket on an S3-compatible server.
 pub struct S3Bucket {
@@ -60,53 +63,57 @@ pub struct S3Bucket {
     options: S3Options,
     /// The bucket's name in error messages.
     name: String,
-    limiter: Limiter,
+    limiter: ConcurrencyLimiter,
     clock: ServerClock,
-    state: Mutex<BucketHealth>,
+    state: Mutex<S3ClientState>,
 }
 
 #[derive(Debug)]
-struct BucketHealth {
-    breaker: Breaker,
-    uplink: Uplink,
+struct S3ClientState {
+    breaker: CircuitBreaker,
+    uplink: UploadSpeedMeter,
     /// The reason reported while the breaker is open.
-    outage: String,
-    counters: Counters,
-    health: Health,
+    outage_reason: String,
+    counters: BucketCounters,
+    health: BucketHealth,
 }
 
 impl S3Bucket {
     /// Creates a client. Sends no request, so the bucket may not exist.
     pub fn new(options: S3Options) -> Result<S3Bucket, S3OptionsError> {
         options.check()?;
-        Ok(S3Bucket::of_checked(options))
+        Ok(S3Bucket::from_checked_options(options))
     }
 
-    fn of_checked(options: S3Options) -> S3Bucket {
+    fn from_checked_options(options: S3Options) -> S3Bucket {
         let clock = ServerClock::default();
         let name = match &options.endpoint {
             Some(endpoint) => format!("{} at {endpoint}", options.bucket),
             None => options.bucket.clone(),
         };
         S3Bucket {
-            client: client(&options, &clock),
+            client: build_client(&options, &clock),
             options,
             name,
-            limiter: Limiter::new(),
+            limiter: ConcurrencyLimiter::new(),
             clock,
-            state: Mutex::new(BucketHealth {
-                breaker: Breaker::new(BREAKER),
-                uplink: Uplink::default(),
-                outage: String::new(),
-                counters: Counters::default(),
-                health: Health::default(),
+            state: Mutex::new(S3ClientState {
+                breaker: CircuitBreaker::new(BREAKER),
+                uplink: UploadSpeedMeter::default(),
+                outage_reason: String::new(),
+                counters: BucketCounters::default(),
+                health: BucketHealth::default(),
             }),
         }
     }
 
-    fn target<'a>(&'a self, operation: Operation, key: &'a str) -> Result<Target<'a>, BucketError> {
+    fn target<'a>(
+        &'a self,
+        operation: BucketOp,
+        key: &'a str,
+    ) -> Result<CacheRequest<'a>, BucketError> {
         operation.check_key(key)?;
-        Ok(Target {
+        Ok(CacheRequest {
             operation,
             key,
             bucket: &self.name,
@@ -118,11 +125,15 @@ impl S3Bucket {
     }
 
     /// Classifies an SDK error.
-    fn failure<E>(&self, target: Target<'_>, error: SdkError<E, HttpResponse>) -> Failure
+    fn classify_error<E>(
+        &self,
+        target: CacheRequest<'_>,
+        error: SdkError<E, HttpResponse>,
+    ) -> AttemptFailure
     where
         E: Error + ProvideErrorMetadata + 'static,
     {
-        failure::read(
+        failure::classify_sdk_error(
             target,
             self.clock.ahead_seconds(),
             &self.options.credentials,
@@ -134,12 +145,12 @@ impl S3Bucket {
     /// throttled or refused, since any other attempt may have used its key.
     async fn with_retries<T, F>(
         &self,
-        target: Target<'_>,
+        target: CacheRequest<'_>,
         bytes: u64,
         request: impl Fn() -> F,
     ) -> Result<T, BucketError>
     where
-        F: Future<Output = Result<T, Failure>>,
+        F: Future<Output = Result<T, AttemptFailure>>,
     {
         let deadline = Instant::now() + self.options.policy.operation_time(bytes);
         let mut may_be_applied = false;
@@ -161,9 +172,9 @@ impl S3Bucket {
             let random = getrandom::u32().expect("the system's random source works");
             let share = f64::from(random) / f64::from(u32::MAX);
             let pause = self.options.policy.pause(attempt, share, failure.pause());
-            let may_repeat = if failure.may_be_of_access_key() {
+            let may_repeat = if failure.may_be_access_key_error() {
                 self.options.credentials.renew(began).await
-            } else if target.operation == Operation::Put {
+            } else if target.operation == BucketOp::Put {
                 failure.is_throttled()
             } else {
                 failure.is_retryable()
@@ -172,7 +183,7 @@ impl S3Bucket {
                 || attempt >= self.options.policy.tries_max
                 || Instant::now() + pause >= deadline;
             if is_last {
-                return Err(self.failed(target, failure.error(target, may_be_applied)));
+                return Err(self.record_failure(target, failure.error(target, may_be_applied)));
             }
             sleep(pause).await;
             self.state.lock().counters.of_mut(target.operation).retries += 1;
@@ -183,22 +194,22 @@ impl S3Bucket {
     /// Makes one attempt, holding a permit of the limiter.
     async fn attempt<T>(
         &self,
-        operation: Operation,
+        operation: BucketOp,
         bytes: u64,
         deadline: Instant,
-        request: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        request: impl Future<Output = Result<T, AttemptFailure>>,
+    ) -> Result<T, AttemptFailure> {
         self.refuse_while_open()?;
         let Ok(permit) = timeout_at(deadline.into(), self.limiter.acquire()).await else {
             // Slow requests hold all permits.
             let pause = None;
             let is_certain = true;
-            return Err(Failure::Busy { pause, is_certain });
+            return Err(AttemptFailure::Busy { pause, is_certain });
         };
-        let began = self.begin(operation)?;
+        let began = self.begin_attempt(operation)?;
         let left = deadline.saturating_duration_since(began);
         let speed = match operation {
-            Operation::Put => self.state.lock().uplink.bytes_per_second(),
+            BucketOp::Put => self.state.lock().uplink.bytes_per_second(),
             _ => None,
         };
         let time = self.options.policy.attempt_time(bytes, speed).min(left);
@@ -209,22 +220,22 @@ impl S3Bucket {
         outcome
     }
 
-    fn refuse_while_open(&self) -> Result<(), Failure> {
+    fn refuse_while_open(&self) -> Result<(), AttemptFailure> {
         let state = self.state.lock();
         match state.breaker.open_until() {
             Some(until) if Instant::now() < until => {
-                Err(Failure::BreakerOpen(state.outage.clone()))
+                Err(AttemptFailure::BreakerOpen(state.outage_reason.clone()))
             }
             _ => Ok(()),
         }
     }
 
     /// Counts an attempt that is about to be sent, unless the breaker rejects it.
-    fn begin(&self, operation: Operation) -> Result<Instant, Failure> {
+    fn begin_attempt(&self, operation: BucketOp) -> Result<Instant, AttemptFailure> {
         let now = Instant::now();
         let mut state = self.state.lock();
-        if !state.breaker.admits(now) {
-            return Err(Failure::BreakerOpen(state.outage.clone()));
+        if !state.breaker.try_admit(now) {
+            return Err(AttemptFailure::BreakerOpen(state.outage_reason.clone()));
         }
         state.counters.of_mut(operation).requests += 1;
         Ok(now)
@@ -233,33 +244,33 @@ impl S3Bucket {
     /// Reports an attempt's outcome to the limiter and the breaker.
     fn record_attempt(
         &self,
-        operation: Operation,
+        operation: BucketOp,
         began: Instant,
-        permit: &Permit<'_>,
-        failure: Option<&Failure>,
+        permit: &RequestPermit<'_>,
+        failure: Option<&AttemptFailure>,
     ) {
         let mut state = self.state.lock();
-        if let Some(reason) = failure.and_then(Failure::outage) {
+        if let Some(reason) = failure.and_then(AttemptFailure::outage_reason) {
             let now = Instant::now();
             // Every timeout counts; other concurrent failures count as one.
             match failure {
-                Some(Failure::Timeout(_)) => state.breaker.failed(now),
-                _ => state.breaker.failed_concurrently(now, began),
+                Some(AttemptFailure::Timeout(_)) => state.breaker.record_failure(now),
+                _ => state.breaker.record_concurrent_failure(now, began),
             }
-            state.outage = reason.to_owned();
+            state.outage_reason = reason.to_owned();
             return;
         }
         state.breaker.close();
-        if let Some(Failure::Busy { .. }) = failure {
+        if let Some(AttemptFailure::Busy { .. }) = failure {
             state.counters.of_mut(operation).throttled += 1;
-            permit.throttled();
+            permit.record_throttled();
         } else {
-            permit.answered();
+            permit.record_success();
         }
     }
 
     /// Records the final error of an operation.
-    fn failed(&self, target: Target<'_>, error: BucketError) -> BucketError {
+    fn record_failure(&self, target: CacheRequest<'_>, error: BucketError) -> BucketError {
         let mut state = self.state.lock();
         if state
             .health
@@ -271,24 +282,28 @@ impl S3Bucket {
     }
 
     /// Uploads an object in one attempt, and returns how long that took.
-    async fn put_once(&self, target: Target<'_>, body: Bytes) -> Result<Duration, Failure> {
+    async fn put_once(
+        &self,
+        target: CacheRequest<'_>,
+        body: Bytes,
+    ) -> Result<Duration, AttemptFailure> {
         let began = Instant::now();
         let put = self.client.put_object().bucket(&self.options.bucket);
         let put = put
             .key(self.full_key(target.key))
             .content_type(CONTENT_TYPE);
         let sent = put.body(body.into()).send().await;
-        sent.map_err(|error| self.failure(target, error))?;
+        sent.map_err(|error| self.classify_error(target, error))?;
         Ok(began.elapsed())
     }
 
     /// Reads `range` of an object, or else all of it if it has at most `len_max` bytes.
     async fn read(
         &self,
-        target: Target<'_>,
+        target: CacheRequest<'_>,
         range: Option<&Range<u64>>,
         len_max: u64,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, AttemptFailure> {
         let header = range.map(|range| format!("bytes={}-{}", range.start, range.end - 1));
         let get = self
             .client
@@ -301,7 +316,7 @@ impl S3Bucket {
         let output = timeout(time, get.send())
             .await
             .map_err(|_| failure::timed_out(time))?
-            .map_err(|error| with_range(self.failure(target, error), range))?;
+            .map_err(|error| with_range(self.classify_error(target, error), range))?;
         let len = match range {
             Some(range) => check_range(target, range, &output).map(|()| range.end - range.start)?,
             None => declared_len(target, output.content_length())?,
@@ -310,17 +325,17 @@ impl S3Bucket {
             let key = target.key.to_owned();
             return Err(BucketError::TooLong { key, len, len_max }.into());
         }
-        let body = collect(target, output.body, len, time).await?;
+        let body = read_body(target, output.body, len, time).await?;
         self.state.lock().counters.get.bytes += len;
         Ok(body)
     }
 
-    async fn read_len(&self, target: Target<'_>) -> Result<Option<u64>, Failure> {
+    async fn read_len(&self, target: CacheRequest<'_>) -> Result<Option<u64>, AttemptFailure> {
         let head = self.client.head_object().bucket(&self.options.bucket);
         let sent = head.key(self.full_key(target.key)).send().await;
-        match sent.map_err(|error| self.failure(target, error)) {
+        match sent.map_err(|error| self.classify_error(target, error)) {
             Ok(output) => Ok(Some(declared_len(target, output.content_length())?)),
-            Err(Failure::Permanent(BucketError::NotFound { .. })) => Ok(None),
+            Err(AttemptFailure::Permanent(BucketError::NotFound { .. })) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
@@ -328,39 +343,39 @@ impl S3Bucket {
     /// Reads the page after a key, or from the continuation token of an empty page.
     async fn read_page(
         &self,
-        target: Target<'_>,
+        target: CacheRequest<'_>,
         after: Option<&str>,
         continuation: Option<String>,
-    ) -> Result<Listed, Failure> {
-        let full = self.full_key(target.key);
+    ) -> Result<ListResponse, AttemptFailure> {
+        let full_prefix = self.full_key(target.key);
         let list = self.client.list_objects_v2().bucket(&self.options.bucket);
         let output = list
-            .prefix(&full)
+            .prefix(&full_prefix)
             .set_max_keys(self.options.page_len.map(i32::from))
             .set_start_after(after.map(|after| self.full_key(after)))
             .set_continuation_token(continuation)
             .send()
             .await
-            .map_err(|error| self.failure(target, error))?;
-        let listed = self.page(output, &full, after);
+            .map_err(|error| self.classify_error(target, error))?;
+        let listed = self.convert_page(output, &full_prefix, after);
         Ok(listed.map_err(|reason| invalid_response(target, reason))?)
     }
 
     /// Converts a list response. Its keys must begin with `full_prefix`.
-    fn page(
+    fn convert_page(
         &self,
         output: ListObjectsV2Output,
-        full: &str,
+        full_prefix: &str,
         after: Option<&str>,
-    ) -> Result<Listed, &'static str> {
+    ) -> Result<ListResponse, &'static str> {
         let mut objects = Vec::with_capacity(output.contents().len());
         for object in output.contents() {
             let key = object
                 .key()
-                .filter(|key| key.starts_with(full))
+                .filter(|key| key.starts_with(full_prefix))
                 .ok_or("its listing has a key without the prefix")?;
             let modified = object.last_modified.and_then(|at| at.try_into().ok());
-            objects.push(Object {
+            objects.push(ListedObject {
                 key: key[self.options.prefix.len()..].to_owned(),
                 len: content_length(object.size()).ok_or("its listing has no length")?,
                 modified: modified.ok_or("its listing has no date")?,
@@ -372,16 +387,18 @@ impl S3Bucket {
         }
         let is_last = !output.is_truncated().unwrap_or(false);
         match output.next_continuation_token {
-            _ if is_last || !objects.is_empty() => Ok(Listed::Page(Page { objects, is_last })),
-            Some(continuation) => Ok(Listed::Nothing { continuation }),
+            _ if is_last || !objects.is_empty() => {
+                Ok(ListResponse::Page(ListPage { objects, is_last }))
+            }
+            Some(continuation) => Ok(ListResponse::EmptyPage { continuation }),
             None => Err("an empty page of a truncated listing has no continuation token"),
         }
     }
 
-    async fn delete_once(&self, target: Target<'_>) -> Result<(), Failure> {
+    async fn delete_once(&self, target: CacheRequest<'_>) -> Result<(), AttemptFailure> {
         let delete = self.client.delete_object().bucket(&self.options.bucket);
         let sent = delete.key(self.full_key(target.key)).send().await;
-        match sent.map_err(|error| self.failure(target, error)) {
+        match sent.map_err(|error| self.classify_error(target, error)) {
             Ok(output) => {
                 // With versioning suspended, the delete marker replaces the deleted object.
                 let is_marked = output.delete_marker() == Some(true);
@@ -389,31 +406,31 @@ impl S3Bucket {
                     is_marked && output.version_id() != Some("null");
                 Ok(())
             }
-            Err(Failure::Permanent(BucketError::NotFound { .. })) => Ok(()),
+            Err(AttemptFailure::Permanent(BucketError::NotFound { .. })) => Ok(()),
             Err(failure) => Err(failure),
         }
     }
 }
 
 /// One list response.
-enum Listed {
+enum ListResponse {
     /// Some objects, or the end.
-    Page(Page),
+    Page(ListPage),
     /// An empty page that is not the last. Some servers scan a fixed number of keys per page and
     /// skip the deleted ones.
-    Nothing { continuation: String },
+    EmptyPage { continuation: String },
 }
 
 impl Bucket for S3Bucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         Box::pin(async move {
-            let target = self.target(Operation::Put, key)?;
+            let target = self.target(BucketOp::Put, key)?;
             let len = body.len();
             let request = || self.put_once(target, body.clone());
             let sent = self.with_retries(target, len as u64, request).await;
             let mut state = self.state.lock();
-            let took = sent.inspect_err(|_| state.uplink.failed())?;
-            state.uplink.sent(len, took);
+            let took = sent.inspect_err(|_| state.uplink.reset())?;
+            state.uplink.record_upload(len, took);
             state.counters.put.bytes += len as u64;
             Ok(())
         })
@@ -421,7 +438,7 @@ impl Bucket for S3Bucket {
 
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
         Box::pin(async move {
-            let target = self.target(Operation::Get, key)?;
+            let target = self.target(BucketOp::Get, key)?;
             if range.is_empty() {
                 return Ok(Bytes::new());
             }
@@ -433,7 +450,7 @@ impl Bucket for S3Bucket {
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         Box::pin(async move {
-            let target = self.target(Operation::Get, key)?;
+            let target = self.target(BucketOp::Get, key)?;
             self.with_retries(target, len_max, || self.read(target, None, len_max))
                 .await
         })
@@ -441,50 +458,50 @@ impl Bucket for S3Bucket {
 
     fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
         Box::pin(async move {
-            let target = self.target(Operation::Head, key)?;
+            let target = self.target(BucketOp::Head, key)?;
             self.with_retries(target, 0, || self.read_len(target)).await
         })
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
         Box::pin(async move {
-            let target = self.target(Operation::List, prefix)?;
+            let target = self.target(BucketOp::List, prefix)?;
             let mut next = None;
             for _ in 0..PAGES_WITHOUT_KEYS_MAX {
                 let read = || self.read_page(target, after, next.clone());
                 match self.with_retries(target, 0, read).await? {
-                    Listed::Page(page) => return Ok(page),
-                    Listed::Nothing { continuation } => next = Some(continuation),
+                    ListResponse::Page(page) => return Ok(page),
+                    ListResponse::EmptyPage { continuation } => next = Some(continuation),
                 }
             }
             let reason = "the listing has too many empty pages";
-            Err(self.failed(target, invalid_response(target, reason)))
+            Err(self.record_failure(target, invalid_response(target, reason)))
         })
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         Box::pin(async move {
-            let target = self.target(Operation::Delete, key)?;
+            let target = self.target(BucketOp::Delete, key)?;
             self.with_retries(target, 0, || self.delete_once(target))
                 .await
         })
     }
 
-    fn another_client(&self, page_len: u16) -> Option<Arc<dyn Bucket>> {
-        Some(Arc::new(S3Bucket::of_checked(S3Options {
+    fn new_client(&self, page_len: u16) -> Option<Arc<dyn Bucket>> {
+        Some(Arc::new(S3Bucket::from_checked_options(S3Options {
             page_len: Some(page_len),
             ..self.options.clone()
         })))
     }
 
-    fn counters(&self) -> Counters {
+    fn counters(&self) -> BucketCounters {
         self.state.lock().counters.clone()
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> BucketHealth {
         let state = self.state.lock();
         let on_clock = |until: Instant| SystemTime::now() + until.duration_since(Instant::now());
-        Health {
+        BucketHealth {
             breaker_open_until: state.breaker.open_until().map(on_clock),
             clock_ahead_seconds: self.clock.ahead_seconds(),
             upload_bytes_per_second: state.uplink.bytes_per_second(),

@@ -9,7 +9,7 @@ use crate::pack_id::PackId;
 ///
 /// On a prefix collision a dead item may appear live, never the reverse. Ten million chunks take 80 MB.
 #[derive(Default)]
-pub(crate) struct LiveSet {
+pub(crate) struct LiveHashSet {
     prefixes: Vec<u64>,
     sealed: bool,
 }
@@ -27,7 +27,7 @@ impl LiveRecord {
     }
 }
 
-impl LiveSet {
+impl LiveHashSet {
     pub(super) fn insert(&mut self, hash: &[u8; 32]) {
         debug_assert!(!self.sealed);
         self.prefixes.push(u64_at(hash, 0));
@@ -39,7 +39,7 @@ impl LiveSet {
     }
 
     /// Ends insertion and prepares for lookups.
-    pub(super) fn seal(mut self) -> LiveSet {
+    pub(super) fn seal(mut self) -> LiveHashSet {
         self.prefixes.sort_unstable();
         self.prefixes.dedup();
         self.sealed = true;

@@ -3,21 +3,21 @@
 
 use std::collections::BTreeSet;
 
-use crate::cap_share::Pressure;
-use crate::collect::live::{LiveRecord, LiveSet};
-use crate::collect::pace::Pace;
-use crate::collect::{CollectOptions, CollectReport, PathScan};
+use crate::cap_thresholds::EvictLimits;
+use crate::collect::live::{LiveHashSet, LiveRecord};
+use crate::collect::throttle::RewriteThrottle;
+use crate::collect::{CollectReport, CollectionOptions, PathScan};
 use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{NarRow, SeqRange};
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::pack::scan::read_contents;
 use crate::pack::{FooterEntry, PackFile};
 use crate::pack_id::PackId;
-use crate::record::{ImportedManifest, RecordKind, Row};
-use crate::store::append::Appender;
-use crate::store::inner::Inner;
-use crate::store::progress::CollectProgress;
+use crate::record::{ImportedManifest, MetadataRow, RecordKind};
+use crate::store::append::RecordAppender;
+use crate::store::inner::StoreInner;
+use crate::store::progress::CollectionProgress;
 
 /// A sealed pack with its live and dead byte counts.
 struct PackUsage {
@@ -46,7 +46,7 @@ impl PackUsage {
 
 impl CollectReport {
     /// Counts a pack that is deleted after `copied` of its bytes were copied.
-    fn count(&mut self, victim: &PackUsage, copied: u64) {
+    fn count_pack(&mut self, victim: &PackUsage, copied: u64) {
         self.copied_bytes += copied;
         self.freed_bytes += victim.len.saturating_sub(copied);
         match copied {
@@ -58,28 +58,28 @@ impl CollectReport {
 
 /// How a chunk record's liveness is decided.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LiveBy {
+enum LivenessRule {
     /// Live if its chunk is.
     Chunk,
     /// Live if its chunk is, and no other copy serves it.
     Copy,
 }
 
-impl Inner {
+impl StoreInner {
     /// Rewrites the packs with enough garbage; with `thresholds`, only until the target size is reached.
     ///
     /// Returns the garbage bytes that cannot be freed yet because their packs are in use.
     pub(super) fn rewrite_packs(
         &self,
-        options: &CollectOptions,
+        options: &CollectionOptions,
         scan: &PathScan,
-        pressure: Option<Pressure>,
+        thresholds: Option<EvictLimits>,
         report: &mut CollectReport,
     ) -> Result<u64> {
         // List these before reading the live set, so each is either leased by then or garbage.
         let being_written = self.packs.open_chunks();
         let live = self.live_chunks(&scan.unreferenced)?;
-        let victims = self.choose(options, scan, &live)?;
+        let victims = self.choose_victims(options, scan, &live)?;
         let condemned = self.leases.condemn(victims.iter().map(|pack| pack.pack));
         let leased = victims
             .iter()
@@ -87,11 +87,11 @@ impl Inner {
         let dead = being_written
             .iter()
             .filter(|(id, _)| !live.contains(id.as_bytes()));
-        let held_back = leased.clone().map(PackUsage::garbage).sum::<u64>()
+        let deferred_garbage = leased.clone().map(PackUsage::garbage).sum::<u64>()
             + dead.map(|(_, len)| len).sum::<u64>();
         report.leased_packs += leased.count() as u64;
-        self.rewrite_and_release(&victims, &condemned, pressure, report)?;
-        Ok(held_back)
+        self.rewrite_and_release(&victims, &condemned, thresholds, report)?;
+        Ok(deferred_garbage)
     }
 
     /// Rewrites packs, omitting their damaged records.
@@ -109,11 +109,11 @@ impl Inner {
         &self,
         victims: &[PackUsage],
         condemned: &BTreeSet<PackId>,
-        pressure: Option<Pressure>,
+        thresholds: Option<EvictLimits>,
         report: &mut CollectReport,
     ) -> Result<()> {
-        let outcome = self.rewrite_condemned(victims, condemned, pressure, report);
-        self.note_progress(report, 0);
+        let outcome = self.rewrite_condemned(victims, condemned, thresholds, report);
+        self.update_progress(report, 0);
         self.leases.release_condemned(condemned);
         self.nars.clear();
         outcome
@@ -124,36 +124,36 @@ impl Inner {
         &self,
         pack: &PackFile,
         entry: &FooterEntry,
-        live: &LiveSet,
+        live: &LiveHashSet,
     ) -> Result<bool> {
-        self.is_live(pack, entry, live, LiveBy::Copy, 0)
+        self.is_live(pack, entry, live, LivenessRule::Copy, 0)
     }
 
     /// Dry run of [`rewrite_packs`](Self::rewrite_packs), as if the unreferenced NARs were dropped and all packs
     /// sealed.
     pub(super) fn dry_run_packs(
         &self,
-        options: &CollectOptions,
+        options: &CollectionOptions,
         scan: &PathScan,
         report: &mut CollectReport,
     ) -> Result<u64> {
-        let mut held_back = 0;
-        for victim in self.choose(options, scan, &self.live_chunks(&scan.unreferenced)?)? {
-            if self.leases.pins(&victim.pack) {
+        let mut deferred_garbage = 0;
+        for victim in self.choose_victims(options, scan, &self.live_chunks(&scan.unreferenced)?)? {
+            if self.leases.is_pinned(&victim.pack) {
                 report.leased_packs += 1;
-                held_back += victim.garbage();
+                deferred_garbage += victim.garbage();
                 continue;
             }
-            report.count(&victim, victim.live_bytes);
+            report.count_pack(&victim, victim.live_bytes);
         }
-        Ok(held_back)
+        Ok(deferred_garbage)
     }
 
     fn rewrite_condemned(
         &self,
         victims: &[PackUsage],
         condemned: &BTreeSet<PackId>,
-        pressure: Option<Pressure>,
+        thresholds: Option<EvictLimits>,
         report: &mut CollectReport,
     ) -> Result<()> {
         if condemned.is_empty() {
@@ -161,13 +161,13 @@ impl Inner {
         }
         // This scan is authoritative: condemned packs can gain no new users.
         let live = self.live_chunks(&BTreeSet::new())?;
-        let mut out = Appender::new(self);
+        let mut out = RecordAppender::new(self);
         let victims = victims
             .iter()
             .filter(|victim| condemned.contains(&victim.pack));
-        for (looked_at, victim) in victims.enumerate() {
-            self.note_progress(report, condemned.len() - looked_at);
-            if pressure.is_some_and(|pressure| self.size.total() <= pressure.target) {
+        for (index, victim) in victims.enumerate() {
+            self.update_progress(report, condemned.len() - index);
+            if thresholds.is_some_and(|thresholds| self.size.total() <= thresholds.target) {
                 break;
             }
             if !self.may_copy_from(victim) {
@@ -175,14 +175,14 @@ impl Inner {
             }
             let copied = self.rewrite(victim, &live, &mut out)?;
             self.measure_size();
-            report.count(victim, copied);
+            report.count_pack(victim, copied);
         }
         Ok(())
     }
 
-    fn note_progress(&self, report: &CollectReport, packs_left: usize) {
+    fn update_progress(&self, report: &CollectReport, packs_left: usize) {
         let packs_done = report.deleted_packs + report.rewritten_packs;
-        *self.collect_progress.lock() = CollectProgress {
+        *self.collect_progress.lock() = CollectionProgress {
             packs_done,
             packs: packs_done + packs_left as u64,
             freed_bytes: report.freed_bytes,
@@ -197,34 +197,34 @@ impl Inner {
         if victim.live_bytes == 0 {
             return true;
         }
-        let Some(pressure) = self.pressure() else {
+        let Some(thresholds) = self.eviction_thresholds() else {
             return true;
         };
         let total = self.size.total();
         let predates_cap = victim.len > 2 * self.options.pack_len_target
             || self.options.size_cap.is_some_and(|cap| total > cap);
-        total + victim.live_bytes <= pressure.cap
+        total + victim.live_bytes <= thresholds.cap
             || (predates_cap && self.fits_into_reserve(victim.live_bytes))
     }
 
     /// The sealed packs worth rewriting, those with the least to copy first.
-    fn choose(
+    fn choose_victims(
         &self,
-        options: &CollectOptions,
+        options: &CollectionOptions,
         scan: &PathScan,
-        live: &LiveSet,
+        live: &LiveHashSet,
     ) -> Result<Vec<PackUsage>> {
-        let live_by = if options.full {
-            LiveBy::Copy
+        let rule = if options.full {
+            LivenessRule::Copy
         } else {
-            LiveBy::Chunk
+            LivenessRule::Chunk
         };
         let mut usages = Vec::new();
         for (pack, len) in self.packs.sealed() {
             usages.push(match self.packs.file(pack)? {
                 Some(file) => {
                     let entries = read_contents(&file)?.entries;
-                    self.usage(&file, len, &entries, scan, live, live_by)?
+                    self.measure_usage(&file, len, &entries, scan, live, rule)?
                 }
                 None => PackUsage::empty(pack, len),
             });
@@ -232,17 +232,17 @@ impl Inner {
         if options.dry_run {
             // A real collection would seal these first.
             for (file, entries) in self.packs.idle() {
-                usages.push(self.usage(&file, file.len()?, &entries, scan, live, live_by)?);
+                usages.push(self.measure_usage(&file, file.len()?, &entries, scan, live, rule)?);
             }
         }
         let small = usages.iter().filter(|pack| self.is_small(pack)).count();
-        let worth = |pack: &PackUsage| {
+        let is_worth_rewriting = |pack: &PackUsage| {
             let share = pack.live_bytes as f64 / (pack.live_bytes + pack.dead_bytes).max(1) as f64;
             share < self.options.compact_below
                 || (options.full && pack.dead_bytes > 0)
                 || (small > SMALL_PACKS_MAX && self.is_small(pack))
         };
-        usages.retain(worth);
+        usages.retain(is_worth_rewriting);
         usages.sort_by_key(|pack| (pack.live_bytes, pack.pack));
         Ok(usages)
     }
@@ -251,14 +251,14 @@ impl Inner {
         pack.len < self.options.pack_len_target / 8
     }
 
-    fn usage(
+    fn measure_usage(
         &self,
         file: &PackFile,
         len: u64,
         entries: &[FooterEntry],
         scan: &PathScan,
-        live: &LiveSet,
-        live_by: LiveBy,
+        live: &LiveHashSet,
+        rule: LivenessRule,
     ) -> Result<PackUsage> {
         let mut usage = PackUsage::empty(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
@@ -269,12 +269,12 @@ impl Inner {
                     pack: file.id,
                     offset: entry.offset,
                 }),
-                RecordKind::Row => file
+                RecordKind::MetadataRow => file
                     .read_row(entry)?
                     .is_some_and(|row| scan.rows.contains_record(LiveRecord::Row { seq: row.seq })),
                 RecordKind::Chunk | RecordKind::Footer => false,
             };
-            if was_seen || self.is_live(file, entry, live, live_by, oldest_elsewhere)? {
+            if was_seen || self.is_live(file, entry, live, rule, oldest_elsewhere)? {
                 usage.live_bytes += entry.record_len()
             } else {
                 usage.dead_bytes += entry.record_len()
@@ -287,8 +287,8 @@ impl Inner {
         &self,
         pack: &PackFile,
         entry: &FooterEntry,
-        live: &LiveSet,
-        live_by: LiveBy,
+        live: &LiveHashSet,
+        rule: LivenessRule,
         oldest_elsewhere: u64,
     ) -> Result<bool> {
         match entry.kind {
@@ -296,13 +296,13 @@ impl Inner {
                 let id = ChunkId::from_bytes(entry.key);
                 let here = entry.location(pack.id);
                 Ok(live.contains(id.as_bytes())
-                    && (live_by == LiveBy::Chunk || !self.has_other_copy(&id, &here)?))
+                    && (rule == LivenessRule::Chunk || !self.has_other_copy(&id, &here)?))
             }
             RecordKind::Manifest => {
                 let row = self.index()?.nar(&NarHash::from_bytes(entry.key))?;
                 Ok(row.is_some_and(|row| row.pack == pack.id && row.offset == entry.offset))
             }
-            RecordKind::Row => match pack.read_row(entry)? {
+            RecordKind::MetadataRow => match pack.read_row(entry)? {
                 Some(row) => self.index()?.is_current(&row, oldest_elsewhere),
                 None => Ok(false),
             },
@@ -311,7 +311,7 @@ impl Inner {
     }
 
     /// Whether an undamaged copy of the chunk is served from a location other than `here`.
-    fn has_other_copy(&self, id: &ChunkId, here: &Location) -> Result<bool> {
+    fn has_other_copy(&self, id: &ChunkId, here: &ChunkLocation) -> Result<bool> {
         let mut last = None;
         while let Some(served) = self.lookup(id)?.filter(|served| served != here) {
             // Reading a damaged copy quarantines it, so the next lookup skips it.
@@ -326,29 +326,34 @@ impl Inner {
     }
 
     /// Copies a pack's live records, syncs them and deletes the pack. Returns the bytes copied.
-    fn rewrite(&self, victim: &PackUsage, live: &LiveSet, out: &mut Appender<'_>) -> Result<u64> {
+    fn rewrite(
+        &self,
+        victim: &PackUsage,
+        live: &LiveHashSet,
+        out: &mut RecordAppender<'_>,
+    ) -> Result<u64> {
         let Some(file) = self.packs.file(victim.pack)? else {
             return Ok(0);
         };
         let oldest_elsewhere = self.oldest_seq_outside(victim.pack)?;
         let mut copied = 0;
         let mut moved = Vec::new();
-        let mut pace = Pace::begin();
+        let mut throttle = RewriteThrottle::begin();
         for entry in read_contents(&file)?.entries {
-            if !self.is_live(&file, &entry, live, LiveBy::Copy, oldest_elsewhere)? {
+            if !self.is_live(&file, &entry, live, LivenessRule::Copy, oldest_elsewhere)? {
                 if let Some(row) = file.read_row(&entry)? {
                     self.index()?.forget(&row)?;
                 }
-            } else if self.copy(&file, &entry, out, &mut moved)? {
+            } else if self.copy_record(&file, &entry, out, &mut moved)? {
                 copied += entry.record_len();
-                self.keep_pace(&mut pace, entry.record_len())?;
+                self.throttle_rewrite(&mut throttle, entry.record_len())?;
             }
         }
         // Sync the copies, point the index at them, flush the index, and only then delete the
         // originals. A crash in between leaves the originals intact.
         self.sync()?;
         let index = self.writable_index()?;
-        index.make_room_to_remove(moved.len() as u64 * MANIFEST_MOVED_LEN)?;
+        index.reserve_space_for_removal(moved.len() as u64 * MANIFEST_MOVED_LEN)?;
         for (hash, row) in moved {
             index.put_nar(&hash, row)?;
         }
@@ -362,11 +367,11 @@ impl Inner {
     }
 
     /// Copies a record; `false` if it turns out to be damaged.
-    fn copy(
+    fn copy_record(
         &self,
         pack: &PackFile,
         entry: &FooterEntry,
-        out: &mut Appender<'_>,
+        out: &mut RecordAppender<'_>,
         moved: &mut Vec<(NarHash, NarRow)>,
     ) -> Result<bool> {
         let Some((header, body)) = pack.read_record(entry)? else {
@@ -378,16 +383,16 @@ impl Inner {
         match entry.kind {
             RecordKind::Chunk => {
                 let id = ChunkId::from_bytes(entry.key);
-                out.chunk_copy(None, id, header.raw_len, &body)?;
+                out.append_chunk_copy(None, id, header.raw_len, &body)?;
             }
             RecordKind::Manifest => {
-                let Some((imported, manifest)) = ImportedManifest::decode_whole(&body) else {
+                let Some((imported, manifest)) = ImportedManifest::decode_full(&body) else {
                     return Ok(false);
                 };
                 let row = out.manifest_copy(&manifest, &imported)?;
                 moved.push((*manifest.nar_hash(), row));
             }
-            RecordKind::Row => match Row::decode(&body) {
+            RecordKind::MetadataRow => match MetadataRow::decode(&body) {
                 Some(row) => out.row(&row)?,
                 None => return Ok(false),
             },

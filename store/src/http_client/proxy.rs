@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 use tower::{Service, ServiceExt};
 
-use crate::local_addresses::{AddressLoss, LocalAddresses};
+use crate::local_addresses::{AddressLossFuture, LocalAddressMonitor};
 
 /// The proxy for each scheme; an empty URL means none. `Debug` omits them, as they may have passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl fmt::Debug for Proxies {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Connector {
+pub(super) struct ProxyConnector {
     tcp: HttpConnector,
     matcher: Arc<Matcher>,
     watcher: Option<Arc<AddressWatcher>>,
@@ -50,27 +50,31 @@ pub(super) struct Connector {
 /// Watches the machine's addresses. Its task starts with the first connection that is not to the loopback.
 #[derive(Debug, Default)]
 struct AddressWatcher {
-    addresses: LocalAddresses,
+    addresses: LocalAddressMonitor,
     task: OnceLock<AbortOnDropHandle<()>>,
 }
 
 impl AddressWatcher {
-    fn loss_of(&self, address: SocketAddr) -> AddressLoss {
+    fn loss_of(&self, address: SocketAddr) -> AddressLossFuture {
         self.task.get_or_init(|| {
             let changes = self.addresses.changes().for_each(|()| async {});
             AbortOnDropHandle::new(tokio::spawn(changes))
         });
-        self.addresses.loss_of(address)
+        self.addresses.watch_for_loss(address)
     }
 }
 
-impl Connector {
-    pub(super) fn new(tcp: HttpConnector, proxies: &Proxies, watches_addresses: bool) -> Connector {
+impl ProxyConnector {
+    pub(super) fn new(
+        tcp: HttpConnector,
+        proxies: &Proxies,
+        watches_addresses: bool,
+    ) -> ProxyConnector {
         let matcher = Matcher::builder()
             .http(&proxies.http)
             .https(&proxies.https)
             .no(proxies.except.join(","));
-        Connector {
+        ProxyConnector {
             tcp,
             matcher: Arc::new(matcher.build()),
             watcher: watches_addresses.then(Arc::default),
@@ -79,7 +83,7 @@ impl Connector {
 
     /// Adds the proxy's password to a request that the proxy will read.
     pub(super) fn authorize<B>(&self, request: &mut Request<B>) {
-        if !is_plain(request.uri()) {
+        if !is_plain_http(request.uri()) {
             return;
         }
         let proxy = self.matcher.intercept(request.uri());
@@ -90,14 +94,14 @@ impl Connector {
         }
     }
 
-    async fn connect(self, server: Uri) -> Result<TokioIo<Stream>, BoxError> {
+    async fn connect(self, server: Uri) -> Result<TokioIo<ProxyAwareStream>, BoxError> {
         let (tcp, is_to_proxy) = match self.matcher.intercept(&server) {
             None => (self.tcp.oneshot(server).await?, false),
-            Some(proxy) if !is_plain(proxy.uri()) => {
+            Some(proxy) if !is_plain_http(proxy.uri()) => {
                 return Err("the proxy's URL does not begin with http://".into());
             }
             // Most proxies open tunnels to port 443 only.
-            Some(proxy) if is_plain(&server) => {
+            Some(proxy) if is_plain_http(&server) => {
                 (self.tcp.oneshot(proxy.uri().clone()).await?, true)
             }
             Some(proxy) => {
@@ -111,7 +115,7 @@ impl Connector {
         let tcp = tcp.into_inner();
         let local = tcp.local_addr()?;
         let watcher = self.watcher.filter(|_| !local.ip().is_loopback());
-        Ok(TokioIo::new(Stream {
+        Ok(TokioIo::new(ProxyAwareStream {
             tcp,
             loss: watcher.map(|watcher| watcher.loss_of(local)),
             is_to_proxy,
@@ -119,16 +123,16 @@ impl Connector {
     }
 }
 
-fn is_plain(uri: &Uri) -> bool {
+fn is_plain_http(uri: &Uri) -> bool {
     uri.scheme_str() == Some("http")
 }
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
+impl Service<Uri> for ProxyConnector {
+    type Response = TokioIo<ProxyAwareStream>;
     type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<TokioIo<Stream>, BoxError>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<TokioIo<ProxyAwareStream>, BoxError>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         Poll::Ready(Ok(()))
@@ -141,19 +145,19 @@ impl Service<Uri> for Connector {
 
 /// A connection that tells hyper whether its requests must name the whole URL.
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(super) struct ProxyAwareStream {
     tcp: TcpStream,
-    loss: Option<AddressLoss>,
+    loss: Option<AddressLossFuture>,
     is_to_proxy: bool,
 }
 
-impl Connection for Stream {
+impl Connection for ProxyAwareStream {
     fn connected(&self) -> Connected {
         self.tcp.connected().proxy(self.is_to_proxy)
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for ProxyAwareStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -168,7 +172,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for ProxyAwareStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -5,14 +5,14 @@ use bytes::Bytes;
 
 use crate::error::ImportError;
 use crate::frame;
-use crate::import::Imported;
+use crate::import::ImportedNar;
 use crate::lease::Lease;
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::manifest::{Manifest, ManifestEntry};
-use crate::nar::Listing;
+use crate::nar::NarListing;
 use crate::sha256::Sha256;
 use crate::store::Store;
-use crate::store::append::{Appender, Cap, Stored};
+use crate::store::append::{ChunkWrite, RecordAppender, SizeCap};
 
 impl Store {
     /// Stores the NAR of `manifest`. The lease keeps its chunks alive.
@@ -26,9 +26,9 @@ impl Store {
     pub fn import_verified<E: From<ImportError>>(
         &self,
         lease: &Lease,
-        (manifest, listing): (&Manifest, &Listing),
+        (manifest, listing): (&Manifest, &NarListing),
         frame_at: &mut dyn FnMut(usize) -> Result<Bytes, E>,
-    ) -> Result<Imported, E> {
+    ) -> Result<ImportedNar, E> {
         let size_max = self.inner.options.nar_size_max;
         if manifest.nar_size() > size_max {
             return Err(ImportError::TooLarge(size_max).into());
@@ -45,8 +45,8 @@ impl Store {
                 file_hash.update(&frame);
             } else {
                 let frame = frame_at(position)?;
-                if !frame::states_len(&frame, entry.raw_len) {
-                    return Err(ImportError::OtherFrames.into());
+                if !frame::declares_len(&frame, entry.raw_len) {
+                    return Err(ImportError::FrameMismatch.into());
                 }
                 file_hash.update(&frame);
                 missing.push(position);
@@ -54,7 +54,7 @@ impl Store {
         }
         // A sender can forge a frame's checksum, so the SHA-256 of all frames is checked before any is stored.
         if file_hash.finish() != *manifest.file_hash().as_bytes() {
-            return Err(ImportError::OtherFrames.into());
+            return Err(ImportError::FrameMismatch.into());
         }
         let mut new = Vec::new();
         for positions in missing.chunks(BATCH_LEN) {
@@ -62,16 +62,18 @@ impl Store {
                 .iter()
                 .map(|at| frame_at(*at))
                 .collect::<Result<_, _>>()?;
-            let mut appender = Appender::new(&self.inner);
+            let mut appender = RecordAppender::new(&self.inner);
             for (position, frame) in positions.iter().zip(frames) {
                 let entry = &entries[*position];
-                if self.put_as_it_is(&mut appender, lease, entry, &frame)? == Stored::Now {
+                if self.store_frame_unchanged(&mut appender, lease, entry, &frame)?
+                    == ChunkWrite::NewlyStored
+                {
                     new.push(entry);
                 }
             }
         }
         let hashes = (*manifest.nar_hash(), *manifest.file_hash());
-        Ok(Imported {
+        Ok(ImportedNar {
             new_raw_bytes: new.iter().map(|entry| u64::from(entry.raw_len)).sum(),
             new_bytes: new.iter().map(|entry| u64::from(entry.frame_len)).sum(),
             ..self
@@ -80,18 +82,18 @@ impl Store {
         })
     }
 
-    fn put_as_it_is(
+    fn store_frame_unchanged(
         &self,
-        appender: &mut Appender<'_>,
+        appender: &mut RecordAppender<'_>,
         lease: &Lease,
         entry: &ManifestEntry,
         frame: &[u8],
-    ) -> Result<Stored, ImportError> {
-        let (at, stored) = appender.chunk(lease, entry, frame, Cap::Enforced)?;
-        if stored == Stored::Before
+    ) -> Result<ChunkWrite, ImportError> {
+        let (at, stored) = appender.chunk(lease, entry, frame, SizeCap::Enforced)?;
+        if stored == ChunkWrite::AlreadyStored
             && self.stored_frame(lease, entry, Some(at))?.as_deref() != Some(frame)
         {
-            return Err(ImportError::OtherFrames);
+            return Err(ImportError::FrameMismatch);
         }
         Ok(stored)
     }
@@ -101,14 +103,14 @@ impl Store {
         &self,
         lease: &Lease,
         entry: &ManifestEntry,
-        at: Option<Location>,
+        at: Option<ChunkLocation>,
     ) -> Result<Option<Vec<u8>>, ImportError> {
         let Some(at) = at else { return Ok(None) };
-        let Some((frame, check)) = self.inner.frame_of(lease, &entry.id, at)? else {
+        let Some((frame, check)) = self.inner.read_leased_frame(lease, &entry.id, at)? else {
             return Ok(None);
         };
         if check != entry.frame_check || frame.len() != entry.frame_len as usize {
-            return Err(ImportError::OtherFrames);
+            return Err(ImportError::FrameMismatch);
         }
         Ok(Some(frame))
     }

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use crate::cache_name::CacheName;
-use crate::frame::check;
+use crate::frame::checksum;
 use crate::record::PathRow;
 use crate::store_path::{StorePath, StorePathHash};
 
@@ -15,15 +15,15 @@ use crate::store_path::{StorePath, StorePathHash};
 pub const FAMILY_NAR_LEN_MIN: u64 = 4 << 10;
 
 #[derive(Default)]
-pub(super) struct Families {
+pub(super) struct FamilyTable {
     /// Each bucket is sorted from new to old. Families whose keys end in the same bits share a bucket.
     buckets: HashMap<u16, Vec<FamilyEntry>>,
-    pub(super) scan: Scan,
+    pub(super) scan: FamilyScanState,
 }
 
 /// How far the stored paths have been read.
 #[derive(Clone, Default)]
-pub(super) enum Scan {
+pub(super) enum FamilyScanState {
     #[default]
     NotBegun,
     /// The next page begins at this key of the index.
@@ -38,22 +38,23 @@ struct FamilyEntry {
     hash: StorePathHash,
 }
 
-impl Families {
+impl FamilyTable {
     pub(super) fn add(&mut self, row: &PathRow) {
-        if matches!(self.scan, Scan::NotBegun) || row.info.nar_size < FAMILY_NAR_LEN_MIN {
+        if matches!(self.scan, FamilyScanState::NotBegun) || row.info.nar_size < FAMILY_NAR_LEN_MIN
+        {
             return;
         }
         self.remove(row);
         let entry = FamilyEntry {
-            key: key(&row.cache, &row.info.path),
+            key: family_key(&row.cache, &row.info.path),
             published_at: row.published_at as u32,
             hash: *row.info.path.hash(),
         };
         let key = entry.key;
         let bucket = self.buckets.entry(bucket_of(key)).or_default();
-        let place = bucket.partition_point(|other| other.published_at > entry.published_at);
+        let index = bucket.partition_point(|other| other.published_at > entry.published_at);
         bucket.reserve_exact(1);
-        bucket.insert(place, entry);
+        bucket.insert(index, entry);
         let mut family = (0..bucket.len()).filter(|at| bucket[*at].key == key);
         if let Some(oldest) = family.nth(FAMILY_LEN_MAX) {
             bucket.remove(oldest);
@@ -62,23 +63,23 @@ impl Families {
     }
 
     pub(super) fn remove(&mut self, row: &PathRow) {
-        let key = key(&row.cache, &row.info.path);
+        let key = family_key(&row.cache, &row.info.path);
         if let Some(bucket) = self.buckets.get_mut(&bucket_of(key)) {
             bucket.retain(|entry| entry.key != key || entry.hash != *row.info.path.hash());
         }
     }
 
     /// The paths in the family of `path`, from new to old.
-    pub(super) fn of(&self, cache: &CacheName, path: &StorePath) -> Vec<StorePathHash> {
-        let key = key(cache, path);
+    pub(super) fn members_of(&self, cache: &CacheName, path: &StorePath) -> Vec<StorePathHash> {
+        let key = family_key(cache, path);
         let bucket = self.buckets.get(&bucket_of(key)).into_iter().flatten();
         let family = bucket.filter(|entry| entry.key == key);
         family.map(|entry| entry.hash).collect()
     }
 }
 
-fn key(cache: &CacheName, path: &StorePath) -> u64 {
-    check(cache.as_str().as_bytes()) ^ path.family()
+fn family_key(cache: &CacheName, path: &StorePath) -> u64 {
+    checksum(cache.as_str().as_bytes()) ^ path.family()
 }
 
 fn bucket_of(key: u64) -> u16 {

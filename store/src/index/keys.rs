@@ -32,7 +32,7 @@ pub(super) fn nar(name: &CacheName, nar: &NarHash) -> Vec<u8> {
 }
 
 /// The key of a path in the secondary index by cache and NAR.
-pub(super) fn nar_of(path: &PathRow) -> Vec<u8> {
+pub(super) fn path_by_nar(path: &PathRow) -> Vec<u8> {
     let mut key = nar(&path.cache, &path.info.nar_hash);
     key.extend_from_slice(path.info.path.hash().as_bytes());
     key
@@ -54,12 +54,12 @@ pub(super) fn removal(kind: u8, key: &[u8]) -> Vec<u8> {
 }
 
 /// The key of one copy of a chunk, by its location in a pack.
-pub(super) fn copy(pack: PackId, offset: u32) -> Vec<u8> {
+pub(super) fn chunk_copy(pack: PackId, offset: u32) -> Vec<u8> {
     [&pack.as_bytes()[..], &offset.to_be_bytes()].concat()
 }
 
 /// Reads what [`chunk_copy`] wrote.
-pub(super) fn parse_copy(key: &[u8]) -> Option<(PackId, u32)> {
+pub(super) fn parse_chunk_copy(key: &[u8]) -> Option<(PackId, u32)> {
     let (pack, offset) = key.split_first_chunk::<16>()?;
     let offset = u32::from_be_bytes(offset.try_into().ok()?);
     Some((PackId::from_bytes(*pack), offset))

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::statvfs;
 use rustix::io::Errno;
 
-use crate::error::{Context, Result, StoreError};
+use crate::error::{IoContext, Result, StoreError};
 use crate::lock::Mutex;
 
 /// The space allocated past the end of a log.
-pub(super) struct Reserve {
+pub(super) struct LogSpaceReserve {
     path: PathBuf,
     file: File,
     /// Bytes to keep allocated.
@@ -24,14 +24,14 @@ pub(super) struct Reserve {
     growing: Mutex<()>,
 }
 
-impl Reserve {
+impl LogSpaceReserve {
     /// A reserve of about `len` bytes for the existing log at `path`.
-    pub(super) fn open(path: PathBuf, len: u64) -> Result<Reserve> {
+    pub(super) fn open(path: PathBuf, len: u64) -> Result<LogSpaceReserve> {
         let file = File::options()
             .write(true)
             .open(&path)
             .context("open", &path)?;
-        Ok(Reserve {
+        Ok(LogSpaceReserve {
             path,
             file,
             len,
@@ -50,16 +50,16 @@ impl Reserve {
     }
 
     fn ensure_beyond(&self, len: u64, beyond: u64) -> Result<()> {
-        if self.ahead()?.1 >= len + beyond {
+        if self.end_and_reserve()?.1 >= len + beyond {
             return Ok(());
         }
-        let _alone = self.growing.lock();
-        let (end, _) = self.ahead()?;
+        let _exclusive = self.growing.lock();
+        let (end, _) = self.end_and_reserve()?;
         match allocate(&self.file, end + self.len + len) {
             Ok(()) => Ok(()),
             // The file system cannot preallocate, so check the free space instead.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.ensure_free(len + beyond),
-            Err(_) if self.ahead()?.1 >= len + beyond => Ok(()),
+            Err(_) if self.end_and_reserve()?.1 >= len + beyond => Ok(()),
             // Fall back to a smaller allocation.
             Err(_) if self.allocate_less(end, len + beyond) => Ok(()),
             failed => failed.context("reserve space for", &self.path),
@@ -79,7 +79,7 @@ impl Reserve {
     }
 
     /// The end of the log and the bytes allocated past it.
-    fn ahead(&self) -> Result<(u64, u64)> {
+    fn end_and_reserve(&self) -> Result<(u64, u64)> {
         let metadata = self.file.metadata().context("stat", &self.path)?;
         // Holes before the end reduce the result, so they get allocated too.
         let allocated = metadata.blocks() * BLOCK_LEN;
@@ -122,13 +122,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary folder");
         let path = dir.path().join("log");
         std::fs::write(&path, [1; 10_000]).expect("writes");
-        let reserve = Reserve::open(path.clone(), 1 << 20).expect("opens");
+        let reserve = LogSpaceReserve::open(path.clone(), 1 << 20).expect("opens");
         for len in [0, 100, 3 << 20] {
             reserve.ensure(len).expect("there is space");
             reserve.ensure_for_removal(len).expect("there is space");
             assert_eq!(std::fs::metadata(&path).expect("stat").len(), 10_000);
         }
-        let (_, ahead) = reserve.ahead().expect("stat");
+        let (_, ahead) = reserve.end_and_reserve().expect("stat");
         // A file system without preallocation has nothing past the end.
         assert!(!(4096..3 << 20).contains(&ahead), "{ahead}");
     }

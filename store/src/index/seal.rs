@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use twox_hash::XxHash3_64;
 
 /// Seals an index on drop. Must be dropped after the last database handle.
-pub(super) struct Seal {
+pub(super) struct IndexSealGuard {
     dir: PathBuf,
 }
 
 /// The result of checking a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sealed {
+pub(super) enum SealStatus {
     /// The files are unchanged since closing.
     Intact,
     /// The files changed since closing.
@@ -28,26 +28,26 @@ pub(super) enum Sealed {
     Absent,
 }
 
-impl Seal {
+impl IndexSealGuard {
     /// Creates the guard for the open index in `dir`, and removes any old seal.
-    pub(super) fn new(dir: &Path) -> Seal {
+    pub(super) fn new(dir: &Path) -> IndexSealGuard {
         let _ = fs::remove_file(dir.join(FILE));
-        Seal {
+        IndexSealGuard {
             dir: dir.to_owned(),
         }
     }
 
     /// Verifies and removes the seal of the index in `dir`. Reads all its files.
-    pub(super) fn check_and_remove(dir: &Path) -> Sealed {
-        let written = Seal::read(dir);
+    pub(super) fn check_and_remove(dir: &Path) -> SealStatus {
+        let written = IndexSealGuard::read(dir);
         let _ = fs::remove_file(dir.join(FILE));
         let Some(written) = written else {
-            return Sealed::Absent;
+            return SealStatus::Absent;
         };
         if digest(dir).is_ok_and(|digest| digest == written) {
-            Sealed::Intact
+            SealStatus::Intact
         } else {
-            Sealed::Changed
+            SealStatus::Changed
         }
     }
 
@@ -70,7 +70,7 @@ impl Seal {
     }
 }
 
-impl Drop for Seal {
+impl Drop for IndexSealGuard {
     fn drop(&mut self) {
         if self.write().is_err() {
             // Without a seal the next start reads every row.
@@ -85,14 +85,14 @@ fn digest(dir: &Path) -> io::Result<[u8; 8]> {
     list(dir, &mut files)?;
     files.sort();
     let mut hash = XxHash3_64::new();
-    let mut piece = vec![0; PIECE_LEN];
+    let mut buffer = vec![0; BUFFER_LEN];
     for path in files {
         let mut file = File::open(&path)?;
         let name = path.strip_prefix(dir).unwrap_or(&path);
         hash.write(name.as_os_str().as_encoded_bytes());
         hash.write(&file.metadata()?.len().to_le_bytes());
-        while let len @ 1.. = file.read(&mut piece)? {
-            hash.write(&piece[..len]);
+        while let len @ 1.. = file.read(&mut buffer)? {
+            hash.write(&buffer[..len]);
         }
     }
     Ok(hash.finish().to_le_bytes())
@@ -111,7 +111,7 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
 }
 
 const FILE: &str = "seal";
-const PIECE_LEN: usize = 1 << 20;
+const BUFFER_LEN: usize = 1 << 20;
 /// How long to wait until sled has closed its files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(1);

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::cache_name::CacheName;
-use crate::frame::check;
+use crate::frame::checksum;
 use crate::hash::NarHash;
-use crate::index::seal::Seal;
+use crate::index::seal::IndexSealGuard;
 use crate::lock::Mutex;
 use crate::narinfo::PathInfo;
 use crate::references::ReferrerIndex;
@@ -30,7 +30,7 @@ pub struct CacheTotals {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Summary {
+pub(super) struct CacheSummary {
     pub(super) totals: CacheTotals,
     pub(super) referrers: ReferrerIndex<StorePathHash>,
     /// NARs that paths name but that are missing from the store. If one returns, `file_bytes` is wrong.
@@ -42,14 +42,18 @@ pub(super) struct Summary {
 }
 
 /// A path, and the size of its compressed NAR if the store has that.
-pub(super) type SizedPath<'a> = (&'a PathInfo, Option<u64>);
+pub(super) type PathWithFileSize<'a> = (&'a PathInfo, Option<u64>);
 
-impl Summary {
+impl CacheSummary {
     pub(super) fn covers(&self, hash: &StorePathHash) -> bool {
         self.is_whole || self.counted.is_some_and(|last| *hash <= last)
     }
 
-    pub(super) fn replace(&mut self, old: Option<SizedPath<'_>>, new: Option<SizedPath<'_>>) {
+    pub(super) fn replace(
+        &mut self,
+        old: Option<PathWithFileSize<'_>>,
+        new: Option<PathWithFileSize<'_>>,
+    ) {
         let totals = &mut self.totals;
         if let Some((info, file_size)) = old {
             totals.paths = totals.paths.saturating_sub(1);
@@ -70,51 +74,51 @@ impl Summary {
 
     /// Whether most referrers are gone, so that counting again saves memory.
     pub(super) fn is_bloated(&self) -> bool {
-        self.referrers.added() > 2 * self.totals.paths + SAVED_PATHS_MIN
+        self.referrers.added_count() > 2 * self.totals.paths + SAVED_PATHS_MIN
     }
 }
 
 /// The summaries of all caches, complete or not. Must be dropped after the index's seal is written.
-pub(super) struct Summaries {
+pub(super) struct CacheSummaryTable {
     index_dir: PathBuf,
     /// Locked while a path's row changes.
-    pub(super) by_cache: Mutex<BTreeMap<CacheName, Summary>>,
+    pub(super) by_cache: Mutex<BTreeMap<CacheName, CacheSummary>>,
 }
 
-impl Summaries {
+impl CacheSummaryTable {
     /// Loads the saved summaries, if they were saved under this `seal`, and removes their file.
-    pub(super) fn open(index_dir: &Path, seal: Option<[u8; 8]>) -> Summaries {
-        let saved = fs::read(file(index_dir)).unwrap_or_default();
-        let _ = fs::remove_file(file(index_dir));
+    pub(super) fn open(index_dir: &Path, seal: Option<[u8; 8]>) -> CacheSummaryTable {
+        let saved = fs::read(summaries_path(index_dir)).unwrap_or_default();
+        let _ = fs::remove_file(summaries_path(index_dir));
         let load = || {
-            let (checksum, body) = saved.strip_prefix(&seal?)?.split_first_chunk()?;
-            (u64::from_le_bytes(*checksum) == check(body))
+            let (expected, body) = saved.strip_prefix(&seal?)?.split_first_chunk()?;
+            (u64::from_le_bytes(*expected) == checksum(body))
                 .then(|| postcard::from_bytes(body).ok())?
         };
-        Summaries {
+        CacheSummaryTable {
             index_dir: index_dir.to_owned(),
             by_cache: Mutex::new(load().unwrap_or_default()),
         }
     }
 }
 
-impl Drop for Summaries {
+impl Drop for CacheSummaryTable {
     fn drop(&mut self) {
         let by_cache = self.by_cache.lock();
         let paths: u64 = by_cache.values().map(|summary| summary.totals.paths).sum();
         if paths >= SAVED_PATHS_MIN
-            && let Some(seal) = Seal::read(&self.index_dir)
+            && let Some(seal) = IndexSealGuard::read(&self.index_dir)
             && let Ok(body) = postcard::to_stdvec(&*by_cache)
         {
-            let bytes = [&seal[..], &check(&body).to_le_bytes(), &body].concat();
+            let bytes = [&seal[..], &checksum(&body).to_le_bytes(), &body].concat();
             // Without the file, the next start counts again.
-            let _ = fs::write(file(&self.index_dir), bytes);
+            let _ = fs::write(summaries_path(&self.index_dir), bytes);
         }
     }
 }
 
 /// The file lies next to the index, because earlier versions would treat an extra file inside it as damage.
-fn file(index_dir: &Path) -> PathBuf {
+fn summaries_path(index_dir: &Path) -> PathBuf {
     index_dir.with_file_name("summaries")
 }
 

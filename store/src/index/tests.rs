@@ -9,9 +9,9 @@ fn cache() -> CacheName {
     "main".parse().expect("cache name")
 }
 
-fn path_row(index: u8, published_at: u64) -> Change {
+fn path_row(index: u8, published_at: u64) -> MetaChange {
     let path = format!("{}-p", StorePathHash::from_bytes([index; 20]));
-    Change::Path(PathRow {
+    MetaChange::Path(PathRow {
         cache: cache(),
         info: PathInfo::new(
             path.parse().expect("store path"),
@@ -24,9 +24,9 @@ fn path_row(index: u8, published_at: u64) -> Change {
     })
 }
 
-fn state(rows: &[Row]) -> Vec<PathRow> {
+fn state(rows: &[MetadataRow]) -> Vec<PathRow> {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let index = Index::open(dir.path(), 0).expect("opens");
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
     for row in rows {
         index.apply(row).expect("applies");
         assert_eq!(
@@ -38,7 +38,7 @@ fn state(rows: &[Row]) -> Vec<PathRow> {
     let paths = listed(&index);
     for nar in (0..3).map(|byte| NarHash::from_bytes([byte; 32])) {
         assert_eq!(
-            index.shows_nar(&cache(), &nar).expect("reads"),
+            index.has_path_with_nar(&cache(), &nar).expect("reads"),
             paths.iter().any(|row| row.info.nar_hash == nar),
             "a NAR is shown while a path has it: {rows:?}"
         );
@@ -46,28 +46,28 @@ fn state(rows: &[Row]) -> Vec<PathRow> {
     paths
 }
 
-fn apply(index: &Index, seq: u64, change: Change) {
-    index.apply(&Row { seq, change }).expect("applies");
+fn apply(index: &StoreIndex, seq: u64, change: MetaChange) {
+    index.apply(&MetadataRow { seq, change }).expect("applies");
 }
 
-fn listed(index: &Index) -> Vec<PathRow> {
+fn listed(index: &StoreIndex) -> Vec<PathRow> {
     let cache = cache();
     let paths = index.paths(&cache, None);
     paths.collect::<Result<_, _>>().expect("lists")
 }
 
 /// Total NAR bytes of all paths.
-fn counted(index: &Index) -> u64 {
+fn counted(index: &StoreIndex) -> u64 {
     listed(index).iter().map(|row| row.info.nar_size).sum()
 }
 
-fn change() -> impl Strategy<Value = Change> {
+fn change() -> impl Strategy<Value = MetaChange> {
     prop_oneof![
         4 => (0u8..3, 0u64..100).prop_map(|(index, at)| path_row(index, at)),
         2 => (0u8..3).prop_map(|index| {
-            Change::RemovePath(cache(), StorePathHash::from_bytes([index; 20]))
+            MetaChange::RemovePath(cache(), StorePathHash::from_bytes([index; 20]))
         }),
-        1 => Just(Change::PurgeCache(cache())),
+        1 => Just(MetaChange::PurgeCache(cache())),
     ]
 }
 
@@ -79,12 +79,12 @@ proptest! {
         changes in proptest::collection::vec(change(), 1..10),
         shuffled in Just((0..10usize).collect::<Vec<_>>()).prop_shuffle(),
     ) {
-        let rows: Vec<Row> = changes
+        let rows: Vec<MetadataRow> = changes
             .into_iter()
             .enumerate()
-            .map(|(seq, change)| Row { seq: seq as u64 + 1, change })
+            .map(|(seq, change)| MetadataRow { seq: seq as u64 + 1, change })
             .collect();
-        let mut twice: Vec<Row> =
+        let mut twice: Vec<MetadataRow> =
             shuffled.iter().filter_map(|index| rows.get(*index)).cloned().collect();
         twice.extend(rows.iter().step_by(2).cloned());
         prop_assert_eq!(state(&rows), state(&twice));
@@ -93,14 +93,14 @@ proptest! {
 
 /// An index that predates `paths_by_nar` builds it from its paths.
 #[test]
-fn older_index_rebuilds_nar_of() {
+fn older_index_rebuilds_paths_by_nar() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let index = Index::open(dir.path(), 0).expect("opens");
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
     apply(&index, 1, path_row(1, 2));
-    index.nar_of.clear().expect("clears");
+    index.paths_by_nar.clear().expect("clears");
     drop(index);
-    let index = Index::open(dir.path(), 0).expect("opens");
-    let shows = |byte| index.shows_nar(&cache(), &NarHash::from_bytes([byte; 32]));
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
+    let shows = |byte| index.has_path_with_nar(&cache(), &NarHash::from_bytes([byte; 32]));
     assert!(shows(2).expect("reads") && !shows(1).expect("reads"));
 }
 
@@ -108,23 +108,23 @@ fn older_index_rebuilds_nar_of() {
 #[test]
 fn a_sum_that_is_half_counted_follows_changes() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let index = Index::open(dir.path(), 0).expect("opens");
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
     let mut seq = 0;
     let mut apply = |change| {
         seq += 1;
-        index.apply(&Row { seq, change }).expect("applies");
+        index.apply(&MetadataRow { seq, change }).expect("applies");
     };
     for number in [1, 2, 4, 5] {
         apply(path_row(number, 10));
     }
-    let half = Summary {
+    let half = CacheSummary {
         totals: CacheTotals {
             paths: 2,
             nar_bytes: 22,
             file_bytes: 0,
         },
         counted: Some(StorePathHash::from_bytes([2; 20])),
-        ..Summary::default()
+        ..CacheSummary::default()
     };
     index.summaries.by_cache.lock().insert(cache(), half);
     for number in [0, 1, 3, 4] {
@@ -132,7 +132,7 @@ fn a_sum_that_is_half_counted_follows_changes() {
     }
     for number in [2, 5] {
         let hash = StorePathHash::from_bytes([number; 20]);
-        apply(Change::RemovePath(cache(), hash));
+        apply(MetaChange::RemovePath(cache(), hash));
     }
     assert_eq!(index.totals(&cache()).expect("sums").nar_bytes, 4 * 101);
     assert_eq!(counted(&index), 4 * 101);
@@ -141,8 +141,8 @@ fn a_sum_that_is_half_counted_follows_changes() {
 #[test]
 fn summaries_are_kept_over_a_restart_only_for_the_index_that_they_describe() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let open = || Index::open(&dir.path().join("index"), 0).expect("opens");
-    let known = |index: &Index| {
+    let open = || StoreIndex::open(&dir.path().join("index"), 0).expect("opens");
+    let known = |index: &StoreIndex| {
         index
             .summaries
             .by_cache
@@ -152,11 +152,11 @@ fn summaries_are_kept_over_a_restart_only_for_the_index_that_they_describe() {
     };
     let index = open();
     for number in 0..summary::SAVED_PATHS_MIN {
-        let Change::Path(mut row) = path_row(0, 1) else {
+        let MetaChange::Path(mut row) = path_row(0, 1) else {
             unreachable!()
         };
         row.info.path = format!("{number:032}-a").parse().expect("a path");
-        apply(&index, number + 1, Change::Path(row));
+        apply(&index, number + 1, MetaChange::Path(row));
     }
     let totals = known(&index).expect("counted from the first path");
     assert_eq!(totals.paths, summary::SAVED_PATHS_MIN);
@@ -181,11 +181,11 @@ fn summaries_are_kept_over_a_restart_only_for_the_index_that_they_describe() {
 #[test]
 fn an_index_in_use_is_opened_when_it_is_free() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let index = Index::open(dir.path(), 0).expect("opens");
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
     let second = sled::Config::new().path(dir.path()).open();
     assert!(is_in_use(&second.expect_err("it is in use")));
     thread::scope(|scope| {
-        let opened = scope.spawn(|| Index::open(dir.path(), 0));
+        let opened = scope.spawn(|| StoreIndex::open(dir.path(), 0));
         drop(index);
         assert!(opened.join().expect("no panic").is_ok());
     });
@@ -194,17 +194,17 @@ fn an_index_in_use_is_opened_when_it_is_free() {
 #[test]
 fn caches_do_not_see_each_other() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let index = Index::open(dir.path(), 0).expect("opens");
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
     apply(&index, 1, path_row(1, 5));
     let longer: CacheName = "main2".parse().expect("cache name");
     assert_eq!(index.paths(&cache(), None).count(), 1);
     assert_eq!(index.paths(&longer, None).count(), 0);
-    apply(&index, 2, Change::PurgeCache(longer));
+    apply(&index, 2, MetaChange::PurgeCache(longer));
     assert_eq!(index.paths(&cache(), None).count(), 1);
 }
 
 fn version_row(cache: &str, name: &str, number: u32) -> PathRow {
-    let Change::Path(mut row) = path_row(0, number.into()) else {
+    let MetaChange::Path(mut row) = path_row(0, number.into()) else {
         unreachable!("it is a path");
     };
     let mut hash = [0; 20];
@@ -218,20 +218,20 @@ fn version_row(cache: &str, name: &str, number: u32) -> PathRow {
 #[test]
 fn a_family_has_the_newest_versions_of_its_cache_and_follows_changes() {
     let dir = tempfile::tempdir().expect("directory");
-    let index = Index::open(dir.path(), 0).expect("opens");
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
     let version = |number| version_row("main", &format!("gcc-{number}.1-lib"), number);
     for number in 1..=10 {
-        apply(&index, number.into(), Change::Path(version(number)));
+        apply(&index, number.into(), MetaChange::Path(version(number)));
     }
     apply(
         &index,
         11,
-        Change::Path(version_row("main", "gcc-11.1", 11)),
+        MetaChange::Path(version_row("main", "gcc-11.1", 11)),
     );
     apply(
         &index,
         12,
-        Change::Path(version_row("other", "gcc-12.1-lib", 12)),
+        MetaChange::Path(version_row("other", "gcc-12.1-lib", 12)),
     );
     let family = || {
         index
@@ -246,25 +246,25 @@ fn a_family_has_the_newest_versions_of_its_cache_and_follows_changes() {
     };
     assert_eq!(family(), hashes(&[10, 9, 8, 7, 6, 5, 4, 3]));
 
-    apply(&index, 13, Change::RemovePath(cache(), hashes(&[9])[0]));
-    apply(&index, 14, Change::Path(version(14)));
+    apply(&index, 13, MetaChange::RemovePath(cache(), hashes(&[9])[0]));
+    apply(&index, 14, MetaChange::Path(version(14)));
     assert_eq!(family(), hashes(&[14, 10, 8, 7, 6, 5, 4, 3]));
 }
 
 #[test]
 fn a_search_for_a_family_reads_one_page_and_maintenance_the_rest() {
     let dir = tempfile::tempdir().expect("directory");
-    let index = Index::open(dir.path(), 0).expect("opens");
-    let last = SCANNED_AT_ONCE as u32;
+    let index = StoreIndex::open(dir.path(), 0).expect("opens");
+    let last = SCAN_BATCH_LEN as u32;
     for number in 0..last {
         apply(
             &index,
             1,
-            Change::Path(version_row("main", "other-1", number)),
+            MetaChange::Path(version_row("main", "other-1", number)),
         );
     }
     let wanted = version_row("main", "tool-1", last);
-    apply(&index, 1, Change::Path(wanted.clone()));
+    apply(&index, 1, MetaChange::Path(wanted.clone()));
     let family = || index.family(&cache(), &wanted.info.path).expect("reads");
     assert!(
         !index.scan_families().expect("reads"),

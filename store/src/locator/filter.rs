@@ -9,16 +9,16 @@ use crate::hash::ChunkId;
 
 /// Uses 1.25 to 1.5 bytes of memory per id.
 #[derive(Debug)]
-pub(super) struct Filter {
+pub(super) struct BloomFilter {
     /// The filter's bits, as a whole number of blocks.
     pub(super) words: Vec<u64>,
 }
 
-impl Filter {
+impl BloomFilter {
     /// An empty filter for up to `ids` ids.
-    pub(super) fn with_room_for(ids: u64) -> Filter {
+    pub(super) fn with_capacity(ids: u64) -> BloomFilter {
         let blocks = (ids * BITS_PER_ID).div_ceil(BLOCK_BITS);
-        Filter {
+        BloomFilter {
             words: vec![0; blocks as usize * BLOCK_WORDS],
         }
     }
@@ -47,14 +47,14 @@ impl Filter {
 
     /// Index of the first word of the id's block; 0 if the filter is empty.
     fn block_start(&self, id: &ChunkId) -> usize {
-        let scaled = u128::from(lane(id, 1)) * (self.words.len() / BLOCK_WORDS) as u128;
+        let scaled = u128::from(id_word(id, 1)) * (self.words.len() / BLOCK_WORDS) as u128;
         (scaled >> 64) as usize * BLOCK_WORDS
     }
 }
 
 /// Word and mask of each of the id's bits within its block.
 fn probes(id: &ChunkId) -> impl Iterator<Item = (usize, u64)> {
-    let bits = lane(id, 2);
+    let bits = id_word(id, 2);
     (0..PROBES).map(move |probe| {
         let bit = bits >> (probe * 9) & (BLOCK_BITS - 1);
         ((bit / 64) as usize, 1 << (bit % 64))
@@ -62,7 +62,7 @@ fn probes(id: &ChunkId) -> impl Iterator<Item = (usize, u64)> {
 }
 
 /// The `n`-th eight bytes of an id.
-pub(super) fn lane(id: &ChunkId, n: usize) -> u64 {
+pub(super) fn id_word(id: &ChunkId, n: usize) -> u64 {
     u64::from_be_bytes(array_at(id.as_bytes(), n * 8))
 }
 
@@ -75,7 +75,7 @@ const PROBES: u32 = 7;
 
 #[cfg(test)]
 mod tests {
-    use super::Filter;
+    use super::BloomFilter;
     use crate::hash::ChunkId;
 
     fn id(n: u32) -> ChunkId {
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn filter_passes_every_inserted_id_and_few_others() {
-        let mut filter = Filter::with_room_for(20_000);
+        let mut filter = BloomFilter::with_capacity(20_000);
         (0..20_000).for_each(|n| filter.insert(&id(n)));
         assert!((0..20_000).all(|n| filter.may_contain(&id(n))));
         let passed = (20_000..120_000)
@@ -95,6 +95,6 @@ mod tests {
 
     #[test]
     fn empty_filter_passes_nothing() {
-        assert!(!Filter::with_room_for(0).may_contain(&id(1)));
+        assert!(!BloomFilter::with_capacity(0).may_contain(&id(1)));
     }
 }

@@ -7,7 +7,7 @@ use crate::pack_id::PackId;
 /// **Units** `offset` and lengths in bytes; `raw_len` is that of the plain chunk, `frame_len` that
 /// of its compressed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Location {
+pub(crate) struct ChunkLocation {
     pub(crate) pack: PackId,
     pub(crate) offset: u32,
     pub(crate) raw_len: u32,

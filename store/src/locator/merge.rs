@@ -11,19 +11,19 @@ use std::sync::Arc;
 
 use crate::locator::error::LocatorError;
 use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, PageEntry};
-use crate::locator::run::{Run, Span};
+use crate::locator::run::{FlushSpan, SortedRun};
 use crate::locator::run_writer::RunWriter;
 use crate::pack_id::PackId;
 
 /// A run's entry counts, for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RunLen {
+pub(super) struct RunEntryCounts {
     pub(super) entries: u64,
     /// Entries of live packs.
     pub(super) live: u64,
 }
 
-impl RunLen {
+impl RunEntryCounts {
     /// Never zero: runs without entries are merged too.
     fn weight(&self) -> u64 {
         self.live.max(1)
@@ -36,9 +36,9 @@ impl RunLen {
 /// runs together are at least its size. Every run but the last few is then larger than all newer
 /// runs combined, so the run count is logarithmic and each rewrite moves an entry into a run at
 /// least twice as long. A run that is over half dead is rewritten on its own.
-pub(super) fn plan(runs: &[RunLen]) -> Option<Range<usize>> {
+pub(super) fn plan_merge(runs: &[RunEntryCounts]) -> Option<Range<usize>> {
     let due = |start: &usize| {
-        let younger: u64 = runs[start + 1..].iter().map(RunLen::weight).sum();
+        let younger: u64 = runs[start + 1..].iter().map(RunEntryCounts::weight).sum();
         runs[*start].weight() <= younger
     };
     let starts = 0..(runs.len() + 1).saturating_sub(FAN_IN);
@@ -49,11 +49,11 @@ pub(super) fn plan(runs: &[RunLen]) -> Option<Range<usize>> {
     half_dead.map(|at| at..at + 1)
 }
 
-pub(super) enum Merged {
+pub(super) enum MergeResult {
     /// The run that replaces the merged ones.
-    Run(Run),
+    Run(SortedRun),
     /// The runs have no live packs.
-    Nothing,
+    NoLivePacks,
     /// The merge was cancelled; nothing changed.
     Stopped,
 }
@@ -61,7 +61,7 @@ pub(super) enum Merged {
 /// A merge failed; nothing changed.
 pub(super) enum MergeError {
     /// A run could not be read.
-    Source(Arc<Run>, LocatorError),
+    Source(Arc<SortedRun>, LocatorError),
     /// The new run could not be written.
     Target(io::Error),
 }
@@ -72,26 +72,26 @@ pub(super) enum MergeError {
 /// periodically.
 pub(super) fn merge(
     dir: &Path,
-    runs: &[Arc<Run>],
+    runs: &[Arc<SortedRun>],
     live: impl Fn(PackId) -> bool,
     stop: impl Fn() -> bool,
-) -> Result<Merged, MergeError> {
-    let packs = Packs::collect(runs, live);
+) -> Result<MergeResult, MergeError> {
+    let packs = PackRenumbering::collect(runs, live);
     if packs.list.is_empty() {
-        return Ok(Merged::Nothing);
+        return Ok(MergeResult::NoLivePacks);
     }
-    let Some(span) = hull(runs) else {
-        return Ok(Merged::Nothing);
+    let Some(span) = combined_span(runs) else {
+        return Ok(MergeResult::NoLivePacks);
     };
     let mut writer = RunWriter::create(dir, span, packs.list, packs.entries_max)?;
     let mut sources = Vec::with_capacity(runs.len());
     for (run, numbers) in runs.iter().zip(packs.numbers) {
-        sources.push(Source::open(run, numbers)?);
+        sources.push(RunCursor::open(run, numbers)?);
     }
     let mut last = None;
     for written in 0u64.. {
-        if written.is_multiple_of(ENTRIES_PER_STOP) && stop() {
-            return Ok(Merged::Stopped);
+        if written.is_multiple_of(ENTRIES_PER_STOP_CHECK) && stop() {
+            return Ok(MergeResult::Stopped);
         }
         let Some(entry) = next_entry(&mut sources)? else {
             break;
@@ -101,11 +101,11 @@ pub(super) fn merge(
             writer.push(entry)?;
         }
     }
-    Ok(Merged::Run(writer.finish()?))
+    Ok(MergeResult::Run(writer.finish()?))
 }
 
 /// The lowest entry of all sources.
-fn next_entry(sources: &mut [Source<'_>]) -> Result<Option<PageEntry>, MergeError> {
+fn next_entry(sources: &mut [RunCursor<'_>]) -> Result<Option<PageEntry>, MergeError> {
     let order = |entry: &PageEntry| (entry.id, entry.pack, entry.offset);
     let candidates = sources.iter_mut().filter(|source| source.peek().is_some());
     match candidates.min_by_key(|source| source.peek().map(order)) {
@@ -114,22 +114,24 @@ fn next_entry(sources: &mut [Source<'_>]) -> Result<Option<PageEntry>, MergeErro
     }
 }
 
-fn hull(runs: &[Arc<Run>]) -> Option<Span> {
-    runs.iter().map(|run| run.tail.span).reduce(Span::hull)
+fn combined_span(runs: &[Arc<SortedRun>]) -> Option<FlushSpan> {
+    runs.iter()
+        .map(|run| run.tail.span)
+        .reduce(FlushSpan::union)
 }
 
 /// The packs of the new run and their numbers in it.
 #[derive(Default)]
-struct Packs {
+struct PackRenumbering {
     list: Vec<PackId>,
     /// For each run, the new numbers of its packs; `None` if the pack is dead.
     numbers: Vec<Vec<Option<u32>>>,
     entries_max: u64,
 }
 
-impl Packs {
-    fn collect(runs: &[Arc<Run>], live: impl Fn(PackId) -> bool) -> Packs {
-        let mut packs = Packs::default();
+impl PackRenumbering {
+    fn collect(runs: &[Arc<SortedRun>], live: impl Fn(PackId) -> bool) -> PackRenumbering {
+        let mut packs = PackRenumbering::default();
         let mut known = HashMap::new();
         for run in runs {
             let mut numbers = Vec::with_capacity(run.tail.packs.len());
@@ -149,8 +151,8 @@ impl Packs {
 }
 
 /// A run being read in order.
-struct Source<'a> {
-    run: &'a Arc<Run>,
+struct RunCursor<'a> {
+    run: &'a Arc<SortedRun>,
     numbers: Vec<Option<u32>>,
     /// Read-ahead pages, and the index of the next page among them.
     buffer: Vec<[u8; PAGE_LEN]>,
@@ -161,11 +163,14 @@ struct Source<'a> {
     ready: Vec<PageEntry>,
 }
 
-impl<'a> Source<'a> {
-    fn open(run: &'a Arc<Run>, numbers: Vec<Option<u32>>) -> Result<Source<'a>, MergeError> {
+impl<'a> RunCursor<'a> {
+    fn open(
+        run: &'a Arc<SortedRun>,
+        numbers: Vec<Option<u32>>,
+    ) -> Result<RunCursor<'a>, MergeError> {
         let buffer = Vec::new();
         let ready = Vec::with_capacity(ENTRIES_PER_PAGE);
-        let mut source = Source {
+        let mut source = RunCursor {
             run,
             numbers,
             buffer,
@@ -189,7 +194,7 @@ impl<'a> Source<'a> {
 
     /// Refills `ready` if it is empty and pages remain.
     fn fill(&mut self) -> Result<(), MergeError> {
-        while self.ready.is_empty() && self.page < self.run.pages() {
+        while self.ready.is_empty() && self.page < self.run.page_count() {
             let read = self.read_page();
             read.map_err(|error| MergeError::Source(Arc::clone(self.run), error))?;
         }
@@ -198,7 +203,7 @@ impl<'a> Source<'a> {
 
     fn read_page(&mut self) -> Result<(), LocatorError> {
         if self.buffered == self.buffer.len() {
-            let pages = (self.run.pages() - self.page).min(BUFFER_LEN / PAGE_LEN);
+            let pages = (self.run.page_count() - self.page).min(BUFFER_LEN / PAGE_LEN);
             self.buffer.resize(pages, [0; PAGE_LEN]);
             self.buffered = 0;
             self.run
@@ -207,7 +212,7 @@ impl<'a> Source<'a> {
         let page = self.run.page(self.page, &self.buffer[self.buffered])?;
         for entry in (0..page.len()).rev().map(|n| page.entry(n)) {
             let number = self.numbers.get(entry.pack as usize);
-            if let Some(pack) = *number.ok_or_else(|| self.run.damage(self.page))? {
+            if let Some(pack) = *number.ok_or_else(|| self.run.damage_error(self.page))? {
                 self.ready.push(PageEntry { pack, ..entry });
             }
         }
@@ -227,15 +232,15 @@ impl From<io::Error> for MergeError {
 const FAN_IN: usize = 4;
 /// Bytes read at a time from each run.
 const BUFFER_LEN: usize = 256 << 10;
-const ENTRIES_PER_STOP: u64 = 1 << 16;
+const ENTRIES_PER_STOP_CHECK: u64 = 1 << 16;
 
 #[cfg(test)]
 mod tests {
-    use super::{RunLen, plan};
+    use super::{RunEntryCounts, plan_merge};
 
-    fn lens(lens: &[u64]) -> Vec<RunLen> {
+    fn lens(lens: &[u64]) -> Vec<RunEntryCounts> {
         lens.iter()
-            .map(|len| RunLen {
+            .map(|len| RunEntryCounts {
                 entries: *len,
                 live: *len,
             })
@@ -254,24 +259,24 @@ mod tests {
             (&[8, 4, 1, 1, 1], None),
             (&[0, 0, 0, 0], Some(0..4)),
         ] {
-            assert_eq!(plan(&lens(runs)), expected, "{runs:?}");
+            assert_eq!(plan_merge(&lens(runs)), expected, "{runs:?}");
         }
     }
 
     #[test]
     fn plan_rewrites_a_run_that_is_more_than_half_dead() {
         let runs = [
-            RunLen {
+            RunEntryCounts {
                 entries: 100,
                 live: 50,
             },
-            RunLen {
+            RunEntryCounts {
                 entries: 9,
                 live: 4,
             },
         ];
-        assert_eq!(plan(&runs), Some(1..2));
-        assert_eq!(plan(&runs[..1]), None);
+        assert_eq!(plan_merge(&runs), Some(1..2));
+        assert_eq!(plan_merge(&runs[..1]), None);
     }
 
     #[test]
@@ -280,7 +285,7 @@ mod tests {
         let mut written = 0;
         for flush in 0..1000 {
             runs.push(1);
-            while let Some(range) = plan(&lens(&runs)) {
+            while let Some(range) = plan_merge(&lens(&runs)) {
                 let merged: u64 = runs[range.clone()].iter().sum();
                 written += merged;
                 runs.splice(range, [merged]);

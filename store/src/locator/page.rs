@@ -55,17 +55,17 @@ pub(super) fn encode(entries: &[PageEntry], seed: u64) -> [u8; PAGE_LEN] {
 }
 
 /// An undamaged page.
-pub(super) struct Page<'a> {
+pub(super) struct RunPage<'a> {
     entries: &'a [[u8; ENTRY_LEN]],
 }
 
-impl<'a> Page<'a> {
+impl<'a> RunPage<'a> {
     /// The page in `bytes` with `len` entries; `None` if it is damaged.
-    pub(super) fn check(bytes: &'a [u8; PAGE_LEN], len: usize, seed: u64) -> Option<Page<'a>> {
+    pub(super) fn check(bytes: &'a [u8; PAGE_LEN], len: usize, seed: u64) -> Option<RunPage<'a>> {
         let (body, rest) = bytes.split_at(CHECK_AT);
         let check = XxHash3_64::oneshot_with_seed(seed, body);
         let (entries, _) = body.as_chunks::<ENTRY_LEN>();
-        (rest[..8] == check.to_le_bytes()).then_some(Page {
+        (rest[..8] == check.to_le_bytes()).then_some(RunPage {
             entries: entries.get(..len)?,
         })
     }
@@ -97,7 +97,7 @@ const CHECK_AT: usize = ENTRIES_PER_PAGE * ENTRY_LEN;
 
 #[cfg(test)]
 mod tests {
-    use super::{ENTRIES_PER_PAGE, Page, PageEntry, encode};
+    use super::{ENTRIES_PER_PAGE, PageEntry, RunPage, encode};
     use crate::hash::ChunkId;
 
     fn entries() -> Vec<PageEntry> {
@@ -115,7 +115,7 @@ mod tests {
     fn page_gives_back_its_entries() {
         for len in [0, 1, 84, 85] {
             let bytes = encode(&entries()[..len], 9);
-            let page = Page::check(&bytes, len, 9).expect("undamaged");
+            let page = RunPage::check(&bytes, len, 9).expect("undamaged");
             let read: Vec<PageEntry> = (0..page.len()).map(|n| page.entry(n)).collect();
             assert_eq!(read, entries()[..len]);
         }
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn page_finds_all_copies_of_a_chunk_and_only_those() {
         let bytes = encode(&entries(), 9);
-        let page = Page::check(&bytes, ENTRIES_PER_PAGE, 9).expect("undamaged");
+        let page = RunPage::check(&bytes, ENTRIES_PER_PAGE, 9).expect("undamaged");
         for (byte, copies) in [(0, 0..3), (1, 3..3), (2, 3..6), (56, 84..85), (57, 85..85)] {
             assert_eq!(
                 page.find(&ChunkId::from_bytes([byte; 32])),
@@ -137,12 +137,12 @@ mod tests {
     #[test]
     fn page_with_any_entry_changed_or_of_another_run_is_refused() {
         let bytes = encode(&entries(), 9);
-        assert!(Page::check(&bytes, ENTRIES_PER_PAGE, 10).is_none());
+        assert!(RunPage::check(&bytes, ENTRIES_PER_PAGE, 10).is_none());
         for at in 0..4088 {
             let mut bad = bytes;
             bad[at] ^= 0x10;
             assert!(
-                Page::check(&bad, ENTRIES_PER_PAGE, 9).is_none(),
+                RunPage::check(&bad, ENTRIES_PER_PAGE, 9).is_none(),
                 "byte {at}"
             );
         }

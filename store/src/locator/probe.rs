@@ -3,20 +3,20 @@
 use std::path::Path;
 
 use crate::hash::ChunkId;
-use crate::locator::{Location, Locator, LocatorError};
+use crate::locator::{ChunkLocation, ChunkLocator, LocatorError};
 use crate::pack_id::PackId;
 
 /// A pack id, then the chunk's offset, raw length and frame length.
-type ProbedLocation = ([u8; 16], [u32; 3]);
+type RawChunkLocation = ([u8; 16], [u32; 3]);
 
 /// A locator table for benchmarks only.
 #[derive(Debug)]
-pub struct LocatorProbe(Locator);
+pub struct BenchmarkLocator(ChunkLocator);
 
-impl LocatorProbe {
+impl BenchmarkLocator {
     /// Opens the table in `dir` as the store does.
-    pub fn open(dir: &Path) -> Result<LocatorProbe, LocatorError> {
-        Locator::open(dir).map(LocatorProbe)
+    pub fn open(dir: &Path) -> Result<BenchmarkLocator, LocatorError> {
+        ChunkLocator::open(dir).map(BenchmarkLocator)
     }
 
     /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance
@@ -28,7 +28,7 @@ impl LocatorProbe {
     ) -> Result<(), LocatorError> {
         let pack = PackId::from_bytes(pack);
         for (id, [offset, raw_len, frame_len]) in entries {
-            let at = Location {
+            let at = ChunkLocation {
                 pack,
                 offset,
                 raw_len,
@@ -36,19 +36,19 @@ impl LocatorProbe {
             };
             self.0.insert(ChunkId::from_bytes(id), at);
         }
-        self.0.pack_complete(pack);
+        self.0.mark_pack_complete(pack);
         self.0.maintain().map(drop)
     }
 
     /// Flushes in-memory entries and runs all pending maintenance.
-    pub fn settle(&self) -> Result<(), LocatorError> {
+    pub fn finish_maintenance(&self) -> Result<(), LocatorError> {
         self.0.flush()?;
         while self.0.maintain()? {}
         Ok(())
     }
 
     /// Finds a chunk.
-    pub fn lookup(&self, id: [u8; 32]) -> Result<Option<ProbedLocation>, LocatorError> {
+    pub fn lookup(&self, id: [u8; 32]) -> Result<Option<RawChunkLocation>, LocatorError> {
         let found = self.0.lookup(&ChunkId::from_bytes(id))?;
         Ok(found.map(|at| (*at.pack.as_bytes(), [at.offset, at.raw_len, at.frame_len])))
     }

@@ -30,47 +30,47 @@ use twox_hash::XxHash3_64;
 use crate::fields::{array_at, u32_at, u64_at};
 use crate::hash::ChunkId;
 use crate::locator::error::LocatorError;
-use crate::locator::filter::{BLOCK_WORDS, Filter, lane};
-use crate::locator::location::Location;
-use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, Page, PageEntry};
+use crate::locator::filter::{BLOCK_WORDS, BloomFilter, id_word};
+use crate::locator::location::ChunkLocation;
+use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, PageEntry, RunPage};
 use crate::pack_id::PackId;
 
 /// An open run.
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct SortedRun {
     pub(super) path: PathBuf,
     pub(super) file: File,
-    pub(super) tail: Tail,
+    pub(super) tail: RunMetadata,
     /// Set when a page is found damaged: the run's packs may no longer be fully indexed.
     damaged: AtomicBool,
 }
 
 /// The *tail* of a run: the part after its pages, which stays in memory.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct RunMetadata {
     pub(super) entries: u64,
-    pub(super) span: Span,
+    pub(super) span: FlushSpan,
     pub(super) fence: Vec<u64>,
-    pub(super) filter: Filter,
-    pub(super) packs: Vec<RunPack>,
+    pub(super) filter: BloomFilter,
+    pub(super) packs: Vec<RunPackCount>,
 }
 
 /// The range of flushes whose entries a run contains, by sequence number, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Span {
+pub(super) struct FlushSpan {
     pub(super) first: u64,
     pub(super) last: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RunPack {
+pub(super) struct RunPackCount {
     pub(super) id: PackId,
     pub(super) entries: u32,
 }
 
-impl Run {
-    pub(super) fn new(path: PathBuf, file: File, tail: Tail) -> Run {
-        Run {
+impl SortedRun {
+    pub(super) fn new(path: PathBuf, file: File, tail: RunMetadata) -> SortedRun {
+        SortedRun {
             path,
             file,
             tail,
@@ -82,21 +82,21 @@ impl Run {
     ///
     /// Reads and checks all but the pages.
     /// Fails only if the file cannot be opened.
-    pub(super) fn open(path: &Path) -> io::Result<Option<Run>> {
+    pub(super) fn open(path: &Path) -> io::Result<Option<SortedRun>> {
         let file = File::open(path)?;
-        Ok(read_tail(&file).map(|tail| Run::new(path.to_owned(), file, tail)))
+        Ok(read_tail(&file).map(|tail| SortedRun::new(path.to_owned(), file, tail)))
     }
 
     /// The first copy of a chunk that `is_servable` accepts, newest pack first.
     pub(super) fn find(
         &self,
         id: &ChunkId,
-        mut serves: impl FnMut(&Location) -> bool,
-    ) -> Result<Option<Location>, LocatorError> {
+        mut is_servable: impl FnMut(&ChunkLocation) -> bool,
+    ) -> Result<Option<ChunkLocation>, LocatorError> {
         if !self.tail.filter.may_contain(id) {
             return Ok(None);
         }
-        let key = lane(id, 0);
+        let key = id_word(id, 0);
         let fence = &self.tail.fence;
         // Copies may begin on the page before the first that starts with the id's first bytes.
         let first = fence
@@ -109,7 +109,7 @@ impl Run {
             let page = self.page(number, &bytes)?;
             for n in page.find(id).rev() {
                 let at = self.location(number, &page.entry(n))?;
-                if serves(&at) {
+                if is_servable(&at) {
                     return Ok(Some(at));
                 }
             }
@@ -117,7 +117,7 @@ impl Run {
         Ok(None)
     }
 
-    pub(super) fn pages(&self) -> usize {
+    pub(super) fn page_count(&self) -> usize {
         self.tail.fence.len()
     }
 
@@ -136,25 +136,25 @@ impl Run {
         &self,
         number: usize,
         bytes: &'a [u8; PAGE_LEN],
-    ) -> Result<Page<'a>, LocatorError> {
+    ) -> Result<RunPage<'a>, LocatorError> {
         let before = number as u64 * ENTRIES_PER_PAGE as u64;
         let len = (self.tail.entries - before).min(ENTRIES_PER_PAGE as u64);
-        let page = Page::check(bytes, len as usize, self.tail.span.seed());
-        page.filter(|page| lane(&page.entry(0).id, 0) == self.tail.fence[number])
-            .ok_or_else(|| self.damage(number))
+        let page = RunPage::check(bytes, len as usize, self.tail.span.seed());
+        page.filter(|page| id_word(&page.entry(0).id, 0) == self.tail.fence[number])
+            .ok_or_else(|| self.damage_error(number))
     }
 
-    fn location(&self, page: usize, entry: &PageEntry) -> Result<Location, LocatorError> {
+    fn location(&self, page: usize, entry: &PageEntry) -> Result<ChunkLocation, LocatorError> {
         let pack = self.tail.packs.get(entry.pack as usize);
-        Ok(Location {
-            pack: pack.ok_or_else(|| self.damage(page))?.id,
+        Ok(ChunkLocation {
+            pack: pack.ok_or_else(|| self.damage_error(page))?.id,
             offset: entry.offset,
             raw_len: entry.raw_len,
             frame_len: entry.frame_len,
         })
     }
 
-    pub(super) fn damage(&self, page: usize) -> LocatorError {
+    pub(super) fn damage_error(&self, page: usize) -> LocatorError {
         let path = self.path.clone();
         LocatorError::Damaged { path, page }
     }
@@ -168,17 +168,17 @@ impl Run {
     }
 }
 
-impl Span {
+impl FlushSpan {
     /// The combined span of adjacent runs.
-    pub(super) fn hull(self, other: Span) -> Span {
-        Span {
+    pub(super) fn union(self, other: FlushSpan) -> FlushSpan {
+        FlushSpan {
             first: self.first.min(other.first),
             last: self.last.max(other.last),
         }
     }
 
     /// Whether a run with this span supersedes a run with span `other`.
-    pub(super) fn contains(self, other: Span) -> bool {
+    pub(super) fn contains(self, other: FlushSpan) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
@@ -194,15 +194,15 @@ impl Span {
 
 /// The fixed-size end of a run, which gives the sizes of its other parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Trailer {
+pub(super) struct RunTrailer {
     pub(super) entries: u64,
-    pub(super) span: Span,
+    pub(super) span: FlushSpan,
     pub(super) packs: u32,
     pub(super) filter_blocks: u32,
     pub(super) tail_check: u64,
 }
 
-impl Trailer {
+impl RunTrailer {
     pub(super) fn encode(&self) -> [u8; TRAILER_LEN] {
         let mut bytes = [0; TRAILER_LEN];
         bytes[..8].copy_from_slice(MAGIC);
@@ -217,12 +217,12 @@ impl Trailer {
         bytes
     }
 
-    fn decode(bytes: &[u8; TRAILER_LEN]) -> Option<Trailer> {
+    fn decode(bytes: &[u8; TRAILER_LEN]) -> Option<RunTrailer> {
         let intact =
             bytes.starts_with(MAGIC) && u64_at(bytes, 56) == XxHash3_64::oneshot(&bytes[..56]);
-        intact.then(|| Trailer {
+        intact.then(|| RunTrailer {
             entries: u64_at(bytes, 8),
-            span: Span {
+            span: FlushSpan {
                 first: u64_at(bytes, 16),
                 last: u64_at(bytes, 24),
             },
@@ -232,13 +232,13 @@ impl Trailer {
         })
     }
 
-    fn pages(&self) -> u64 {
+    fn page_count(&self) -> u64 {
         self.entries.div_ceil(ENTRIES_PER_PAGE as u64)
     }
 
     /// The file length in bytes; `None` on overflow.
     fn file_len(&self) -> Option<u64> {
-        let pages = self.pages().checked_mul(PAGE_LEN as u64 + 8)?;
+        let pages = self.page_count().checked_mul(PAGE_LEN as u64 + 8)?;
         let filter = u64::from(self.filter_blocks) * (BLOCK_WORDS * 8) as u64;
         let packs = u64::from(self.packs) * PACK_LEN as u64;
         pages.checked_add(filter + packs + TRAILER_LEN as u64)
@@ -246,48 +246,48 @@ impl Trailer {
 }
 
 /// Reads everything but the pages. Allocation is bounded by the file length.
-fn read_tail(file: &File) -> Option<Tail> {
+fn read_tail(file: &File) -> Option<RunMetadata> {
     let len = file.metadata().ok()?.len();
     let at = len.checked_sub(TRAILER_LEN as u64)?;
     let mut bytes = [0; TRAILER_LEN];
     file.read_exact_at(&mut bytes, at).ok()?;
-    let trailer = Trailer::decode(&bytes).filter(|trailer| trailer.file_len() == Some(len))?;
-    let at = trailer.pages() * PAGE_LEN as u64;
+    let trailer = RunTrailer::decode(&bytes).filter(|trailer| trailer.file_len() == Some(len))?;
+    let at = trailer.page_count() * PAGE_LEN as u64;
     let check = XxHash3_64::with_seed(trailer.span.seed());
-    let mut reader = TailReader { file, at, check };
-    let fence = reader.words(trailer.pages() as usize)?;
-    let filter = reader.words(trailer.filter_blocks as usize * BLOCK_WORDS)?;
-    let packs = reader.packs(trailer.packs as usize)?;
-    let tail = Tail {
+    let mut reader = RunMetadataReader { file, at, check };
+    let fence = reader.read_words(trailer.page_count() as usize)?;
+    let filter = reader.read_words(trailer.filter_blocks as usize * BLOCK_WORDS)?;
+    let packs = reader.read_packs(trailer.packs as usize)?;
+    let tail = RunMetadata {
         entries: trailer.entries,
         span: trailer.span,
         fence,
-        filter: Filter { words: filter },
+        filter: BloomFilter { words: filter },
         packs,
     };
     (reader.check.finish() == trailer.tail_check).then_some(tail)
 }
 
 /// Reads a tail front to back, a block at a time, and hashes it.
-struct TailReader<'a> {
+struct RunMetadataReader<'a> {
     file: &'a File,
     at: u64,
     check: XxHash3_64,
 }
 
-impl TailReader<'_> {
-    fn words(&mut self, count: usize) -> Option<Vec<u64>> {
-        self.items(count, |bytes: &[u8; 8]| u64::from_le_bytes(*bytes))
+impl RunMetadataReader<'_> {
+    fn read_words(&mut self, count: usize) -> Option<Vec<u64>> {
+        self.read_items(count, |bytes: &[u8; 8]| u64::from_le_bytes(*bytes))
     }
 
-    fn packs(&mut self, count: usize) -> Option<Vec<RunPack>> {
-        self.items(count, |bytes: &[u8; PACK_LEN]| RunPack {
+    fn read_packs(&mut self, count: usize) -> Option<Vec<RunPackCount>> {
+        self.read_items(count, |bytes: &[u8; PACK_LEN]| RunPackCount {
             id: PackId::from_bytes(array_at(bytes, 0)),
             entries: u32_at(bytes, 16),
         })
     }
 
-    fn items<T, const LEN: usize>(
+    fn read_items<T, const LEN: usize>(
         &mut self,
         count: usize,
         decode: impl Fn(&[u8; LEN]) -> T,

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use twox_hash::XxHash3_64;
 
 use crate::atomic_file::{AtomicFile, DEFAULT_MODE};
-use crate::locator::filter::{Filter, lane};
+use crate::locator::filter::{BloomFilter, id_word};
 use crate::locator::page::{self, ENTRIES_PER_PAGE, PageEntry};
-use crate::locator::run::{Run, RunPack, Span, Tail, Trailer};
+use crate::locator::run::{FlushSpan, RunMetadata, RunPackCount, RunTrailer, SortedRun};
 use crate::pack_id::PackId;
 
 /// Writes a run to a temporary file, which is removed on drop.
 pub(super) struct RunWriter {
     path: PathBuf,
     out: BufWriter<AtomicFile>,
-    tail: Tail,
+    tail: RunMetadata,
     /// Entries of the current page.
     page: Vec<PageEntry>,
 }
@@ -26,20 +26,20 @@ impl RunWriter {
     /// Starts a run of these packs with at most `entries_max` entries.
     pub(super) fn create(
         dir: &Path,
-        span: Span,
+        span: FlushSpan,
         packs: impl IntoIterator<Item = PackId>,
         entries_max: u64,
     ) -> io::Result<RunWriter> {
         let path = dir.join(span.file_name());
         let file = AtomicFile::create(&path, DEFAULT_MODE)?;
-        let tail = Tail {
+        let tail = RunMetadata {
             entries: 0,
             span,
             fence: Vec::new(),
-            filter: Filter::with_room_for(entries_max),
+            filter: BloomFilter::with_capacity(entries_max),
             packs: packs
                 .into_iter()
-                .map(|id| RunPack { id, entries: 0 })
+                .map(|id| RunPackCount { id, entries: 0 })
                 .collect(),
         };
         let out = BufWriter::with_capacity(BUFFER_LEN, file);
@@ -54,7 +54,7 @@ impl RunWriter {
     /// Appends an entry. Ids must not decrease, and the entry's pack must be in the list.
     pub(super) fn push(&mut self, entry: PageEntry) -> io::Result<()> {
         if self.page.is_empty() {
-            self.tail.fence.push(lane(&entry.id, 0));
+            self.tail.fence.push(id_word(&entry.id, 0));
         }
         self.tail.filter.insert(&entry.id);
         if let Some(pack) = self.tail.packs.get_mut(entry.pack as usize) {
@@ -71,12 +71,12 @@ impl RunWriter {
     /// Completes the file, renames it into place and returns the open run.
     ///
     /// Syncs before renaming, so a crash cannot leave a run with latent damage.
-    pub(super) fn finish(mut self) -> io::Result<Run> {
+    pub(super) fn finish(mut self) -> io::Result<SortedRun> {
         if !self.page.is_empty() {
             self.end_page()?;
         }
         let tail_check = self.write_tail()?;
-        let trailer = Trailer {
+        let trailer = RunTrailer {
             entries: self.tail.entries,
             span: self.tail.span,
             packs: self.tail.packs.len() as u32,
@@ -86,7 +86,11 @@ impl RunWriter {
         self.out.write_all(&trailer.encode())?;
         let file = self.out.into_inner().map_err(|error| error.into_error())?;
         file.file().sync_data()?;
-        Ok(Run::new(self.path, file.commit_unsynced()?, self.tail))
+        Ok(SortedRun::new(
+            self.path,
+            file.commit_unsynced()?,
+            self.tail,
+        ))
     }
 
     fn end_page(&mut self) -> io::Result<()> {

@@ -8,24 +8,24 @@ use std::mem::take;
 use std::sync::Arc;
 
 use crate::hash::ChunkId;
-use crate::locator::location::Location;
+use crate::locator::location::ChunkLocation;
 use crate::locator::page::PageEntry;
-use crate::locator::run::{Run, Span};
+use crate::locator::run::{FlushSpan, SortedRun};
 use crate::pack_id::PackId;
 
 #[derive(Debug, Default)]
 pub(super) struct LocatorState {
     /// Entries of packs that are being filled.
-    filling: Entries,
+    filling: MemoryEntries,
     /// Entries of complete packs, to be written to a run.
-    complete: Entries,
+    complete: MemoryEntries,
     /// Entries that are being written to a run.
-    frozen: Option<Arc<Batch>>,
+    frozen: Option<Arc<FlushBatch>>,
     /// Oldest first. Copy-on-write, so readers can keep a snapshot.
-    runs: Arc<Vec<Arc<Run>>>,
+    runs: Arc<Vec<Arc<SortedRun>>>,
     /// Every pack seen since opening, 40 bytes each.
     packs: HashMap<PackId, PackStatus>,
-    forgotten: HashSet<(ChunkId, PackId, u32)>,
+    hidden_copies: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
     /// Sequence number of the next flush.
     next_flush: u64,
@@ -34,10 +34,10 @@ pub(super) struct LocatorState {
 }
 
 /// Entries in memory: by id, then pack, oldest first.
-type Entries = BTreeMap<Key, Location>;
+type MemoryEntries = BTreeMap<MemoryEntryKey, ChunkLocation>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct MemoryEntryKey {
     id: ChunkId,
     /// Packs are numbered as they begin to fill.
     age: u32,
@@ -61,22 +61,22 @@ enum PackStatus {
 
 /// Complete packs being flushed to a run.
 #[derive(Debug)]
-pub(super) struct Batch {
-    entries: Entries,
+pub(super) struct FlushBatch {
+    entries: MemoryEntries,
     packs: BTreeSet<PackId>,
-    pub(super) span: Span,
+    pub(super) span: FlushSpan,
 }
 
 /// The runs to search for a chunk that is not in memory.
-pub(super) struct Snapshot {
-    pub(super) runs: Arc<Vec<Arc<Run>>>,
+pub(super) struct RunsSnapshot {
+    pub(super) runs: Arc<Vec<Arc<SortedRun>>>,
     /// As of the snapshot; see [`LocatorState::removals`].
     pub(super) removals: u64,
 }
 
 impl LocatorState {
     /// The state after opening these runs, oldest first.
-    pub(super) fn new(runs: Vec<Arc<Run>>) -> LocatorState {
+    pub(super) fn new(runs: Vec<Arc<SortedRun>>) -> LocatorState {
         let packs = runs
             .iter()
             .flat_map(|run| &run.tail.packs)
@@ -91,7 +91,7 @@ impl LocatorState {
         }
     }
 
-    pub(super) fn insert(&mut self, id: ChunkId, at: Location) {
+    pub(super) fn insert(&mut self, id: ChunkId, at: ChunkLocation) {
         let age = match self.packs.entry(at.pack).or_insert(PackStatus::Absent) {
             PackStatus::Complete { .. } | PackStatus::Covered | PackStatus::Dead => return,
             PackStatus::Filling { age } => *age,
@@ -103,7 +103,7 @@ impl LocatorState {
             }
         };
         let offset = at.offset;
-        self.filling.insert(Key { id, age, offset }, at);
+        self.filling.insert(MemoryEntryKey { id, age, offset }, at);
     }
 
     pub(super) fn complete_pack(&mut self, pack: PackId) {
@@ -137,18 +137,19 @@ impl LocatorState {
     fn remove_dead(&mut self) {
         let live = |pack: &PackId| self.packs.get(pack) != Some(&PackStatus::Dead);
         self.filling.retain(|_, at| live(&at.pack));
-        self.forgotten.retain(|(_, pack, _)| live(pack));
+        self.hidden_copies.retain(|(_, pack, _)| live(pack));
         self.removals += 1;
         self.release_damaged_runs();
     }
 
-    pub(super) fn forget(&mut self, id: ChunkId, at: &Location) {
-        self.forgotten.insert((id, at.pack, at.offset));
+    pub(super) fn hide_copy(&mut self, id: ChunkId, at: &ChunkLocation) {
+        self.hidden_copies.insert((id, at.pack, at.offset));
         self.removals += 1;
     }
 
-    pub(super) fn trust(&mut self, pack: PackId) {
-        self.forgotten.retain(|(_, of, _)| *of != pack);
+    pub(super) fn restore_copies(&mut self, pack: PackId) {
+        self.hidden_copies
+            .retain(|(_, copy_pack, _)| *copy_pack != pack);
     }
 
     pub(super) fn is_live(&self, pack: PackId) -> bool {
@@ -156,29 +157,29 @@ impl LocatorState {
     }
 
     /// The fully indexed packs.
-    pub(super) fn whole_packs(&self) -> BTreeSet<PackId> {
-        let whole = |status: &PackStatus| {
+    pub(super) fn fully_indexed_packs(&self) -> BTreeSet<PackId> {
+        let is_indexed = |status: &PackStatus| {
             matches!(status, PackStatus::Complete { .. } | PackStatus::Covered)
         };
-        let packs = self.packs.iter().filter(|(_, status)| whole(status));
+        let packs = self.packs.iter().filter(|(_, status)| is_indexed(status));
         packs.map(|(pack, _)| *pack).collect()
     }
 
     /// Whether lookups may return this copy.
-    pub(super) fn serves(&self, id: &ChunkId, at: &Location) -> bool {
-        let forgotten = || self.forgotten.contains(&(*id, at.pack, at.offset));
-        self.is_live(at.pack) && (self.forgotten.is_empty() || !forgotten())
+    pub(super) fn is_servable(&self, id: &ChunkId, at: &ChunkLocation) -> bool {
+        let is_hidden = || self.hidden_copies.contains(&(*id, at.pack, at.offset));
+        self.is_live(at.pack) && (self.hidden_copies.is_empty() || !is_hidden())
     }
 
     /// Finds a copy in memory, or returns the runs to search.
-    pub(super) fn find(&self, id: &ChunkId) -> Result<Location, Snapshot> {
+    pub(super) fn find(&self, id: &ChunkId) -> Result<ChunkLocation, RunsSnapshot> {
         let frozen = self.frozen.as_ref().map(|batch| &batch.entries);
         let maps = [Some(&self.filling), Some(&self.complete), frozen];
         maps.into_iter()
             .flatten()
             .flat_map(|entries| copies(entries, *id))
-            .find(|at| self.serves(id, at))
-            .ok_or_else(|| Snapshot {
+            .find(|at| self.is_servable(id, at))
+            .ok_or_else(|| RunsSnapshot {
                 runs: Arc::clone(&self.runs),
                 removals: self.removals,
             })
@@ -199,11 +200,11 @@ impl LocatorState {
         self.filling.len() as u64 + complete.sum::<u64>() + in_runs.sum::<u64>()
     }
 
-    pub(super) fn sound_runs(&self) -> impl Iterator<Item = &Arc<Run>> {
+    pub(super) fn intact_runs(&self) -> impl Iterator<Item = &Arc<SortedRun>> {
         self.runs.iter().filter(|run| !run.is_damaged())
     }
 
-    pub(super) fn live_entries(&self, run: &Run) -> u64 {
+    pub(super) fn live_entries(&self, run: &SortedRun) -> u64 {
         let live = run.tail.packs.iter().filter(|pack| self.is_live(pack.id));
         live.map(|pack| u64::from(pack.entries)).sum()
     }
@@ -214,7 +215,7 @@ impl LocatorState {
     }
 
     /// Takes the complete packs out for a flush; `None` if there are none.
-    pub(super) fn freeze(&mut self) -> Option<Arc<Batch>> {
+    pub(super) fn begin_flush(&mut self) -> Option<Arc<FlushBatch>> {
         let complete = self
             .packs
             .iter()
@@ -224,11 +225,11 @@ impl LocatorState {
         if packs.is_empty() {
             return None;
         }
-        let span = Span {
+        let span = FlushSpan {
             first: self.next_flush,
             last: self.next_flush,
         };
-        let batch = Arc::new(Batch {
+        let batch = Arc::new(FlushBatch {
             entries,
             packs,
             span,
@@ -238,7 +239,7 @@ impl LocatorState {
     }
 
     /// Ends a flush: its entries are in `run` now.
-    pub(super) fn thaw_into(&mut self, batch: &Batch, run: Run) {
+    pub(super) fn finish_flush(&mut self, batch: &FlushBatch, run: SortedRun) {
         self.frozen = None;
         self.next_flush = batch.span.last + 1;
         Arc::make_mut(&mut self.runs).push(Arc::new(run));
@@ -250,15 +251,15 @@ impl LocatorState {
     }
 
     /// Ends a flush that failed: its entries stay in memory.
-    pub(super) fn thaw(&mut self, batch: &Batch) {
+    pub(super) fn abort_flush(&mut self, batch: &FlushBatch) {
         self.frozen = None;
         self.complete.extend(&batch.entries);
     }
 
     /// Replaces adjacent runs with `new`.
-    pub(super) fn replace_runs(&mut self, old: &[Arc<Run>], new: Option<Run>) {
+    pub(super) fn replace_runs(&mut self, old: &[Arc<SortedRun>], new: Option<SortedRun>) {
         self.removals += 1;
-        let is_old = |run: &Arc<Run>| old.iter().any(|old| Arc::ptr_eq(old, run));
+        let is_old = |run: &Arc<SortedRun>| old.iter().any(|old| Arc::ptr_eq(old, run));
         let runs = Arc::make_mut(&mut self.runs);
         let at = runs.iter().position(is_old).unwrap_or(runs.len());
         runs.retain(|run| !is_old(run));
@@ -271,28 +272,28 @@ impl LocatorState {
     /// pack is affected.
     ///
     /// The run's intact entries stay visible until all its packs are reinserted.
-    pub(super) fn set_damaged(&mut self, run: &Run) -> bool {
+    pub(super) fn set_damaged(&mut self, run: &SortedRun) -> bool {
         if !run.is_damaged() {
             run.set_damaged();
-            let sound: HashSet<PackId> = self
-                .sound_runs()
+            let intact_packs: HashSet<PackId> = self
+                .intact_runs()
                 .flat_map(|run| &run.tail.packs)
                 .map(|pack| pack.id)
                 .collect();
             for pack in &run.tail.packs {
                 if let Some(status @ PackStatus::Covered) = self.packs.get_mut(&pack.id)
-                    && !sound.contains(&pack.id)
+                    && !intact_packs.contains(&pack.id)
                 {
                     *status = PackStatus::Absent;
                 }
             }
             self.release_damaged_runs();
         }
-        self.needs(run)
+        self.is_run_needed(run)
     }
 
     /// Whether there are packs whose entries may be in this damaged run only.
-    fn needs(&self, run: &Run) -> bool {
+    fn is_run_needed(&self, run: &SortedRun) -> bool {
         run.tail.packs.iter().any(|pack| {
             let status = self.packs.get(&pack.id);
             matches!(
@@ -304,21 +305,21 @@ impl LocatorState {
 
     /// Retires damaged runs that are no longer needed.
     fn release_damaged_runs(&mut self) {
-        let spent = |run: &&Arc<Run>| run.is_damaged() && !self.needs(run);
-        let spent: Vec<Arc<Run>> = self.runs.iter().filter(spent).cloned().collect();
+        let spent = |run: &&Arc<SortedRun>| run.is_damaged() && !self.is_run_needed(run);
+        let spent: Vec<Arc<SortedRun>> = self.runs.iter().filter(spent).cloned().collect();
         if !spent.is_empty() {
             self.replace_runs(&spent, None);
         }
     }
 
     /// The runs without a live pack.
-    pub(super) fn dead_runs(&self) -> Vec<Arc<Run>> {
-        let dead = |run: &&Arc<Run>| !run.tail.packs.iter().any(|pack| self.is_live(pack.id));
+    pub(super) fn dead_runs(&self) -> Vec<Arc<SortedRun>> {
+        let dead = |run: &&Arc<SortedRun>| !run.tail.packs.iter().any(|pack| self.is_live(pack.id));
         self.runs.iter().filter(dead).cloned().collect()
     }
 }
 
-impl Batch {
+impl FlushBatch {
     /// The packs, oldest first, and an upper bound on their entry count.
     pub(super) fn packs(&self) -> (Vec<PackId>, u64) {
         let by_age: BTreeMap<_, _> = self
@@ -349,8 +350,8 @@ impl Batch {
 }
 
 /// The copies of a chunk, youngest pack first.
-fn copies(entries: &Entries, id: ChunkId) -> impl Iterator<Item = Location> {
-    let key = |age, offset| Key { id, age, offset };
+fn copies(entries: &MemoryEntries, id: ChunkId) -> impl Iterator<Item = ChunkLocation> {
+    let key = |age, offset| MemoryEntryKey { id, age, offset };
     let copies = entries.range(key(0, 0)..=key(u32::MAX, u32::MAX));
     copies.rev().map(|(_, at)| *at)
 }

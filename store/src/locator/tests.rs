@@ -12,7 +12,7 @@ use proptest::{prop_assert, prop_assert_eq, proptest};
 use tempfile::TempDir;
 
 use crate::hash::ChunkId;
-use crate::locator::{Location, Locator, LocatorError, list, merge};
+use crate::locator::{ChunkLocation, ChunkLocator, LocatorError, list_runs, merge};
 use crate::pack_id::PackId;
 
 /// Ids with shared prefixes, which fences cannot distinguish.
@@ -28,8 +28,8 @@ fn pack(n: u32) -> PackId {
     PackId::from_bytes(bytes)
 }
 
-fn at(pack_number: u32, offset: u32) -> Location {
-    Location {
+fn at(pack_number: u32, offset: u32) -> ChunkLocation {
+    ChunkLocation {
         pack: pack(pack_number),
         offset,
         raw_len: offset + 7,
@@ -37,43 +37,43 @@ fn at(pack_number: u32, offset: u32) -> Location {
     }
 }
 
-fn open(dir: &Path) -> Locator {
+fn open(dir: &Path) -> ChunkLocator {
     open_with(dir, 100)
 }
 
-fn open_with(dir: &Path, memory_entries: usize) -> Locator {
-    let mut locator = Locator::open(dir).expect("opens");
+fn open_with(dir: &Path, memory_entries: usize) -> ChunkLocator {
+    let mut locator = ChunkLocator::open(dir).expect("opens");
     locator.memory_entries = memory_entries;
     locator
 }
 
-fn fresh() -> (TempDir, Locator) {
+fn fresh() -> (TempDir, ChunkLocator) {
     let dir = TempDir::new().expect("directory");
     let locator = open(dir.path());
     (dir, locator)
 }
 
-fn fill(locator: &Locator, number: u32, ids: impl IntoIterator<Item = u8>) {
+fn fill(locator: &ChunkLocator, number: u32, ids: impl IntoIterator<Item = u8>) {
     ids.into_iter()
         .for_each(|n| locator.insert(id(n), at(number, u32::from(n))));
-    locator.pack_complete(pack(number));
+    locator.mark_pack_complete(pack(number));
 }
 
-fn fill_run(locator: &Locator, number: u32, ids: impl IntoIterator<Item = u8>) {
+fn fill_run(locator: &ChunkLocator, number: u32, ids: impl IntoIterator<Item = u8>) {
     fill(locator, number, ids);
     locator.flush().expect("flushes");
 }
 
-fn found(locator: &Locator, n: u8) -> Option<Location> {
+fn found(locator: &ChunkLocator, n: u8) -> Option<ChunkLocation> {
     locator.lookup(&id(n)).expect("looks up")
 }
 
-fn settle(locator: &Locator) {
+fn settle(locator: &ChunkLocator) {
     while locator.maintain().expect("maintains") {}
 }
 
 fn runs(dir: &Path) -> Vec<PathBuf> {
-    let mut runs = list(dir).expect("lists");
+    let mut runs = list_runs(dir).expect("lists");
     runs.sort();
     runs
 }
@@ -89,7 +89,7 @@ fn complete_packs_are_found_and_covered_after_reopening() {
     fill(&locator, 2, 150..=255);
     locator.flush().expect("flushes");
     let locator = open(dir.path());
-    assert_eq!(locator.covered(), packs([1, 2]));
+    assert_eq!(locator.covered_packs(), packs([1, 2]));
     assert_eq!(locator.len_estimate(), 306);
     for n in 0..150 {
         assert_eq!(found(&locator, n), Some(at(1, n.into())));
@@ -109,7 +109,7 @@ fn pack_being_filled_is_found_but_not_covered_and_not_written() {
     locator.insert(id(1), at(1, 1));
     locator.flush().expect("flushes");
     assert_eq!(found(&locator, 1), Some(at(1, 1)));
-    assert_eq!(locator.covered(), packs([]));
+    assert_eq!(locator.covered_packs(), packs([]));
     assert_eq!(found(&open(dir.path()), 1), None);
     assert_eq!(runs(dir.path()).len(), 0);
 }
@@ -122,11 +122,11 @@ fn pack_without_chunks_is_covered() {
     }
     settle(&locator);
     assert_eq!(runs(dir.path()).len(), 1);
-    assert_eq!(open(dir.path()).covered(), packs(0..6));
+    assert_eq!(open(dir.path()).covered_packs(), packs(0..6));
 }
 
 #[test]
-fn many_are_looked_up_in_the_order_asked() {
+fn many_are_looked_up_in_the_order_given() {
     let (_dir, locator) = fresh();
     fill_run(&locator, 1, [4]);
     fill(&locator, 2, [2]);
@@ -171,7 +171,7 @@ fn complete_or_dropped_pack_takes_no_more_entries() {
     locator.drop_pack(pack(3));
     (1..=3).for_each(|number| fill(&locator, number, [9]));
     assert_eq!(found(&locator, 9), None);
-    assert_eq!(locator.covered(), packs([1, 2]));
+    assert_eq!(locator.covered_packs(), packs([1, 2]));
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn packs_not_retained_are_gone() {
     locator.retain_packs(&packs([2, 3]));
     assert_eq!(found(&locator, 1), None);
     assert_eq!(found(&locator, 2), Some(at(2, 2)));
-    assert_eq!(locator.covered(), packs([2]));
+    assert_eq!(locator.covered_packs(), packs([2]));
     settle(&locator);
     assert_eq!(
         runs(dir.path()).len(),
@@ -195,17 +195,17 @@ fn packs_not_retained_are_gone() {
 #[test]
 fn forgotten_copy_is_not_found_but_others_are() {
     let (dir, locator) = fresh();
-    locator.forget(&id(1), &at(2, 1));
+    locator.hide_copy(&id(1), &at(2, 1));
     fill_run(&locator, 1, [1]);
     fill(&locator, 2, [1]);
     assert_eq!(found(&locator, 1), Some(at(1, 1)));
     // A good copy may follow the bad one in the same pack.
     locator.insert(id(1), at(3, 1));
     locator.insert(id(1), at(3, 50));
-    locator.forget(&id(1), &at(3, 50));
+    locator.hide_copy(&id(1), &at(3, 50));
     assert_eq!(found(&locator, 1), Some(at(3, 1)));
-    locator.forget(&id(1), &at(3, 1));
-    locator.forget(&id(1), &at(1, 1));
+    locator.hide_copy(&id(1), &at(3, 1));
+    locator.hide_copy(&id(1), &at(1, 1));
     assert_eq!(found(&locator, 1), None);
     assert_eq!(
         found(&open(dir.path()), 1),
@@ -227,7 +227,7 @@ fn merge_keeps_live_packs_only() {
     assert!(left < 2 * 4096 + 4096, "{left} bytes for 100 live entries");
     assert_eq!(locator.len_estimate(), 100);
     let locator = open(dir.path());
-    assert_eq!(locator.covered(), packs([7]));
+    assert_eq!(locator.covered_packs(), packs([7]));
     assert!((0..100).all(|n| found(&locator, n) == Some(at(7, n.into()))));
 }
 
@@ -241,7 +241,7 @@ fn half_dead_run_is_rewritten_under_its_name() {
     settle(&locator);
     assert_eq!(runs(dir.path()), before);
     let locator = open(dir.path());
-    assert_eq!(locator.covered(), packs([2]));
+    assert_eq!(locator.covered_packs(), packs([2]));
     assert_eq!(found(&locator, 201), Some(at(2, 201)));
 }
 
@@ -251,12 +251,12 @@ fn torn_run_is_deleted_and_its_packs_are_not_covered() {
     fill_run(&locator, 1, 0..100);
     fill_run(&locator, 2, 100..110);
     let torn = runs(dir.path()).remove(0);
-    let whole = fs::read(&torn).expect("reads");
-    for len in (0..whole.len()).step_by(61).chain([whole.len() - 1]) {
-        fs::write(&torn, &whole[..len]).expect("writes");
+    let intact = fs::read(&torn).expect("reads");
+    for len in (0..intact.len()).step_by(61).chain([intact.len() - 1]) {
+        fs::write(&torn, &intact[..len]).expect("writes");
         let locator = open(dir.path());
-        assert!(!torn.exists(), "{len} bytes of {}", whole.len());
-        assert_eq!(locator.covered(), packs([2]));
+        assert!(!torn.exists(), "{len} bytes of {}", intact.len());
+        assert_eq!(locator.covered_packs(), packs([2]));
         assert_eq!(found(&locator, 5), None);
         assert_eq!(found(&locator, 105), Some(at(2, 105)));
     }
@@ -267,16 +267,16 @@ fn run_with_any_byte_behind_its_pages_changed_is_deleted() {
     let dir = TempDir::new().expect("directory");
     fill_run(&open(dir.path()), 1, 0..100);
     let run = runs(dir.path()).remove(0);
-    let whole = fs::read(&run).expect("reads");
-    for changed in 2 * 4096..whole.len() {
-        let mut bytes = whole.clone();
+    let intact = fs::read(&run).expect("reads");
+    for changed in 2 * 4096..intact.len() {
+        let mut bytes = intact.clone();
         bytes[changed] ^= 1;
         fs::write(&run, bytes).expect("writes");
         assert_eq!(
-            open(dir.path()).covered(),
+            open(dir.path()).covered_packs(),
             packs([]),
             "byte {changed} of {}",
-            whole.len()
+            intact.len()
         );
     }
 }
@@ -292,7 +292,7 @@ fn damaged_page_is_an_error_until_its_packs_are_inserted_again() {
     fs::write(&run, bytes).expect("writes");
     let locator = open(dir.path());
     assert_eq!(
-        locator.covered(),
+        locator.covered_packs(),
         packs([1, 2]),
         "pages are not read at open"
     );
@@ -304,7 +304,7 @@ fn damaged_page_is_an_error_until_its_packs_are_inserted_again() {
     for _ in 0..2 {
         let error = locator.lookup(&id(5)).expect_err("damaged");
         assert!(matches!(error, LocatorError::Damaged { .. }), "{error}");
-        assert_eq!(locator.covered(), packs([2]));
+        assert_eq!(locator.covered_packs(), packs([2]));
     }
     fill(&locator, 1, 0..100);
     assert!((0..90).all(|n| found(&locator, n) == Some(at(1, n.into()))));
@@ -313,7 +313,7 @@ fn damaged_page_is_an_error_until_its_packs_are_inserted_again() {
         !run.exists(),
         "a damaged run goes once its packs are elsewhere"
     );
-    assert_eq!(open(dir.path()).covered(), packs([1, 2]));
+    assert_eq!(open(dir.path()).covered_packs(), packs([1, 2]));
 }
 
 #[test]
@@ -325,14 +325,14 @@ fn merge_sets_a_damaged_run_aside_and_goes_on() {
     bytes[3] ^= 1;
     fs::write(&before[1], bytes).expect("writes");
     settle(&locator);
-    assert_eq!(locator.covered(), packs([1, 3, 4]));
+    assert_eq!(locator.covered_packs(), packs([1, 3, 4]));
     assert_eq!(found(&locator, 1), Some(at(1, 1)));
     let error = locator.lookup(&id(2)).expect_err("damaged");
     assert!(matches!(error, LocatorError::Damaged { .. }), "{error}");
     fill_run(&locator, 5, [5]);
     settle(&locator);
     assert_eq!(runs(dir.path()).len(), 1, "the other four are merged");
-    assert_eq!(open(dir.path()).covered(), packs([1, 3, 4, 5]));
+    assert_eq!(open(dir.path()).covered_packs(), packs([1, 3, 4, 5]));
 }
 
 #[test]
@@ -368,7 +368,7 @@ fn flush_that_fails_keeps_the_entries() {
     assert_eq!(found(&locator, 1), Some(at(1, 1)));
     fs::create_dir(&table).expect("creates");
     locator.flush().expect("flushes");
-    assert_eq!(open(&table).covered(), packs([1]));
+    assert_eq!(open(&table).covered_packs(), packs([1]));
 }
 
 #[test]
@@ -376,9 +376,9 @@ fn stopped_merge_leaves_nothing_behind() {
     let (dir, locator) = fresh();
     (1..=4).for_each(|number| fill_run(&locator, number, [number as u8]));
     let before = runs(dir.path());
-    let sources = locator.planned().expect("a merge is due");
+    let sources = locator.planned_merge().expect("a merge is due");
     let merged = merge::merge(dir.path(), &sources, |_| true, || true);
-    assert!(matches!(merged, Ok(merge::Merged::Stopped)));
+    assert!(matches!(merged, Ok(merge::MergeResult::Stopped)));
     assert_eq!(
         fs::read_dir(dir.path()).expect("lists").count(),
         before.len()
@@ -412,7 +412,7 @@ fn chunk_that_moves_from_pack_to_pack_is_never_missed() {
 
 /// An operation or a fault.
 #[derive(Clone, Debug)]
-enum Step {
+enum ModelStep {
     /// Copies of a few chunks go to the pack being filled.
     Insert {
         writer: usize,
@@ -440,38 +440,38 @@ enum Step {
     },
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = ModelStep> {
     let ids = proptest::collection::vec(0..IDS, 1..40);
     let hurt = proptest::option::of((any::<usize>(), any::<usize>(), any::<bool>()));
     prop_oneof![
-        8 => (0..WRITERS, ids).prop_map(|(writer, ids)| Step::Insert { writer, ids }),
-        4 => (0..WRITERS).prop_map(|writer| Step::Complete { writer }),
-        2 => any::<usize>().prop_map(|pack| Step::Drop { pack }),
-        1 => any::<usize>().prop_map(|copy| Step::Forget { copy }),
-        4 => proptest::strategy::Just(Step::Maintain),
-        2 => proptest::strategy::Just(Step::Flush),
-        1 => hurt.prop_map(|hurt| Step::Crash { hurt }),
-        1 => (any::<usize>(), any::<usize>()).prop_map(|(run, byte)| Step::Rot { run, byte }),
+        8 => (0..WRITERS, ids).prop_map(|(writer, ids)| ModelStep::Insert { writer, ids }),
+        4 => (0..WRITERS).prop_map(|writer| ModelStep::Complete { writer }),
+        2 => any::<usize>().prop_map(|pack| ModelStep::Drop { pack }),
+        1 => any::<usize>().prop_map(|copy| ModelStep::Forget { copy }),
+        4 => proptest::strategy::Just(ModelStep::Maintain),
+        2 => proptest::strategy::Just(ModelStep::Flush),
+        1 => hurt.prop_map(|hurt| ModelStep::Crash { hurt }),
+        1 => (any::<usize>(), any::<usize>()).prop_map(|(run, byte)| ModelStep::Rot { run, byte }),
     ]
 }
 
 /// A table and the packs it is derived from.
-struct World {
+struct LocatorModel {
     dir: TempDir,
-    locator: Locator,
-    packs: BTreeMap<PackId, Vec<(ChunkId, Location)>>,
+    locator: ChunkLocator,
+    packs: BTreeMap<PackId, Vec<(ChunkId, ChunkLocation)>>,
     writers: [u32; WRITERS],
     next_pack: u32,
-    bad: BTreeSet<(ChunkId, Location)>,
+    bad: BTreeSet<(ChunkId, ChunkLocation)>,
 }
 
-impl World {
-    fn new() -> World {
+impl LocatorModel {
+    fn new() -> LocatorModel {
         let dir = TempDir::new().expect("directory");
-        let locator = World::open(dir.path());
+        let locator = LocatorModel::open(dir.path());
         let packs = BTreeMap::new();
         let bad = BTreeSet::new();
-        World {
+        LocatorModel {
             dir,
             locator,
             packs,
@@ -481,31 +481,35 @@ impl World {
         }
     }
 
-    fn open(dir: &Path) -> Locator {
+    fn open(dir: &Path) -> ChunkLocator {
         open_with(dir, 20)
     }
 
-    fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
+    fn take(&mut self, step: ModelStep) -> Result<(), TestCaseError> {
         match step {
-            Step::Insert { writer, ids } => ids.into_iter().for_each(|n| self.insert(writer, n)),
-            Step::Complete { writer } => self.complete(writer),
-            Step::Drop { pack } => {
+            ModelStep::Insert { writer, ids } => {
+                for n in ids {
+                    self.insert(writer, n);
+                }
+            }
+            ModelStep::Complete { writer } => self.complete(writer),
+            ModelStep::Drop { pack } => {
                 if let Some(pack) = nth(self.packs.keys().copied(), pack) {
                     self.packs.remove(&pack);
                     self.locator.drop_pack(pack);
                     self.replace_writers(pack);
                 }
             }
-            Step::Forget { copy } => {
+            ModelStep::Forget { copy } => {
                 if let Some((id, at)) = nth(self.packs.values().flatten().copied(), copy) {
                     self.bad.insert((id, at));
-                    self.locator.forget(&id, &at);
+                    self.locator.hide_copy(&id, &at);
                 }
             }
-            Step::Maintain => self.with_repair(|locator| locator.maintain().map(drop))?,
-            Step::Flush => self.with_repair(Locator::flush)?,
-            Step::Crash { hurt } => self.crash(hurt),
-            Step::Rot { run, byte } => {
+            ModelStep::Maintain => self.with_repair(|locator| locator.maintain().map(drop))?,
+            ModelStep::Flush => self.with_repair(ChunkLocator::flush)?,
+            ModelStep::Crash { hurt } => self.crash(hurt),
+            ModelStep::Rot { run, byte } => {
                 if let Some(run) = nth(runs(self.dir.path()).into_iter(), run) {
                     change(&run, byte, false);
                 }
@@ -525,7 +529,7 @@ impl World {
     fn complete(&mut self, writer: usize) {
         let pack = pack(self.writers[writer]);
         self.packs.entry(pack).or_default();
-        self.locator.pack_complete(pack);
+        self.locator.mark_pack_complete(pack);
         self.replace_writers(pack);
     }
 
@@ -547,7 +551,7 @@ impl World {
         {
             change(&run, byte, cut);
         }
-        self.locator = World::open(self.dir.path());
+        self.locator = LocatorModel::open(self.dir.path());
         self.locator
             .retain_packs(&self.packs.keys().copied().collect());
         self.writers = [self.next_pack, self.next_pack + 1, self.next_pack + 2];
@@ -555,19 +559,19 @@ impl World {
         self.replay();
         self.bad
             .iter()
-            .for_each(|(id, at)| self.locator.forget(id, at));
+            .for_each(|(id, at)| self.locator.hide_copy(id, at));
     }
 
     /// Reinserts the uncovered packs.
     fn replay(&self) {
-        let covered = self.locator.covered();
+        let covered = self.locator.covered_packs();
         let writing = self.writers.map(pack);
         for (pack, entries) in &self.packs {
             if !covered.contains(pack) && !writing.contains(pack) {
                 for (id, at) in entries {
                     self.locator.insert(*id, *at);
                 }
-                self.locator.pack_complete(*pack);
+                self.locator.mark_pack_complete(*pack);
             }
         }
     }
@@ -575,7 +579,7 @@ impl World {
     /// Runs `action`, repairing and retrying after each damage error.
     fn with_repair<T>(
         &self,
-        action: impl Fn(&Locator) -> Result<T, LocatorError>,
+        action: impl Fn(&ChunkLocator) -> Result<T, LocatorError>,
     ) -> Result<T, TestCaseError> {
         for _ in 0..20 {
             match action(&self.locator) {
@@ -590,7 +594,7 @@ impl World {
     fn check(&self) -> Result<(), TestCaseError> {
         for id in (0..IDS + 2).map(id) {
             let copies = self.packs.values().flatten().filter(|copy| copy.0 == id);
-            let good: BTreeSet<Location> = copies
+            let good: BTreeSet<ChunkLocation> = copies
                 .filter(|copy| !self.bad.contains(copy))
                 .map(|copy| copy.1)
                 .collect();
@@ -632,7 +636,7 @@ proptest! {
     fn lookup_finds_a_live_copy_exactly_if_there_is_one(
         steps in proptest::collection::vec(step(), 1..80),
     ) {
-        let mut world = World::new();
+        let mut world = LocatorModel::new();
         for step in steps {
             world.take(step)?;
         }

@@ -12,7 +12,7 @@ use crate::nar::grammar::{MAGIC, is_name, is_target, padding_len};
 #[derive(Debug)]
 pub struct NarWriter<S> {
     sink: S,
-    expect: Expect,
+    expect: WriterState,
     /// For each open directory, its last name; empty before the first.
     open: Vec<Vec<u8>>,
     /// Buffers the strings of one call.
@@ -25,7 +25,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
     pub fn new(sink: S) -> Self {
         let mut writer = Self {
             sink,
-            expect: Expect::Node,
+            expect: WriterState::Node,
             open: Vec::new(),
             scratch: Vec::new(),
             len: 0,
@@ -36,7 +36,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
 
     /// Begins a regular file. Exactly `len` bytes must follow through [`contents`](Self::contents).
     pub fn regular(&mut self, executable: bool, len: u64) -> Result<(), NarWriteError> {
-        self.wants(Expect::Node)?;
+        self.check_state(WriterState::Node)?;
         self.string(b"(");
         self.string(b"type");
         self.string(b"regular");
@@ -47,7 +47,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         self.string(b"contents");
         self.scratch.extend_from_slice(&len.to_le_bytes());
         self.flush();
-        self.expect = Expect::Contents { left: len };
+        self.expect = WriterState::Contents { left: len };
         if len == 0 {
             self.end_regular();
         }
@@ -59,7 +59,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         if bytes.is_empty() {
             return Ok(());
         }
-        let Expect::Contents { left } = self.expect else {
+        let WriterState::Contents { left } = self.expect else {
             return Err(OUT_OF_SEQUENCE);
         };
         let left = left
@@ -67,7 +67,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
             .ok_or(NarWriteError("file is longer than announced"))?;
         (self.sink)(bytes);
         self.len += bytes.len() as u64;
-        self.expect = Expect::Contents { left };
+        self.expect = WriterState::Contents { left };
         if left == 0 {
             self.end_regular();
         }
@@ -76,7 +76,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
 
     /// Closes the open file as if its remaining bytes had been written. The sink does not get them.
     pub fn skip_contents(&mut self) -> Result<(), NarWriteError> {
-        let Expect::Contents { left } = self.expect else {
+        let WriterState::Contents { left } = self.expect else {
             return Err(OUT_OF_SEQUENCE);
         };
         self.len += left;
@@ -86,7 +86,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
 
     /// Writes a symbolic link.
     pub fn symlink(&mut self, target: &[u8]) -> Result<(), NarWriteError> {
-        self.wants(Expect::Node)?;
+        self.check_state(WriterState::Node)?;
         if !is_target(target) {
             return Err(NarWriteError("invalid link target"));
         }
@@ -97,17 +97,17 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
 
     /// Begins a directory.
     pub fn directory_begin(&mut self) -> Result<(), NarWriteError> {
-        self.wants(Expect::Node)?;
+        self.check_state(WriterState::Node)?;
         self.write([b"(" as &[u8], b"type", b"directory"]);
         self.open.push(Vec::new());
-        self.expect = Expect::Entry;
+        self.expect = WriterState::Entry;
         Ok(())
     }
 
     /// Begins the next entry of the open directory, whose node must follow. Names must ascend as
     /// bytes.
     pub fn entry(&mut self, name: &[u8]) -> Result<(), NarWriteError> {
-        self.wants(Expect::Entry)?;
+        self.check_state(WriterState::Entry)?;
         if !is_name(name) {
             return Err(NarWriteError("invalid file name"));
         }
@@ -118,13 +118,13 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         last.clear();
         last.extend_from_slice(name);
         self.write([b"entry", b"(", b"name", name, b"node"]);
-        self.expect = Expect::Node;
+        self.expect = WriterState::Node;
         Ok(())
     }
 
     /// Ends the open directory.
     pub fn directory_end(&mut self) -> Result<(), NarWriteError> {
-        self.wants(Expect::Entry)?;
+        self.check_state(WriterState::Entry)?;
         self.open.pop();
         self.write([b")"]);
         self.end_node();
@@ -133,7 +133,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
 
     /// Ends the NAR and returns its length in bytes. Fails if the tree is not complete.
     pub fn finish(self) -> Result<u64, NarWriteError> {
-        self.wants(Expect::End)?;
+        self.check_state(WriterState::End)?;
         Ok(self.len)
     }
 
@@ -146,14 +146,14 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
 
     fn end_node(&mut self) {
         if self.open.is_empty() {
-            self.expect = Expect::End;
+            self.expect = WriterState::End;
         } else {
             self.write([b")"]);
-            self.expect = Expect::Entry;
+            self.expect = WriterState::Entry;
         }
     }
 
-    fn wants(&self, expect: Expect) -> Result<(), NarWriteError> {
+    fn check_state(&self, expect: WriterState) -> Result<(), NarWriteError> {
         if self.expect != expect {
             return Err(OUT_OF_SEQUENCE);
         }
@@ -192,7 +192,7 @@ const OUT_OF_SEQUENCE: NarWriteError = NarWriteError("call out of sequence");
 
 /// Which calls may follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Expect {
+enum WriterState {
     Node,
     /// An entry, or the end of the directory.
     Entry,

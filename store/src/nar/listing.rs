@@ -8,23 +8,23 @@ use std::fmt::{Display, Write as _};
 /// and then, for a regular file `size`, `executable` if it is, and `narOffset`, for a directory
 /// `entries`, for a symbolic link `target`. Keys come in this order; newer Nix sorts them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listing(Result<String, Unlisted>);
+pub struct NarListing(Result<String, NoListingReason>);
 
-impl Listing {
+impl NarListing {
     /// The JSON text, if the NAR has one.
     pub fn json(&self) -> Option<&str> {
         self.0.as_deref().ok()
     }
 
     /// The JSON text, or the reason it is missing.
-    pub fn into_json(self) -> Result<String, Unlisted> {
+    pub fn into_json(self) -> Result<String, NoListingReason> {
         self.0
     }
 }
 
 /// Why a well-formed NAR has no listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unlisted {
+pub enum NoListingReason {
     /// The text would be longer than [`NarLimits::listing_len_max`](super::NarLimits).
     #[error("listing too long")]
     TooLong,
@@ -37,7 +37,7 @@ pub enum Unlisted {
 /// Builds a [`NarListing`]. The parser makes the calls in NAR order.
 #[derive(Debug)]
 pub(super) struct ListingBuilder {
-    json: Result<String, Unlisted>,
+    json: Result<String, NoListingReason>,
     len_max: usize,
 }
 
@@ -79,9 +79,9 @@ impl ListingBuilder {
         self.push("}}");
     }
 
-    pub(super) fn finish(mut self) -> Listing {
+    pub(super) fn finish(mut self) -> NarListing {
         self.push("}");
-        Listing(self.json)
+        NarListing(self.json)
     }
 
     /// Appends text, and abandons the listing for good when it gets too long.
@@ -89,7 +89,7 @@ impl ListingBuilder {
         let Ok(json) = &mut self.json else { return };
         write!(json, "{piece}").expect("writing to a String cannot fail");
         if json.len() > self.len_max {
-            self.json = Err(Unlisted::TooLong);
+            self.json = Err(NoListingReason::TooLong);
         }
     }
 
@@ -97,7 +97,7 @@ impl ListingBuilder {
     fn push_string(&mut self, bytes: &[u8]) {
         let Ok(json) = &mut self.json else { return };
         let Ok(text) = std::str::from_utf8(bytes) else {
-            self.json = Err(Unlisted::NotUtf8);
+            self.json = Err(NoListingReason::NotUtf8);
             return;
         };
         json.push('"');

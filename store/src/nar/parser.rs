@@ -6,7 +6,7 @@ use crate::fields::u64_at;
 use crate::nar::grammar::{
     LISTING_LEN_MAX, MAGIC, NAME_LEN_MAX, TARGET_LEN_MAX, is_name, is_target, padding_len,
 };
-use crate::nar::listing::{Listing, ListingBuilder};
+use crate::nar::listing::{ListingBuilder, NarListing};
 
 /// Reads a NAR in slices of any size, without any I/O of its own.
 ///
@@ -34,7 +34,7 @@ use crate::nar::listing::{Listing, ListingBuilder};
 #[derive(Debug)]
 pub struct NarParser {
     limits: NarLimits,
-    expect: Expect,
+    expect: ExpectedToken,
     /// Offset of the next string or content byte.
     offset: u64,
     /// First bytes of a string whose rest has not arrived.
@@ -74,7 +74,7 @@ impl NarParser {
     pub fn new(limits: NarLimits) -> Self {
         Self {
             limits,
-            expect: Expect::Magic,
+            expect: ExpectedToken::Magic,
             offset: 0,
             carry: Vec::new(),
             open: Vec::new(),
@@ -98,10 +98,10 @@ impl NarParser {
     ///
     /// **Errors** [`NarError::Truncated`] when more bytes should have come, or the error that an
     /// earlier push returned.
-    pub fn finish(self) -> Result<Listing, NarError> {
+    pub fn finish(self) -> Result<NarListing, NarError> {
         match (self.failed, self.expect) {
             (Some(error), _) => Err(error),
-            (None, Expect::End) => Ok(self.listing.finish()),
+            (None, ExpectedToken::End) => Ok(self.listing.finish()),
             (None, _) => Err(NarError::Truncated {
                 offset: self.offset,
             }),
@@ -111,13 +111,13 @@ impl NarParser {
     fn advance(&mut self, mut input: &[u8]) -> Result<(), NarError> {
         while !input.is_empty() {
             match self.expect {
-                Expect::Contents { left } => self.skip_contents(left, &mut input),
-                Expect::Padding { left } if input[0] == 0 => {
+                ExpectedToken::Contents { left } => self.skip_contents(left, &mut input),
+                ExpectedToken::Padding { left } if input[0] == 0 => {
                     input = &input[1..];
                     self.offset += 1;
                     self.expect_padding(left - 1);
                 }
-                Expect::Padding { .. } | Expect::End => return Err(self.unexpected()),
+                ExpectedToken::Padding { .. } | ExpectedToken::End => return Err(self.unexpected()),
                 _ => self.next_string(&mut input)?,
             }
         }
@@ -130,31 +130,31 @@ impl NarParser {
         self.offset += skipped;
         match left - skipped {
             0 => self.expect_padding(padding_len(self.offset)),
-            left => self.expect = Expect::Contents { left },
+            left => self.expect = ExpectedToken::Contents { left },
         }
     }
 
     /// All strings before contents are padded, so offsets and lengths agree modulo 8.
     fn expect_padding(&mut self, left: u64) {
         self.expect = match left {
-            0 => Expect::NodeClose,
-            left => Expect::Padding { left },
+            0 => ExpectedToken::NodeClose,
+            left => ExpectedToken::Padding { left },
         };
     }
 
     /// Reads one string, buffering an incomplete string for the next call.
     fn next_string(&mut self, input: &mut &[u8]) -> Result<(), NarError> {
         if self.carry.is_empty()
-            && let Some(whole) = self.string_len(input)?
-            && let Some((string, rest)) = input.split_at_checked(whole)
+            && let Some(encoded_len) = self.string_len(input)?
+            && let Some((string, rest)) = input.split_at_checked(encoded_len)
         {
             *input = rest;
             return self.on_string(string);
         }
         let mut carry = mem::take(&mut self.carry);
-        let wanted = self.string_len(&carry)?.unwrap_or(LEN_LEN);
-        let (piece, rest) = input.split_at((wanted - carry.len()).min(input.len()));
-        carry.extend_from_slice(piece);
+        let needed_len = self.string_len(&carry)?.unwrap_or(LEN_PREFIX_LEN);
+        let (fragment, rest) = input.split_at((needed_len - carry.len()).min(input.len()));
+        carry.extend_from_slice(fragment);
         *input = rest;
         if self.string_len(&carry)? == Some(carry.len()) {
             self.on_string(&carry)?;
@@ -167,24 +167,24 @@ impl NarParser {
     /// The size of the first string in `bytes`, including length prefix and padding. `None` until
     /// the prefix is complete.
     fn string_len(&self, bytes: &[u8]) -> Result<Option<usize>, NarError> {
-        let Some(len) = bytes.first_chunk::<LEN_LEN>() else {
+        let Some(len) = bytes.first_chunk::<LEN_PREFIX_LEN>() else {
             return Ok(None);
         };
-        if let Expect::ContentsLen { .. } = self.expect {
-            return Ok(Some(LEN_LEN));
+        if let ExpectedToken::ContentsLen { .. } = self.expect {
+            return Ok(Some(LEN_PREFIX_LEN));
         }
         let len = u64::from_le_bytes(*len);
         if len > self.expect.string_len_max() {
             return Err(self.unexpected());
         }
-        Ok(Some(LEN_LEN + (len + padding_len(len)) as usize))
+        Ok(Some(LEN_PREFIX_LEN + (len + padding_len(len)) as usize))
     }
 
     /// Handles one complete string, including its length prefix and padding.
-    fn on_string(&mut self, whole: &[u8]) -> Result<(), NarError> {
-        let len = u64_at(whole, 0);
-        let padded = &whole[LEN_LEN..];
-        if let Expect::ContentsLen { executable } = self.expect {
+    fn on_string(&mut self, encoded: &[u8]) -> Result<(), NarError> {
+        let len = u64_at(encoded, 0);
+        let padded = &encoded[LEN_PREFIX_LEN..];
+        if let ExpectedToken::ContentsLen { executable } = self.expect {
             self.on_contents_len(len, executable)?;
         } else {
             let (string, padding) = padded.split_at(len as usize);
@@ -193,75 +193,79 @@ impl NarParser {
             }
             self.expect = self.on_value(string)?;
         }
-        self.offset += whole.len() as u64;
+        self.offset += encoded.len() as u64;
         Ok(())
     }
 
     fn on_contents_len(&mut self, len: u64, executable: bool) -> Result<(), NarError> {
-        let start = self.offset + LEN_LEN as u64;
+        let start = self.offset + LEN_PREFIX_LEN as u64;
         if len.checked_add(start + 8).is_none() {
             return Err(self.unexpected());
         }
         self.listing.regular(len, executable, start);
         self.expect = match len {
-            0 => Expect::NodeClose,
-            left => Expect::Contents { left },
+            0 => ExpectedToken::NodeClose,
+            left => ExpectedToken::Contents { left },
         };
         Ok(())
     }
 
     /// Checks `string` against the grammar and returns the next state.
-    fn on_value(&mut self, string: &[u8]) -> Result<Expect, NarError> {
+    fn on_value(&mut self, string: &[u8]) -> Result<ExpectedToken, NarError> {
         match (self.expect, string) {
-            (Expect::Name, name) if is_name(name) => self.on_name(name),
-            (Expect::Target, target) if is_target(target) => {
+            (ExpectedToken::Name, name) if is_name(name) => self.on_name(name),
+            (ExpectedToken::Target, target) if is_target(target) => {
                 self.listing.symlink(target);
-                Ok(Expect::NodeClose)
+                Ok(ExpectedToken::NodeClose)
             }
-            (Expect::Magic, b"nix-archive-1") => Ok(Expect::NodeOpen),
-            (Expect::NodeOpen, b"(") => self.on_node(),
-            (Expect::TypeTag, b"type") => Ok(Expect::Type),
-            (Expect::Type, b"regular") => Ok(Expect::ExecutableOrContents),
-            (Expect::Type, b"directory") => self.on_directory(),
-            (Expect::Type, b"symlink") => Ok(Expect::TargetTag),
-            (Expect::ExecutableOrContents, b"executable") => Ok(Expect::ExecutableValue),
-            (Expect::ExecutableOrContents, b"contents") => {
-                Ok(Expect::ContentsLen { executable: false })
+            (ExpectedToken::Magic, b"nix-archive-1") => Ok(ExpectedToken::NodeOpen),
+            (ExpectedToken::NodeOpen, b"(") => self.on_node(),
+            (ExpectedToken::TypeTag, b"type") => Ok(ExpectedToken::Type),
+            (ExpectedToken::Type, b"regular") => Ok(ExpectedToken::ExecutableOrContents),
+            (ExpectedToken::Type, b"directory") => self.on_directory(),
+            (ExpectedToken::Type, b"symlink") => Ok(ExpectedToken::TargetTag),
+            (ExpectedToken::ExecutableOrContents, b"executable") => {
+                Ok(ExpectedToken::ExecutableValue)
             }
-            (Expect::ExecutableValue, b"") => Ok(Expect::ContentsTag),
-            (Expect::ContentsTag, b"contents") => Ok(Expect::ContentsLen { executable: true }),
-            (Expect::TargetTag, b"target") => Ok(Expect::Target),
-            (Expect::EntryOrClose, b"entry") => Ok(Expect::EntryOpen),
-            (Expect::EntryOrClose, b")") => Ok(self.on_directory_end()),
-            (Expect::EntryOpen, b"(") => Ok(Expect::NameTag),
-            (Expect::NameTag, b"name") => Ok(Expect::Name),
-            (Expect::NodeTag, b"node") => Ok(Expect::NodeOpen),
-            (Expect::NodeClose, b")") => Ok(self.after_node()),
-            (Expect::EntryClose, b")") => Ok(Expect::EntryOrClose),
+            (ExpectedToken::ExecutableOrContents, b"contents") => {
+                Ok(ExpectedToken::ContentsLen { executable: false })
+            }
+            (ExpectedToken::ExecutableValue, b"") => Ok(ExpectedToken::ContentsTag),
+            (ExpectedToken::ContentsTag, b"contents") => {
+                Ok(ExpectedToken::ContentsLen { executable: true })
+            }
+            (ExpectedToken::TargetTag, b"target") => Ok(ExpectedToken::Target),
+            (ExpectedToken::EntryOrClose, b"entry") => Ok(ExpectedToken::EntryOpen),
+            (ExpectedToken::EntryOrClose, b")") => Ok(self.on_directory_end()),
+            (ExpectedToken::EntryOpen, b"(") => Ok(ExpectedToken::NameTag),
+            (ExpectedToken::NameTag, b"name") => Ok(ExpectedToken::Name),
+            (ExpectedToken::NodeTag, b"node") => Ok(ExpectedToken::NodeOpen),
+            (ExpectedToken::NodeClose, b")") => Ok(self.after_node()),
+            (ExpectedToken::EntryClose, b")") => Ok(ExpectedToken::EntryOrClose),
             _ => Err(self.unexpected()),
         }
     }
 
-    fn on_node(&mut self) -> Result<Expect, NarError> {
+    fn on_node(&mut self) -> Result<ExpectedToken, NarError> {
         self.entries += 1;
         let max = self.limits.entries_max;
         if self.entries > max {
             return Err(NarError::TooManyEntries { max });
         }
-        Ok(Expect::TypeTag)
+        Ok(ExpectedToken::TypeTag)
     }
 
-    fn on_directory(&mut self) -> Result<Expect, NarError> {
+    fn on_directory(&mut self) -> Result<ExpectedToken, NarError> {
         let max = self.limits.depth_max;
         if self.open.len() == max {
             return Err(NarError::TooDeep { max });
         }
         self.open.push(self.names.len());
         self.listing.directory_begin();
-        Ok(Expect::EntryOrClose)
+        Ok(ExpectedToken::EntryOrClose)
     }
 
-    fn on_name(&mut self, name: &[u8]) -> Result<Expect, NarError> {
+    fn on_name(&mut self, name: &[u8]) -> Result<ExpectedToken, NarError> {
         let start = *self.open.last().expect("a directory is open");
         // Names are non-empty, so a directory's first name sorts after the empty slice.
         if name <= &self.names[start..] {
@@ -270,21 +274,21 @@ impl NarParser {
         self.listing.entry(name, self.names.len() == start);
         self.names.truncate(start);
         self.names.extend_from_slice(name);
-        Ok(Expect::NodeTag)
+        Ok(ExpectedToken::NodeTag)
     }
 
-    fn on_directory_end(&mut self) -> Expect {
+    fn on_directory_end(&mut self) -> ExpectedToken {
         let start = self.open.pop().expect("a directory is open");
         self.names.truncate(start);
         self.listing.directory_end();
         self.after_node()
     }
 
-    fn after_node(&self) -> Expect {
+    fn after_node(&self) -> ExpectedToken {
         if self.open.is_empty() {
-            Expect::End
+            ExpectedToken::End
         } else {
-            Expect::EntryClose
+            ExpectedToken::EntryClose
         }
     }
 
@@ -331,7 +335,7 @@ pub enum NarError {
 
 /// The next expected token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Expect {
+enum ExpectedToken {
     Magic,
     NodeOpen,
     TypeTag,
@@ -354,7 +358,7 @@ enum Expect {
     End,
 }
 
-impl Expect {
+impl ExpectedToken {
     /// Maximum valid string length in this state.
     fn string_len_max(self) -> u64 {
         match self {
@@ -388,4 +392,4 @@ impl Expect {
     }
 }
 
-const LEN_LEN: usize = 8;
+const LEN_PREFIX_LEN: usize = 8;

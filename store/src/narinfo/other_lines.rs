@@ -15,28 +15,28 @@ use crate::signature::Signature;
 /// total. Text formats serialise a list. Binary formats omit them, because older versions cannot
 /// skip fields; a record that contains a path appends them at its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OtherLines(BTreeSet<Box<str>>);
+pub struct UnknownLines(BTreeSet<Box<str>>);
 
-impl OtherLines {
+impl UnknownLines {
     /// Maximum bytes kept per path. An ML-DSA signature takes up to 6 KiB.
     pub const LEN_MAX: usize = 64 << 10;
 
     /// Adds a line. Returns `false` instead if the line could be mistaken for a known field, would
     /// be rejected by clients, or exceeds the size limit.
     pub fn insert(&mut self, line: &str) -> bool {
-        let has_room = self.len() + line.len() <= Self::LEN_MAX;
-        let is_taken = has_room && is_passed_on(line);
-        if is_taken {
+        let fits = self.len() + line.len() <= Self::LEN_MAX;
+        let is_accepted = fits && is_safe_to_preserve(line);
+        if is_accepted {
             self.0.insert(line.into());
         }
-        is_taken
+        is_accepted
     }
 
     /// Adds the lines of `new`. Existing fields win on a name conflict; all signatures are kept.
-    pub fn merge(&mut self, new: &OtherLines) {
-        let here: BTreeSet<Box<str>> = self.iter().map(|line| name(line).into()).collect();
+    pub fn merge(&mut self, new: &UnknownLines) {
+        let here: BTreeSet<Box<str>> = self.iter().map(|line| field_name(line).into()).collect();
         for line in new.iter() {
-            if name(line) == SIGNATURE || !here.contains(name(line)) {
+            if field_name(line) == SIGNATURE || !here.contains(field_name(line)) {
                 self.insert(line);
             }
         }
@@ -67,7 +67,7 @@ impl OtherLines {
 }
 
 /// Skips lines that are unsafe to preserve.
-impl<T: AsRef<str>> FromIterator<T> for OtherLines {
+impl<T: AsRef<str>> FromIterator<T> for UnknownLines {
     fn from_iter<I: IntoIterator<Item = T>>(lines: I) -> Self {
         let mut taken = Self::default();
         for line in lines {
@@ -77,7 +77,7 @@ impl<T: AsRef<str>> FromIterator<T> for OtherLines {
     }
 }
 
-impl Serialize for OtherLines {
+impl Serialize for UnknownLines {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
             serializer.collect_seq(self.iter())
@@ -87,27 +87,27 @@ impl Serialize for OtherLines {
     }
 }
 
-impl<'de> Deserialize<'de> for OtherLines {
+impl<'de> Deserialize<'de> for UnknownLines {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
-            deserializer.deserialize_seq(Lines)
+            deserializer.deserialize_seq(UnknownLinesVisitor)
         } else {
             <()>::deserialize(deserializer).map(|()| Self::default())
         }
     }
 }
 
-struct Lines;
+struct UnknownLinesVisitor;
 
-impl<'de> Visitor<'de> for Lines {
-    type Value = OtherLines;
+impl<'de> Visitor<'de> for UnknownLinesVisitor {
+    type Value = UnknownLines;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("lines of a narinfo")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<OtherLines, A::Error> {
-        let mut lines = OtherLines::default();
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<UnknownLines, A::Error> {
+        let mut lines = UnknownLines::default();
         while let Some(line) = seq.next_element::<String>()? {
             lines.insert(&line);
         }
@@ -117,7 +117,7 @@ impl<'de> Visitor<'de> for Lines {
 
 /// Nix reads everything before the first colon as the name, so allow only unknown names made of
 /// letters, digits, `-` and `_`.
-fn is_passed_on(line: &str) -> bool {
+fn is_safe_to_preserve(line: &str) -> bool {
     let Some((name, value)) = line.split_once(": ") else {
         return false;
     };
@@ -131,7 +131,7 @@ fn is_passed_on(line: &str) -> bool {
     !name.is_empty() && name.bytes().all(is_plain) && !FIELDS.contains(&name)
 }
 
-fn name(line: &str) -> &str {
+fn field_name(line: &str) -> &str {
     line.split(':').next().unwrap_or(line)
 }
 

@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io;
 use std::path::Path;
 
-use crate::error::{Context, Result};
+use crate::error::{IoContext, Result};
 use crate::pack::{
     FOOTER_ENTRY_LEN, FooterEntry, HEAD_LEN, PackFile, TAIL_LEN, header_at, intact, pack_path,
     read_tail,
@@ -12,7 +12,7 @@ use crate::pack::{
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, MAGIC as RECORD_MAGIC, PackSalt, RecordKind};
 
-pub(crate) struct Contents {
+pub(crate) struct PackRecordList {
     /// The pack's records in file order, excluding the footer.
     pub(crate) entries: Vec<FooterEntry>,
     /// Bytes up to the end of the last complete record, footer and tail included if sealed.
@@ -21,7 +21,7 @@ pub(crate) struct Contents {
     pub(crate) sealed: bool,
 }
 
-impl Contents {
+impl PackRecordList {
     pub(crate) fn of_kind(&self, kind: RecordKind) -> impl Iterator<Item = &FooterEntry> {
         self.entries.iter().filter(move |entry| entry.kind == kind)
     }
@@ -30,7 +30,7 @@ impl Contents {
 /// Lists a pack: by its footer if it has an undamaged one, else record by record.
 ///
 /// A damaged record is skipped; later records are still found.
-pub(crate) fn read_contents(pack: &PackFile) -> Result<Contents> {
+pub(crate) fn read_contents(pack: &PackFile) -> Result<PackRecordList> {
     match read_footer(pack)? {
         Some(contents) => Ok(contents),
         None => walk(pack),
@@ -39,35 +39,35 @@ pub(crate) fn read_contents(pack: &PackFile) -> Result<Contents> {
 
 /// Lists a pack after a crash, truncates any torn write, and syncs the rest, since the writer may
 /// have died before syncing.
-pub(crate) fn recover(root: &Path, id: PackId) -> Result<Contents> {
+pub(crate) fn recover(root: &Path, id: PackId) -> Result<PackRecordList> {
     let pack = PackFile::open(root, id)?;
     let contents = read_contents(&pack)?;
     let path = pack_path(root, id);
-    let settle = || -> io::Result<()> {
+    let truncate_and_sync = || -> io::Result<()> {
         let file = OpenOptions::new().write(true).open(&path)?;
         if contents.len < file.metadata()?.len() {
             file.set_len(contents.len)?;
         }
         file.sync_all()
     };
-    settle().context("settle pack", &path)?;
+    truncate_and_sync().context("settle pack", &path)?;
     Ok(contents)
 }
 
-fn read_footer(pack: &PackFile) -> Result<Option<Contents>> {
+fn read_footer(pack: &PackFile) -> Result<Option<PackRecordList>> {
     let len = pack.len()?;
     let Some(tail_at) = len.checked_sub(TAIL_LEN as u64).filter(|at| *at > HEAD_LEN) else {
         return Ok(None);
     };
     let mut tail = [0; TAIL_LEN];
     pack.read_exact_at(&mut tail, tail_at)?;
-    let Some((footer_at, _)) = footer_place(&tail, len) else {
+    let Some((footer_at, _)) = locate_footer(&tail, len) else {
         return Ok(None);
     };
     let mut record = vec![0; (tail_at - footer_at) as usize];
     pack.read_exact_at(&mut record, footer_at)?;
     let entries = decode_footer(&record, footer_at, &pack.salt);
-    Ok(entries.map(|entries| Contents {
+    Ok(entries.map(|entries| PackRecordList {
         entries,
         len,
         sealed: true,
@@ -76,7 +76,7 @@ fn read_footer(pack: &PackFile) -> Result<Option<Contents>> {
 
 /// Parses the last bytes of a `len`-byte pack into the footer offset and the salt.
 /// `None` if they are not the end of a sealed pack.
-pub(crate) fn footer_place(end: &[u8], len: u64) -> Option<(u64, PackSalt)> {
+pub(crate) fn locate_footer(end: &[u8], len: u64) -> Option<(u64, PackSalt)> {
     let tail_at = len.checked_sub(TAIL_LEN as u64)?;
     read_tail(end.last_chunk()?).filter(|(footer_at, _)| (HEAD_LEN..tail_at).contains(footer_at))
 }
@@ -107,9 +107,9 @@ pub(crate) fn decode_footer(
     (rest.is_empty() && entries.iter().all(inside)).then_some(entries)
 }
 
-fn walk(pack: &PackFile) -> Result<Contents> {
+fn walk(pack: &PackFile) -> Result<PackRecordList> {
     let file_len = pack.len()?;
-    let mut contents = Contents {
+    let mut contents = PackRecordList {
         entries: Vec::new(),
         len: HEAD_LEN.min(file_len),
         sealed: false,

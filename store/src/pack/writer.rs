@@ -10,10 +10,10 @@ use std::sync::atomic::Ordering;
 use rustix::io::{pwritev, retry_on_intr};
 
 use crate::atomic_file::sync_parent;
-use crate::error::{Context, Result, StoreError};
+use crate::error::{IoContext, Result, StoreError};
 use crate::pack::read_salt;
-use crate::pack::scan::Contents;
-use crate::pack::{FooterEntry, HEAD_LEN, PackFile, footer, head, pack_path};
+use crate::pack::scan::PackRecordList;
+use crate::pack::{FooterEntry, HEAD_LEN, PackFile, encode_footer, encode_head, pack_path};
 use crate::pack_id::PackId;
 use crate::record::{PackSalt, RecordHeader};
 
@@ -35,7 +35,7 @@ impl PackWriter {
         let create = || -> io::Result<File> {
             fs::create_dir_all(folder)?;
             let file = File::create_new(&path)?;
-            file.write_all_at(&head(id, salt), 0)?;
+            file.write_all_at(&encode_head(id, salt), 0)?;
             sync_parent(&path)?;
             sync_parent(folder)?;
             Ok(file)
@@ -46,7 +46,7 @@ impl PackWriter {
     }
 
     /// Reopens a pack whose writer died, to seal it.
-    pub(crate) fn resume(root: &Path, id: PackId, contents: Contents) -> Result<PackWriter> {
+    pub(crate) fn resume(root: &Path, id: PackId, contents: PackRecordList) -> Result<PackWriter> {
         let path = pack_path(root, id);
         let file = OpenOptions::new()
             .read(true)
@@ -95,7 +95,7 @@ impl PackWriter {
     /// Writes the footer and makes the whole pack durable.
     /// After an error, the pack is unsealed but intact, and may be sealed again.
     pub(crate) fn seal(&mut self) -> Result<()> {
-        let end = footer(&self.entries, self.len, &self.file.salt);
+        let end = encode_footer(&self.entries, self.len, &self.file.salt);
         let unsealed_len = self.len;
         self.write(&[&end])?;
         self.file.sync().inspect_err(|_| {

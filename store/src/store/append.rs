@@ -4,24 +4,24 @@ use crate::error::Result;
 use crate::hash::ChunkId;
 use crate::index::NarRow;
 use crate::lease::Lease;
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::pack::FooterEntry;
 use crate::pack::writer::PackWriter;
 use crate::pack_id::PackId;
-use crate::record::{HEADER_LEN, ImportedManifest, RecordHeader, RecordKind, Row};
-use crate::store::inner::Inner;
+use crate::record::{HEADER_LEN, ImportedManifest, MetadataRow, RecordHeader, RecordKind};
+use crate::store::inner::StoreInner;
 use crate::store::timeline::now;
 
 /// A checked-out pack writer, returned to the set on drop.
-pub(crate) struct Appender<'a> {
-    store: &'a Inner,
+pub(crate) struct RecordAppender<'a> {
+    store: &'a StoreInner,
     writer: Option<PackWriter>,
 }
 
-impl<'a> Appender<'a> {
-    pub(crate) fn new(store: &'a Inner) -> Appender<'a> {
-        Appender {
+impl<'a> RecordAppender<'a> {
+    pub(crate) fn new(store: &'a StoreInner) -> RecordAppender<'a> {
+        RecordAppender {
             store,
             writer: None,
         }
@@ -35,38 +35,38 @@ impl<'a> Appender<'a> {
         lease: &Lease,
         entry: &ManifestEntry,
         frame: &[u8],
-        cap: Cap,
-    ) -> Result<(Location, Stored)> {
+        cap: SizeCap,
+    ) -> Result<(ChunkLocation, ChunkWrite)> {
         if let Some(at) = self.store.locate(lease, &entry.id)? {
-            return Ok((at, Stored::Before));
+            return Ok((at, ChunkWrite::AlreadyStored));
         }
         let len = (HEADER_LEN + frame.len()) as u64;
-        if cap == Cap::Enforced && !self.store.has_room(len)? {
+        if cap == SizeCap::Enforced && !self.store.has_space(len)? {
             // Return the writer first, so its pack's garbage can be collected too.
             self.check_in();
-            self.store.make_room(len)?;
+            self.store.make_space(len)?;
         }
-        self.chunk_copy(Some(lease), entry.id, entry.raw_len, frame)
-            .map(|at| (at, Stored::Now))
+        self.append_chunk_copy(Some(lease), entry.id, entry.raw_len, frame)
+            .map(|at| (at, ChunkWrite::NewlyStored))
     }
 
     /// Stores a frame regardless of other copies and the size cap, because collection copies before
     /// it deletes.
-    pub(crate) fn chunk_copy(
+    pub(crate) fn append_chunk_copy(
         &mut self,
         lease: Option<&Lease>,
         id: ChunkId,
         raw_len: u32,
         frame: &[u8],
-    ) -> Result<Location> {
+    ) -> Result<ChunkLocation> {
         let header = RecordHeader::new(RecordKind::Chunk, *id.as_bytes(), raw_len, frame);
         let (pack, entry) = self.record(&header, frame)?;
         if let Some(lease) = lease {
             // A pack that is being written is never condemned.
-            lease.hold_chunk(&id, pack, || true);
+            lease.retain_chunk(&id, pack, || true);
         }
         let at = entry.location(pack);
-        self.store.packs.note_chunk(pack, id, entry.record_len());
+        self.store.packs.record_chunk(pack, id, entry.record_len());
         self.store.locator.insert(id, at);
         self.seal_if_full()?;
         Ok(at)
@@ -74,8 +74,8 @@ impl<'a> Appender<'a> {
 
     /// Stores a manifest and records it in the index.
     pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<()> {
-        self.store.writable_index()?.make_room(NAR_ROW_LEN)?;
-        self.store.timeline.stamp();
+        self.store.writable_index()?.reserve_space(NAR_ROW_LEN)?;
+        self.store.timeline.mark_used();
         let imported = ImportedManifest {
             seq: self.store.seq.next()?,
             imported_at: now(),
@@ -95,16 +95,16 @@ impl<'a> Appender<'a> {
         let key = *manifest.nar_hash().as_bytes();
         let body = imported.encode();
         let header = RecordHeader::new(RecordKind::Manifest, key, body.len() as u32, &body);
-        self.note_seq(imported.seq)?;
+        self.record_seq(imported.seq)?;
         let (pack, entry) = self.record(&header, &body)?;
         Ok(NarRow::new(manifest, imported, pack, &entry))
     }
 
     /// Stores a row. The caller applies it to the index once it is durable, and seals after that.
-    pub(crate) fn row(&mut self, row: &Row) -> Result<()> {
+    pub(crate) fn row(&mut self, row: &MetadataRow) -> Result<()> {
         let body = row.encode();
-        let header = RecordHeader::new(RecordKind::Row, [0; 32], body.len() as u32, &body);
-        self.note_seq(row.seq)?;
+        let header = RecordHeader::new(RecordKind::MetadataRow, [0; 32], body.len() as u32, &body);
+        self.record_seq(row.seq)?;
         self.record(&header, &body)?;
         Ok(())
     }
@@ -121,22 +121,22 @@ impl<'a> Appender<'a> {
         let pack = writer.file().id;
         let entry = writer.append(header, body)?;
         let len = writer.len();
-        self.store.packs.grown(pack, len);
+        self.store.packs.set_len(pack, len);
         self.store.size.add(entry.record_len());
         Ok((pack, entry))
     }
 
     /// Records the sequence number of a row about to be stored.
-    fn note_seq(&mut self, seq: u64) -> Result<()> {
+    fn record_seq(&mut self, seq: u64) -> Result<()> {
         let pack = self.writer()?.file().id;
-        self.store.packs.note_seq(pack, seq);
+        self.store.packs.record_seq(pack, seq);
         Ok(())
     }
 
     fn writer(&mut self) -> Result<&mut PackWriter> {
         Ok(match &mut self.writer {
             Some(writer) => writer,
-            none => none.insert(self.store.packs.writer()?),
+            none => none.insert(self.store.packs.check_out_writer()?),
         })
     }
 
@@ -148,7 +148,7 @@ impl<'a> Appender<'a> {
     }
 }
 
-impl Drop for Appender<'_> {
+impl Drop for RecordAppender<'_> {
     fn drop(&mut self) {
         self.check_in();
     }
@@ -159,19 +159,19 @@ const NAR_ROW_LEN: u64 = 256;
 
 /// Whether a write must fit under the size cap. Chunks that complete stored data need not.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cap {
+pub(crate) enum SizeCap {
     Enforced,
     Ignored,
 }
 
 /// Whether a chunk was in the store already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stored {
-    Before,
-    Now,
+pub(crate) enum ChunkWrite {
+    AlreadyStored,
+    NewlyStored,
 }
 
-impl Inner {
+impl StoreInner {
     /// Makes all records written so far durable.
     pub(crate) fn sync(&self) -> Result<()> {
         let packs = self.packs.open_files();
@@ -196,10 +196,10 @@ impl Inner {
             return Err(error);
         }
         let pack = writer.file().id;
-        self.locator.pack_complete(pack);
+        self.locator.mark_pack_complete(pack);
         self.index()?
             .mark_applied(pack, self.packs.seqs_of_open(pack))?;
-        self.packs.sealed_now(writer);
+        self.packs.mark_sealed(writer);
         Ok(())
     }
 }

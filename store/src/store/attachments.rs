@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::cache_name::CacheName;
 use crate::error::Result;
-use crate::record::{BlobRow, Change, PathRow};
+use crate::record::{BlobRow, MetaChange, PathRow};
 use crate::store::Store;
 use crate::store_path::StorePathHash;
 
@@ -37,7 +37,7 @@ impl Store {
     }
 
     /// The keys that begin with `prefix`, of the objects that are tied to no path.
-    pub fn unattached(&self, cache: &CacheName, prefix: &str) -> Result<BTreeSet<String>> {
+    pub fn unattached_keys(&self, cache: &CacheName, prefix: &str) -> Result<BTreeSet<String>> {
         let index = self.inner.index()?;
         let mut names: BTreeSet<String> = index.blob_keys(cache, prefix)?.into_iter().collect();
         for tie in index.blob_keys(cache, &format!("{ATTACHED_TO}{prefix}"))? {
@@ -50,34 +50,34 @@ impl Store {
 
     /// Cuts the ties of paths, and deletes the objects that no other path has.
     pub fn detach(&self, cache: &CacheName, hashes: &[StorePathHash]) -> Result<()> {
-        self.commit_removals(&self.detachments(cache, hashes)?)
+        self.commit_removals(&self.detach_changes(cache, hashes)?)
     }
 
-    pub(super) fn detachments(
+    pub(super) fn detach_changes(
         &self,
         cache: &CacheName,
         hashes: &[StorePathHash],
-    ) -> Result<Vec<Change>> {
+    ) -> Result<Vec<MetaChange>> {
         let index = self.inner.index()?;
-        let going: BTreeSet<String> = hashes.iter().map(ToString::to_string).collect();
+        let detached: BTreeSet<String> = hashes.iter().map(ToString::to_string).collect();
         let mut removed = BTreeSet::new();
         for hash in hashes {
             for key in index.blob_keys(cache, &format!("{ATTACHED}{hash}/"))? {
                 removed.extend(tie_keys(hash, &key));
                 let paths = index.blob_keys(cache, &format!("{ATTACHED_TO}{key}/"))?;
-                if paths.iter().all(|path| going.contains(path)) {
+                if paths.iter().all(|path| detached.contains(path)) {
                     removed.insert(key);
                 }
             }
         }
         Ok(removed
             .into_iter()
-            .map(|key| Change::RemoveBlob(cache.clone(), key))
+            .map(|key| MetaChange::RemoveBlob(cache.clone(), key))
             .collect())
     }
 
     /// The ties of new paths to build logs that are already stored, as for a derivation's second output.
-    pub(super) fn ties_to_logs(&self, rows: &[PathRow]) -> Result<Vec<Change>> {
+    pub(super) fn ties_to_logs(&self, rows: &[PathRow]) -> Result<Vec<MetaChange>> {
         let index = self.inner.index()?;
         let mut changes = Vec::new();
         for row in rows {
@@ -91,9 +91,9 @@ impl Store {
     }
 }
 
-fn tie(cache: &CacheName, hash: &StorePathHash, key: &str) -> [Change; 2] {
+fn tie(cache: &CacheName, hash: &StorePathHash, key: &str) -> [MetaChange; 2] {
     tie_keys(hash, key).map(|key| {
-        Change::Blob(BlobRow {
+        MetaChange::Blob(BlobRow {
             cache: cache.clone(),
             key,
             len: 0,

@@ -7,14 +7,14 @@ use std::{fs, io};
 
 use rustix::fs::statvfs;
 
-use crate::cap_share::CapShare;
-use crate::error::{Context, Result, StoreError};
+use crate::cap_thresholds::CapThreshold;
+use crate::error::{IoContext, Result, StoreError};
 use crate::store::Store;
-use crate::store::inner::Inner;
+use crate::store::inner::StoreInner;
 
 /// Storage statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage {
+pub struct StorageStats {
     /// Bytes of all packs.
     pub pack_bytes: u64,
     /// Number of packs.
@@ -45,7 +45,7 @@ impl Store {
 
     /// Fails if `len` bytes cannot fit under the cap even after evicting everything evictable.
     pub fn check_fits(&self, len: u64) -> Result<()> {
-        let room = self.room_for(len)?;
+        let room = self.capacity_for(len)?;
         if len <= room {
             return Ok(());
         }
@@ -55,23 +55,23 @@ impl Store {
 
     /// Bytes available under the cap after evicting everything evictable. An upper bound: pins are
     /// scanned only for a large `len`.
-    pub fn room_for(&self, len: u64) -> Result<u64> {
-        let Some(pressure) = self.inner.pressure() else {
+    pub fn capacity_for(&self, len: u64) -> Result<u64> {
+        let Some(thresholds) = self.inner.eviction_thresholds() else {
             return Ok(u64::MAX);
         };
         let derived = self.inner.size.derived.load(Ordering::Relaxed);
-        let room = pressure.start.saturating_sub(derived);
-        if len > room / 8 {
-            Ok(room.saturating_sub(self.inner.protected_bytes()?))
+        let capacity = thresholds.start.saturating_sub(derived);
+        if len > capacity / 8 {
+            Ok(capacity.saturating_sub(self.inner.protected_bytes()?))
         } else {
-            Ok(room)
+            Ok(capacity)
         }
     }
 
     /// Whether `len` more bytes can be stored, evicting if necessary.
     pub fn admits(&self, len: u64) -> Result<bool> {
         match self.inner.check_free_space(len) {
-            Ok(()) => Ok(self.room_for(len)? >= len),
+            Ok(()) => Ok(self.capacity_for(len)? >= len),
             Err(StoreError::NoSpace { .. }) => Ok(false),
             Err(error) => Err(error),
         }
@@ -89,20 +89,20 @@ impl Store {
 
     /// Runs a small `write` to a file on the store's disk, which a removal needs. If the disk is
     /// full, it runs again with the store's emergency space.
-    pub fn with_ballast<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        self.inner.ballast.with_release_for_file(write)
+    pub fn with_emergency_space<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        self.inner.emergency_space.with_release_for_file(write)
     }
 
     /// The bytes by which the store exceeds a threshold of its size cap.
-    pub fn bytes_above(&self, share: CapShare) -> u64 {
+    pub fn bytes_above(&self, threshold: CapThreshold) -> u64 {
         let usage = self.usage();
-        (usage.pack_bytes + usage.derived_bytes).saturating_sub(share.of(usage.size_cap))
+        (usage.pack_bytes + usage.derived_bytes).saturating_sub(threshold.bytes_of(usage.size_cap))
     }
 
     /// Current storage statistics. Cheap.
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> StorageStats {
         let damaged = self.inner.damaged.read().len();
-        Usage {
+        StorageStats {
             pack_bytes: self.inner.packs.size_bytes(),
             packs: self.inner.packs.ids().len() as u64,
             derived_bytes: self.inner.size.derived.load(Ordering::Relaxed),
@@ -114,7 +114,7 @@ impl Store {
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Remeasures the whole store.
     pub(crate) fn measure_size(&self) {
         self.size
@@ -126,24 +126,24 @@ impl Inner {
     /// Remeasures the index, the locator table and the emergency space.
     fn measure_derived(&self) {
         let derived = ["index", "locator"].map(|name| dir_bytes(&self.dir.join(name)));
-        let derived = derived.iter().sum::<u64>() + self.ballast.bytes();
+        let derived = derived.iter().sum::<u64>() + self.emergency_space.bytes();
         self.size.derived.store(derived, Ordering::Relaxed);
     }
 
     /// Whether `len` more bytes fit without a collection.
     ///
     /// **Errors**: [`StoreError::NoSpace`] if the disk itself is nearly full.
-    pub(crate) fn has_room(&self, len: u64) -> Result<bool> {
+    pub(crate) fn has_space(&self, len: u64) -> Result<bool> {
         self.check_free_space(len)?;
-        let Some(pressure) = self.pressure() else {
+        let Some(thresholds) = self.eviction_thresholds() else {
             return Ok(true);
         };
-        if self.size.total() + len > pressure.start {
+        if self.size.total() + len > thresholds.start {
             // Near the cap, index growth matters.
             self.measure_derived();
         }
         let retry_at = self.size.retry_at.load(Ordering::Relaxed);
-        Ok(self.size.total() + len <= pressure.start.max(retry_at.min(pressure.cap)))
+        Ok(self.size.total() + len <= thresholds.start.max(retry_at.min(thresholds.cap)))
     }
 
     /// Makes sure that `len` more bytes fit under the cap, evicting if they do not.
@@ -152,17 +152,17 @@ impl Inner {
     /// refused. Writes that must not be refused (rows, manifests, listings, footers) and index
     /// growth can exceed it until the next measurement, by less than 1 % in total.
     /// [`eviction_thresholds`](Self::eviction_thresholds) leaves a margin for them.
-    pub(crate) fn make_room(&self, len: u64) -> Result<()> {
-        let Some(pressure) = self.pressure() else {
+    pub(crate) fn make_space(&self, len: u64) -> Result<()> {
+        let Some(thresholds) = self.eviction_thresholds() else {
             return Ok(());
         };
-        let cap = pressure.cap;
-        self.shrink(pressure, len)?;
+        let cap = thresholds.cap;
+        self.shrink(thresholds, len)?;
         let size = self.size.total() + len;
-        let retry_at = if size <= pressure.start {
+        let retry_at = if size <= thresholds.start {
             0
         } else {
-            size + (cap - pressure.start) / 8
+            size + (cap - thresholds.start) / 8
         };
         self.size.retry_at.store(retry_at, Ordering::Relaxed);
         if size <= cap {
@@ -177,7 +177,7 @@ impl Inner {
         let (disk, free) = self.disk_space()?;
         let reserve = RESERVE_MAX.min(disk / 8);
         if len.saturating_add(reserve) <= free {
-            self.ballast.grow_if_short();
+            self.emergency_space.grow_if_short();
             return Ok(());
         }
         Err(StoreError::disk_full(self.packs.root(), reserve))
@@ -186,7 +186,7 @@ impl Inner {
     /// Whether `len` bytes fit on the disk if the reserve and the emergency space are used too.
     pub(crate) fn fits_into_reserve(&self, len: u64) -> bool {
         self.disk_space()
-            .is_ok_and(|(_, free)| len <= free + self.ballast.bytes())
+            .is_ok_and(|(_, free)| len <= free + self.emergency_space.bytes())
     }
 
     fn disk_space(&self) -> Result<(u64, u64)> {

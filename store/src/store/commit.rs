@@ -3,20 +3,23 @@
 use std::sync::mpsc::sync_channel;
 
 use crate::error::{Result, StoreError};
-use crate::record::{Change, Row};
-use crate::store::append::Appender;
-use crate::store::commit_queue::Batch;
-use crate::store::inner::Inner;
+use crate::record::{MetaChange, MetadataRow};
+use crate::store::append::RecordAppender;
+use crate::store::commit_queue::PendingCommit;
+use crate::store::inner::StoreInner;
 
-impl Inner {
+impl StoreInner {
     /// Numbers, stores and applies rows, in order. They are durable when this returns.
     /// After an error, none or some of the rows are stored, and a retry is safe.
-    pub(crate) fn commit(&self, changes: Vec<Change>) -> Result<()> {
+    pub(crate) fn commit(&self, changes: Vec<MetaChange>) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
         let (done, outcome) = sync_channel(1);
-        self.commits.waiting.lock().push(Batch { changes, done });
+        self.commits
+            .waiting
+            .lock()
+            .push(PendingCommit { changes, done });
         let committing = self.commits.committing.lock();
         if let Ok(outcome) = outcome.try_recv() {
             return outcome;
@@ -30,25 +33,28 @@ impl Inner {
     }
 
     /// Commits the changes that `read` takes from the index, with no other commit in between.
-    pub(crate) fn commit_alone(&self, read: impl FnOnce() -> Result<Vec<Change>>) -> Result<()> {
+    pub(crate) fn commit_exclusively(
+        &self,
+        read: impl FnOnce() -> Result<Vec<MetaChange>>,
+    ) -> Result<()> {
         let _committing = self.commits.committing.lock();
         let changes = read()?;
         if changes.is_empty() {
             return Ok(());
         }
         let (done, outcome) = sync_channel(1);
-        self.commit_together(vec![Batch { changes, done }]);
+        self.commit_together(vec![PendingCommit { changes, done }]);
         outcome.recv().expect("every batch is answered")
     }
 
-    fn commit_together(&self, batches: Vec<Batch>) {
+    fn commit_together(&self, batches: Vec<PendingCommit>) {
         // Sync the chunks and manifests before the rows that depend on them.
-        let mut appender = Appender::new(self);
-        if let Err(error) = self.make_room_for(&batches).and_then(|()| self.sync()) {
+        let mut appender = RecordAppender::new(self);
+        if let Err(error) = self.reserve_space_for(&batches).and_then(|()| self.sync()) {
             return fail_all(batches, error);
         }
         let store = |batch| self.store_rows(&mut appender, batch);
-        let stored: Vec<Result<Vec<Row>>> = batches.iter().map(store).collect();
+        let stored: Vec<Result<Vec<MetadataRow>>> = batches.iter().map(store).collect();
         if let Err(error) = self.sync() {
             return fail_all(batches, error);
         }
@@ -66,22 +72,26 @@ impl Inner {
     }
 
     /// Reserves index space for the rows.
-    fn make_room_for(&self, batches: &[Batch]) -> Result<()> {
+    fn reserve_space_for(&self, batches: &[PendingCommit]) -> Result<()> {
         let changes = || batches.iter().flat_map(|batch| &batch.changes);
-        let len = changes().map(Change::len_estimate).sum();
+        let len = changes().map(MetaChange::len_estimate).sum();
         let index = self.writable_index()?;
-        if changes().all(Change::removes) {
-            index.make_room_to_remove(len)
+        if changes().all(MetaChange::is_removal) {
+            index.reserve_space_for_removal(len)
         } else {
-            index.make_room(len)
+            index.reserve_space(len)
         }
     }
 
-    fn store_rows(&self, out: &mut Appender<'_>, batch: &Batch) -> Result<Vec<Row>> {
+    fn store_rows(
+        &self,
+        out: &mut RecordAppender<'_>,
+        batch: &PendingCommit,
+    ) -> Result<Vec<MetadataRow>> {
         let mut rows = Vec::with_capacity(batch.changes.len());
         for change in batch.changes.iter().cloned() {
             let seq = self.seq.next()?;
-            rows.push(Row { seq, change });
+            rows.push(MetadataRow { seq, change });
         }
         rows.iter().try_for_each(|row| out.row(row))?;
         Ok(rows)
@@ -89,8 +99,8 @@ impl Inner {
 }
 
 /// Sends every caller a copy of the error that failed the whole commit.
-fn fail_all(batches: Vec<Batch>, error: StoreError) {
-    let again = |error: &StoreError| match error {
+fn fail_all(batches: Vec<PendingCommit>, error: StoreError) {
+    let copy_error = |error: &StoreError| match error {
         StoreError::NoSpace { what, cap, .. } => StoreError::no_space(what.clone(), *cap),
         other => StoreError::Io {
             action: "commit rows to",
@@ -99,6 +109,6 @@ fn fail_all(batches: Vec<Batch>, error: StoreError) {
         },
     };
     for batch in batches {
-        let _ = batch.done.send(Err(again(&error)));
+        let _ = batch.done.send(Err(copy_error(&error)));
     }
 }

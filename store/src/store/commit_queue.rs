@@ -4,7 +4,7 @@ use std::sync::mpsc::SyncSender;
 
 use crate::error::Result;
 use crate::lock::Mutex;
-use crate::record::Change;
+use crate::record::MetaChange;
 
 /// Rows waiting for the next commit.
 ///
@@ -12,11 +12,11 @@ use crate::record::Change;
 /// when they get it. Concurrent callers thus share the cost of syncing, without a timer.
 #[derive(Default)]
 pub(super) struct CommitQueue {
-    pub(super) waiting: Mutex<Vec<Batch>>,
+    pub(super) waiting: Mutex<Vec<PendingCommit>>,
     pub(super) committing: Mutex<()>,
 }
 
-pub(super) struct Batch {
-    pub(super) changes: Vec<Change>,
+pub(super) struct PendingCommit {
+    pub(super) changes: Vec<MetaChange>,
     pub(super) done: SyncSender<Result<()>>,
 }

@@ -8,39 +8,39 @@ use std::sync::{Arc, OnceLock};
 
 use crate::cache_name::CacheName;
 use crate::error::Result;
-use crate::evicted::Evicted;
-use crate::guard::Guard;
+use crate::evicted::RecentEvictions;
+use crate::guard::EvictionGuard;
 use crate::hash::{ChunkId, NarHash};
-use crate::index::Index;
+use crate::index::StoreIndex;
 use crate::lease::{Lease, LeaseTable};
-use crate::locator::{Location, Locator, LocatorError};
+use crate::locator::{ChunkLocation, ChunkLocator, LocatorError};
 use crate::lock::{Mutex, RwLock};
 use crate::pack::FooterEntry;
-use crate::pack_set::PackSet;
-use crate::pool::Pool;
+use crate::pack_set::PackDirectory;
+use crate::pool::ThreadPool;
 use crate::record::RecordKind;
-use crate::store::ballast::Ballast;
 use crate::store::commit_queue::CommitQueue;
-use crate::store::located::NarCache;
-use crate::store::open_index::OpenIndex;
-use crate::store::options::Options;
-use crate::store::progress::CollectProgress;
+use crate::store::emergency_space::EmergencySpaceFile;
+use crate::store::located_nar::LocatedNarCache;
+use crate::store::open_index::ReopenableIndex;
+use crate::store::options::StoreOptions;
+use crate::store::progress::CollectionProgress;
 use crate::store::replay;
-use crate::store::sequence::Sequence;
-use crate::store::size::Size;
-use crate::store::timeline::Timeline;
+use crate::store::sequence::SequenceAllocator;
+use crate::store::size::DiskUsageCounters;
+use crate::store::timeline::ClockHistory;
 use crate::store_path::StorePathHash;
 
 /// The state that all handles of a [`Store`](super::Store) share.
-pub(crate) struct Inner {
+pub(crate) struct StoreInner {
     pub(crate) dir: PathBuf,
-    pub(crate) options: Options,
-    pub(crate) packs: PackSet,
-    pub(crate) index: OpenIndex,
-    pub(crate) locator: Locator,
+    pub(crate) options: StoreOptions,
+    pub(crate) packs: PackDirectory,
+    pub(crate) index: ReopenableIndex,
+    pub(crate) locator: ChunkLocator,
     pub(crate) leases: Arc<LeaseTable>,
-    pub(crate) pool: Pool,
-    pub(crate) nars: NarCache,
+    pub(crate) pool: ThreadPool,
+    pub(crate) nars: LocatedNarCache,
     /// In-memory copy of the index's set of damaged NARs.
     pub(crate) damaged: RwLock<HashSet<NarHash>>,
     /// For each cache, the NAR of each path that is [withheld](super::Store::withhold).
@@ -49,47 +49,47 @@ pub(crate) struct Inner {
     pub(super) losses: AtomicU64,
     /// Packs with needed data that had vanished when the store was opened.
     pub(super) lost_packs: u64,
-    pub(super) seq: Sequence,
-    pub(crate) timeline: Timeline,
+    pub(super) seq: SequenceAllocator,
+    pub(crate) timeline: ClockHistory,
     pub(super) commits: CommitQueue,
-    pub(crate) guard: OnceLock<Guard>,
-    pub(super) touches: Touches,
+    pub(crate) guard: OnceLock<EvictionGuard>,
+    pub(super) touches: PendingAccessTimes,
     /// Held shared while rows are published, exclusively while unreferenced NARs are dropped.
     pub(crate) publishing: RwLock<()>,
     /// One collection or verification at a time.
     pub(crate) housekeeping: Mutex<()>,
-    pub(crate) collect_progress: Mutex<CollectProgress>,
-    pub(crate) size: Size,
-    pub(crate) evicted: Evicted,
-    pub(crate) ballast: Ballast,
+    pub(crate) collect_progress: Mutex<CollectionProgress>,
+    pub(crate) size: DiskUsageCounters,
+    pub(crate) evicted: RecentEvictions,
+    pub(crate) emergency_space: EmergencySpaceFile,
     /// Keeps other processes out until the store is dropped.
     pub(super) _lock: File,
 }
 
 /// Paths served since access times were last written, and when.
-pub(super) type Touches = Mutex<HashMap<(CacheName, StorePathHash), u64>>;
+pub(super) type PendingAccessTimes = Mutex<HashMap<(CacheName, StorePathHash), u64>>;
 
-impl Inner {
+impl StoreInner {
     /// The current index. Fails if it was closed after a failed write, and cannot be reopened.
-    pub(crate) fn index(&self) -> Result<Arc<Index>> {
+    pub(crate) fn index(&self) -> Result<Arc<StoreIndex>> {
         self.index.current().map_or_else(|| self.reopen_index(), Ok)
     }
 
     /// Like [`index`](Self::index), for writers. The caller must not already have a handle to the index, because it may
     /// have to be closed and reopened.
-    pub(crate) fn writable_index(&self) -> Result<Arc<Index>> {
+    pub(crate) fn writable_index(&self) -> Result<Arc<StoreIndex>> {
         let index = self.index()?;
         // While the disk is full, keep the index open for reads.
-        if index.takes_writes() || self.check_free_space(0).is_err() {
+        if index.is_writable() || self.check_free_space(0).is_err() {
             return Ok(index);
         }
         drop(index);
         self.reopen_index()
     }
 
-    fn reopen_index(&self) -> Result<Arc<Index>> {
-        let catch_up = |index: &Index| replay::catch_up(&self.packs, &self.damaged, index);
-        let reopened = self.index.reopen(&self.ballast, catch_up);
+    fn reopen_index(&self) -> Result<Arc<StoreIndex>> {
+        let catch_up = |index: &StoreIndex| replay::catch_up(&self.packs, &self.damaged, index);
+        let reopened = self.index.reopen(&self.emergency_space, catch_up);
         self.count_loss();
         reopened
     }
@@ -98,16 +98,16 @@ impl Inner {
         Lease::new(&self.leases)
     }
 
-    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>> {
+    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<ChunkLocation>> {
         Ok(self.lookup_many(std::slice::from_ref(id))?.pop().flatten())
     }
 
     /// The chunks' locations, in input order.
-    pub(crate) fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<Location>>> {
+    pub(crate) fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkLocation>>> {
         match self.locator.lookup_many(ids) {
             Err(error @ (LocatorError::Damaged { .. } | LocatorError::Read { .. })) => {
                 tracing::warn!(%error, "locator run set aside; reading its packs again");
-                replay::locate_again(&self.packs, &self.locator)?;
+                replay::reindex_lost_packs(&self.packs, &self.locator)?;
                 Ok(self.locator.lookup_many(ids)?)
             }
             outcome => Ok(outcome?),
@@ -115,21 +115,25 @@ impl Inner {
     }
 
     /// Locates a chunk and retains it under the lease. `None` if it must be stored (again).
-    pub(crate) fn locate(&self, lease: &Lease, id: &ChunkId) -> Result<Option<Location>> {
-        Ok(self.lookup(id)?.filter(|at| self.hold(lease, id, at)))
+    pub(crate) fn locate(&self, lease: &Lease, id: &ChunkId) -> Result<Option<ChunkLocation>> {
+        Ok(self.lookup(id)?.filter(|at| self.retain(lease, id, at)))
     }
 
     /// Retains the chunk found at `at`. Returns `false` if the caller must not rely on that copy.
-    pub(crate) fn hold(&self, lease: &Lease, id: &ChunkId, at: &Location) -> bool {
-        lease.hold_chunk(id, at.pack, || self.packs.contains(at.pack))
+    pub(crate) fn retain(&self, lease: &Lease, id: &ChunkId, at: &ChunkLocation) -> bool {
+        lease.retain_chunk(id, at.pack, || self.packs.contains(at.pack))
     }
 
     /// Reads a chunk's frame. `None` if this copy is missing or damaged.
     ///
     /// A damaged copy is quarantined.
-    pub(crate) fn read_frame(&self, id: &ChunkId, at: &Location) -> Result<Option<(Vec<u8>, u64)>> {
+    pub(crate) fn read_frame(
+        &self,
+        id: &ChunkId,
+        at: &ChunkLocation,
+    ) -> Result<Option<(Vec<u8>, u64)>> {
         let Some(pack) = self.packs.file(at.pack)? else {
-            self.locator.forget(id, at);
+            self.locator.hide_copy(id, at);
             return Ok(None);
         };
         match pack.read_record(&footer_entry(id, at))? {
@@ -139,9 +143,9 @@ impl Inner {
     }
 
     /// Permanently retires a damaged copy of a chunk.
-    pub(crate) fn quarantine(&self, id: &ChunkId, at: &Location) -> Result<()> {
+    pub(crate) fn quarantine(&self, id: &ChunkId, at: &ChunkLocation) -> Result<()> {
         tracing::error!(chunk = %id, pack = %at.pack, offset = at.offset, "damaged chunk quarantined");
-        self.locator.forget(id, at);
+        self.locator.hide_copy(id, at);
         self.index()?.add_bad_copy(id, at)?;
         self.flush_damage_marks();
         Ok(())
@@ -184,7 +188,7 @@ impl Inner {
 }
 
 /// The footer entry a chunk's record must have.
-pub(crate) fn footer_entry(id: &ChunkId, at: &Location) -> FooterEntry {
+pub(crate) fn footer_entry(id: &ChunkId, at: &ChunkLocation) -> FooterEntry {
     FooterEntry {
         kind: RecordKind::Chunk,
         key: *id.as_bytes(),

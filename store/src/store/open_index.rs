@@ -10,25 +10,25 @@ use std::sync::{Arc, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use crate::error::{Context, Result, StoreError};
-use crate::index::{Index, is_in_use};
+use crate::error::{IoContext, Result, StoreError};
+use crate::index::{StoreIndex, is_in_use};
 use crate::lock::RwLock;
-use crate::store::ballast::Ballast;
+use crate::store::emergency_space::EmergencySpaceFile;
 
 /// An index that can be reopened.
-pub(crate) struct OpenIndex {
+pub(crate) struct ReopenableIndex {
     dir: PathBuf,
     /// Size of the disk reserve in bytes.
     reserve: u64,
     /// `None` after reopening failed.
-    current: RwLock<Option<Arc<Index>>>,
+    current: RwLock<Option<Arc<StoreIndex>>>,
 }
 
-impl OpenIndex {
+impl ReopenableIndex {
     /// Opens the index in `dir`, and makes a new one if it is damaged.
-    pub(super) fn new(dir: PathBuf, reserve: u64) -> Result<OpenIndex> {
+    pub(super) fn new(dir: PathBuf, reserve: u64) -> Result<ReopenableIndex> {
         let index = open(&dir, reserve)?;
-        Ok(OpenIndex {
+        Ok(ReopenableIndex {
             dir,
             reserve,
             current: RwLock::new(Some(Arc::new(index))),
@@ -36,34 +36,34 @@ impl OpenIndex {
     }
 
     /// `None` after reopening failed.
-    pub(super) fn current(&self) -> Option<Arc<Index>> {
+    pub(super) fn current(&self) -> Option<Arc<StoreIndex>> {
         self.current.read().clone()
     }
 
     /// Reopens the index, and has `catch_up` replay the rows that it lost.
     pub(super) fn reopen(
         &self,
-        ballast: &Ballast,
-        catch_up: impl FnOnce(&Index) -> Result<()>,
-    ) -> Result<Arc<Index>> {
-        let Some(mut current) = self.unused() else {
+        emergency_space: &EmergencySpaceFile,
+        catch_up: impl FnOnce(&StoreIndex) -> Result<()>,
+    ) -> Result<Arc<StoreIndex>> {
+        let Some(mut current) = self.lock_when_unused() else {
             let busy = ErrorKind::ResourceBusy.into();
             return Err(StoreError::io("open again", &self.dir, busy));
         };
-        if let Some(index) = current.as_ref().filter(|index| index.takes_writes()) {
+        if let Some(index) = current.as_ref().filter(|index| index.is_writable()) {
             return Ok(Arc::clone(index));
         }
         // Close the database first: it allows only one user.
         drop(current.take());
         let reopen = || open(&self.dir, self.reserve);
-        let index = ballast.with_release(reopen)?;
+        let index = emergency_space.with_release(reopen)?;
         catch_up(&index)?;
         tracing::info!("the index is writable again");
         Ok(Arc::clone(current.insert(Arc::new(index))))
     }
 
     /// Locks the index slot once the index has no other users. `None` on timeout.
-    fn unused(&self) -> Option<RwLockWriteGuard<'_, Option<Arc<Index>>>> {
+    fn lock_when_unused(&self) -> Option<RwLockWriteGuard<'_, Option<Arc<StoreIndex>>>> {
         let until = Instant::now() + READERS_TIMEOUT;
         loop {
             let current = self.current.write();
@@ -80,12 +80,12 @@ impl OpenIndex {
     }
 }
 
-fn open(dir: &Path, reserve: u64) -> Result<Index> {
-    match Index::open(dir, reserve) {
+fn open(dir: &Path, reserve: u64) -> Result<StoreIndex> {
+    match StoreIndex::open(dir, reserve) {
         Err(error) if is_damage(&error) => {
             tracing::warn!(%error, "the index is damaged; rebuilding it from the packs");
             remove_dir(dir)?;
-            Index::open(dir, reserve)
+            StoreIndex::open(dir, reserve)
         }
         outcome => outcome,
     }
@@ -97,14 +97,14 @@ fn is_damage(error: &StoreError) -> bool {
         StoreError::IndexRow(_) | StoreError::IndexDamaged(_) => true,
         StoreError::Index(error) if is_in_use(error) => false,
         StoreError::Index(sled::Error::Io(error)) => {
-            let of_system = [
+            let system_errors = [
                 ErrorKind::PermissionDenied,
                 ErrorKind::ReadOnlyFilesystem,
                 ErrorKind::OutOfMemory,
                 ErrorKind::StorageFull,
                 ErrorKind::QuotaExceeded,
             ];
-            !of_system.contains(&error.kind())
+            !system_errors.contains(&error.kind())
                 && !OUT_OF_FILES.contains(&error.raw_os_error().unwrap_or(0))
         }
         StoreError::Index(_) => true,
@@ -141,9 +141,9 @@ mod tests {
         assert!(is_damage(&error(ErrorKind::UnexpectedEof)));
     }
     use crate::cache_name::CacheName;
-    use crate::record::{Change, Pin, Row};
+    use crate::record::{MetaChange, MetadataRow, Pin};
     use crate::store::Store;
-    use crate::store::options::Options;
+    use crate::store::options::StoreOptions;
 
     fn cache() -> CacheName {
         "main".parse().expect("a name")
@@ -186,7 +186,7 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().expect("a folder");
-        let store = Store::open(dir.path(), Options::default()).expect("opens");
+        let store = Store::open(dir.path(), StoreOptions::default()).expect("opens");
         store.pin(pin(0)).expect("pins");
         let len = fs::metadata(dir.path().join("index/db"))
             .expect("there")
@@ -195,13 +195,13 @@ mod tests {
         let index = store.inner.index().expect("open");
         // Skip the space check, which can wrongly pass on a copy-on-write file system.
         for number in 1.. {
-            let change = Change::Pin(pin(1_000_000 + number));
-            let applied = index.apply(&Row { seq: 1, change });
+            let change = MetaChange::Pin(pin(1_000_000 + number));
+            let applied = index.apply(&MetadataRow { seq: 1, change });
             if applied.and_then(|()| index.flush()).is_err() {
                 break;
             }
         }
-        assert!(!index.takes_writes());
+        assert!(!index.is_writable());
         drop(index);
         assert_eq!(store.pins(&cache()).expect("reads")[0].name, "pin-0");
         limit_files(None);
@@ -214,7 +214,7 @@ mod tests {
         };
         assert_eq!(names(&store), ["pin-0", "pin-1"]);
         drop(store);
-        let store = Store::open(dir.path(), Options::default()).expect("opens");
+        let store = Store::open(dir.path(), StoreOptions::default()).expect("opens");
         assert_eq!(names(&store), ["pin-0", "pin-1"]);
     }
 }

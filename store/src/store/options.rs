@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Store settings.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct StoreOptions {
     /// Size in bytes at which a pack is sealed; 16 to 64 MiB. Limited to a sixteenth of the size cap, to leave space
     /// for rewriting a pack.
     pub pack_len_target: u64,
@@ -20,9 +20,9 @@ pub struct Options {
     pub compact_below: f64,
 }
 
-impl Default for Options {
+impl Default for StoreOptions {
     fn default() -> Self {
-        Options {
+        StoreOptions {
             pack_len_target: 32 << 20,
             size_cap: None,
             upload_grace: Duration::from_secs(24 * 3600),

@@ -2,7 +2,7 @@
 
 /// A collection's progress in deleting and rewriting packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CollectProgress {
+pub struct CollectionProgress {
     /// Packs removed so far.
     pub packs_done: u64,
     /// Packs selected for removal, including finished ones. May still grow.

@@ -6,33 +6,33 @@ use std::collections::BTreeSet;
 use crate::error::{Result, StoreError};
 use crate::hash::{ChunkId, NarHash};
 use crate::index::SeqRange;
-use crate::pack::scan::{Contents, recover};
+use crate::pack::scan::{PackRecordList, recover};
 use crate::pack::writer::PackWriter;
 use crate::pack::{HEAD_LEN, PackFile};
 use crate::pack_id::PackId;
 use crate::record::RecordKind;
-use crate::store::inner::Inner;
-use crate::store::replay::{applied_of, apply_rows, forget_unconfirmed, locate};
+use crate::store::inner::StoreInner;
+use crate::store::replay::{applied_on_disk, apply_rows, forget_unconfirmed, index_chunks};
 use crate::store::timeline::now;
 
 /// Applies every pack missing from the index or locator, and seals unsealed packs. Returns the
 /// number of packs that have vanished with needed data.
-pub(super) fn run(store: &Inner) -> Result<u64> {
+pub(super) fn run(store: &StoreInner) -> Result<u64> {
     let index = store.index()?;
     let on_disk = store.packs.ids();
     if index.is_new() && !on_disk.is_empty() {
         index.set_rebuilt_at(now())?;
     }
-    let (applied, mut highest) = applied_of(&index, &on_disk)?;
+    let (applied, mut highest) = applied_on_disk(&index, &on_disk)?;
     let mut vanished: BTreeSet<PackId> =
         index.applied()?.into_iter().map(|(pack, _)| pack).collect();
     vanished.retain(|pack| !on_disk.contains(pack));
-    let is_as_closed = index.was_sealed && applied == on_disk && vanished.is_empty();
-    if !is_as_closed {
+    let is_unchanged_since_close = index.was_sealed && applied == on_disk && vanished.is_empty();
+    if !is_unchanged_since_close {
         vanished.extend(forget_unconfirmed(&index, &applied)?.difference(&on_disk));
     }
     store.locator.retain_packs(&on_disk);
-    let covered = store.locator.covered();
+    let covered = store.locator.covered_packs();
     let mut nars = BTreeSet::new();
     for pack in &on_disk {
         if !(applied.contains(pack) && covered.contains(pack)) {
@@ -47,7 +47,7 @@ pub(super) fn run(store: &Inner) -> Result<u64> {
 
     store.seq.raise_above(highest);
     for (id, at) in index.bad_copies()? {
-        store.locator.forget(&id, &at);
+        store.locator.hide_copy(&id, &at);
     }
     *store.damaged.write() = index.damaged()?.into_iter().collect();
     // The index does not record which NARs had chunks in a vanished pack, so all must be checked.
@@ -71,7 +71,7 @@ pub(super) fn run(store: &Inner) -> Result<u64> {
     Ok(vanished.len() as u64)
 }
 
-fn check_all_nars(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<u64> {
+fn check_all_nars(store: &StoreInner, mut nars: BTreeSet<NarHash>) -> Result<u64> {
     let index = store.index()?;
     for row in index.all_paths() {
         nars.insert(row?.info.nar_hash);
@@ -84,12 +84,12 @@ fn check_all_nars(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<u64> {
 
 /// Marks the incomplete NARs of paths as damaged, and returns their number. Other incomplete NARs
 /// are dropped: a manifest outlives its collected chunks until its pack is rewritten.
-fn check_nars(store: &Inner, nars: BTreeSet<NarHash>) -> Result<u64> {
+fn check_nars(store: &StoreInner, nars: BTreeSet<NarHash>) -> Result<u64> {
     let index = store.index()?;
     let caches = index.caches()?;
     let mut damaged = 0;
     for hash in nars {
-        let is_needed = index.is_shown(&caches, &hash)?;
+        let is_needed = index.is_nar_referenced(&caches, &hash)?;
         if let Some(manifest) = store.manifest(&hash)? {
             // A path is still of use without its listing.
             let ids: Vec<ChunkId> = if is_needed {
@@ -116,7 +116,7 @@ fn check_nars(store: &Inner, nars: BTreeSet<NarHash>) -> Result<u64> {
 ///
 /// Adds the NARs whose manifests it contains to `nars`.
 fn replay_pack(
-    store: &Inner,
+    store: &StoreInner,
     pack: PackId,
     rows_applied: bool,
     nars: &mut BTreeSet<NarHash>,
@@ -126,7 +126,7 @@ fn replay_pack(
         store.packs.delete(pack)?;
         return Ok(0);
     }
-    locate(&store.locator, pack, &contents)?;
+    index_chunks(&store.locator, pack, &contents)?;
     if rows_applied {
         return Ok(0);
     }
@@ -138,14 +138,14 @@ fn replay_pack(
     Ok(range.max)
 }
 
-fn seal(store: &Inner, pack: PackId, contents: Contents, range: SeqRange) -> Result<()> {
+fn seal(store: &StoreInner, pack: PackId, contents: PackRecordList, range: SeqRange) -> Result<()> {
     if contents.sealed {
         return store.index()?.mark_applied(pack, range);
     }
     tracing::debug!(%pack, records = contents.entries.len(), "sealing a pack left open");
     let mut writer = PackWriter::resume(store.packs.root(), pack, contents)?;
     let sealed = writer.seal().and_then(|()| {
-        store.packs.grown(pack, writer.len());
+        store.packs.set_len(pack, writer.len());
         store.index()?.mark_applied(pack, range)
     });
     match sealed {

@@ -5,27 +5,27 @@ use std::collections::{BTreeSet, HashSet};
 
 use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
-use crate::index::{Index, NarRow, SeqRange};
-use crate::locator::Locator;
+use crate::index::{NarRow, SeqRange, StoreIndex};
+use crate::locator::ChunkLocator;
 use crate::lock::RwLock;
 use crate::pack::PackFile;
-use crate::pack::scan::{Contents, read_contents};
+use crate::pack::scan::{PackRecordList, read_contents};
 use crate::pack_id::PackId;
-use crate::pack_set::PackSet;
-use crate::record::{ImportedManifest, RecordKind, Row};
+use crate::pack_set::PackDirectory;
+use crate::record::{ImportedManifest, MetadataRow, RecordKind};
 use crate::store::timeline::now;
 
 /// Replays lost rows into a reopened index while the store is in use.
 pub(super) fn catch_up(
-    packs: &PackSet,
+    packs: &PackDirectory,
     damaged: &RwLock<HashSet<NarHash>>,
-    index: &Index,
+    index: &StoreIndex,
 ) -> Result<()> {
     let on_disk = packs.ids();
     if index.is_new() {
         index.set_rebuilt_at(now())?;
     }
-    let (applied, _) = applied_of(index, &on_disk)?;
+    let (applied, _) = applied_on_disk(index, &on_disk)?;
     forget_unconfirmed(index, &applied)?;
     for pack in on_disk.difference(&applied) {
         let Some(file) = packs.file(*pack)? else {
@@ -44,8 +44,8 @@ pub(super) fn catch_up(
 }
 
 /// Returns the applied packs on disk and their highest sequence number.
-pub(super) fn applied_of(
-    index: &Index,
+pub(super) fn applied_on_disk(
+    index: &StoreIndex,
     on_disk: &BTreeSet<PackId>,
 ) -> Result<(BTreeSet<PackId>, u64)> {
     let mut applied = BTreeSet::new();
@@ -62,7 +62,7 @@ pub(super) fn applied_of(
 /// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
 /// outlived unsynced records. Replay restores the surviving NARs. Returns those packs.
 pub(super) fn forget_unconfirmed(
-    index: &Index,
+    index: &StoreIndex,
     applied: &BTreeSet<PackId>,
 ) -> Result<BTreeSet<PackId>> {
     let mut packs = BTreeSet::new();
@@ -77,25 +77,29 @@ pub(super) fn forget_unconfirmed(
 }
 
 /// Inserts the chunks of every sealed pack that the locator lost with a damaged run.
-pub(super) fn locate_again(packs: &PackSet, locator: &Locator) -> Result<()> {
-    let covered = locator.covered();
+pub(super) fn reindex_lost_packs(packs: &PackDirectory, locator: &ChunkLocator) -> Result<()> {
+    let covered = locator.covered_packs();
     for pack in packs.sealed().into_keys() {
         if !covered.contains(&pack)
             && let Some(file) = packs.file(pack)?
         {
-            locate(locator, pack, &read_contents(&file)?)?;
+            index_chunks(locator, pack, &read_contents(&file)?)?;
         }
     }
     Ok(())
 }
 
 /// Inserts the chunks of a pack that does not change any more.
-pub(super) fn locate(locator: &Locator, pack: PackId, contents: &Contents) -> Result<()> {
+pub(super) fn index_chunks(
+    locator: &ChunkLocator,
+    pack: PackId,
+    contents: &PackRecordList,
+) -> Result<()> {
     for entry in contents.of_kind(RecordKind::Chunk) {
         let id = ChunkId::from_bytes(entry.key);
         locator.insert(id, entry.location(pack));
     }
-    locator.pack_complete(pack);
+    locator.mark_pack_complete(pack);
     // Bounds memory while many packs are read. A full disk must not keep the store from opening.
     if let Err(error) = locator.maintain() {
         tracing::warn!(%error, "chunk locator table not written; it is tried again");
@@ -104,7 +108,11 @@ pub(super) fn locate(locator: &Locator, pack: PackId, contents: &Contents) -> Re
 }
 
 /// Applies manifests and rows; damaged ones are skipped, as a re-push heals them.
-pub(super) fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) -> Result<SeqRange> {
+pub(super) fn apply_rows(
+    index: &StoreIndex,
+    pack: &PackFile,
+    contents: &PackRecordList,
+) -> Result<SeqRange> {
     let mut range = SeqRange::EMPTY;
     for entry in &contents.entries {
         if entry.kind == RecordKind::Chunk {
@@ -114,12 +122,12 @@ pub(super) fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) ->
             tracing::error!(pack = %pack.id, offset = entry.offset, "damaged record skipped");
             continue;
         };
-        if entry.kind == RecordKind::Row {
-            if let Some(row) = Row::decode(&body) {
+        if entry.kind == RecordKind::MetadataRow {
+            if let Some(row) = MetadataRow::decode(&body) {
                 index.apply(&row)?;
                 range = range.with(row.seq);
             }
-        } else if let Some((imported, manifest)) = ImportedManifest::decode_whole(&body) {
+        } else if let Some((imported, manifest)) = ImportedManifest::decode_full(&body) {
             let row = NarRow::new(&manifest, &imported, pack.id, entry);
             index.put_nar(manifest.nar_hash(), row)?;
             range = range.with(imported.seq);

@@ -10,21 +10,21 @@ use bytes::Bytes;
 use crate::cache_name::CacheName;
 use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
-use crate::index::{CacheTotals, Index, NarRow};
-use crate::liveness::{Reach, Unused, Uses};
-use crate::record::{BlobRow, Change, PathRow, Pin, UploadName};
+use crate::index::{CacheTotals, NarRow, StoreIndex};
+use crate::liveness::{GcScope, PathUseGraph, UnusedPaths};
+use crate::record::{BlobRow, MetaChange, PathRow, Pin, UploadName};
 use crate::store::Store;
-use crate::store::append::Cap;
-use crate::store::inner::Inner;
+use crate::store::append::SizeCap;
+use crate::store::inner::StoreInner;
 use crate::store::timeline::now;
 use crate::store_path::{StorePath, StorePathHash};
 
 /// Maximum access times buffered between flushes. Further accesses are ignored.
-const TOUCHES_MAX: usize = 100_000;
+const PENDING_ACCESSES_MAX: usize = 100_000;
 /// Paths renamed per commit.
-const RENAME_PAGE: usize = 512;
+const RENAME_BATCH_LEN: usize = 512;
 /// Paths removed per commit.
-const EXPIRED_AT_ONCE: usize = 1024;
+const EXPIRE_BATCH_LEN: usize = 1024;
 
 impl Store {
     /// Publishes paths: all are durable and visible when this returns.
@@ -35,7 +35,7 @@ impl Store {
     /// no row is published. Otherwise any [`StoreError`], and a retry is safe.
     pub fn publish(&self, rows: Vec<PathRow>) -> Result<()> {
         let _shared = self.inner.publishing.read();
-        self.publish_shared(rows)
+        self.publish_locked(rows)
     }
 
     /// Like [`Store::publish`], for paths uploaded one at a time after their references. Fails if a reference was
@@ -48,18 +48,18 @@ impl Store {
     pub fn publish_with_references(
         &self,
         rows: Vec<PathRow>,
-        is_elsewhere: impl Fn(&StorePathHash) -> bool,
+        is_available_elsewhere: impl Fn(&StorePathHash) -> bool,
     ) -> Result<()> {
         // Block eviction between the check and the commit.
         let _shared = self.inner.publishing.read();
         for row in &rows {
-            self.inner.check_references(row, &is_elsewhere)?;
+            self.inner.check_references(row, &is_available_elsewhere)?;
         }
-        self.publish_shared(rows)
+        self.publish_locked(rows)
     }
 
-    fn publish_shared(&self, rows: Vec<PathRow>) -> Result<()> {
-        self.inner.timeline.stamp();
+    fn publish_locked(&self, rows: Vec<PathRow>) -> Result<()> {
+        self.inner.timeline.mark_used();
         for row in &rows {
             let nar = self.nar(&row.info.nar_hash)?;
             if nar.is_none_or(|nar| nar.nar_size != row.info.nar_size) {
@@ -67,7 +67,7 @@ impl Store {
             }
         }
         let mut changes = self.ties_to_logs(&rows)?;
-        changes.extend(rows.iter().cloned().map(Change::Path));
+        changes.extend(rows.iter().cloned().map(MetaChange::Path));
         self.inner.commit(changes)?;
         for row in &rows {
             self.inner.evicted.forget(&row.cache, row.info.path.hash());
@@ -166,12 +166,12 @@ impl Store {
         let index = self.inner.index()?;
         for hash in hashes {
             if index.path(cache, hash)?.is_some() {
-                changes.push(Change::RemovePath(cache.clone(), *hash));
+                changes.push(MetaChange::RemovePath(cache.clone(), *hash));
             }
         }
         drop(index);
         let count = changes.len();
-        changes.extend(self.detachments(cache, hashes)?);
+        changes.extend(self.detach_changes(cache, hashes)?);
         self.commit_removals(&changes)?;
         for hash in hashes {
             self.stop_withholding(cache, hash);
@@ -180,9 +180,9 @@ impl Store {
     }
 
     /// Commits removals, using the emergency space if the disk is full.
-    pub(super) fn commit_removals(&self, changes: &[Change]) -> Result<()> {
+    pub(super) fn commit_removals(&self, changes: &[MetaChange]) -> Result<()> {
         let commit = || self.inner.commit(changes.to_vec());
-        self.inner.ballast.with_release(commit)
+        self.inner.emergency_space.with_release(commit)
     }
 
     /// Copies a cache's paths, small objects and pins to `to`, then purges `from`.
@@ -190,7 +190,7 @@ impl Store {
     pub fn rename_cache(&self, from: &CacheName, to: &CacheName) -> Result<()> {
         let mut after = None;
         loop {
-            let page = self.paths(from, after, RENAME_PAGE)?;
+            let page = self.paths(from, after, RENAME_BATCH_LEN)?;
             let Some(last) = page.last() else {
                 break;
             };
@@ -199,13 +199,13 @@ impl Store {
                 cache: to.clone(),
                 ..row
             });
-            self.inner.commit(renamed.map(Change::Path).collect())?;
+            self.inner.commit(renamed.map(MetaChange::Path).collect())?;
         }
         let blobs = self.inner.index()?.blobs(from)?;
         for blob in blobs {
             let cache = to.clone();
             self.inner
-                .commit(vec![Change::Blob(BlobRow { cache, ..blob })])?;
+                .commit(vec![MetaChange::Blob(BlobRow { cache, ..blob })])?;
         }
         // Oldest generation first, to preserve the order.
         for pin in self.pins(from)?.into_iter().rev() {
@@ -217,7 +217,7 @@ impl Store {
 
     /// Drops everything a cache has.
     pub fn purge_cache(&self, cache: &CacheName) -> Result<()> {
-        self.commit_removals(&[Change::PurgeCache(cache.clone())])?;
+        self.commit_removals(&[MetaChange::PurgeCache(cache.clone())])?;
         self.inner.evicted.forget_cache(cache);
         self.inner.withheld.write().remove(cache);
         Ok(())
@@ -254,7 +254,7 @@ impl Store {
     /// Records several upload names.
     pub fn set_upload_names(&self, uploads: Vec<UploadName>) -> Result<()> {
         self.inner
-            .commit(uploads.into_iter().map(Change::UploadName).collect())
+            .commit(uploads.into_iter().map(MetaChange::UploadName).collect())
     }
 
     /// The upload with this file name in a cache, if its NAR is still stored.
@@ -268,12 +268,12 @@ impl Store {
     /// Whether a path in the cache has this NAR, making it readable through the cache. Does not
     /// check that the NAR is stored.
     pub fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
-        Ok(self.inner.index()?.shows_nar(cache, nar)? && !self.is_nar_withheld(cache, nar))
+        Ok(self.inner.index()?.has_path_with_nar(cache, nar)? && !self.is_nar_withheld(cache, nar))
     }
 
     /// The upload with this file name, if it is readable through the cache: a path in the cache has
     /// its NAR, or its narinfo has not arrived yet.
-    pub fn shown_upload(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
+    pub fn visible_upload(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
         let Some(upload) = self.inner.index()?.upload(cache, file)? else {
             return Ok(None);
         };
@@ -282,23 +282,23 @@ impl Store {
         };
         // An upload name is recorded after its NAR. If the NAR was imported later or has been
         // published, it arrived another way or has since left this cache.
-        let noted = self.inner.index()?.upload_seq(cache, file)?;
-        let under_way = !nar.published && noted > Some(nar.seq);
-        let shown = under_way || self.shows_nar(cache, &upload.nar_hash)?;
-        Ok(shown.then_some(upload))
+        let upload_seq = self.inner.index()?.upload_seq(cache, file)?;
+        let is_in_progress = !nar.published && upload_seq > Some(nar.seq);
+        let is_visible = is_in_progress || self.shows_nar(cache, &upload.nar_hash)?;
+        Ok(is_visible.then_some(upload))
     }
 
     /// Stores a small object of a cache: a log, a build trace. Durable when this returns.
     pub fn put_blob(&self, cache: &CacheName, key: &str, bytes: &[u8]) -> Result<(), ImportError> {
         let lease = self.lease();
-        let entries = self.inner.store_small(&lease, bytes, Cap::Enforced)?;
+        let entries = self.inner.store_small(&lease, bytes, SizeCap::Enforced)?;
         let row = BlobRow {
             cache: cache.clone(),
             key: key.to_owned(),
             len: bytes.len() as u64,
             chunks: entries.iter().map(|entry| entry.id).collect(),
         };
-        Ok(self.inner.commit(vec![Change::Blob(row)])?)
+        Ok(self.inner.commit(vec![MetaChange::Blob(row)])?)
     }
 
     /// A small object of a cache; `None` if it is not here or damaged.
@@ -320,8 +320,8 @@ impl Store {
             pin.created_at = pin.created_at.max(newest.created_at.saturating_add(1));
         }
         let surplus = older.into_iter().skip((pin.keep.max(1) - 1) as usize);
-        let mut changes: Vec<Change> = surplus.map(unpin).collect();
-        changes.insert(0, Change::Pin(pin));
+        let mut changes: Vec<MetaChange> = surplus.map(unpin).collect();
+        changes.insert(0, MetaChange::Pin(pin));
         self.inner.commit(changes)
     }
 
@@ -330,19 +330,19 @@ impl Store {
         let _shared = self.inner.publishing.read();
         let known = self.inner.index()?.pins(cache)?;
         let known_by_key = by_key(&known);
-        let wanted = by_key(pins);
+        let desired = by_key(pins);
         let new = pins
             .iter()
             .filter(|pin| known_by_key.get(&(&pin.name, &pin.path)) != Some(pin));
-        let is_gone = |pin: &&Pin| !wanted.contains_key(&(&pin.name, &pin.path));
+        let is_gone = |pin: &&Pin| !desired.contains_key(&(&pin.name, &pin.path));
         let gone = known.iter().filter(is_gone).cloned().map(unpin);
-        let changes = new.cloned().map(Change::Pin).chain(gone);
+        let changes = new.cloned().map(MetaChange::Pin).chain(gone);
         self.inner.commit(changes.collect())
     }
 
     /// Removes a pin with all its generations; returns how many there were.
     pub fn unpin(&self, cache: &CacheName, name: &str) -> Result<usize> {
-        let changes: Vec<Change> = self
+        let changes: Vec<MetaChange> = self
             .pins_named(cache, name)?
             .into_iter()
             .map(unpin)
@@ -369,14 +369,19 @@ impl Store {
 
     /// A cache's paths last published or served before `time`, in seconds since 1970. Excludes
     /// paths needed by a pin, a lease or, depending on `scope`, a path used since.
-    pub fn unused_since(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Unused> {
-        let mut uses = Uses::default();
+    pub fn unused_since(
+        &self,
+        cache: &CacheName,
+        time: u64,
+        scope: GcScope,
+    ) -> Result<UnusedPaths> {
+        let mut uses = PathUseGraph::default();
         let index = self.inner.index()?;
         // Access times before the rebuild are lost, so any path may have been used until then.
         let used_until = index.rebuilt_at()?;
         for row in index.paths(cache, None) {
             let row = row?;
-            let used_at = if self.inner.leases.holds(&row.info.nar_hash) {
+            let used_at = if self.inner.leases.is_nar_leased(&row.info.nar_hash) {
                 u64::MAX
             } else {
                 self.inner.accessed_at(&index, &row)?.max(used_until)
@@ -385,21 +390,21 @@ impl Store {
             uses.insert(*row.info.path.hash(), used_at, references);
         }
         let pins = index.pins(cache)?;
-        Ok(uses.unused_since(time, reach, pins.iter().map(|pin| *pin.path.hash())))
+        Ok(uses.unused_since(time, scope, pins.iter().map(|pin| *pin.path.hash())))
     }
 
     /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published,
     /// served or pinned meanwhile.
     /// After an error, some paths may already be removed.
-    pub fn expire(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Unused> {
+    pub fn expire(&self, cache: &CacheName, time: u64, scope: GcScope) -> Result<UnusedPaths> {
         // Most runs find nothing, and need not block pushes for a scan.
-        let unused = self.unused_since(cache, time, reach)?;
+        let unused = self.unused_since(cache, time, scope)?;
         if unused.paths.is_empty() {
             return Ok(unused);
         }
-        let _alone = self.inner.publishing.write();
-        let unused = self.unused_since(cache, time, reach)?;
-        for hashes in unused.paths.chunks(EXPIRED_AT_ONCE) {
+        let _exclusive = self.inner.publishing.write();
+        let unused = self.unused_since(cache, time, scope)?;
+        for hashes in unused.paths.chunks(EXPIRE_BATCH_LEN) {
             let removed = self.remove(cache, hashes);
             self.inner.count_loss();
             removed?;
@@ -415,7 +420,7 @@ impl Store {
 
     /// Whether the system's clock jumped within the last `period`, so that it may be wrong now.
     pub fn clock_jumped_within(&self, period: Duration) -> bool {
-        self.inner.timeline.jumped_within(period)
+        self.inner.timeline.has_jumped_within(period)
     }
 
     /// Records that the NAR of a path was read through a cache, as [`Store::touch`] does.
@@ -443,7 +448,7 @@ impl Store {
     /// Records that a path was served. Cheap; written out by [`Store::maintain`].
     pub fn touch(&self, cache: &CacheName, hash: &StorePathHash, at: u64) {
         let mut pending = self.inner.touches.lock();
-        if pending.len() < TOUCHES_MAX {
+        if pending.len() < PENDING_ACCESSES_MAX {
             pending.insert((cache.clone(), *hash), at);
         }
     }
@@ -454,11 +459,11 @@ impl Store {
     }
 }
 
-impl Inner {
+impl StoreInner {
     fn check_references(
         &self,
         row: &PathRow,
-        is_elsewhere: &impl Fn(&StorePathHash) -> bool,
+        is_available_elsewhere: &impl Fn(&StorePathHash) -> bool,
     ) -> Result<()> {
         let Some(cap) = self.options.size_cap else {
             return Ok(());
@@ -469,7 +474,7 @@ impl Inner {
             if hash != own
                 && self.evicted.contains(&row.cache, hash, now())
                 && self.index()?.path(&row.cache, hash)?.is_none()
-                && !is_elsewhere(hash)
+                && !is_available_elsewhere(hash)
             {
                 return Err(StoreError::ReferenceEvicted {
                     path: row.info.path.clone(),
@@ -482,10 +487,10 @@ impl Inner {
     }
 
     /// Persists access times, at most once per path every `granularity` seconds.
-    pub(crate) fn flush_touches(&self, grain: u64) -> Result<()> {
+    pub(crate) fn flush_access_times(&self, granularity: u64) -> Result<()> {
         // Defer access times when space is short.
         let index = self.index()?;
-        if index.make_room(0).is_err() {
+        if index.reserve_space(0).is_err() {
             return Ok(());
         }
         // Leave the entries pending until written, so concurrent readers still see them.
@@ -498,7 +503,7 @@ impl Inner {
                 None => Some(u64::MAX),
             };
             if known.is_none_or(|known| known < at) {
-                if known.is_some_and(|known| known + grain > at) && at + grain > now {
+                if known.is_some_and(|known| known + granularity > at) && at + granularity > now {
                     continue;
                 }
                 index.set_accessed(&cache, &hash, at)?;
@@ -514,7 +519,7 @@ impl Inner {
         Ok(())
     }
 
-    pub(crate) fn accessed_at(&self, index: &Index, row: &PathRow) -> Result<u64> {
+    pub(crate) fn accessed_at(&self, index: &StoreIndex, row: &PathRow) -> Result<u64> {
         let hash = *row.info.path.hash();
         let touched = self.touches.lock().get(&(row.cache.clone(), hash)).copied();
         let served = touched.max(index.accessed(&row.cache, &hash)?);
@@ -529,6 +534,6 @@ fn by_key(pins: &[Pin]) -> BTreeMap<(&String, &StorePath), &Pin> {
         .collect()
 }
 
-fn unpin(pin: Pin) -> Change {
-    Change::Unpin(pin.cache, pin.name, pin.path)
+fn unpin(pin: Pin) -> MetaChange {
+    MetaChange::Unpin(pin.cache, pin.name, pin.path)
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::atomic_file::{self, DEFAULT_MODE};
-use crate::error::{Context, Result, StoreError};
+use crate::error::{IoContext, Result, StoreError};
 use crate::lock::Mutex;
 
 /// Issues numbers that are never reused, even after a crash.
@@ -12,7 +12,7 @@ use crate::lock::Mutex;
 /// A new number must exceed every number in the index and the packs, and either may have numbers
 /// that the other lost. Numbers are therefore reserved in blocks in a small durable file, and each
 /// start uses a new block.
-pub(super) struct Sequence {
+pub(super) struct SequenceAllocator {
     path: PathBuf,
     /// Numbers to skip after the highest known one, because more may have been issued.
     gap: u64,
@@ -25,9 +25,9 @@ struct ReservedNumbers {
     limit: u64,
 }
 
-impl Sequence {
+impl SequenceAllocator {
     /// Starts above every number reserved so far.
-    pub(super) fn open(dir: &Path) -> Result<Sequence> {
+    pub(super) fn open(dir: &Path) -> Result<SequenceAllocator> {
         let path = dir.join("sequence");
         let next = match fs::read(&path) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).trim().parse().ok(),
@@ -38,7 +38,7 @@ impl Sequence {
             tracing::warn!(file = %path.display(), "sequence file is damaged; skipping far past the highest known row number");
         }
         let (next, gap) = next.map_or((1, GAP), |next| (next, 0));
-        Ok(Sequence {
+        Ok(SequenceAllocator {
             path,
             gap,
             state: Mutex::new(ReservedNumbers { next, limit: next }),
@@ -58,7 +58,7 @@ impl Sequence {
     pub(super) fn next(&self) -> Result<u64> {
         let mut state = self.state.lock();
         if state.next >= state.limit {
-            let limit = state.next.saturating_add(BLOCK);
+            let limit = state.next.saturating_add(BLOCK_LEN);
             let written = atomic_file::replace(&self.path, format!("{limit}\n"), DEFAULT_MODE);
             written.context("write", &self.path)?;
             state.limit = limit;
@@ -70,7 +70,7 @@ impl Sequence {
 }
 
 /// Numbers reserved per file write.
-const BLOCK: u64 = 1 << 20;
+const BLOCK_LEN: u64 = 1 << 20;
 /// Exceeds any count of numbers that a crash could have lost.
 const GAP: u64 = 1 << 40;
 
@@ -82,8 +82,8 @@ mod tests {
     fn numbers_rise_over_restarts_and_above_what_was_seen() {
         let dir = tempfile::tempdir().expect("temporary folder");
         let mut last = 0;
-        for seen in [0, 5, 10 * BLOCK] {
-            let sequence = Sequence::open(dir.path()).expect("opens");
+        for seen in [0, 5, 10 * BLOCK_LEN] {
+            let sequence = SequenceAllocator::open(dir.path()).expect("opens");
             sequence.raise_above(seen);
             for _ in 0..3 {
                 let next = sequence.next().expect("a number");
@@ -98,10 +98,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary folder");
         for damaged in [&b"many"[..], b"", b"\xff1\n"] {
             fs::write(dir.path().join("sequence"), damaged).expect("writes");
-            let sequence = Sequence::open(dir.path()).expect("opens");
+            let sequence = SequenceAllocator::open(dir.path()).expect("opens");
             sequence.raise_above(7);
             assert!(sequence.next().expect("a number") > GAP);
-            let again = Sequence::open(dir.path()).expect("opens");
+            let again = SequenceAllocator::open(dir.path()).expect("opens");
             assert!(again.next().expect("a number") > GAP);
         }
     }

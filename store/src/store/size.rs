@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes on disk, kept current without querying the disk at every append.
 #[derive(Default)]
-pub(crate) struct Size {
+pub(crate) struct DiskUsageCounters {
     pub(super) packs: AtomicU64,
     /// Index and locator, when last measured.
     pub(super) derived: AtomicU64,
@@ -16,7 +16,7 @@ pub(crate) struct Size {
     pub(crate) freed_bytes: AtomicU64,
 }
 
-impl Size {
+impl DiskUsageCounters {
     /// Counts bytes just appended.
     pub(super) fn add(&self, len: u64) {
         self.packs.fetch_add(len, Ordering::Relaxed);

@@ -20,60 +20,60 @@ use crate::atomic_file::{self, DEFAULT_MODE};
 use crate::lock::Mutex;
 
 /// The history of the clock since the store was made.
-pub(crate) struct Timeline {
+pub(crate) struct ClockHistory {
     file: PathBuf,
     /// The current boot id.
     boot: String,
-    state: Mutex<ClockReading>,
+    state: Mutex<ClockHistoryState>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct ClockReading {
+struct ClockHistoryState {
     /// The boot id that `uptime` belongs to.
     boot: String,
     /// Uptime in seconds when `passed` was recorded.
     uptime: u64,
     /// Seconds known to have elapsed since the store was created.
     passed: u64,
-    spans: Spans,
+    spans: SteadyClockSpans,
 }
 
 /// Intervals without a clock jump, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Spans(Vec<Span>);
+struct SteadyClockSpans(Vec<SteadyClockSpan>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Span {
+struct SteadyClockSpan {
     /// The clock when the span began.
-    begun: Moment,
+    begun: ClockSample,
     /// Whether any stored timestamp comes from this span.
     is_used: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Moment {
+struct ClockSample {
     /// The wall-clock time, in seconds since 1970.
     shown: u64,
     /// Seconds known to have elapsed.
     passed: u64,
 }
 
-impl Timeline {
+impl ClockHistory {
     /// Loads the timeline saved in the store directory `dir`.
     ///
     /// If the file is missing, the clock is assumed to have been correct so far. If it is damaged,
     /// all data counts as new.
-    pub(super) fn open(dir: &Path) -> Timeline {
+    pub(super) fn open(dir: &Path) -> ClockHistory {
         let file = dir.join("timeline");
         let state = match fs::read_to_string(&file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => ClockReading::default(),
+            Err(error) if error.kind() == ErrorKind::NotFound => ClockHistoryState::default(),
             text => text.ok().and_then(|text| decode(&text)).unwrap_or_else(|| {
                 tracing::warn!(file = %file.display(), "timeline file is damaged: retention periods begin again");
-                ClockReading::unknown()
+                ClockHistoryState::unknown()
             }),
         };
         let boot = boot_id().unwrap_or_default();
-        let timeline = Timeline {
+        let timeline = ClockHistory {
             file,
             boot,
             state: Mutex::new(state),
@@ -83,51 +83,51 @@ impl Timeline {
     }
 
     /// Records that data is being stored with the current timestamp.
-    pub(crate) fn stamp(&self) {
-        let (mut state, now) = self.compare();
-        if state.spans.stamp() {
+    pub(crate) fn mark_used(&self) {
+        let (mut state, now) = self.observe_clock();
+        if state.spans.mark_used() {
             self.write(&mut state, now);
         }
     }
 
     /// Records any clock jump since the last check. Jumps are detected only by checking.
     pub(crate) fn check(&self) {
-        drop(self.compare());
+        drop(self.observe_clock());
     }
 
     /// The latest wall-clock time, in seconds since 1970, that is certainly at least `period` ago.
     pub(crate) fn time_before(&self, period: Duration) -> u64 {
-        let (state, now) = self.compare();
+        let (state, now) = self.observe_clock();
         state.spans.time_before(now, period)
     }
 
     /// Whether the clock jumped within the last `period`.
-    pub(crate) fn jumped_within(&self, period: Duration) -> bool {
-        let (state, now) = self.compare();
-        state.spans.jumped_within(now, period)
+    pub(crate) fn has_jumped_within(&self, period: Duration) -> bool {
+        let (state, now) = self.observe_clock();
+        state.spans.has_jumped_within(now, period)
     }
 
     /// Persists the elapsed time. Time still unsaved at shutdown does not count.
     pub(crate) fn save(&self) {
-        let (mut state, now) = self.compare();
+        let (mut state, now) = self.observe_clock();
         self.write(&mut state, now);
     }
 
     /// Compares the clock with the time that has passed.
-    fn compare(&self) -> (MutexGuard<'_, ClockReading>, Moment) {
+    fn observe_clock(&self) -> (MutexGuard<'_, ClockHistoryState>, ClockSample) {
         let mut state = self.state.lock();
-        let now = Moment {
+        let now = ClockSample {
             shown: now(),
             passed: state.passed_at(&self.boot, uptime()),
         };
-        let is_due = now.passed >= state.passed.saturating_add(SAVED_EVERY);
-        if state.spans.note(now) || is_due {
+        let is_due = now.passed >= state.passed.saturating_add(SAVE_INTERVAL_SECONDS);
+        if state.spans.observe(now) || is_due {
             self.write(&mut state, now);
         }
         (state, now)
     }
 
-    fn write(&self, state: &mut ClockReading, now: Moment) {
+    fn write(&self, state: &mut ClockHistoryState, now: ClockSample) {
         state.boot.clone_from(&self.boot);
         state.uptime = uptime();
         state.passed = now.passed;
@@ -137,17 +137,17 @@ impl Timeline {
     }
 }
 
-impl ClockReading {
+impl ClockHistoryState {
     /// A state in which all stored data counts as new.
-    fn unknown() -> ClockReading {
-        let begun = Moment {
+    fn unknown() -> ClockHistoryState {
+        let begun = ClockSample {
             shown: 0,
             passed: 0,
         };
         let is_used = true;
-        ClockReading {
-            spans: Spans(vec![Span { begun, is_used }]),
-            ..ClockReading::default()
+        ClockHistoryState {
+            spans: SteadyClockSpans(vec![SteadyClockSpan { begun, is_used }]),
+            ..ClockHistoryState::default()
         }
     }
 
@@ -165,10 +165,10 @@ impl ClockReading {
     }
 }
 
-impl Spans {
+impl SteadyClockSpans {
     /// Starts a new span if the clock jumped, and returns whether it did.
-    fn note(&mut self, now: Moment) -> bool {
-        let is_steady = |span: &Span| {
+    fn observe(&mut self, now: ClockSample) -> bool {
+        let is_steady = |span: &SteadyClockSpan| {
             let expected = span.begun.shown + (now.passed - span.begun.passed);
             expected.abs_diff(now.shown) <= DRIFT_MAX
         };
@@ -183,7 +183,7 @@ impl Spans {
         if self.0.len() == SPANS_MAX {
             self.0.remove(0);
         }
-        self.0.push(Span {
+        self.0.push(SteadyClockSpan {
             begun: now,
             is_used: false,
         });
@@ -191,13 +191,13 @@ impl Spans {
     }
 
     /// Marks the current span as used. Returns `true` if it was unused.
-    fn stamp(&mut self) -> bool {
+    fn mark_used(&mut self) -> bool {
         let current = self.0.last_mut();
         current.is_some_and(|span| !std::mem::replace(&mut span.is_used, true))
     }
 
     /// The latest wall-clock time before which no stored timestamp is younger than `period`.
-    fn time_before(&self, now: Moment, period: Duration) -> u64 {
+    fn time_before(&self, now: ClockSample, period: Duration) -> u64 {
         let signed = |seconds: u64| i64::try_from(seconds).unwrap_or(i64::MAX);
         let period = signed(period.as_secs());
         let then = signed(now.passed).saturating_sub(period);
@@ -220,8 +220,8 @@ impl Spans {
         u64::try_from(time).unwrap_or(0)
     }
 
-    fn jumped_within(&self, now: Moment, period: Duration) -> bool {
-        let is_late = |span: &Span| now.passed - span.begun.passed < period.as_secs();
+    fn has_jumped_within(&self, now: ClockSample, period: Duration) -> bool {
+        let is_late = |span: &SteadyClockSpan| now.passed - span.begun.passed < period.as_secs();
         self.0.len() > 1 && self.0.last().is_some_and(is_late)
     }
 }
@@ -253,15 +253,15 @@ fn boot_id() -> Option<String> {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
-fn encode(state: &ClockReading) -> String {
+fn encode(state: &ClockHistoryState) -> String {
     let text = serde_json::to_string(state).expect("plain data");
     format!("{:016x} {text}\n", XxHash3_64::oneshot(text.as_bytes()))
 }
 
-fn decode(text: &str) -> Option<ClockReading> {
+fn decode(text: &str) -> Option<ClockHistoryState> {
     let (check, text) = text.trim_end().split_once(' ')?;
-    let is_whole = check == format!("{:016x}", XxHash3_64::oneshot(text.as_bytes()));
-    is_whole.then(|| serde_json::from_str(text).ok()).flatten()
+    let is_intact = check == format!("{:016x}", XxHash3_64::oneshot(text.as_bytes()));
+    is_intact.then(|| serde_json::from_str(text).ok()).flatten()
 }
 
 /// Seconds of drift that do not count as a jump.
@@ -269,7 +269,7 @@ const DRIFT_MAX: u64 = 2;
 /// Maximum spans kept: enough for years of nightly shutdowns.
 const SPANS_MAX: usize = 1024;
 /// Seconds between saves of the elapsed time.
-const SAVED_EVERY: u64 = 60 * 60;
+const SAVE_INTERVAL_SECONDS: u64 = 60 * 60;
 
 #[cfg(test)]
 mod tests {
@@ -279,34 +279,34 @@ mod tests {
     const NOW: u64 = 20_000 * DAY;
 
     /// A simulated clock and its history.
-    struct Clock {
-        spans: Spans,
-        now: Moment,
+    struct SimulatedClock {
+        spans: SteadyClockSpans,
+        now: ClockSample,
     }
 
-    impl Clock {
-        fn new(shown: u64) -> Clock {
-            let now = Moment { shown, passed: 0 };
-            let mut spans = Spans::default();
-            spans.note(now);
-            Clock { spans, now }
+    impl SimulatedClock {
+        fn new(shown: u64) -> SimulatedClock {
+            let now = ClockSample { shown, passed: 0 };
+            let mut spans = SteadyClockSpans::default();
+            spans.observe(now);
+            SimulatedClock { spans, now }
         }
 
-        fn pass(mut self, seconds: u64) -> Clock {
+        fn pass(mut self, seconds: u64) -> SimulatedClock {
             self.now.passed += seconds;
             self.now.shown += seconds;
-            self.spans.note(self.now);
+            self.spans.observe(self.now);
             self
         }
 
-        fn jump(mut self, shown: u64) -> Clock {
+        fn jump(mut self, shown: u64) -> SimulatedClock {
             self.now.shown = shown;
-            self.spans.note(self.now);
+            self.spans.observe(self.now);
             self
         }
 
-        fn store(mut self) -> Clock {
-            self.spans.stamp();
+        fn store(mut self) -> SimulatedClock {
+            self.spans.mark_used();
             self
         }
 
@@ -318,17 +318,17 @@ mod tests {
 
     #[test]
     fn a_steady_clock_is_trusted() {
-        let clock = Clock::new(NOW).store().pass(5 * DAY);
+        let clock = SimulatedClock::new(NOW).store().pass(5 * DAY);
         for days in [0, 1, 5, 30, 20_005] {
             assert_eq!(clock.days_back(days), NOW + 5 * DAY - days * DAY);
         }
         assert_eq!(clock.days_back(30_000), 0);
-        assert!(!clock.spans.jumped_within(clock.now, Duration::MAX));
+        assert!(!clock.spans.has_jumped_within(clock.now, Duration::MAX));
     }
 
     #[test]
     fn a_clock_that_is_set_after_a_start_in_the_past_makes_nothing_old() {
-        let clock = Clock::new(100).store().pass(60).jump(NOW).store();
+        let clock = SimulatedClock::new(100).store().pass(60).jump(NOW).store();
         assert!(clock.days_back(30) < 100);
         let clock = clock.pass(29 * DAY);
         assert!(clock.days_back(30) < 100, "it is 29 days old");
@@ -338,11 +338,17 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_ahead_for_a_moment_makes_nothing_old() {
-        let ahead = Clock::new(NOW).store().pass(3).jump(NOW + 40 * DAY);
+        let ahead = SimulatedClock::new(NOW)
+            .store()
+            .pass(3)
+            .jump(NOW + 40 * DAY);
         assert!(ahead.days_back(30) < NOW);
         let back = ahead.store().pass(3).jump(NOW + 6);
         assert!(back.days_back(30) < NOW);
-        assert!(back.spans.jumped_within(back.now, Duration::from_secs(9)));
+        assert!(
+            back.spans
+                .has_jumped_within(back.now, Duration::from_secs(9))
+        );
         let later = back.pass(31 * DAY);
         assert_eq!(later.days_back(30), NOW + 6 + DAY);
     }
@@ -350,7 +356,7 @@ mod tests {
     /// The clock starts in 1970 on each boot, and nothing is stored until it is set.
     #[test]
     fn a_board_without_a_battery_keeps_nothing_for_ever() {
-        let mut clock = Clock::new(NOW).store();
+        let mut clock = SimulatedClock::new(NOW).store();
         for week in 1..10 {
             clock = clock.pass(7 * DAY).jump(0).pass(20);
             clock = clock.jump(NOW + week * 7 * DAY + 60).store();
@@ -361,30 +367,33 @@ mod tests {
 
     #[test]
     fn time_for_which_the_machine_was_off_does_not_count() {
-        let clock = Clock::new(NOW).store().pass(DAY).jump(NOW + 50 * DAY);
+        let clock = SimulatedClock::new(NOW)
+            .store()
+            .pass(DAY)
+            .jump(NOW + 50 * DAY);
         assert!(clock.days_back(2) < NOW);
         let clock = clock.pass(2 * DAY);
         assert_eq!(clock.days_back(2), NOW + 50 * DAY);
     }
 
     #[test]
-    fn jumps_are_known_after_a_restart_and_a_damaged_note_makes_nothing_old() {
+    fn jumps_are_known_after_a_restart_and_a_damaged_file_makes_nothing_old() {
         let dir = tempfile::tempdir().expect("a folder");
-        let timeline = Timeline::open(dir.path());
+        let timeline = ClockHistory::open(dir.path());
         let mut state = timeline.state.lock();
         let passed = state.passed;
-        let begun = Moment { shown: 7, passed };
+        let begun = ClockSample { shown: 7, passed };
         let is_used = true;
-        state.spans.0.insert(0, Span { begun, is_used });
+        state.spans.0.insert(0, SteadyClockSpan { begun, is_used });
         drop(state);
         timeline.save();
         let period = Duration::from_secs(DAY);
-        assert_eq!(Timeline::open(dir.path()).time_before(period), 0);
+        assert_eq!(ClockHistory::open(dir.path()).time_before(period), 0);
 
         let fresh = tempfile::tempdir().expect("a folder");
-        let before = Timeline::open(fresh.path()).time_before(period);
+        let before = ClockHistory::open(fresh.path()).time_before(period);
         assert!(before.abs_diff(now() - DAY) <= DRIFT_MAX);
         fs::write(fresh.path().join("timeline"), "0 {}").expect("writes");
-        assert_eq!(Timeline::open(fresh.path()).time_before(period), 0);
+        assert_eq!(ClockHistory::open(fresh.path()).time_before(period), 0);
     }
 }

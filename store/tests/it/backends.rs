@@ -21,13 +21,14 @@ use attic_store::frame::FrameEncoder;
 use attic_store::nar::NarWriter;
 use attic_store::record::{PathRow, Pin};
 use attic_store::{
-    Assembled, CacheName, ChunkId, CollectOptions, CollectReport, Imported, Lease, NarHash,
-    NarReader, Options, PathInfo, Store, StorePath, StorePathHash, VerifyOptions, VerifyReport,
+    AssembleResult, CacheName, ChunkId, CollectReport, CollectionOptions, ImportedNar, Lease,
+    NarHash, NarReader, PathInfo, Store, StoreOptions, StorePath, StorePathHash, VerifyOptions,
+    VerifyReport,
 };
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-const FULL: CollectOptions = CollectOptions {
+const FULL: CollectionOptions = CollectionOptions {
     dry_run: false,
     full: true,
 };
@@ -36,20 +37,20 @@ const FULL: CollectOptions = CollectOptions {
 struct Fixture {
     dir: TempDir,
     store: Option<Store>,
-    options: Options,
+    options: StoreOptions,
 }
 
 impl Fixture {
     fn new() -> Fixture {
-        Fixture::with(Options {
+        Fixture::with(StoreOptions {
             pack_len_target: 256 << 10,
             upload_grace: Duration::ZERO,
             threads: 2,
-            ..Options::default()
+            ..StoreOptions::default()
         })
     }
 
-    fn with(options: Options) -> Fixture {
+    fn with(options: StoreOptions) -> Fixture {
         let dir = tempfile::tempdir().expect("temporary folder");
         let store = Store::open(dir.path(), options.clone()).expect("opens");
         Fixture {
@@ -61,10 +62,10 @@ impl Fixture {
 
     /// With packs of this length, and optionally a cap that leaves `room` bytes for them.
     fn with_packs(pack_len_target: u64, room: Option<u64>) -> Fixture {
-        Fixture::with(Options {
+        Fixture::with(StoreOptions {
             pack_len_target,
             size_cap: room.map(|room| room + derived_allowance()),
-            ..Options::default()
+            ..StoreOptions::default()
         })
     }
 
@@ -83,7 +84,7 @@ impl Fixture {
         self.store = Some(Store::open(self.dir.path(), self.options.clone()).expect("reopens"));
     }
 
-    fn import(&self, lease: &Lease, nar: &[u8]) -> Imported {
+    fn import(&self, lease: &Lease, nar: &[u8]) -> ImportedNar {
         self.store().import(lease, &mut &nar[..]).expect("imports")
     }
 
@@ -181,14 +182,14 @@ fn put_chunk(store: &Store, lease: &Lease, chunk: &[u8]) -> ChunkId {
     id
 }
 
-fn assemble(store: &Store, lease: &Lease, ids: &[ChunkId]) -> Imported {
+fn assemble(store: &Store, lease: &Lease, ids: &[ChunkId]) -> ImportedNar {
     match store.assemble(lease, ids, &mut |_, _| {}) {
-        Ok(Assembled::Done(imported)) => imported,
+        Ok(AssembleResult::Done(imported)) => imported,
         other => panic!("{other:?}"),
     }
 }
 
-fn publish(store: &Store, index: u8, nar: &Imported, published_at: u64) {
+fn publish(store: &Store, index: u8, nar: &ImportedNar, published_at: u64) {
     let row = path_row(index, nar, &[], published_at);
     store.publish(vec![row]).expect("publishes");
 }
@@ -216,7 +217,7 @@ fn truncate(file: &Path, len: u64) {
     file.and_then(|file| file.set_len(len)).expect("cuts");
 }
 
-fn drain(mut blocks: attic_store::BlockReader) -> Result<Vec<u8>, attic_store::StoreError> {
+fn drain(mut blocks: attic_store::NarBlockReader) -> Result<Vec<u8>, attic_store::StoreError> {
     let mut out = Vec::new();
     while let Some(block) = blocks.next_block()? {
         assert!(!block.is_empty(), "a block is never empty");
@@ -239,7 +240,7 @@ fn hash_of(nar: &[u8]) -> NarHash {
     NarHash::from_bytes(Sha256::digest(nar).into())
 }
 
-fn path_row(index: u8, nar: &Imported, references: &[u8], published_at: u64) -> PathRow {
+fn path_row(index: u8, nar: &ImportedNar, references: &[u8], published_at: u64) -> PathRow {
     PathRow {
         cache: cache(),
         info: PathInfo {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use attic_store::bucket::check::{Guarantee, Verdict, check};
-use attic_store::bucket::conformance::violations;
-use attic_store::bucket::memory::{Chances, Fault, MemoryBucket};
-use attic_store::bucket::{Bucket, BucketError, Operation};
+use attic_store::bucket::check::{CheckStatus, ConsistencyGuarantee, check};
+use attic_store::bucket::conformance::find_violations;
+use attic_store::bucket::memory::{FaultProbabilities, InjectedFault, MemoryBucket};
+use attic_store::bucket::{Bucket, BucketError, BucketOp};
 use bytes::Bytes;
 
 /// Asserts that an outcome is this variant of [`BucketError`].
@@ -39,34 +39,37 @@ async fn keys(bucket: &MemoryBucket) -> Vec<String> {
 
 fn clients_of(bucket: &MemoryBucket) -> Vec<Arc<dyn Bucket>> {
     (0..3)
-        .map(|_| Arc::new(bucket.beside()) as Arc<dyn Bucket>)
+        .map(|_| Arc::new(bucket.new_shared_client()) as Arc<dyn Bucket>)
         .collect()
 }
 
 #[tokio::test]
 async fn memory_bucket_passes_the_conformance_suite() {
     let bucket = MemoryBucket::new();
-    bucket.page_len(3);
-    assert_eq!(violations(&bucket, "suite").await, Vec::<String>::new());
+    bucket.set_page_len(3);
+    assert_eq!(
+        find_violations(&bucket, "suite").await,
+        Vec::<String>::new()
+    );
 }
 
 #[tokio::test]
 async fn a_lost_request_is_never_applied() {
     let bucket = filled().await;
-    bucket.script([Some(Fault::RequestLost); 5]);
+    bucket.inject_faults([Some(InjectedFault::RequestLost); 5]);
     assert_fails!(bucket.put("new", body("x")).await, Unclear);
     assert_fails!(bucket.delete("here").await, Unclear);
     assert_fails!(bucket.get("here", 10).await, Unreachable);
     assert_fails!(bucket.head("here").await, Unreachable);
     assert_fails!(bucket.list("", None).await, Unreachable);
-    assert_eq!(bucket.settle(), 0);
+    assert_eq!(bucket.apply_delayed(), 0);
     assert_eq!(keys(&bucket).await, ["here"]);
 }
 
 #[tokio::test]
 async fn a_request_whose_answer_is_lost_is_applied() {
     let bucket = filled().await;
-    bucket.script([Some(Fault::AnswerLost); 2]);
+    bucket.inject_faults([Some(InjectedFault::ResponseLost); 2]);
     assert_fails!(bucket.put("new", body("x")).await, Unclear);
     assert_fails!(bucket.delete("here").await, Unclear);
     assert_eq!(keys(&bucket).await, ["new"]);
@@ -75,9 +78,9 @@ async fn a_request_whose_answer_is_lost_is_applied() {
 #[tokio::test]
 async fn a_late_request_is_applied_after_later_ones() {
     let bucket = filled().await;
-    bucket.script_next(Operation::Delete, Fault::Late { requests: 2 });
+    bucket.inject_next_fault(BucketOp::Delete, InjectedFault::Late { requests: 2 });
     assert_fails!(bucket.delete("here").await, Unclear);
-    let other = bucket.beside();
+    let other = bucket.new_shared_client();
     assert_eq!(other.head("here").await, Ok(Some(6)));
     other
         .put("here", body("again"))
@@ -85,17 +88,17 @@ async fn a_late_request_is_applied_after_later_ones() {
         .expect("no fault of its own");
     assert_eq!(other.head("here").await, Ok(None));
 
-    bucket.script([Some(Fault::Late { requests: 9 })]);
+    bucket.inject_faults([Some(InjectedFault::Late { requests: 9 })]);
     assert_fails!(bucket.put("new", body("x")).await, Unclear);
     assert_eq!(keys(&bucket).await, Vec::<String>::new());
-    assert_eq!(bucket.settle(), 1);
+    assert_eq!(bucket.apply_delayed(), 1);
     assert_eq!(keys(&bucket).await, ["new"]);
 }
 
 #[tokio::test]
 async fn a_repeated_write_restores_a_deleted_object() {
     let bucket = MemoryBucket::new();
-    bucket.script([Some(Fault::Repeated { requests: 1 })]);
+    bucket.inject_faults([Some(InjectedFault::Repeated { requests: 1 })]);
     bucket.put("zombie", body("x")).await.expect("answered");
     bucket.delete("zombie").await.expect("answered");
     assert_eq!(bucket.head("zombie").await, Ok(Some(1)));
@@ -104,7 +107,7 @@ async fn a_repeated_write_restores_a_deleted_object() {
 #[tokio::test]
 async fn a_busy_server_changes_nothing_and_is_counted() {
     let bucket = filled().await;
-    bucket.script([Some(Fault::Busy), None, Some(Fault::Busy)]);
+    bucket.inject_faults([Some(InjectedFault::Busy), None, Some(InjectedFault::Busy)]);
     assert_fails!(bucket.put("new", body("x")).await, Busy);
     assert_eq!(keys(&bucket).await, ["here"]);
     assert_fails!(bucket.get("here", 10).await, Busy);
@@ -116,9 +119,9 @@ async fn a_busy_server_changes_nothing_and_is_counted() {
 #[tokio::test]
 async fn an_outage_is_reported_and_affects_only_its_client() {
     let bucket = filled().await;
-    bucket.clock(SystemTime::UNIX_EPOCH + Duration::from_secs(60));
-    let other = bucket.beside();
-    bucket.down(true);
+    bucket.set_clock(SystemTime::UNIX_EPOCH + Duration::from_secs(60));
+    let other = bucket.new_shared_client();
+    bucket.set_down(true);
     let put = bucket.put("new", body("x")).await.expect_err("down");
     assert!(
         matches!(put, BucketError::Unreachable { .. }) && put.is_transient(),
@@ -129,7 +132,7 @@ async fn an_outage_is_reported_and_affects_only_its_client() {
     assert_eq!(health.failing_since, Some(since));
     assert_eq!(health.last_error, Some(put.to_string()));
     assert_eq!(other.head("here").await, Ok(Some(6)));
-    bucket.down(false);
+    bucket.set_down(false);
     assert_eq!(keys(&bucket).await, ["here"]);
     assert_eq!(bucket.health().failing_since, None);
 }
@@ -145,7 +148,7 @@ async fn a_lagging_listing_shows_stale_objects() {
         (2, vec!["here"]),
         (3, vec![]),
     ] {
-        bucket.lists_lag(lag);
+        bucket.set_list_lag(lag);
         assert_eq!(keys(&bucket).await, expected, "{lag} changes behind");
     }
 }
@@ -188,9 +191,9 @@ type Outcomes = Vec<(String, Result<(), BucketError>)>;
 /// Writes twenty objects with distinct keys under random faults.
 async fn random_run(seed: u64) -> (Outcomes, BTreeMap<String, Bytes>) {
     let bucket = MemoryBucket::new();
-    let chances = Chances {
+    let chances = FaultProbabilities {
         request_lost: 100,
-        answer_lost: 100,
+        response_lost: 100,
         late: 100,
         repeated: 100,
         busy: 200,
@@ -203,55 +206,55 @@ async fn random_run(seed: u64) -> (Outcomes, BTreeMap<String, Bytes>) {
         let outcome = bucket.put(&key, body("x")).await;
         outcomes.push((key, outcome));
     }
-    bucket.settle();
+    bucket.apply_delayed();
     (outcomes, bucket.objects())
 }
 
 #[tokio::test]
 async fn check_passes_on_a_consistent_server_and_cleans_up() {
     let bucket = filled().await;
-    bucket.page_len(3);
+    bucket.set_page_len(3);
     let report = check(&clients_of(&bucket), 3).await;
-    assert!(report.holds(), "{report:#?}");
+    assert!(report.is_consistent(), "{report:#?}");
     assert!(
         report.steps.iter().all(|step| step.tries >= 3),
         "{report:#?}"
     );
-    assert_eq!(report.left_behind, None);
+    assert_eq!(report.cleanup_error, None);
     assert_eq!(bucket.objects().keys().collect::<Vec<_>>(), ["here"]);
 }
 
 #[tokio::test]
 async fn check_detects_lagging_listings() {
     let bucket = MemoryBucket::new();
-    bucket.page_len(3);
-    bucket.lists_lag(1);
+    bucket.set_page_len(3);
+    bucket.set_list_lag(1);
     let report = check(&clients_of(&bucket), 1).await;
-    let violated: Vec<Guarantee> = report
+    let violated: Vec<ConsistencyGuarantee> = report
         .steps
         .iter()
-        .filter(|step| matches!(step.verdict, Verdict::Violated { .. }))
+        .filter(|step| matches!(step.status, CheckStatus::Violated { .. }))
         .map(|step| step.guarantee)
         .collect();
     let expected = [
-        Guarantee::PutThenList,
-        Guarantee::Paging,
-        Guarantee::DeleteThenList,
+        ConsistencyGuarantee::PutThenList,
+        ConsistencyGuarantee::Paging,
+        ConsistencyGuarantee::DeleteThenList,
     ];
     assert_eq!(violated, expected, "{report:#?}");
-    assert!(!report.holds());
+    assert!(!report.is_consistent());
 }
 
 #[tokio::test]
 async fn the_check_of_a_server_that_does_not_answer_proves_nothing() {
     let bucket = MemoryBucket::new();
-    let client = bucket.beside();
-    client.down(true);
+    let client = bucket.new_shared_client();
+    client.set_down(true);
     let report = check(&[Arc::new(client)], 1).await;
-    assert!(!report.holds());
+    assert!(!report.is_consistent());
     for step in &report.steps {
-        let is_unknown = matches!(step.verdict, Verdict::Unknown { .. });
+        let is_unknown = matches!(step.status, CheckStatus::Unknown { .. });
         assert!(is_unknown, "{report:#?}");
     }
-    assert!(report.left_behind.is_some());
+    assert!(report.cleanup_error.is_some());
 }

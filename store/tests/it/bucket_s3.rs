@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options, S3OptionsError};
+use attic_store::bucket::s3::{S3Bucket, S3Credentials, S3Options, S3OptionsError, S3RetryPolicy};
 use attic_store::bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use rustls::{ClientConfig, RootCertStore};
@@ -48,7 +48,7 @@ impl Script {
     }
 
     fn bucket(&self) -> S3Bucket {
-        bucket_at(&self.address, Policy::default().attempt_time_max)
+        bucket_at(&self.address, S3RetryPolicy::default().attempt_time_max)
     }
 
     /// First lines of the requests so far.
@@ -124,23 +124,23 @@ fn options() -> S3Options {
         bucket: "attic".to_owned(),
         prefix: "cluster/".to_owned(),
         path_style: None,
-        credentials: Credentials::new("the-key-id", "the-secret"),
+        credentials: S3Credentials::new("the-key-id", "the-secret"),
         tls: ClientConfig::builder()
             .with_root_certificates(RootCertStore::empty())
             .with_no_client_auth(),
         page_len: None,
-        policy: Policy::default(),
+        policy: S3RetryPolicy::default(),
     }
 }
 
 /// A client with minimal backoff.
 fn bucket_at(address: &str, attempt_time_max: Duration) -> S3Bucket {
-    let policy = Policy {
+    let policy = S3RetryPolicy {
         tries_max: 3,
         pause_first: Duration::from_millis(1),
         pause_max: Duration::from_millis(5),
         attempt_time_max,
-        ..Policy::default()
+        ..S3RetryPolicy::default()
     };
     let options = S3Options {
         endpoint: Some(format!("http://{address}")),
@@ -403,7 +403,10 @@ async fn breaker_opens_after_five_connection_failures() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("bind");
     let address = listener.local_addr().expect("bound");
     drop(listener);
-    let bucket = bucket_at(&address.to_string(), Policy::default().attempt_time_max);
+    let bucket = bucket_at(
+        &address.to_string(),
+        S3RetryPolicy::default().attempt_time_max,
+    );
     assert_fails!(bucket.put("k", Bytes::new()).await, Unreachable);
     assert_eq!(
         bucket.head("k").await.map_err(|error| error.is_transient()),

@@ -1,6 +1,6 @@
 //! Tests parsing and printing of the `nix-cache-info` file.
 
-use attic_store::cache_info::CacheInfo;
+use attic_store::cache_info::NixCacheInfo;
 use attic_store::store_path::StoreDir;
 use proptest::prelude::{any, proptest};
 
@@ -9,8 +9,8 @@ use crate::golden;
 #[test]
 fn parses_nix_output() {
     let dir: StoreDir = "/elsewhere".parse().unwrap();
-    let info = CacheInfo::parse(&golden::bytes("nix-cache-info"), &dir).unwrap();
-    let expected = CacheInfo {
+    let info = NixCacheInfo::parse(&golden::bytes("nix-cache-info"), &dir).unwrap();
+    let expected = NixCacheInfo {
         store_dir: StoreDir::default(),
         want_mass_query: false,
         priority: 0,
@@ -20,7 +20,7 @@ fn parses_nix_output() {
 
 #[test]
 fn text_has_the_three_lines_nix_reads() {
-    let info = CacheInfo {
+    let info = NixCacheInfo {
         store_dir: StoreDir::default(),
         want_mass_query: true,
         priority: 30,
@@ -46,7 +46,7 @@ fn values_are_trimmed_and_unknown_lines_skipped_as_nix_does() {
         ),
     ];
     for (text, expected) in rows {
-        let info = CacheInfo::parse(text.as_bytes(), &"/own/store".parse().unwrap()).unwrap();
+        let info = NixCacheInfo::parse(text.as_bytes(), &"/own/store".parse().unwrap()).unwrap();
         let found = format!(
             "{} {} {}",
             info.store_dir,
@@ -60,7 +60,7 @@ fn values_are_trimmed_and_unknown_lines_skipped_as_nix_does() {
 #[test]
 fn malformed_input_is_refused() {
     let bad_priority = "nix-cache-info: Priority is not a number";
-    let long = vec![b'\n'; CacheInfo::LEN_MAX + 1];
+    let long = vec![b'\n'; NixCacheInfo::LEN_MAX + 1];
     let rows: &[(&[u8], &str)] = &[
         (b"Priority: high\n", bad_priority),
         (b"Priority: 2147483648\n", bad_priority),
@@ -73,7 +73,7 @@ fn malformed_input_is_refused() {
         (&long, "nix-cache-info has 65537 bytes, more than 65536"),
     ];
     for (text, reason) in rows {
-        let error = CacheInfo::parse(text, &StoreDir::default()).unwrap_err();
+        let error = NixCacheInfo::parse(text, &StoreDir::default()).unwrap_err();
         assert_eq!(error.to_string(), *reason);
     }
 }
@@ -81,13 +81,13 @@ fn malformed_input_is_refused() {
 proptest! {
     #[test]
     fn print_and_parse_round_trip(want_mass_query in any::<bool>(), priority in any::<i32>()) {
-        let info = CacheInfo { store_dir: "/s".parse().unwrap(), want_mass_query, priority };
+        let info = NixCacheInfo { store_dir: "/s".parse().unwrap(), want_mass_query, priority };
         let text = info.to_string();
-        assert_eq!(CacheInfo::parse(text.as_bytes(), &StoreDir::default()), Ok(info));
+        assert_eq!(NixCacheInfo::parse(text.as_bytes(), &StoreDir::default()), Ok(info));
     }
 
     #[test]
     fn any_bytes_are_read_or_refused(bytes in any::<Vec<u8>>()) {
-        let _ = CacheInfo::parse(&bytes, &StoreDir::default());
+        let _ = NixCacheInfo::parse(&bytes, &StoreDir::default());
     }
 }

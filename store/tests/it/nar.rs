@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use attic_store::nar::{
-    Listing, NarError, NarLimits, NarParser, NarWriteError, NarWriter, Unlisted,
+    NarError, NarLimits, NarListing, NarParser, NarWriteError, NarWriter, NoListingReason,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::{Strategy, any, prop_assert_eq, prop_oneof, proptest};
@@ -12,13 +12,13 @@ use serde_json::Value;
 
 use crate::golden;
 
-fn parse_with(limits: NarLimits, nar: &[u8]) -> Result<Listing, NarError> {
+fn parse_with(limits: NarLimits, nar: &[u8]) -> Result<NarListing, NarError> {
     let mut parser = NarParser::new(limits);
     parser.push(nar)?;
     parser.finish()
 }
 
-fn parse(nar: &[u8]) -> Result<Listing, NarError> {
+fn parse(nar: &[u8]) -> Result<NarListing, NarError> {
     parse_with(NarLimits::default(), nar)
 }
 
@@ -77,7 +77,7 @@ fn offsets_in_listings_are_where_contents_are() {
 #[test]
 fn a_name_that_is_not_utf8_is_accepted_without_listing() {
     let listing = parse(&golden::bytes("nar/not-utf8.nar")).unwrap();
-    assert_eq!(listing.into_json(), Err(Unlisted::NotUtf8));
+    assert_eq!(listing.into_json(), Err(NoListingReason::NotUtf8));
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn a_listing_too_long_is_dropped_and_the_nar_read_on() {
     assert!(parse_with(limits(len), &nar).unwrap().json().is_some());
     for len in [0, 1, 100, len - 1] {
         let listing = parse_with(limits(len), &nar).unwrap();
-        assert_eq!(listing.into_json(), Err(Unlisted::TooLong));
+        assert_eq!(listing.into_json(), Err(NoListingReason::TooLong));
     }
     assert!(parse_with(limits(0), &nar[..nar.len() - 1]).is_err());
 }
@@ -325,7 +325,7 @@ fn listings_are_made_up_to_64_mib() {
         parser.finish().unwrap().into_json().map(|json| json.len())
     };
     assert_eq!(listing(16_383).map(|len| len.div_ceil(1 << 20)), Ok(64));
-    assert_eq!(listing(16_384), Err(Unlisted::TooLong));
+    assert_eq!(listing(16_384), Err(NoListingReason::TooLong));
 }
 
 #[test]
@@ -504,7 +504,7 @@ fn any_damaged_nar() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Parses `nar` in pieces, cycling through the lengths in `cuts`.
-fn parse_in_pieces(nar: &[u8], cuts: &[usize]) -> Result<Listing, NarError> {
+fn parse_in_pieces(nar: &[u8], cuts: &[usize]) -> Result<NarListing, NarError> {
     let mut parser = NarParser::new(NarLimits::default());
     let mut rest = nar;
     for len in cuts.iter().cycle() {

@@ -1,6 +1,6 @@
 //! Narinfo lines that are preserved without being interpreted.
 
-use attic_store::narinfo::OtherLines;
+use attic_store::narinfo::UnknownLines;
 use attic_store::{NarInfo, StoreDir};
 
 const BASE: &str = "\
@@ -12,7 +12,7 @@ NarSize: 288
 References: 
 ";
 
-fn lines(lines: &[&str]) -> OtherLines {
+fn lines(lines: &[&str]) -> UnknownLines {
     lines.iter().collect()
 }
 
@@ -43,16 +43,16 @@ fn a_line_that_a_client_could_take_for_another_is_not_passed_on() {
         "Sig: k:not base64",
     ];
     for line in rows {
-        assert!(!OtherLines::default().insert(line), "{line}");
+        assert!(!UnknownLines::default().insert(line), "{line}");
     }
     let ed25519 = format!("Sig: k:{}", data_encoding::BASE64.encode(&[7; 64]));
-    assert!(!OtherLines::default().insert(&ed25519));
+    assert!(!UnknownLines::default().insert(&ed25519));
 }
 
 #[test]
 fn no_more_is_kept_than_the_bound() {
-    let half = "x".repeat(OtherLines::LEN_MAX / 2);
-    let mut kept = OtherLines::default();
+    let half = "x".repeat(UnknownLines::LEN_MAX / 2);
+    let mut kept = UnknownLines::default();
     assert!(kept.insert(&format!("A: {}", &half[5..])));
     assert!(kept.insert(&format!("B: {}", &half[5..])));
     assert!(!kept.insert("C: more"));

@@ -1,6 +1,6 @@
 //! Keys and signatures, compared with real Nix output.
 
-use attic_store::narinfo::{NarInfo, Untrusted, Unverified};
+use attic_store::narinfo::{NarInfo, TrustError, Unverified};
 use attic_store::signature::{KeyError, PublicKey, SecretKey, Signature, TrustedKeys};
 use attic_store::store_path::StoreDir;
 use proptest::prelude::{any, proptest};
@@ -11,7 +11,7 @@ fn narinfo(name: &str) -> NarInfo {
     NarInfo::parse(&golden::bytes(name), &StoreDir::default()).unwrap()
 }
 
-fn verify(info: NarInfo, keys: &TrustedKeys) -> Result<NarInfo, Untrusted> {
+fn verify(info: NarInfo, keys: &TrustedKeys) -> Result<NarInfo, TrustError> {
     Unverified::new(info).verify(keys, &StoreDir::default())
 }
 

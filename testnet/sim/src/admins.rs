@@ -15,7 +15,7 @@ use attic_store::{SecretKey, StorePathHash};
 
 use crate::admins::member::Member;
 use crate::credentials::Credentials;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 mod member;
 
@@ -45,7 +45,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Vec<&'static str> {
 }
 
 struct World {
-    random: Seed,
+    random: TestRng,
     mutant: Option<Mutant>,
     credentials: Credentials,
     members: Vec<Member>,
@@ -77,7 +77,7 @@ impl World {
             .logs
             .append(&[Record::Cache(Signed::new(config, &credentials.owner))]);
         let mut world = World {
-            random: Seed::new(seed),
+            random: TestRng::new(seed),
             mutant,
             credentials,
             members,

@@ -12,7 +12,7 @@ use attic_p2p::time::Millis;
 use crate::builds::graph::Graph;
 use crate::builds::machine::{CACHE, Machine};
 use crate::event_queue::EventQueue;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 mod graph;
 mod machine;
@@ -59,7 +59,7 @@ pub struct Outcome {
 
 /// Runs one schedule.
 pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
-    let mut random = Seed::new(seed);
+    let mut random = TestRng::new(seed);
     let graph = Graph::random(&mut random);
     let machines = (0..3 + random.below(3)).map(|_| Machine::new(&mut random, mutant));
     let mut world = World {
@@ -103,7 +103,7 @@ pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
 }
 
 struct World {
-    random: Seed,
+    random: TestRng,
     graph: Graph,
     machines: Vec<Machine>,
     events: EventQueue<Event>,

@@ -29,7 +29,7 @@ use crate::collection::member::{KeeperState, Member};
 use crate::collection::oracle::Oracle;
 use crate::credentials::{Credentials, EPOCH};
 use crate::event_queue::EventQueue;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 pub use crate::collection::oracle::Violation;
 pub use crate::collection::setting::{Mutant, SETTINGS, Setting};
@@ -141,7 +141,7 @@ type Index = usize;
 struct World {
     setting: Setting,
     mutant: Option<Mutant>,
-    random: Seed,
+    random: TestRng,
     events: EventQueue<WorldEvent>,
     credentials: Credentials,
     members: Vec<Member>,
@@ -187,7 +187,7 @@ impl World {
         let mut world = World {
             setting: *setting,
             mutant,
-            random: Seed::new(seed),
+            random: TestRng::new(seed),
             events: EventQueue::default(),
             oracle: Oracle::new(&credentials),
             credentials,

@@ -9,7 +9,7 @@ use attic_p2p::wire::{Layout, Object};
 use attic_store::StorePathHash;
 
 use crate::credentials::Credentials;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// An index into [`Content`].
 pub(crate) type NarIndex = usize;
@@ -37,7 +37,7 @@ impl Content {
     pub(crate) fn make(
         &mut self,
         credentials: &Credentials,
-        random: &mut Seed,
+        random: &mut TestRng,
         len: u64,
     ) -> NarIndex {
         let index = self.nars.len();
@@ -76,7 +76,7 @@ impl Content {
 }
 
 /// Models chunks of 32 to 512 KiB, which compress to about 80 KiB.
-fn chunk_lens(random: &mut Seed, len: u64) -> Vec<u32> {
+fn chunk_lens(random: &mut TestRng, len: u64) -> Vec<u32> {
     let mut lens = Vec::new();
     let mut left = len.max(1);
     while left > 0 {

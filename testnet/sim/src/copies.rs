@@ -34,7 +34,7 @@ use crate::copies::member::{Member, MemberState};
 use crate::copies::path::{Build, Path};
 use crate::credentials::{Credentials, EPOCH};
 use crate::logs::Flaw;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 mod absences;
 mod bucket;
@@ -178,7 +178,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<(), Violation> {
 }
 
 struct World {
-    random: Seed,
+    random: TestRng,
     mutant: Option<Mutant>,
     credentials: Credentials,
     keys: Keys,
@@ -239,7 +239,7 @@ impl World {
             );
         }
         let mut world = World {
-            random: Seed::new(seed),
+            random: TestRng::new(seed),
             now: UnixTime(EPOCH),
             members: Vec::new(),
             has_troubles: seed >= TROUBLES_FROM,

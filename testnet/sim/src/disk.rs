@@ -8,7 +8,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::log::{Log, LogError, MemoryLog};
 use bytes::Bytes;
 
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// The logs on a disk that can be full and can lose unflushed writes.
 ///
@@ -49,7 +49,7 @@ impl Disk {
     }
 
     /// Drops a random suffix of each log's unflushed segments.
-    pub(crate) fn lose_power(&mut self, random: &mut Seed) {
+    pub(crate) fn lose_power(&mut self, random: &mut TestRng) {
         for (node, seqs) in self.unflushed.take() {
             let kept = random.below(seqs.len() as u64 + 1) as usize;
             if let Some(first_lost) = seqs.get(kept) {
@@ -147,7 +147,7 @@ mod tests {
                     disk.flush();
                 }
             }
-            disk.lose_power(&mut Seed::new(seed));
+            disk.lose_power(&mut TestRng::new(seed));
             assert_eq!(disk.range(own), Some((1, 10)));
             let (first, last) = disk.range(other).unwrap();
             assert!(first == 1 && (4..=10).contains(&last));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::index::Index;
 use crate::scenario::network::NetworkConditions;
 use crate::scenario::units::Span;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// One direction of a host's link: a rate-limited queue.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +80,7 @@ impl Links {
     }
 
     /// Transit time of a large stream message, excluding queueing.
-    pub(crate) fn transit(&self, random: &mut Seed) -> Duration {
+    pub(crate) fn transit(&self, random: &mut TestRng) -> Duration {
         let mut transit = self.latency(random);
         let mut wait = RETRANSMIT;
         while self.conditions.loss > 0.0
@@ -98,7 +98,7 @@ impl Links {
         &mut self,
         now: Duration,
         (from, to): (Index, Index),
-        random: &mut Seed,
+        random: &mut TestRng,
     ) -> Duration {
         let at = now + self.transit(random);
         let last = self.last.entry((from, to)).or_default();
@@ -107,9 +107,9 @@ impl Links {
     }
 
     /// The delay of each copy of a gossip message; empty if it is lost.
-    pub(crate) fn gossip(&self, random: &mut Seed) -> Vec<Duration> {
+    pub(crate) fn gossip(&self, random: &mut TestRng) -> Vec<Duration> {
         let conditions = &self.conditions;
-        let lost = |random: &mut Seed, share: f64| share > 0.0 && random.chance(share);
+        let lost = |random: &mut TestRng, share: f64| share > 0.0 && random.chance(share);
         if lost(random, conditions.loss) || lost(random, conditions.gossip_loss) {
             return Vec::new();
         }
@@ -117,7 +117,7 @@ impl Links {
         (0..copies).map(|_| self.latency(random)).collect()
     }
 
-    fn latency(&self, random: &mut Seed) -> Duration {
+    fn latency(&self, random: &mut TestRng) -> Duration {
         let Span(latency) = self.conditions.latency;
         let spread = latency.mul_f64(self.conditions.jitter).as_nanos() as u64;
         latency + Duration::from_nanos(random.below(spread + 1))
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn a_stream_stays_in_order_and_gossip_does_not() {
         let mut links = links(0.2);
-        let mut random = Seed::new(1);
+        let mut random = TestRng::new(1);
         let mut last = Duration::ZERO;
         let mut gossiped = Vec::new();
         for sent in 0..1000 {

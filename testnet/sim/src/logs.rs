@@ -17,7 +17,7 @@ use attic_p2p::signed::Signed;
 
 use crate::credentials::Credentials;
 use crate::disk::Disk;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 pub(crate) struct Logs {
     pub(crate) id: NodeId,
@@ -123,7 +123,7 @@ impl Logs {
     }
 
     /// Loses some of the unsynced segments, and folds the rest anew.
-    pub(crate) fn lose_power(&mut self, credentials: &Credentials, random: &mut Seed) {
+    pub(crate) fn lose_power(&mut self, credentials: &Credentials, random: &mut TestRng) {
         self.log.disk.lose_power(random);
         self.reload(credentials);
     }

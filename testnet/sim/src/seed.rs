@@ -1,3 +1,3 @@
 //! The only source of randomness in a simulation.
 
-pub(crate) use attic_store::seed::Seed;
+pub(crate) use attic_store::seed::TestRng;

@@ -18,7 +18,7 @@ use crate::measurements::{Measurements, Sums};
 use crate::oracle::Oracle;
 use crate::scenario::{Behaviour, Expect};
 use crate::script::Script;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::world::World;
 use crate::{Options, Outcome, Samples, Scenario};
 
@@ -33,7 +33,7 @@ pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
 /// The initial world: all present hosts have just started and know each other.
 fn initial_world(scenario: &Scenario, options: &Options) -> World {
     let count = options.nodes.unwrap_or(scenario.nodes(options.scale));
-    let mut random = Seed::new(options.seed ^ SALT);
+    let mut random = TestRng::new(options.seed ^ SALT);
     let credentials = Credentials::new(options.seed);
     let absent = scenario.cluster.absent.among(count, &mut random);
     let mut behaviours = vec![Behaviour::Honest; count];

@@ -22,7 +22,7 @@ use crate::mutant::Mutant;
 use crate::oracle::Oracle;
 use crate::scenario::Cluster;
 use crate::script::{Act, Script};
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 pub(crate) mod byzantine;
 pub(crate) mod connect;
@@ -39,7 +39,7 @@ pub(crate) mod sources;
 
 pub(crate) struct World {
     pub(crate) events: EventQueue<WorldEvent>,
-    pub(crate) random: Seed,
+    pub(crate) random: TestRng,
     pub(crate) credentials: Credentials,
     pub(crate) links: Links,
     pub(crate) flows: BTreeMap<FlowId, Flow>,

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{Row, percentile_99, progress, timed};
 use crate::native;
 use crate::node::TestNode;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::upload::Upload;
 
 /// The latencies of pushes and reads, in milliseconds.
@@ -35,7 +35,7 @@ pub(super) fn collection() -> Vec<Row> {
     let node = &TestNode::start();
     let address = node.address();
     let token = &node.token();
-    let mut seed = Seed::new(5);
+    let mut seed = TestRng::new(5);
     let mut live = Vec::new();
     let mut dead = Vec::new();
     for number in 0..PAIRS {
@@ -96,7 +96,7 @@ pub(super) fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce(
     thread::scope(|scope| {
         let pushing = scope.spawn(|| {
             // Each call pushes new paths.
-            let mut seed = Seed::new(node.usage().caches.iter().map(|cache| cache.paths).sum());
+            let mut seed = TestRng::new(node.usage().caches.iter().map(|cache| cache.paths).sum());
             pace(Box::new(move |_| {
                 let upload = Upload::random(&mut seed, "meanwhile", 256 << 10);
                 native::push(address, token, &upload).expect("a push");

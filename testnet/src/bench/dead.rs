@@ -6,7 +6,7 @@
 use super::{Row, mib, progress};
 use crate::native;
 use crate::node::TestNode;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::served::Served;
 use crate::sys::env_number;
 use crate::upload::Upload;
@@ -17,7 +17,7 @@ pub(super) fn dead() -> Vec<Row> {
     let node = TestNode::start();
     let address = node.address();
     let token = node.token();
-    let mut seed = Seed::new(6);
+    let mut seed = TestRng::new(6);
     let mut push = |name: &str| {
         let upload = Upload::random(&mut seed, name, THOUSANDS_OF_ONE * 1000 * CHUNK_LEN);
         native::push_in_pieces(address, &token, &upload, CHUNK_LEN).expect("a push");

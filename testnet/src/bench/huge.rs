@@ -11,7 +11,7 @@ use super::{Row, mib, progress};
 use crate::http::Request;
 use crate::nar::stream_file;
 use crate::node::TestNode;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sys::env_number;
 
 /// Uploads the NAR as plain Nix would, downloads it, removes its path and collects.
@@ -62,12 +62,12 @@ fn upload(node: &TestNode, mib: u64) -> Result<String> {
 
 /// Streams the same NAR of one file each time.
 fn make(mib: u64, take: impl FnMut(&[u8]) -> Result<()>) -> Result<(NarHash, u64)> {
-    let mut seed = Seed::new(mib);
+    let mut seed = TestRng::new(mib);
     stream_file(mib, |block| fill(block, &mut seed), take)
 }
 
 /// A random bit in each byte.
-fn fill(block: &mut [u8], seed: &mut Seed) {
+fn fill(block: &mut [u8], seed: &mut TestRng) {
     for eight in block.chunks_exact_mut(64) {
         let bits = seed.bits();
         for (number, word) in eight.chunks_exact_mut(8).enumerate() {

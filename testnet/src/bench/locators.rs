@@ -7,12 +7,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use attic_store::LocatorProbe;
+use attic_store::BenchmarkLocator;
 use serde::{Deserialize, Serialize};
 
 use super::{Row, mib, progress};
 use crate::program;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sys::temp_dir;
 
 const CHUNKS: u64 = 10_000_000;
@@ -60,7 +60,7 @@ fn child(step: &str, dir: &Path) -> String {
 ///
 /// Panics when the disk fails.
 pub fn fill(dir: &Path) {
-    let table = LocatorProbe::open(dir).expect("open");
+    let table = BenchmarkLocator::open(dir).expect("open");
     for pack in 0..CHUNKS / CHUNKS_PER_PACK {
         let chunks = pack * CHUNKS_PER_PACK..(pack + 1) * CHUNKS_PER_PACK;
         let entries = chunks.enumerate().map(|(place, chunk)| {
@@ -70,7 +70,7 @@ pub fn fill(dir: &Path) {
         let name = u128::from(pack).to_be_bytes();
         table.insert_pack(name, entries).expect("insert");
     }
-    table.settle().expect("settle");
+    table.finish_maintenance().expect("settle");
 }
 
 /// Reads the table in `dir` and gives its figures as JSON: the second half of the measurement.
@@ -78,9 +78,9 @@ pub fn fill(dir: &Path) {
 /// Panics when the disk fails, or when a chunk is not found.
 pub fn read(dir: &Path) -> String {
     let started = Instant::now();
-    let table = LocatorProbe::open(dir).expect("open");
+    let table = BenchmarkLocator::open(dir).expect("open");
     let open_seconds = started.elapsed().as_secs_f64();
-    let mut seed = Seed::new(7);
+    let mut seed = TestRng::new(7);
     let started = Instant::now();
     for _ in 0..LOOKUPS {
         let found = table.lookup(id(seed.below(CHUNKS))).expect("look up");
@@ -98,6 +98,6 @@ pub fn read(dir: &Path) -> String {
 
 /// A deterministic pseudo-random id.
 fn id(chunk: u64) -> [u8; 32] {
-    let bytes = Seed::new(chunk.wrapping_mul(0x9e37_79b9)).bytes(32);
+    let bytes = TestRng::new(chunk.wrapping_mul(0x9e37_79b9)).bytes(32);
     bytes.try_into().expect("32 bytes")
 }

@@ -6,7 +6,7 @@ use std::io::{BufWriter, Write};
 use super::{Row, mib, progress};
 use crate::nix::NixClient;
 use crate::node::TestNode;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sys::{in_parallel, temp_dir};
 
 const CLIENTS: usize = 16;
@@ -39,7 +39,7 @@ fn large_path() -> String {
     let dir = temp_dir();
     let file = dir.path().join("bench-4-gib");
     let mut out = BufWriter::new(File::create(&file).expect("make a file"));
-    let mut seed = Seed::new(4 << 30);
+    let mut seed = TestRng::new(4 << 30);
     for _ in 0..4096 {
         out.write_all(&seed.bytes(1 << 20)).expect("write a file");
     }

@@ -15,7 +15,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
 use attic_p2p::segment::{Place, Segment, SegmentId};
 use attic_store::PackId;
-use attic_store::liveness::{Reach, Uses};
+use attic_store::liveness::{GcScope, PathUseGraph};
 use testnet_sim::credentials::Credentials;
 
 use super::{Row, mib, progress};
@@ -74,7 +74,7 @@ pub(super) fn plan() -> Vec<Row> {
 
     progress("find the expired paths");
     let finish = measure("expired paths, of a million paths");
-    let mut uses = Uses::default();
+    let mut uses = PathUseGraph::default();
     let mut after = None;
     loop {
         let page = directory
@@ -90,7 +90,7 @@ pub(super) fn plan() -> Vec<Row> {
     }
     // Each path refers to the five before it, so every old path is reachable from a recent path.
     let expired = uses
-        .unused_since(PATHS as u64 / 2, Reach::Closure, [])
+        .unused_since(PATHS as u64 / 2, GcScope::Closure, [])
         .paths
         .len();
     let expiry = finish();

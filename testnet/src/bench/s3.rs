@@ -15,7 +15,7 @@ use crate::garage::Garage;
 use crate::node::TestNode;
 use crate::proxy::FaultProxy;
 use crate::s3::S3Access;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// L1 to the bucket and back to another node.
 pub(super) fn s3() -> Vec<Row> {
@@ -106,7 +106,7 @@ fn push(access: &S3Access, closure: &Closure, what: &str) -> Pushed {
 fn upload(access: &S3Access, bytes: u64) -> f64 {
     const LEN: usize = 16 << 20;
     const AT_ONCE: usize = 4;
-    let body = Bytes::from(Seed::for_test("bench s3").bytes(LEN));
+    let body = Bytes::from(TestRng::for_test("bench s3").bytes(LEN));
     let client = std::sync::Arc::new(access.client());
     let count = bytes.div_ceil(LEN as u64);
     let runtime = Runtime::new().expect("a runtime");

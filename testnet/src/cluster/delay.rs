@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::netns::{Namespace, Netns};
 use crate::program;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// What enters one interface leaves the other after a delay, in order. Removed when dropped.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl DelayLine {
         let mut threads = Vec::new();
         for (seed, from, to) in [(1, a.clone(), b.clone()), (2, b, a)] {
             let (sender, receiver) = sync_channel(FRAMES_MAX);
-            let mut random = Seed::new(seed);
+            let mut random = TestRng::new(seed);
             let is_lost = move || random.below(100) < loss_percent;
             threads.push(thread::spawn(move || receive(&from, delay, &sender)));
             threads.push(thread::spawn(move || deliver(receiver, &to, is_lost)));

@@ -6,7 +6,7 @@ use std::thread;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
@@ -23,7 +23,7 @@ fn only_unshared_chunks_are_reclaimed() {
 }
 
 fn check_reclaiming(node: &TestNode) {
-    let mut seed = Seed::for_test("collecting");
+    let mut seed = TestRng::for_test("collecting");
     let [shared, own, other] = [6 << 20; 3].map(|len| seed.bytes(len));
     let doomed = Upload::file(&mut seed, "doomed", [shared.as_slice(), &own].concat());
     let kept = Upload::file(&mut seed, "kept", [shared.as_slice(), &other].concat());
@@ -61,7 +61,7 @@ fn check_reclaiming(node: &TestNode) {
 #[test]
 fn a_collection_survives_files_that_are_gone() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
-    let mut seed = Seed::for_test("collecting_gone");
+    let mut seed = TestRng::for_test("collecting_gone");
     let uploads = Upload::many(&mut seed, "gone", 30, 400_000);
     for upload in &uploads {
         node.publish("main", upload);
@@ -80,7 +80,7 @@ fn a_collection_survives_files_that_are_gone() {
 #[test]
 fn gc_spares_uploads_in_flight() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
-    let mut seed = Seed::for_test("collecting_race");
+    let mut seed = TestRng::for_test("collecting_race");
     let shared = seed.bytes(2 << 20);
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -120,7 +120,7 @@ fn a_pin_protects_its_closure_from_removal_and_eviction() {
     removed.fails().prints("keep-this");
     node.read_whole(&closure[0]);
 
-    let mut seed = Seed::for_test("pins");
+    let mut seed = TestRng::for_test("pins");
     for upload in &Upload::many(&mut seed, "filler", 40, 1 << 20) {
         node.publish("main", upload);
     }
@@ -198,7 +198,7 @@ fn unused_paths_expire() {
 fn references_expire_independently_if_configured() {
     let node = &TestNode::start();
     let cli = node.cli();
-    let mut seed = Seed::for_test("pinning-alone");
+    let mut seed = TestRng::for_test("pinning-alone");
     let leaf = Upload::random(&mut seed, "leaf", 9000);
     let mut root = Upload::random(&mut seed, "root", 9000);
     root.references = vec![leaf.base_name()];
@@ -223,7 +223,7 @@ fn a_node_collects_by_itself() {
     let node =
         &TestNode::with_config("[gc]\ninterval = \"1s\"\ndefault-retention-period = \"2s\"\n");
     let cli = node.cli();
-    let mut seed = Seed::for_test("expiry-itself");
+    let mut seed = TestRng::for_test("expiry-itself");
     cli.run_ok(&["cache", "create", "kept", "--retention-period", "0s"]);
     let upload = Upload::random(&mut seed, "expires", 9000);
     for cache in ["main", "kept"] {
@@ -240,7 +240,7 @@ fn a_node_collects_by_itself() {
 #[test]
 fn a_pin_keeps_the_configured_number_of_revisions() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("revisions");
+    let mut seed = TestRng::for_test("revisions");
     let uploads = Upload::many(&mut seed, "revision", 4, 9000);
     for upload in &uploads {
         node.publish("main", upload);

@@ -10,7 +10,7 @@ use testnet::cluster::Network;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, Daemon, Outcome, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::temp_dir;
 use testnet::tools;
 
@@ -119,7 +119,7 @@ impl Site {
             self.cli(url, "ca.pem", &["du"]).status.success()
         });
         // Larger than the body that nginx takes by default.
-        let path = NixClient::host().add_file("over-https", &Seed::new(1).bytes(2 << 20));
+        let path = NixClient::host().add_file("over-https", &TestRng::new(1).bytes(2 << 20));
         push(&path).succeeds();
         let nix = NixClient::fresh(&self.node, "main").set("substituters", &format!("{url}/main"));
         let mut fetch = nix.command("nix-store", &["-r"]);

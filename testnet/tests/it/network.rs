@@ -9,7 +9,7 @@ use testnet::cluster::{Cluster, Network};
 use testnet::netns::{Namespace, remove_leftovers, start_time};
 use testnet::nix::built_path;
 use testnet::program::{self, Running, soon, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::{in_parallel, temp_dir};
 
@@ -137,7 +137,7 @@ fn a_host_sends_no_faster_than_it_may() {
     let len = 2 << 20;
     for host in 0..2 {
         let file = web.dir.path().join(host.to_string()).join("large");
-        fs::write(file, Seed::new(0).bytes(len)).expect("write a file");
+        fs::write(file, TestRng::new(0).bytes(len)).expect("write a file");
     }
     let seconds = |from: usize, to: usize| {
         let started = Instant::now();

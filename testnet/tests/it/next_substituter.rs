@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::proxy::FaultProxy;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 
 use crate::support::{NextSubstituter, assert_within, fetch_verified, flip_bits};
 
@@ -27,7 +27,7 @@ fn node_with_corrupt(path: &str) -> TestNode {
 #[test]
 fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     let host = NixClient::host();
-    let path = host.add_file("fallback-flipped", &Seed::new(1).bytes(24 << 20));
+    let path = host.add_file("fallback-flipped", &TestRng::new(1).bytes(24 << 20));
     let next = NextSubstituter::holding(&path);
 
     let node = node_with_corrupt(&path);
@@ -55,7 +55,7 @@ fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
 /// Nix fails promptly and stores no wrong bytes.
 #[test]
 fn a_flipped_bit_fails_cleanly_when_there_is_no_other_substituter() {
-    let path = NixClient::host().add_file("fallback-alone", &Seed::new(2).bytes(24 << 20));
+    let path = NixClient::host().add_file("fallback-alone", &TestRng::new(2).bytes(24 << 20));
     let node = node_with_corrupt(&path);
     let nix = NixClient::fresh(&node, "main");
     let begun = Instant::now();

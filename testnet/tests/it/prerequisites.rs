@@ -9,7 +9,7 @@ use testnet::http::Request;
 use testnet::jwt::{Claims, TokenKey};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::{temp_dir, write_private};
 
 /// Checks that `status`, `config check` and the metrics agree.
@@ -96,7 +96,7 @@ fn tokens_are_refused_until_their_key_can_be_read() {
     let file = dir.path().join("key");
     let node = TestNode::with_config(&format!("[auth]\ntoken-keys = [{file:?}]"));
     node.run_ok(&["cache", "configure", "main", "--private"]);
-    let key = TokenKey::hs256(&mut Seed::new(1));
+    let key = TokenKey::hs256(&mut TestRng::new(1));
     let token = key.sign(&Claims::all("ci"));
     let status = || {
         node.send(Request::get("/main/nix-cache-info").token(&token))

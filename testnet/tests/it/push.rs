@@ -19,7 +19,7 @@ mod long {
 }
 
 use testnet::nix::NixClient;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::temp_dir;
 
 /// Adds a directory of `files` files, each `file_len` random bytes, to the host store. `changed`
@@ -33,7 +33,7 @@ fn directory(name: &str, files: u64, file_len: usize, changed: bool) -> String {
     for number in 0..files {
         let other = changed && number == files / 2;
         let seed = number + if other { 1_000_000 } else { 0 };
-        let contents = Seed::new(seed).bytes(file_len);
+        let contents = TestRng::new(seed).bytes(file_len);
         std::fs::write(path.join(format!("file-{number}")), contents).expect("write a file");
     }
     NixClient::host().add(&[path]).remove(0)

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 
 mod choice;
@@ -23,7 +23,7 @@ mod long {
 pub(crate) const LONG_DEADLINE: &str = "[mesh]\ndeadline = \"20s\"\nreplicas = 1\n";
 
 fn noise(len: usize) -> Vec<u8> {
-    Seed::new(len as u64).bytes(len)
+    TestRng::new(len as u64).bytes(len)
 }
 
 /// Changes bytes in every piece of a path, since its owner may be asked for any one of them.

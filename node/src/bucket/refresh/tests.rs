@@ -7,9 +7,9 @@ use attic_p2p::ids::{ClusterId, Dot};
 use attic_p2p::journal::{Entry, Reference, entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
-use attic_store::bucket::memory::{Fault, MemoryBucket};
+use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use attic_store::bucket::pack::PackBuilder;
-use attic_store::bucket::{Bucket, Operation};
+use attic_store::bucket::{Bucket, BucketOp};
 use bytes::Bytes;
 use tempfile::TempDir;
 
@@ -59,10 +59,10 @@ async fn the_last_packs_of_a_former_keeper_are_found() {
 #[tokio::test]
 async fn entries_are_skipped_only_if_the_packs_were_listed() {
     let mut world = World::new();
-    let client = Arc::new(world.bucket.beside());
+    let client = Arc::new(world.bucket.new_shared_client());
     let member = world.open(client.clone());
     let pack = world.push();
-    client.script([None, Some(Fault::Busy)]);
+    client.inject_faults([None, Some(InjectedFault::Busy)]);
     assert!(
         member
             .skip_journals(&[world.keeper.node_id()])
@@ -106,7 +106,7 @@ async fn a_member_notices_an_emptied_bucket_even_after_new_pushes() {
         let mut member = world.start().await;
         assert!(!member.losses.is_suspected());
         for key in world.bucket.objects().keys() {
-            world.bucket.unset(key);
+            world.bucket.remove_object(key);
         }
         let new = world.push();
         if restarts {
@@ -144,7 +144,7 @@ impl World {
     }
 
     async fn start(&self) -> Arc<SharedBucket> {
-        let member = self.open(Arc::new(self.bucket.beside()));
+        let member = self.open(Arc::new(self.bucket.new_shared_client()));
         member
             .skip_journals(&[self.keeper.node_id()])
             .await
@@ -164,7 +164,7 @@ impl World {
         let mut builder = PackBuilder::new(random());
         builder.add_manifest(&self.entries.to_le_bytes());
         let pack = builder.finish();
-        self.bucket.set(&pack.id.object_key(), pack.bytes);
+        self.bucket.insert_object(&pack.id.object_key(), pack.bytes);
         let dot = Dot {
             node: self.keeper.node_id(),
             seq: 1,
@@ -192,16 +192,16 @@ impl World {
         for _ in 0..times {
             self.entries += 1;
             self.bucket
-                .set(&entry_key(&keeper, self.entries, 0), bytes.clone());
+                .insert_object(&entry_key(&keeper, self.entries, 0), bytes.clone());
         }
     }
 }
 
 fn requests(member: &SharedBucket) -> u64 {
     let counters = member.remote.counters();
-    Operation::ALL
+    BucketOp::ALL
         .iter()
-        .map(|operation| counters.of(*operation).requests)
+        .map(|operation| counters.for_operation(*operation).requests)
         .sum()
 }
 

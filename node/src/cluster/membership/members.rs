@@ -56,7 +56,7 @@ pub(crate) struct Members {
     met: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
-    /// Wakes the job that calls [`MembershipRegistry::take_unlogged`] when there are records for it.
+    /// Wakes the job that calls [`Members::take_unlogged`] when there are records for it.
     pub(crate) unlogged_added: Notify,
 }
 

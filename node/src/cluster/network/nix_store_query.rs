@@ -4,7 +4,7 @@
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;
 use attic_p2p::wire::BaseName;
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -31,13 +31,13 @@ pub(crate) enum StoreQuery {
         hash: StorePathHash,
         nar: NarHash,
         piece: u64,
-        /// A base allows the reply [`NixStoreReply::Delta`]. Older versions ignore the fields from here on.
+        /// A base allows the reply [`StoreReply::Delta`]. Older versions ignore the fields from here on.
         #[serde(default, deserialize_with = "or_default")]
-        base: Option<(BaseName, Region)>,
-        /// [`CheckLevel::Size`] allows the reply [`NixStoreReply::Unhashed`].
+        base: Option<(BaseName, BaseRegion)>,
+        /// [`CheckLevel::Size`] allows the reply [`StoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
         check: Check,
-        /// If this is set, the reply may be [`NixStoreReply::RegionDelta`].
+        /// If this is set, the reply may be [`StoreReply::RegionDelta`].
         #[serde(default, deserialize_with = "or_default")]
         takes_any_region: bool,
     },
@@ -49,8 +49,8 @@ pub(crate) enum StoreQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Makes the sharer hash a path and reply [`NixStoreReply::Intact`]. It is sent only to a member that has replied
-    /// [`NixStoreReply::Unhashed`].
+    /// Makes the sharer hash a path and reply [`StoreReply::Intact`]. It is sent only to a member that has replied
+    /// [`StoreReply::Unhashed`].
     Hash {
         cache: CacheId,
         hash: StorePathHash,
@@ -58,7 +58,7 @@ pub(crate) enum StoreQuery {
     },
 }
 
-/// The sharer's reply to a [`NixStoreQuery`]. Variants are encoded by position, so their order must not change.
+/// The sharer's reply to a [`StoreQuery`]. Variants are encoded by position, so their order must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoreReply {
     Nothing,
@@ -73,11 +73,11 @@ pub(crate) enum StoreReply {
     Unhashed(Bytes),
     Intact,
     /// A piece of a NAR, as a delta against a region that the sharer has chosen.
-    PlacedDelta(Region, Bytes),
+    PlacedDelta(BaseRegion, Bytes),
 }
 
 impl StoreReply {
-    /// Returns the bytes that this reply carries, such as the piece that a [`NixStoreQuery::Nar`] requested.
+    /// Returns the bytes that this reply carries, such as the piece that a [`StoreQuery::Nar`] requested.
     pub(crate) fn frame(&self) -> Option<&Bytes> {
         match self {
             StoreReply::Bytes(frame)

@@ -395,7 +395,7 @@ mod tests {
     use attic_p2p::ids::BuildId;
     use attic_p2p::network::ADDRESS_LEN_MAX;
     use attic_p2p::record::NarTag;
-    use attic_store::delta::Region;
+    use attic_store::delta::BaseRegion;
     use data_encoding::HEXLOWER;
 
     use super::*;
@@ -612,7 +612,7 @@ mod tests {
             assert_eq!(Query::decode(&query.encode()), Some(query));
         }
         let explanation = StoreReply::Explanation(StoreOffer::NotShared);
-        let placed = StoreReply::PlacedDelta(Region { offset: 1, len: 2 }, ab().into());
+        let placed = StoreReply::PlacedDelta(BaseRegion { offset: 1, len: 2 }, ab().into());
         for (reply, golden) in [
             (Reply::Blob(Some(ab().into())), "0c01026162"),
             (Reply::Store(StoreReply::Nothing), "0d00"),

@@ -10,7 +10,7 @@
 //! previous one, which the next checkpoint drops. The paths of one push plan share one outbox write, which is synced
 //! before the response, and their records share segments. A client that pushes faster than the log is written waits.
 //!
-//! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
+//! Any announcement that is not a push is a [repeat](Cause::Repeated). It is written only if the cluster has
 //! neither the path nor a removal since its push.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
-use attic_store::{CacheName, Clearance, PathInfo, StorePathHash};
+use attic_store::{CacheName, EvictPermit, PathInfo, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
@@ -22,18 +22,18 @@ enum CopyState {
     /// The path's record and promise are not in the log yet.
     Unannounced,
     /// This node has promised the path, or nobody has. The value says whether the bucket's copy allows the eviction.
-    Needed(Clearance),
+    Needed(EvictPermit),
     /// Only other members have promised the path, or it has no live record, or this node [`is_standalone`].
     Spare,
 }
 
 /// This function is pure. `is_upstream` verifies a signature, so it is called only when the result depends on it.
-fn may_evict(copy: CopyState, is_upstream: impl FnOnce() -> bool) -> Clearance {
+fn may_evict(copy: CopyState, is_upstream: impl FnOnce() -> bool) -> EvictPermit {
     match copy {
-        CopyState::Spare | CopyState::Needed(Clearance::Granted) => Clearance::Granted,
-        _ if is_upstream() => Clearance::Granted,
+        CopyState::Spare | CopyState::Needed(EvictPermit::Granted) => EvictPermit::Granted,
+        _ if is_upstream() => EvictPermit::Granted,
         CopyState::Needed(by_bucket) => by_bucket,
-        CopyState::Unknown | CopyState::Unannounced => Clearance::Refused,
+        CopyState::Unknown | CopyState::Unannounced => EvictPermit::Refused,
     }
 }
 
@@ -43,16 +43,16 @@ pub(crate) fn clearance(
     announcer: Option<&PathAnnouncer>,
     cache: &CacheName,
     hash: &StorePathHash,
-) -> Clearance {
+) -> EvictPermit {
     let cache = local.caches.find(cache.as_str());
     let Some(cache) = cache.and_then(|cache| SharedCache::of(&cache)) else {
-        return Clearance::Granted;
+        return EvictPermit::Granted;
     };
     let row = match local.store.path(&cache.name, hash) {
         Ok(Some(row)) => row,
         // A damaged path does not count as a copy.
-        Ok(None) => return Clearance::Granted,
-        Err(_) => return Clearance::Refused,
+        Ok(None) => return EvictPermit::Granted,
+        Err(_) => return EvictPermit::Refused,
     };
     let copy = match announcer {
         Some(announcer) if cache.settings.left.is_none() => copy_state(announcer, cache.id, &row),
@@ -85,7 +85,7 @@ pub(crate) fn needs_handover(promises: &Promises, cache: &SharedCache, row: &Pat
 pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: &PathInfo) -> bool {
     let path = (cache.id, *info.path.hash());
     let copy = CopyState::Needed(promises.bucket_copies.clearance(path));
-    may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != Clearance::Refused
+    may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictPermit::Refused
 }
 
 /// Whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
@@ -95,7 +95,7 @@ pub(crate) fn is_alone(context: &ClusterContext) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use attic_store::Clearance::{Granted, Refused, Unconfirmed};
+    use attic_store::EvictPermit::{Granted, Refused, Unconfirmed};
 
     use super::*;
 

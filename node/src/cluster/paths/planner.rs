@@ -1,7 +1,7 @@
 //! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member.
 //!
 //! Call [`PathPlanner::plan_changed_paths`] when paths have changed. It deletes and announces at once, and queues the
-//! paths that need the network. The [jobs](crate::jobs::copies) plan those again with [`PathPlanner::plan_paths`], and
+//! paths that need the network. The [jobs](crate::jobs::copies) plan those again with [`PathPlanner::act`], and
 //! execute the remaining actions.
 
 use std::collections::BTreeSet;

@@ -170,7 +170,7 @@ impl Promises {
         directory.has_promised(self.context.me, cache, Build::of(&row.info).tag())
     }
 
-    /// Like `has_logged_promise`, but also true while the promise is on its way into the log.
+    /// Like `is_promised`, but also true while the promise is on its way into the log.
     pub(crate) fn has_given(&self, cache: CacheId, row: &PathRow) -> bool {
         // This set must be read before the directory, because a promise leaves it once the directory has it.
         let key = (cache, Build::of(&row.info).tag());
@@ -215,7 +215,7 @@ impl Promises {
         let store = &self.context.local.store;
         let mut given = Vec::new();
         // No path may be evicted between the check and the promise.
-        store.while_nothing_is_evicted(|| {
+        store.with_eviction_blocked(|| {
             for build in builds {
                 let row = store.path(&cache.name, &build.hash)?;
                 let mut unlogged = self.unlogged.lock();
@@ -362,7 +362,7 @@ impl Promises {
         Ok(())
     }
 
-    /// Appends the withdrawals that [`UnloggedChanges::try_begin_withdrawal`] has allowed.
+    /// Appends the withdrawals that [`UnloggedChanges::withdraw`] has allowed.
     fn withdraw(&self, cache: &SharedCache, tags: Vec<BuildTag>) -> Settled {
         let commit = self.append(cache, &tags, Record::Withdraw);
         let id = cache.id;

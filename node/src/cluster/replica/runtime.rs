@@ -450,7 +450,7 @@ fn follows_changes(query: &Query) -> bool {
     )
 }
 
-/// When more changes than this are queued, they collapse into `DirectoryChange::Everything`.
+/// When more changes than this are queued, they collapse into `ViewChange::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
 /// Producers wait once this many bytes of records are queued. Any one batch fits into the rest of the replica's queue.
 pub(crate) const UNWRITTEN_MAX: usize = Backlog::QUEUED_BYTES_MAX / 4;

@@ -23,7 +23,7 @@ pub(crate) fn offered_to(
 }
 
 /// The `members` with which this node may talk about a path in a Nix store. They are the path's
-/// [audience](ClusterContext::filter_audience), or none if it is [barred](is_barred_from_stores). This call blocks.
+/// [audience](ClusterContext::audience), or none if it is [barred](is_barred_from_stores). This call blocks.
 pub(crate) fn store_audience(
     context: &ClusterContext,
     path: PathKey,

@@ -6,7 +6,7 @@
 //! [`provider::upstream`](crate::provider::upstream).
 //!
 //! The frames are not trusted, so the caller must hash the NAR. A peer that is still downloading for its
-//! own clients gets more time ([`PullTimeLimit`]), as a second download may be just as slow.
+//! own clients gets more time ([`TimeLimit`]), as a second download may be just as slow.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

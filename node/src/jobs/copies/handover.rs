@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
-use attic_store::{CapShare, CollectOptions, Store, StoreError, StorePathHash};
+use attic_store::{CapThreshold, CollectionOptions, Store, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
@@ -155,7 +155,7 @@ fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, Sto
         return Ok(None);
     }
     let mut paths = Vec::new();
-    let all_unpinned = store.evictable(u64::MAX, |_, _, _| true)?;
+    let all_unpinned = store.find_evictable(u64::MAX, |_, _, _| true)?;
     for (name, hash, nar) in all_unpinned {
         if let Some(cache) = context.local.caches.find(name.as_str())
             && let Some(cache) = SharedCache::of(&cache)
@@ -221,8 +221,8 @@ pub(super) async fn hand_over_batch(
 
 /// Collects garbage if the store is above its cap. After the cap was lowered, it can shrink only through handovers.
 fn shrink(store: &Store) -> Result<(), StoreError> {
-    if store.bytes_above(CapShare::Whole) > 0 {
-        store.collect(&CollectOptions::default())?;
+    if store.bytes_above(CapThreshold::Full) > 0 {
+        store.collect(&CollectionOptions::default())?;
     }
     Ok(())
 }

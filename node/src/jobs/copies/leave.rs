@@ -47,7 +47,7 @@ type Duties = BTreeMap<CacheId, Vec<Duty>>;
 
 /// Finds a successor for each path. It gives up at the [`ProgressTimeout`], and counts the paths that remain.
 ///
-/// The caller holds `PromiseLedger::leaving`, so this node promises nothing to a member that is leaving too.
+/// The caller holds `Promises::leaving`, so this node promises nothing to a member that is leaving too.
 pub(crate) async fn hand_over_all(
     promiser: &Arc<Promiser>,
     announcer: &Arc<PathAnnouncer>,

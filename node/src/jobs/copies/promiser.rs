@@ -387,7 +387,7 @@ impl Promiser {
         })
     }
 
-    /// Like [`PromiseLedger::promise`], but also queues the paths so that their attachments are fetched.
+    /// Like [`Promises::promise`], but also queues the paths so that their attachments are fetched.
     fn promise(
         &self,
         cache: &SharedCache,

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::CollectOptions;
+use attic_store::CollectionOptions;
 
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::planner::Planner;
@@ -44,7 +44,7 @@ impl Worker for PulledPaths {
         }
         let evicted_bytes = self.planner.blocking(evict_pulled).await?;
         if self.garbage.step(evicted_bytes) {
-            let options = CollectOptions {
+            let options = CollectionOptions {
                 dry_run: false,
                 full: true,
             };

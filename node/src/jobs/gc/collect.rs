@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::{Backoff, CapShare, CollectOptions, CollectReport, Store, StoreError};
+use attic_store::{Backoff, CapThreshold, CollectReport, CollectionOptions, Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
@@ -26,12 +26,12 @@ use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// Expires paths, then collects garbage. Also returns the paths that have expired, or would in a dry run. With
-/// `only_on_turn`, it leaves work on shared caches to the member whose turn it is.
+/// `by_turn`, it leaves work on shared caches to the member whose turn it is.
 ///
 /// **Errors**: the store or the log has failed. The work that was finished before the error stays consistent.
 pub(crate) async fn run(
     jobs: &Arc<Jobs>,
-    options: CollectOptions,
+    options: CollectionOptions,
     by_turn: bool,
 ) -> Result<(GcReply, Paths), ExpireError> {
     let started = Instant::now();
@@ -67,7 +67,7 @@ pub(crate) async fn run(
 
 async fn run_steps(
     jobs: &Arc<Jobs>,
-    options: CollectOptions,
+    options: CollectionOptions,
     expiry: ExpireOptions,
 ) -> Result<(Expired, CollectReport), ExpireError> {
     let ahead = if let Some(cluster) = jobs.cluster.get()
@@ -157,10 +157,10 @@ impl Worker for Collector {
     }
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
-        let excess = || self.jobs.local.store.bytes_above(CapShare::Collection);
+        let excess = || self.jobs.local.store.bytes_above(CapThreshold::Collection);
         if Instant::now() >= self.due || excess() > self.left {
             let begun = Instant::now();
-            let (reply, _) = run(&self.jobs, CollectOptions::default(), true).await?;
+            let (reply, _) = run(&self.jobs, CollectionOptions::default(), true).await?;
             tracing::info!(
                 expired_paths = reply.expired.iter().map(|cache| cache.paths).sum::<u64>(),
                 evicted_paths = reply.evicted_paths,
@@ -171,7 +171,7 @@ impl Worker for Collector {
             self.left = excess();
             let mut pause = self.jobs.local.config.gc.interval;
             // After a cap was lowered, paths become evictable only as members and the bucket confirm their copies.
-            if self.jobs.local.store.bytes_above(CapShare::Whole) > 0 {
+            if self.jobs.local.store.bytes_above(CapThreshold::Full) > 0 {
                 let rest = CpuShare::Unhurried.rest(begun.elapsed());
                 pause = pause.min(ABOVE_CAP.pause(self.runs_above_cap).max(rest));
                 self.runs_above_cap = self.runs_above_cap.saturating_add(1);

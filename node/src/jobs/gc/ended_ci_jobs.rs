@@ -22,7 +22,7 @@ use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::state::JobsCluster;
 use crate::sys::log::chain;
 
-/// Drops the logs of ended jobs, if this node is an administrator. With `only_on_turn`, only the connected
+/// Drops the logs of ended jobs, if this node is an administrator. With `by_turn`, only the connected
 /// administrator with the lowest id does so. If two do it, records are merely repeated twice.
 pub(super) async fn forget_ended_ci_jobs(
     cluster: Arc<JobsCluster>,

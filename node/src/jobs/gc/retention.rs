@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::placement::rank;
-use attic_store::liveness::Unused;
+use attic_store::liveness::UnusedPaths;
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, HeldBack};
@@ -64,7 +64,7 @@ pub(crate) fn expire(
                 })
             }
         };
-        let Unused { paths, later } = outcome.unused;
+        let UnusedPaths { paths, later } = outcome.unused;
         expired.later.extend(expiring(cache, period, &later));
         expired
             .held_back
@@ -175,12 +175,12 @@ pub(crate) fn needs_clock_check(local: &Local) -> bool {
 /// The result of expiry for one cache: its unused paths, and the reason if none may expire now.
 #[derive(Default)]
 struct Outcome {
-    unused: Unused,
+    unused: UnusedPaths,
     held_back: Option<String>,
 }
 
 impl Outcome {
-    fn expired(unused: Unused) -> Outcome {
+    fn expired(unused: UnusedPaths) -> Outcome {
         Outcome {
             unused,
             held_back: None,
@@ -189,7 +189,7 @@ impl Outcome {
 
     fn held_back(why: impl ToString) -> Outcome {
         Outcome {
-            unused: Unused::default(),
+            unused: UnusedPaths::default(),
             held_back: Some(why.to_string()),
         }
     }

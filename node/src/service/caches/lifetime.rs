@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::directory::PathUse;
 use attic_p2p::ids::Dot;
-use attic_store::liveness::{Reach, Uses};
+use attic_store::liveness::{GcScope, PathUseGraph};
 use attic_store::record::Pin;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
@@ -29,7 +29,7 @@ pub(super) fn of_path(
     path: &StorePath,
 ) -> Result<Lifetime, Failure> {
     let period = period(&services.local, cache);
-    let inherits_uses = period.is_some() && cache.settings.reach() == Reach::Closure;
+    let inherits_uses = period.is_some() && cache.settings.reach() == GcScope::Closure;
     let mut pins = services.pins(cache, None)?;
     let mut walk = Walk::new(services, cache, path);
     let mut referrers = walk.step()?;
@@ -113,9 +113,9 @@ pub(crate) fn of_all_paths(
 }
 
 /// The references and last uses of the paths that this node stores, and of those that members announce.
-fn all_uses(services: &Services, cache: &Cache) -> Result<Uses, Failure> {
+fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure> {
     let store = &services.local.store;
-    let mut uses = Uses::default();
+    let mut uses = PathUseGraph::default();
     let mut after = None;
     loop {
         let rows = store.paths(&cache.name, after, PAGE)?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_store::{CollectOptions, NarHash, VerifyOptions, VerifyProgress};
+use attic_store::{CollectionOptions, NarHash, VerifyOptions, VerifyProgress};
 use futures::{StreamExt, stream};
 
 use crate::api::ErrorKind;
@@ -26,7 +26,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     let dry_run = request.dry_run;
     let full = request.full;
     let force = request.force;
-    let options = CollectOptions { dry_run, full };
+    let options = CollectionOptions { dry_run, full };
     // Spooled downloads are stored first, so that a path that was just served counts as used.
     services.store_downloads().await;
     let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;

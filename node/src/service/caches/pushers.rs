@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use attic_p2p::directory::Involvement;
 use attic_p2p::ids::NodeId;
-use attic_store::pusher::{Pusher, Pushers};
+use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError};
 
@@ -32,13 +32,13 @@ impl Services {
             Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
         };
         let cluster = self.cluster.get();
-        let by = Pusher {
+        let by = PathPusher {
             node: *node.as_bytes(),
             name: self.name_of(node).unwrap_or_default(),
             is_job: cluster.is_some_and(|cluster| cluster.view.is_temporary(node)),
             subject: subject.unwrap_or_default(),
             at: unix_now(),
-            ..Pusher::default()
+            ..PathPusher::default()
         };
         Push {
             by,
@@ -48,7 +48,11 @@ impl Services {
     }
 
     /// Returns the members that first pushed this version. The cluster's records decide, so that all members agree.
-    pub(crate) fn pushers_of(&self, cache: &Cache, info: &PathInfo) -> Result<Pushers, StoreError> {
+    pub(crate) fn pushers_of(
+        &self,
+        cache: &Cache,
+        info: &PathInfo,
+    ) -> Result<FirstPushers, StoreError> {
         let hash = *info.path.hash();
         let row = self.local.store.path(&cache.name, &hash)?;
         Ok(match row.filter(|row| row.info.nar_hash == info.nar_hash) {
@@ -57,7 +61,7 @@ impl Services {
         })
     }
 
-    pub(crate) fn pushers_of_row(&self, cache: &Cache, row: &PathRow) -> Pushers {
+    pub(crate) fn pushers_of_row(&self, cache: &Cache, row: &PathRow) -> FirstPushers {
         // Most paths have only their pusher's record. The row then says the same, and is faster to read.
         let is_complete = self.shared(cache).is_none_or(|(shared, cluster)| {
             let dots = cluster.view.dots(shared.id, row.info.path.hash());
@@ -73,9 +77,9 @@ impl Services {
         row.pushers.clone()
     }
 
-    fn recorded_pushers(&self, cache: &Cache, info: &PathInfo) -> Pushers {
+    fn recorded_pushers(&self, cache: &Cache, info: &PathInfo) -> FirstPushers {
         let Some((shared, cluster)) = self.shared(cache) else {
-            return Pushers::default();
+            return FirstPushers::default();
         };
         let hash = info.path.hash();
         let recorded = cluster.view.pushers((shared.id, *hash), &info.nar_hash);
@@ -88,11 +92,11 @@ impl Services {
         }
     }
 
-    pub(crate) fn first_pusher(&self, pushers: &Pushers) -> Option<PusherView> {
+    pub(crate) fn first_pusher(&self, pushers: &FirstPushers) -> Option<PusherView> {
         pushers.first().map(|pusher| self.pusher_view(pusher))
     }
 
-    pub(crate) fn pusher_view(&self, pusher: &Pusher) -> PusherView {
+    pub(crate) fn pusher_view(&self, pusher: &PathPusher) -> PusherView {
         let node = NodeId::from_bytes(pusher.node);
         let unless_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         PusherView {

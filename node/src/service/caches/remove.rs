@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::record::{DelReason, NarTag};
 use attic_store::record::PathRow;
-use attic_store::references::References;
+use attic_store::references::ReferenceGraph;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
@@ -127,7 +127,7 @@ fn removable(
     cache: &Cache,
     roots: &BTreeSet<StorePathHash>,
 ) -> Result<BTreeSet<StorePathHash>, Failure> {
-    let mut graph = References::default();
+    let mut graph = ReferenceGraph::default();
     let mut seen = roots.clone();
     let mut todo: Vec<_> = roots.iter().copied().collect();
     while let Some(hash) = todo.pop() {

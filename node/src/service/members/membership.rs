@@ -254,7 +254,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
 
 /// Starts the node's part in its cluster, if any, and releases requests waiting for it.
 ///
-/// **Errors**: [`ClusterStartError`]; the node should then not run, as it would act as a standalone node.
+/// **Errors**: [`ClusterError`]; the node should then not run, as it would act as a standalone node.
 pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
     let files = ClusterFiles::new(&services.local.data);
     let (credentials, joining) = blocking(move || (files.load(), files.joining())).await;

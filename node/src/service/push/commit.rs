@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_store::{Assembled, ChunkId, ImportError, PathInfo, StorePathHash};
+use attic_store::{AssembleResult, ChunkId, ImportError, PathInfo, StorePathHash};
 
 use crate::api::failure::Failure;
 use crate::api::wire::Possession;
@@ -213,14 +213,14 @@ impl Committer {
         Ok(match assembled {
             Err(ImportError::Store(error)) => return Err(error.into()),
             Err(error) => rejected(chain(&error)),
-            Ok(Assembled::Missing(missing)) => Err(CommitOutcome::MissingChunks { missing }),
-            Ok(Assembled::Done(_)) if owes_proof && !is_proven => {
+            Ok(AssembleResult::Missing(missing)) => Err(CommitOutcome::MissingChunks { missing }),
+            Ok(AssembleResult::Done(_)) if owes_proof && !is_proven => {
                 rejected("possession of chunks that were not uploaded is not proven".to_owned())
             }
-            Ok(Assembled::Done(nar)) if nar.nar_hash != path.info.nar_hash => {
+            Ok(AssembleResult::Done(nar)) if nar.nar_hash != path.info.nar_hash => {
                 rejected("NarHash does not match the chunks".to_owned())
             }
-            Ok(Assembled::Done(nar)) => Ok(Committed {
+            Ok(AssembleResult::Done(nar)) => Ok(Committed {
                 nar_hash: nar.nar_hash,
                 file_size: nar.file_size,
                 new_bytes,

@@ -86,7 +86,7 @@ pub(crate) fn plan(
         if !paths.present.is_empty() {
             // This push must not evict the present paths or their references.
             let nars = paths.present.iter().map(|path| path.nar_hash);
-            local.store.hold(&session.lease, nars);
+            local.store.retain_nars(&session.lease, nars);
             touch(&hashes(&paths.present));
             // This also finds the paths that were evicted before the lease protected them.
             paths = reannounce(&hashes(&paths.present))?;
@@ -310,7 +310,7 @@ fn room(store: &Store, absent: &[&PlanPath]) -> Result<Option<u64>, StoreError> 
     let Some(largest) = absent.iter().filter_map(|path| path.nar_size).max() else {
         return Ok(None);
     };
-    let room = store.room_for(largest)?;
+    let room = store.capacity_for(largest)?;
     Ok((room < largest).then_some(room))
 }
 

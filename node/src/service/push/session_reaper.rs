@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::CapShare;
+use attic_store::CapThreshold;
 
 use crate::jobs::gc::collect::LOOK_INTERVAL;
 use crate::service::Services;
@@ -22,7 +22,7 @@ impl Worker for SessionReaper {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let local = &self.0.local;
         let sessions = &self.0.sessions;
-        let expired = if local.store.bytes_above(CapShare::ShortOfSpace) > 0 {
+        let expired = if local.store.bytes_above(CapThreshold::ShortOfSpace) > 0 {
             sessions.expire_abandoned(Instant::now())
         } else {
             sessions.expire(Instant::now())

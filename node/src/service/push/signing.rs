@@ -27,7 +27,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::placement::rank;
 use attic_p2p::progress::RATE_MIN;
 use attic_p2p::record::{CopyPolicy, PathOrigin, PathRecord};
-use attic_store::pusher::{Pusher, Pushers};
+use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::{CacheName, Lease, PathInfo, StorePath};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -120,7 +120,7 @@ impl Services {
             Some((shared, cluster)) if needs_signer(caller, &shared, &cluster, &infos) => {
                 let store = &self.local.store;
                 let lease = self.local.store.lease();
-                store.hold(&lease, infos.iter().map(|info| info.nar_hash));
+                store.retain_nars(&lease, infos.iter().map(|info| info.nar_hash));
                 // Use the stored sizes, not the claimed ones.
                 let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
                 let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
@@ -308,7 +308,7 @@ impl RemoteSigning {
         let mut record = blocking(move || record_of(&context, id, wanted)).await?;
         if !self.push.references.contains(hash) {
             // The signer takes only the build time from this. Without a time, a retry is identical.
-            record.pushers.add_latest(Pusher {
+            record.pushers.add_latest(PathPusher {
                 at: 0,
                 ..self.push.pusher_of(hash)
             });
@@ -523,7 +523,7 @@ fn record_of(
         // Older versions state no origin, and no quarantine that they have seen.
         origin: PathOrigin::Push(UnixTime(0)),
         seen_quarantine: Some(seen_quarantine),
-        pushers: Pushers::default(),
+        pushers: FirstPushers::default(),
     })
 }
 

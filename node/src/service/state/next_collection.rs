@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::{CollectOptions, StoreError};
+use attic_store::{CollectionOptions, StoreError};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
@@ -74,7 +74,8 @@ impl NextCollection {
     async fn run(self: Arc<Self>, _running: OwnedMutexGuard<()>) -> Result<GcReply, Failure> {
         let dry_run = true;
         let full = false;
-        let (reply, _) = collect::run(&self.jobs, CollectOptions { dry_run, full }, false).await?;
+        let (reply, _) =
+            collect::run(&self.jobs, CollectionOptions { dry_run, full }, false).await?;
         self.set(Some(reply.clone()));
         Ok(reply)
     }

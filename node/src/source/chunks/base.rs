@@ -4,7 +4,7 @@
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{BaseRegions, ChunkRange, REGIONS_MAX};
 use attic_store::ChunkId;
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 use attic_store::manifest::ManifestEntry;
 
 use crate::download::chunk_map::ChunkMap;
@@ -14,7 +14,7 @@ use crate::source::deltas::{Decoded, DeltaDecoder};
 /// The base of one transfer, with the region that each chunk of the new NAR is compared against.
 pub(super) struct ChunkBase {
     decoder: DeltaDecoder,
-    regions: Vec<Region>,
+    regions: Vec<BaseRegion>,
 }
 
 impl ChunkBase {

@@ -13,7 +13,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::link_speed::OUTRUN_FACTOR;
 use attic_p2p::peer_stats::Urgency;
 use attic_store::PathInfo;
-use attic_store::delta::{Region, scaled_region};
+use attic_store::delta::{BaseRegion, scaled_region};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -327,7 +327,7 @@ impl PieceFetcher {
         peer: Arc<MemberStore>,
         permit: Permit,
         piece: u64,
-    ) -> (Arc<MemberStore>, Option<Region>, Option<StoreReply>) {
+    ) -> (Arc<MemberStore>, Option<BaseRegion>, Option<StoreReply>) {
         // The member may have failed another piece while this one waited for its permit.
         if !self
             .members
@@ -394,7 +394,7 @@ impl PieceFetcher {
     /// Decodes a delta. Returns `None` unless the bytes have the piece's length and the sender's checksum.
     async fn decode(
         &self,
-        region: Region,
+        region: BaseRegion,
         delta: Bytes,
         len: u64,
     ) -> Option<Result<Block, DownloadError>> {

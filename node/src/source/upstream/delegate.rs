@@ -66,7 +66,7 @@ impl Delegates {
         }
     }
 
-    /// Returns the peers to try for a path, best first. `direct_time` is the time that the upstream would take, if that
+    /// Returns the peers to try for a path, best first. `direct` is the time that the upstream would take, if that
     /// is known, and `running` is the number of downloads. This blocks the thread.
     pub(super) fn of(
         self: &Arc<Self>,

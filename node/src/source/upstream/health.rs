@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use attic_store::breaker::{Breaker, BreakerPolicy};
+use attic_store::breaker::{BreakerPolicy, CircuitBreaker};
 
 use crate::sys::http_client::FailureKind;
 
@@ -20,7 +20,7 @@ pub(crate) struct Health {
     pub(super) latency: Option<Duration>,
     /// The uncompressed bytes and the seconds of all downloads, in which older downloads weigh less.
     downloaded: (f64, f64),
-    breaker: Breaker,
+    breaker: CircuitBreaker,
     /// Whether a late response arrived since the last failure.
     slow: bool,
     /// Whether the last response did not look like a binary cache's.
@@ -41,7 +41,7 @@ impl Default for Health {
         Health {
             latency: None,
             downloaded: (0.0, 0.0),
-            breaker: Breaker::new(BREAKER),
+            breaker: CircuitBreaker::new(BREAKER),
             slow: false,
             invalid: false,
             forbids_all: false,
@@ -57,7 +57,7 @@ impl Health {
     /// Returns whether a request may be sent now. An open breaker admits at most one probe per [`PAUSE_MAX`], even if
     /// the probe never completes.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
-        self.breaker.admits(now)
+        self.breaker.try_admit(now)
     }
 
     /// Returns whether requests are blocked.
@@ -141,7 +141,7 @@ impl Health {
         self.is_refused = false;
         match kind {
             FailureKind::Timeout => self.breaker.trip(now),
-            FailureKind::Immediate => self.breaker.failed(now),
+            FailureKind::Immediate => self.breaker.record_failure(now),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::time::{Duration, Instant};
 
-use attic_store::{CacheInfo, CacheName, NarInfo, StoreDir, TrustedKeys};
+use attic_store::{CacheName, NarInfo, NixCacheInfo, StoreDir, TrustedKeys};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
@@ -285,7 +285,7 @@ impl Upstream {
             .root
             .join("nix-cache-info")
             .expect("a name can be joined to an http URL");
-        self.client.required(&url, CacheInfo::LEN_MAX).await
+        self.client.required(&url, NixCacheInfo::LEN_MAX).await
     }
 
     async fn fetch_priority(&self) -> Option<i32> {
@@ -301,7 +301,7 @@ impl Upstream {
             self.not_a_cache("nix-cache-info is a web page");
             return None;
         }
-        let info = CacheInfo::parse(&text, &StoreDir::default()).ok()?;
+        let info = NixCacheInfo::parse(&text, &StoreDir::default()).ok()?;
         let mut lines = text.split(|byte| *byte == b'\n');
         let is_named = lines.any(|line| line.starts_with(b"Priority:"));
         Some(if is_named {

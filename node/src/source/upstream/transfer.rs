@@ -79,7 +79,7 @@ impl UpstreamNar {
     fn stored_chunks(&self, download: &Download) -> Result<Option<Vec<Block>>, StoreError> {
         let store = download.store();
         let info = &self.narinfo.info;
-        if !store.try_hold(&download.lease, info.nar_hash) {
+        if !store.try_retain_nar(&download.lease, info.nar_hash) {
             return Ok(None);
         }
         if !self

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_store::bucket::s3::{Credentials, Signer};
+use attic_store::bucket::s3::{S3Credentials, S3RequestSigner};
 use data_encoding::BASE64;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderValue};
@@ -42,7 +42,7 @@ pub(crate) enum LoginSource {
 enum Secret {
     /// Marked as sensitive, so `Debug` omits it.
     Header(HeaderValue),
-    S3(Arc<Signer>),
+    S3(Arc<S3RequestSigner>),
 }
 
 impl Login {
@@ -144,11 +144,14 @@ impl Login {
                     Some((id, secret)) => {
                         let (id, secret) =
                             access_key::read_files(id, secret).map_err(|error| chain(&error))?;
-                        Credentials::new(&id, &secret)
+                        S3Credentials::new(&id, &secret)
                     }
                     None => access_key::from_aws_settings(region),
                 };
-                Ok(Secret::S3(Arc::new(Signer::new(key, region.clone()))))
+                Ok(Secret::S3(Arc::new(S3RequestSigner::new(
+                    key,
+                    region.clone(),
+                ))))
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Tests that a member without access to the bucket gets the bucket's paths through a member with access.
 
 use attic_store::StorePathHash;
-use attic_store::bucket::memory::{Fault, MemoryBucket};
+use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 
@@ -81,10 +81,10 @@ async fn a_member_without_a_bucket_serves_a_path_that_the_keeper_does_not_store(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
     let (keeper, path, nar) = only_in_bucket().await;
-    let reader = Keeper::start(keeper.bucket.beside()).await;
+    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
     admit(&keeper, &reader.member, path).await;
     for node in [&keeper, &reader] {
-        node.bucket.down(true);
+        node.bucket.set_down(true);
         current(&node.member.services).await;
     }
     assert_eq!(
@@ -92,7 +92,7 @@ async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
         StatusCode::NOT_FOUND
     );
 
-    keeper.bucket.down(false);
+    keeper.bucket.set_down(false);
     current(&keeper.member.services).await;
     assert_eq!(
         reader.member.get_narinfo(path).await.status(),
@@ -104,12 +104,12 @@ async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_member_steps_in_for_a_keeper_that_has_lost_the_bucket() {
     let (keeper, path, nar) = only_in_bucket().await;
-    let reader = Keeper::start(keeper.bucket.beside()).await;
+    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
     let member = Member::start().await;
     admit(&keeper, &reader.member, path).await;
     admit(&keeper, &member, path).await;
     until_reader_is_known(&member, &reader).await;
-    keeper.bucket.down(true);
+    keeper.bucket.set_down(true);
     fetch(&member, &nar).await.unwrap();
 }
 
@@ -119,7 +119,9 @@ async fn a_transfer_survives_a_failed_read_of_the_bucket() {
     let member = Member::start().await;
     admit(&keeper, &member, path).await;
     // The first request reads the manifest.
-    keeper.bucket.script([None, None, Some(Fault::RequestLost)]);
+    keeper
+        .bucket
+        .inject_faults([None, None, Some(InjectedFault::RequestLost)]);
     fetch(&member, &nar).await.unwrap();
 }
 

@@ -7,7 +7,7 @@ use crate::tests::world::{noise, until};
 
 fn empty(bucket: &MemoryBucket) {
     for key in bucket.objects().keys() {
-        bucket.unset(key);
+        bucket.remove_object(key);
     }
 }
 

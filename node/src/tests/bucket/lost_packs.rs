@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use attic_store::bucket::memory::MemoryBucket;
-use attic_store::bucket::{Bucket, Operation};
+use attic_store::bucket::{Bucket, BucketOp};
 use attic_store::{PackId, StorePathHash};
 use serde_json::json;
 
@@ -17,7 +17,7 @@ const SMALL: [(&str, &str); 2] = [("store.size-cap", "16 MiB"), ("store.pack-siz
 impl Keeper {
     fn lose_packs(&self, packs: &BTreeSet<PackId>) {
         for pack in packs {
-            self.bucket.unset(&self.object_of(pack));
+            self.bucket.remove_object(&self.object_of(pack));
         }
     }
 
@@ -167,7 +167,7 @@ async fn the_last_keeper_leaves_no_path_behind_in_silence() {
 #[tokio::test(flavor = "multi_thread")]
 async fn paths_are_confirmed_with_two_requests_for_each_pack() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    keeper.bucket.down(true);
+    keeper.bucket.set_down(true);
     let mut paths = Vec::new();
     for number in 1..=100 {
         paths.push(
@@ -177,15 +177,15 @@ async fn paths_are_confirmed_with_two_requests_for_each_pack() {
                 .0,
         );
     }
-    keeper.bucket.down(false);
+    keeper.bucket.set_down(false);
     for path in &paths {
         keeper.until_durable(*path).await;
     }
     let requests = || {
         let counters = keeper.bucket.counters();
-        let kinds = [Operation::Head, Operation::Get, Operation::List];
+        let kinds = [BucketOp::Head, BucketOp::Get, BucketOp::List];
         kinds
-            .map(|kind| counters.of(kind).requests)
+            .map(|kind| counters.for_operation(kind).requests)
             .iter()
             .sum::<u64>()
     };

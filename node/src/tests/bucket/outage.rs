@@ -36,17 +36,17 @@ async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_report_the_current_bucket_state() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let reader = Keeper::start(keeper.bucket.beside()).await;
+    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;
     until_both([&keeper, &reader], |view| view.reachable).await;
     for node in [&keeper, &reader] {
-        node.bucket.down(true);
+        node.bucket.set_down(true);
         assert!(!view(node).await.reachable);
     }
     let (path, _) = keeper.push(1, noise("one", 10_000)).await;
     until_both([&keeper, &reader], |view| view.waiting == 1).await;
     for node in [&keeper, &reader] {
-        node.bucket.down(false);
+        node.bucket.set_down(false);
         assert!(view(node).await.reachable);
     }
     keeper.until_durable(path).await;

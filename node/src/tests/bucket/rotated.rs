@@ -74,7 +74,7 @@ async fn nothing_is_deleted_while_paths_are_signed_again() {
     let (author, paths) = with_small_packs().await;
     let other = author.admit_keeper().await;
     // The author cannot process its records, and the other keeper lets it go first.
-    author.bucket.down(true);
+    author.bucket.set_down(true);
     renew(&author, &paths).await;
     until("the new records have arrived", || {
         paths

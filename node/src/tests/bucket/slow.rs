@@ -13,7 +13,7 @@ async fn pack_size_follows_uplink_speed() {
     let mut packs = Vec::new();
     for speed in [None, Some(100_000), Some(10_000_000)] {
         let keeper = Keeper::founding(MemoryBucket::new()).await;
-        keeper.bucket.uplink(speed);
+        keeper.bucket.set_upload_speed(speed);
         keeper.push_durable(1, noise("one", 10_000_000)).await;
         packs.push(keeper.packs().len());
     }

@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use attic_store::bucket::memory::{Fault, MemoryBucket};
+use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use attic_store::bucket::pack::PACKS;
-use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Operation, Page};
+use attic_store::bucket::{Bucket, BucketCounters, BucketFuture, BucketHealth, BucketOp, ListPage};
 use bytes::Bytes;
 use serde_json::json;
 
@@ -18,7 +18,7 @@ use crate::tests::world::noise;
 async fn the_pause_does_not_grow_while_packs_get_through() {
     let bucket = Arc::new(MemoryBucket::new());
     // Small packs, one at a time.
-    bucket.uplink(None);
+    bucket.set_upload_speed(None);
     let throttling = Throttling {
         bucket: Arc::clone(&bucket),
         packs: AtomicU32::new(0),
@@ -40,7 +40,8 @@ struct Throttling {
 impl Bucket for Throttling {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         if key.contains(PACKS) && self.packs.fetch_add(1, Ordering::Relaxed) % 2 == 1 {
-            self.bucket.script_next(Operation::Put, Fault::Busy);
+            self.bucket
+                .inject_next_fault(BucketOp::Put, InjectedFault::Busy);
         }
         self.bucket.put(key, body)
     }
@@ -57,7 +58,7 @@ impl Bucket for Throttling {
         self.bucket.head(key)
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
         self.bucket.list(prefix, after)
     }
 
@@ -65,11 +66,11 @@ impl Bucket for Throttling {
         self.bucket.delete(key)
     }
 
-    fn counters(&self) -> Counters {
+    fn counters(&self) -> BucketCounters {
         self.bucket.counters()
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> BucketHealth {
         self.bucket.health()
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use attic_store::bucket::memory::MemoryBucket;
-use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Page};
+use attic_store::bucket::{Bucket, BucketCounters, BucketFuture, BucketHealth, ListPage};
 use bytes::Bytes;
 use serde_json::json;
 
@@ -15,7 +15,7 @@ use crate::tests::world::{noise, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_becomes_durable_on_a_server_that_lists_out_of_order() {
     let bucket = MemoryBucket::new();
-    let member = member_with(Arc::new(Reversed(bucket.beside()))).await;
+    let member = member_with(Arc::new(Reversed(bucket.new_shared_client()))).await;
     member.post("/cluster/init", json!({})).await;
     let (path, _) = member.publish("main", 1, noise("one", 1000)).await;
     let cluster = member.cluster();
@@ -50,7 +50,7 @@ impl Bucket for Reversed {
         self.0.head(key)
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
         Box::pin(async move {
             let mut page = self.0.list(prefix, after).await?;
             page.objects.reverse();
@@ -62,15 +62,15 @@ impl Bucket for Reversed {
         self.0.delete(key)
     }
 
-    fn another_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
-        Some(Arc::new(Reversed(self.0.beside())))
+    fn new_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
+        Some(Arc::new(Reversed(self.0.new_shared_client())))
     }
 
-    fn counters(&self) -> Counters {
+    fn counters(&self) -> BucketCounters {
         self.0.counters()
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> BucketHealth {
         self.0.health()
     }
 }

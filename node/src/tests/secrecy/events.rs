@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use attic_p2p::record::DelReason;
-use attic_store::seed::Seed;
+use attic_store::seed::TestRng;
 use attic_store::{PathInfo, SecretKey, StorePathHash};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -62,12 +62,12 @@ struct Office {
 }
 
 impl Office {
-    async fn new(seed: &mut Seed) -> Office {
+    async fn new(seed: &mut TestRng) -> Office {
         Office::after_events(&[], seed).await
     }
 
     /// The events happen before the paths become private.
-    async fn after_events(events: &[Event], seed: &mut Seed) -> Office {
+    async fn after_events(events: &[Event], seed: &mut TestRng) -> Office {
         let admin = Member::with(&[PATIENT]).await;
         let server_store = Builder::new();
         let laptop_store = Builder::new();
@@ -421,7 +421,7 @@ async fn ask_private(member: &Member, group: &Group) -> PrivateReport {
     member.node.post("push/private", &query).await
 }
 
-async fn nothing_leaks(events: &[Event], seed: &mut Seed) {
+async fn nothing_leaks(events: &[Event], seed: &mut TestRng) {
     let mut office = Office::new(seed).await;
     office.check().await;
     for event in events {
@@ -443,12 +443,12 @@ async fn private_paths_stay_private_when_all_that_named_them_has_ended() {
         Event::Restart,
         Event::AdminOff,
     ];
-    nothing_leaks(&events, &mut Seed::new(1)).await;
+    nothing_leaks(&events, &mut TestRng::new(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_paths_stay_private_in_any_order_of_events() {
-    let mut seed = Seed::for_test("secrecy");
+    let mut seed = TestRng::for_test("secrecy");
     let mut events = vec![
         Event::AdminOff,
         Event::AdminOff,
@@ -468,7 +468,7 @@ async fn private_paths_stay_private_in_any_order_of_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paths_become_private_on_members_whose_disks_are_full() {
-    let mut office = Office::after_events(&[Event::DisksFill], &mut Seed::new(4)).await;
+    let mut office = Office::after_events(&[Event::DisksFill], &mut TestRng::new(4)).await;
     office.check().await;
     for event in [Event::Rebuild, Event::Restart] {
         office = office.after(event).await;
@@ -478,7 +478,7 @@ async fn paths_become_private_on_members_whose_disks_are_full() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_cannot_tell_while_only_members_without_the_right_are_on() {
-    let mut office = Office::new(&mut Seed::new(2)).await;
+    let mut office = Office::new(&mut TestRng::new(2)).await;
     office = office.after(Event::AdminOff).await;
     let job = Member::with(&[PATIENT]).await;
     let join = json!({ "ticket": office.ticket["ticket"], "temporary": true, "cache": "main" });
@@ -492,7 +492,7 @@ async fn a_job_cannot_tell_while_only_members_without_the_right_are_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_joins_after_a_cache_is_destroyed_keeps_its_paths_private() {
-    let mut office = Office::new(&mut Seed::new(3)).await;
+    let mut office = Office::new(&mut TestRng::new(3)).await;
     office = office.after(Event::Removal).await;
     office = office.after(Event::CacheDestroyed).await;
     let newcomer = Member::with(&[PATIENT]).await;
@@ -507,7 +507,7 @@ async fn a_member_that_joins_after_a_cache_is_destroyed_keeps_its_paths_private(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_signature_counts_as_soon_as_the_caches_records_are_unsealed() {
-    let mut office = Office::new(&mut Seed::new(5)).await;
+    let mut office = Office::new(&mut TestRng::new(5)).await;
     office = office.after(Event::CacheDestroyed).await;
     let keyring = Arc::clone(&office.server.cluster().owners.writer.keys.keyring.read());
     // Without a grant, no step follows that would write the history.

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use attic_store::seed::Seed;
+use attic_store::seed::TestRng;
 use attic_store::{PathInfo, SecretKey, StorePathHash};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -297,7 +297,7 @@ async fn held_back(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_that_a_tenant_does_changes_the_teams_keys_pushes_or_answers() {
-    let mut seed = Seed::for_test("tenant");
+    let mut seed = TestRng::for_test("tenant");
     let mut events = vec![
         Event::Push { is_forged: false },
         Event::Push { is_forged: true },

@@ -33,7 +33,7 @@ pub(super) struct Connection {
     pub(super) direction: Direction,
     pub(super) address: Multiaddr,
     pub(super) relay: Option<NodeId>,
-    /// See [`ConnectedPeer::is_dialable`].
+    /// See [`PeerInfo::is_dialable`].
     pub(super) is_dialable: bool,
     pub(super) is_identified: bool,
     pub(super) has_lost_relay: bool,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::local_addresses::LocalAddresses;
+use attic_store::local_addresses::LocalAddressMonitor;
 use libp2p::Multiaddr;
 use libp2p::core::transport::ListenerId;
 use libp2p::multiaddr::Protocol;
@@ -33,7 +33,7 @@ pub(crate) struct NetworkState {
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
     pub(crate) links: Links,
-    pub(crate) local_addresses: LocalAddresses,
+    pub(crate) local_addresses: LocalAddressMonitor,
     pub(crate) punch_port: Option<u16>,
     pub(crate) spared_relays: BTreeSet<NodeId>,
     pub(crate) bans: BTreeMap<NodeId, BanInfo>,
@@ -74,7 +74,7 @@ impl NetworkState {
             me,
             dialer,
             links: Links::default(),
-            local_addresses: LocalAddresses::default(),
+            local_addresses: LocalAddressMonitor::default(),
             punch_port: None,
             spared_relays: BTreeSet::new(),
             bans: BTreeMap::new(),

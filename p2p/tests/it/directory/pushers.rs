@@ -3,7 +3,7 @@
 use attic_p2p::directory::Involvement;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{PathOrigin, PathRecord, Record};
-use attic_store::pusher::Pusher;
+use attic_store::pusher::PathPusher;
 
 use super::{CLUSTER, fold};
 use crate::cluster::path_hash;
@@ -46,10 +46,10 @@ fn part_of_thief(statements: &[Statement]) -> Involvement {
     founder.append(&[CLUSTER.config(1)]);
     let mut writers = vec![founder];
     for (author, origin, named) in statements {
-        let pushers = named.iter().map(|(node, witnesses)| Pusher {
+        let pushers = named.iter().map(|(node, witnesses)| PathPusher {
             node: id(*node),
             witnesses: witnesses.iter().copied().map(id).collect(),
-            ..Pusher::default()
+            ..PathPusher::default()
         });
         let mut writer = CLUSTER.writer(*author);
         writer.append(&[Record::Path(PathRecord {

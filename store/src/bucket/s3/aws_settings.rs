@@ -52,7 +52,7 @@ impl AwsSettings {
                 session_token,
             } => {
                 let key = Key::new(id, secret, session_token, None, "environment");
-                checked(key, "the environment")
+                validate_key(key, "the environment")
             }
             AwsSettings::Profile {
                 name,
@@ -69,7 +69,7 @@ impl AwsSettings {
                     .profile_name(name)
                     .build();
                 match profile.provide_credentials().await {
-                    Ok(key) => checked(key, &origin),
+                    Ok(key) => validate_key(key, &origin),
                     Err(SdkError::CredentialsNotLoaded(_)) => key_of_role(provider, &origin).await,
                     Err(error @ SdkError::InvalidConfiguration(_)) => {
                         let cause = error.source().unwrap_or(&error);
@@ -94,12 +94,12 @@ async fn key_of_role(provider: &ProviderConfig, profile: &str) -> Result<Key, Sd
         Err(SdkError::CredentialsNotLoaded(_)) => Err(SdkError::not_loaded(format!(
             "found none in key files, AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY, {profile}, or a role"
         ))),
-        found => checked(found?, "the machine's role"),
+        found => validate_key(found?, "the machine's role"),
     }
 }
 
 /// Rejects a key that is not valid in a request header, because the SDK would panic on it.
-pub(super) fn checked(key: Key, origin: &str) -> Result<Key, SdkError> {
+pub(super) fn validate_key(key: Key, origin: &str) -> Result<Key, SdkError> {
     let parts = [
         ("access key ID", key.access_key_id()),
         ("session token", key.session_token().unwrap_or_default()),

@@ -20,7 +20,7 @@ impl ServerClock {
         *self.0.lock()
     }
 
-    fn note(&self, date: &str) {
+    fn record_date(&self, date: &str) {
         if let Ok(server) = DateTime::from_str(date, DateTimeFormat::HttpDate) {
             *self.0.lock() = Some(server.secs() - DateTime::from(SystemTime::now()).secs());
         }
@@ -39,7 +39,7 @@ impl Intercept for ServerClock {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         if let Some(date) = context.response().headers().get("date") {
-            self.note(date);
+            self.record_date(date);
         }
         Ok(())
     }
@@ -52,9 +52,9 @@ mod tests {
     #[test]
     fn the_clock_is_read_from_dates_and_from_nothing_else() {
         let clock = ServerClock::default();
-        clock.note("yesterday");
+        clock.record_date("yesterday");
         assert_eq!(clock.ahead_seconds(), None);
-        clock.note("Fri, 01 Jan 2100 00:00:00 GMT");
+        clock.record_date("Fri, 01 Jan 2100 00:00:00 GMT");
         assert!(clock.ahead_seconds() > Some(365 * 86_400));
     }
 }

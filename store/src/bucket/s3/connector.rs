@@ -10,35 +10,35 @@ use aws_smithy_runtime_api::client::result::ConnectorError;
 use aws_smithy_types::body::SdkBody;
 use rustls::ClientConfig;
 
-use crate::http_client::{HttpClient, HttpError, HttpOptions};
+use crate::http_client::{HttpClient, HttpClientOptions, HttpError};
 
 /// A client that reuses its connections.
-pub(super) fn pooled(tls: ClientConfig, connect_timeout: Duration) -> SharedHttpClient {
-    let options = HttpOptions {
+pub(super) fn pooled_client(tls: ClientConfig, connect_timeout: Duration) -> SharedHttpClient {
+    let options = HttpClientOptions {
         connect_timeout: Some(connect_timeout),
         watches_addresses: true,
-        ..HttpOptions::default()
+        ..HttpClientOptions::default()
     };
-    let connector = SharedHttpConnector::new(Connector(HttpClient::new(tls, options)));
+    let connector = SharedHttpConnector::new(SdkHttpConnector(HttpClient::new(tls, options)));
     http_client_fn(move |_, _| connector.clone())
 }
 
 /// A client for the rare requests of credential providers, each of which has its own timeouts.
-pub(super) fn unpooled(tls: ClientConfig) -> SharedHttpClient {
+pub(super) fn unpooled_client(tls: ClientConfig) -> SharedHttpClient {
     http_client_fn(move |settings, _| {
-        let options = HttpOptions {
+        let options = HttpClientOptions {
             connect_timeout: settings.connect_timeout(),
             response_timeout: settings.read_timeout(),
-            ..HttpOptions::default()
+            ..HttpClientOptions::default()
         };
-        SharedHttpConnector::new(Connector(HttpClient::new(tls.clone(), options)))
+        SharedHttpConnector::new(SdkHttpConnector(HttpClient::new(tls.clone(), options)))
     })
 }
 
 #[derive(Debug)]
-struct Connector(HttpClient<SdkBody>);
+struct SdkHttpConnector(HttpClient<SdkBody>);
 
-impl HttpConnector for Connector {
+impl HttpConnector for SdkHttpConnector {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let client = self.0.clone();
         HttpConnectorFuture::new(async move {

@@ -16,26 +16,26 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::aws_settings::{AwsSettings, checked};
+use super::aws_settings::{AwsSettings, validate_key};
 use super::connector;
 use crate::lock;
 
 /// A source of access keys, and the key in use, which clones share. `Debug` omits secrets.
 #[derive(Clone)]
-pub struct Credentials {
+pub struct S3Credentials {
     source: Arc<dyn Fn() -> future::ProvideCredentials<'static> + Send + Sync>,
     /// Locked while the source is queried, so that concurrent requests query it only once.
-    current: Arc<Mutex<Option<CurrentKey>>>,
+    current: Arc<Mutex<Option<CachedAccessKey>>>,
     /// The last keys that have signed a request, newest first. They are redacted from the server's messages.
     used: Arc<lock::Mutex<VecDeque<Key>>>,
 }
 
-struct CurrentKey {
+struct CachedAccessKey {
     key: Key,
     /// When this key replaced another.
     replaced_at: Option<Instant>,
     /// When the source was last queried for a new key.
-    asked_at: Option<Instant>,
+    refreshed_at: Option<Instant>,
     /// Whether that query failed.
     has_failed: bool,
 }
@@ -45,35 +45,37 @@ struct CurrentKey {
 #[error(transparent)]
 pub struct CredentialsError(SdkError);
 
-impl Credentials {
+impl S3Credentials {
     /// A fixed key. Surrounding white space is ignored.
-    pub fn new(key_id: &str, secret: &str) -> Credentials {
-        let key = key(key_id, secret);
-        Credentials::of(move || future::ProvideCredentials::ready(checked(key.clone(), "the key")))
+    pub fn new(key_id: &str, secret: &str) -> S3Credentials {
+        let key = new_access_key(key_id, secret);
+        S3Credentials::from_source(move || {
+            future::ProvideCredentials::ready(validate_key(key.clone(), "the key"))
+        })
     }
 
     /// The key whose id and secret `read` returns. It runs on the caller's thread.
     pub fn read_with<E: Error + Send + Sync + 'static>(
         read: impl Fn() -> Result<(String, String), E> + Send + Sync + 'static,
-    ) -> Credentials {
-        Credentials::of(move || {
-            let key = read().map(|(key_id, secret)| key(&key_id, &secret));
+    ) -> S3Credentials {
+        S3Credentials::from_source(move || {
+            let key = read().map(|(key_id, secret)| new_access_key(&key_id, &secret));
             let key = key.map_err(SdkError::invalid_configuration);
-            future::ProvideCredentials::ready(key.and_then(|key| checked(key, "the key")))
+            future::ProvideCredentials::ready(key.and_then(|key| validate_key(key, "the key")))
         })
     }
 
     /// Uses the first of these that has a key: environment, profile, web identity, container, instance. A role is
     /// assumed in `region`. `read` runs on the caller's thread, each time that a key is needed.
-    pub fn chain(
+    pub fn from_aws_chain(
         region: &str,
         tls: ClientConfig,
         read: fn() -> io::Result<AwsSettings>,
-    ) -> Credentials {
+    ) -> S3Credentials {
         let config = ProviderConfig::without_region()
             .with_region(Some(Region::new(region.to_owned())))
-            .with_http_client(connector::unpooled(tls));
-        Credentials::of(move || {
+            .with_http_client(connector::unpooled_client(tls));
+        S3Credentials::from_source(move || {
             let config = config.clone();
             future::ProvideCredentials::new(async move {
                 let settings = read().map_err(SdkError::invalid_configuration)?;
@@ -84,10 +86,10 @@ impl Credentials {
         })
     }
 
-    fn of(
+    fn from_source(
         source: impl Fn() -> future::ProvideCredentials<'static> + Send + Sync + 'static,
-    ) -> Credentials {
-        Credentials {
+    ) -> S3Credentials {
+        S3Credentials {
             source: Arc::new(source),
             current: Arc::default(),
             used: Arc::new(lock::Mutex::new(VecDeque::new())),
@@ -109,9 +111,9 @@ impl Credentials {
             let token = key.session_token().unwrap_or_default();
             for part in [key.secret_access_key(), key.access_key_id(), token] {
                 // A server splits the header at these characters, and may repeat one fragment.
-                let pieces = [part].into_iter().chain(part.split(['/', ',', '=']));
-                for piece in pieces.filter(|piece| piece.len() >= REDACTED_LEN_MIN) {
-                    message = message.replace(piece, "[redacted]");
+                let fragments = [part].into_iter().chain(part.split(['/', ',', '=']));
+                for fragment in fragments.filter(|fragment| fragment.len() >= REDACTED_LEN_MIN) {
+                    message = message.replace(fragment, "[redacted]");
                 }
             }
         }
@@ -134,15 +136,15 @@ impl Credentials {
             && !current.expires_within(Duration::ZERO)
         {
             if current.expires_within(RENEW_BEFORE) {
-                self.ask_again(current).await;
+                self.refresh_key(current).await;
             }
             return Ok(current.key.clone());
         }
         let key = (self.source)().await?;
-        *slot = Some(CurrentKey {
+        *slot = Some(CachedAccessKey {
             key: key.clone(),
             replaced_at: None,
-            asked_at: None,
+            refreshed_at: None,
             has_failed: false,
         });
         Ok(key)
@@ -156,21 +158,21 @@ impl Credentials {
             return false;
         };
         if current.replaced_at < Some(began) {
-            self.ask_again(current).await;
+            self.refresh_key(current).await;
         }
         current.replaced_at >= Some(began)
     }
 
     /// Queries the source for a new key. If that fails, the old key stays, as it may still work for other requests.
-    async fn ask_again(&self, current: &mut CurrentKey) {
+    async fn refresh_key(&self, current: &mut CachedAccessKey) {
         let pause = match current.key.expiry() {
-            Some(_) => TEMPORARY_KEY_PAUSE,
-            None => PAUSE,
+            Some(_) => TEMPORARY_REFRESH_INTERVAL_MIN,
+            None => REFRESH_INTERVAL_MIN,
         };
-        if current.asked_at.is_some_and(|at| at.elapsed() < pause) {
+        if current.refreshed_at.is_some_and(|at| at.elapsed() < pause) {
             return;
         }
-        current.asked_at = Some(Instant::now());
+        current.refreshed_at = Some(Instant::now());
         let found = (self.source)().await;
         if let Err(error) = &found
             && !current.has_failed
@@ -190,7 +192,7 @@ impl Credentials {
     }
 }
 
-impl ProvideCredentials for Credentials {
+impl ProvideCredentials for S3Credentials {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
@@ -199,13 +201,13 @@ impl ProvideCredentials for Credentials {
     }
 }
 
-impl fmt::Debug for Credentials {
+impl fmt::Debug for S3Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials").finish_non_exhaustive()
     }
 }
 
-impl CurrentKey {
+impl CachedAccessKey {
     fn expires_within(&self, time: Duration) -> bool {
         self.key
             .expiry()
@@ -213,7 +215,7 @@ impl CurrentKey {
     }
 }
 
-fn key(key_id: &str, secret: &str) -> Key {
+fn new_access_key(key_id: &str, secret: &str) -> Key {
     Key::new(key_id.trim(), secret.trim(), None, None, "attic-node")
 }
 
@@ -223,6 +225,6 @@ const REDACTED_LEN_MIN: usize = 5;
 const RENEW_BEFORE: Duration = Duration::from_secs(60);
 const SOURCE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The minimum time between two queries for a new key. Some servers deny every request for a missing object.
-const PAUSE: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The same for a key that expires, whose source is a server or a program.
-const TEMPORARY_KEY_PAUSE: Duration = Duration::from_secs(20);
+const TEMPORARY_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(20);

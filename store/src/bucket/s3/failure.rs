@@ -9,14 +9,14 @@ use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 
-use super::super::{BucketError, Operation};
-use super::credentials::Credentials;
+use super::super::{BucketError, BucketOp};
+use super::credentials::S3Credentials;
 use crate::clock_offset::ClockOffset;
 
 /// Request context for errors.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Target<'a> {
-    pub(super) operation: Operation,
+pub(super) struct CacheRequest<'a> {
+    pub(super) operation: BucketOp,
     /// Without the bucket's prefix.
     pub(super) key: &'a str,
     /// The name of the bucket for errors.
@@ -25,7 +25,7 @@ pub(super) struct Target<'a> {
 
 /// How an attempt failed.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(super) enum AttemptFailure {
     /// Nothing was sent: the circuit breaker is open.
     BreakerOpen(String),
     /// Nothing was sent: there was no connection.
@@ -47,23 +47,26 @@ pub(super) enum Failure {
     Permanent(BucketError),
 }
 
-impl From<BucketError> for Failure {
-    fn from(error: BucketError) -> Failure {
-        Failure::Permanent(error)
+impl From<BucketError> for AttemptFailure {
+    fn from(error: BucketError) -> AttemptFailure {
+        AttemptFailure::Permanent(error)
     }
 }
 
-impl Failure {
+impl AttemptFailure {
     pub(super) fn is_retryable(&self) -> bool {
-        !matches!(self, Failure::BreakerOpen(_) | Failure::Permanent(_))
+        !matches!(
+            self,
+            AttemptFailure::BreakerOpen(_) | AttemptFailure::Permanent(_)
+        )
     }
 
     /// Whether another access key may help. The response to a HEAD has no body, so an expired token
     /// is a bare 400 there.
-    pub(super) fn may_be_of_access_key(&self) -> bool {
+    pub(super) fn may_be_access_key_error(&self) -> bool {
         matches!(
             self,
-            Failure::Permanent(
+            AttemptFailure::Permanent(
                 BucketError::Denied { .. }
                     | BucketError::ClockSkew { .. }
                     | BucketError::Other { .. }
@@ -73,50 +76,52 @@ impl Failure {
 
     /// Whether the server refused the request for now, with no effect.
     pub(super) fn is_throttled(&self) -> bool {
-        matches!(self, Failure::Busy { .. }) && !self.may_be_applied()
+        matches!(self, AttemptFailure::Busy { .. }) && !self.may_be_applied()
     }
 
     /// Whether the request may have been applied, or may still be.
     pub(super) fn may_be_applied(&self) -> bool {
         match self {
-            Failure::Busy { is_certain, .. } => !is_certain,
-            _ => matches!(self, Failure::Timeout(_) | Failure::Broken(_)),
+            AttemptFailure::Busy { is_certain, .. } => !is_certain,
+            _ => matches!(self, AttemptFailure::Timeout(_) | AttemptFailure::Broken(_)),
         }
     }
 
     /// The reason, if this failure indicates an outage.
-    pub(super) fn outage(&self) -> Option<&str> {
+    pub(super) fn outage_reason(&self) -> Option<&str> {
         match self {
-            Failure::NotSent(reason)
-            | Failure::Timeout(reason)
-            | Failure::Broken(reason)
-            | Failure::ShortBody(reason) => Some(reason),
-            Failure::BreakerOpen(_) | Failure::Busy { .. } | Failure::Permanent(_) => None,
+            AttemptFailure::NotSent(reason)
+            | AttemptFailure::Timeout(reason)
+            | AttemptFailure::Broken(reason)
+            | AttemptFailure::ShortBody(reason) => Some(reason),
+            AttemptFailure::BreakerOpen(_)
+            | AttemptFailure::Busy { .. }
+            | AttemptFailure::Permanent(_) => None,
         }
     }
 
     /// The retry delay requested by the server.
     pub(super) fn pause(&self) -> Option<Duration> {
         match self {
-            Failure::Busy { pause, .. } => *pause,
+            AttemptFailure::Busy { pause, .. } => *pause,
             _ => None,
         }
     }
 
     /// Converts the last attempt's failure to the caller's error. `may_be_applied` covers all
     /// attempts.
-    pub(super) fn error(self, target: Target<'_>, may_be_applied: bool) -> BucketError {
-        let is_unclear = target.operation.writes() && may_be_applied;
+    pub(super) fn error(self, target: CacheRequest<'_>, may_be_applied: bool) -> BucketError {
+        let is_unclear = target.operation.is_write() && may_be_applied;
         let bucket = target.bucket.to_owned();
         let reason = match self {
-            Failure::Permanent(error) => return error,
-            Failure::ShortBody(reason) => return invalid_response(target, &reason),
-            Failure::Busy { .. } if !is_unclear => return BucketError::Busy { bucket },
-            Failure::Busy { .. } => "the server is busy".to_owned(),
-            Failure::BreakerOpen(reason)
-            | Failure::NotSent(reason)
-            | Failure::Timeout(reason)
-            | Failure::Broken(reason) => reason,
+            AttemptFailure::Permanent(error) => return error,
+            AttemptFailure::ShortBody(reason) => return invalid_response(target, &reason),
+            AttemptFailure::Busy { .. } if !is_unclear => return BucketError::Busy { bucket },
+            AttemptFailure::Busy { .. } => "the server is busy".to_owned(),
+            AttemptFailure::BreakerOpen(reason)
+            | AttemptFailure::NotSent(reason)
+            | AttemptFailure::Timeout(reason)
+            | AttemptFailure::Broken(reason) => reason,
         };
         if is_unclear {
             return BucketError::Unclear {
@@ -130,49 +135,53 @@ impl Failure {
 }
 
 /// Classifies an SDK error. `ahead` is the server's clock offset in seconds.
-pub(super) fn read<E>(
-    target: Target<'_>,
+pub(super) fn classify_sdk_error<E>(
+    target: CacheRequest<'_>,
     ahead: Option<i64>,
-    credentials: &Credentials,
+    credentials: &S3Credentials,
     error: SdkError<E, HttpResponse>,
-) -> Failure
+) -> AttemptFailure
 where
     E: Error + ProvideErrorMetadata + 'static,
 {
     if let Some(cause) = causes(&error).find_map(|cause| cause.downcast_ref()) {
-        return without_key(target, cause);
+        return missing_key_failure(target, cause);
     }
     match &error {
-        SdkError::ConstructionFailure(_) => Failure::Permanent(other(target, root_cause(&error))),
-        SdkError::TimeoutError(_) => Failure::Timeout("timed out".to_owned()),
+        SdkError::ConstructionFailure(_) => {
+            AttemptFailure::Permanent(other(target, root_cause(&error)))
+        }
+        SdkError::TimeoutError(_) => AttemptFailure::Timeout("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {
             // The connect timeout is the only one that the HTTP client has.
-            Failure::NotSent("connect timed out".to_owned())
+            AttemptFailure::NotSent("connect timed out".to_owned())
         }
-        SdkError::DispatchFailure(_) if was_refused(&error) => Failure::NotSent(root_cause(&error)),
-        SdkError::DispatchFailure(_) => Failure::Broken(root_cause(&error)),
+        SdkError::DispatchFailure(_) if was_refused(&error) => {
+            AttemptFailure::NotSent(root_cause(&error))
+        }
+        SdkError::DispatchFailure(_) => AttemptFailure::Broken(root_cause(&error)),
         SdkError::ResponseError(response) if response.raw().status().is_success() => {
-            Failure::Broken(root_cause(&error))
+            AttemptFailure::Broken(root_cause(&error))
         }
         _ => match error.raw_response() {
             Some(response) => classify(
                 target,
                 ahead,
-                &ErrorResponse::of(response, &error, credentials),
+                &ErrorResponse::from_response(response, &error, credentials),
             ),
-            None => Failure::Broken(root_cause(&error)),
+            None => AttemptFailure::Broken(root_cause(&error)),
         },
     }
 }
 
 /// Classifies a failure to get an access key. A key server may work on retry, but a wrong configuration will not.
-fn without_key(target: Target<'_>, error: &CredentialsError) -> Failure {
+fn missing_key_failure(target: CacheRequest<'_>, error: &CredentialsError) -> AttemptFailure {
     let reason = format!("no credentials for S3: {}", root_cause(error));
     if let CredentialsError::InvalidConfiguration(_) = error {
         let bucket = target.bucket.to_owned();
         return BucketError::Unreachable { bucket, reason }.into();
     }
-    Failure::NotSent(reason)
+    AttemptFailure::NotSent(reason)
 }
 
 /// The parts of an S3 error response that its classification uses.
@@ -186,10 +195,10 @@ struct ErrorResponse {
 }
 
 impl ErrorResponse {
-    fn of<E: ProvideErrorMetadata>(
+    fn from_response<E: ProvideErrorMetadata>(
         response: &HttpResponse,
         error: &E,
-        credentials: &Credentials,
+        credentials: &S3Credentials,
     ) -> ErrorResponse {
         let header = |name| response.headers().get(name).map(str::to_owned);
         let seconds = header("retry-after").and_then(|text| text.trim().parse().ok());
@@ -220,30 +229,34 @@ impl ErrorResponse {
 }
 
 /// Classifies an error response.
-fn classify(target: Target<'_>, ahead: Option<i64>, response: &ErrorResponse) -> Failure {
+fn classify(
+    target: CacheRequest<'_>,
+    ahead: Option<i64>,
+    response: &ErrorResponse,
+) -> AttemptFailure {
     let bucket = target.bucket.to_owned();
     let key = target.key.to_owned();
-    let is_object = !matches!(target.operation, Operation::Put | Operation::List);
+    let is_object = !matches!(target.operation, BucketOp::Put | BucketOp::List);
     let is_one_of = |codes: &[&str]| codes.contains(&response.code.as_str());
     let pause = response.retry_after;
     let is_certain = response.status == 429 || is_one_of(&THROTTLING_CODES);
     if is_certain || (response.status == 503 && pause.is_some()) {
-        return Failure::Busy { pause, is_certain };
+        return AttemptFailure::Busy { pause, is_certain };
     }
-    if target.operation == Operation::Put && response.is_full() {
+    if target.operation == BucketOp::Put && response.is_full() {
         let reason = response.reason();
         return BucketError::Full { bucket, reason }.into();
     }
     if response.status >= 500 || response.status == 408 || response.code == "RequestTimeout" {
-        return Failure::Broken(response.reason());
+        return AttemptFailure::Broken(response.reason());
     }
     let is_skewed = ahead.is_some_and(|ahead| ahead.unsigned_abs() > SKEW_SECONDS_MAX);
     let is_denied = matches!(response.status, 401 | 403) || is_one_of(&DENIAL_CODES);
-    Failure::Permanent(match response.status {
+    AttemptFailure::Permanent(match response.status {
         _ if response.code == "NoSuchBucket" => BucketError::NoBucket { bucket },
         _ if response.code == "InvalidObjectState" => BucketError::Archived { key },
         _ if response.code == "RequestTimeTooSkewed" || (is_denied && is_skewed) => {
-            let ahead = skew(ahead);
+            let ahead = describe_skew(ahead);
             BucketError::ClockSkew { bucket, ahead }
         }
         _ if is_denied => {
@@ -257,7 +270,7 @@ fn classify(target: Target<'_>, ahead: Option<i64>, response: &ErrorResponse) ->
 }
 
 /// The range starts past the end of the object. The caller fills in `wanted`.
-fn truncated(target: Target<'_>, content_range: Option<&str>) -> BucketError {
+fn truncated(target: CacheRequest<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
         key: target.key.to_owned(),
@@ -267,18 +280,18 @@ fn truncated(target: Target<'_>, content_range: Option<&str>) -> BucketError {
 }
 
 /// Describes this machine's clock offset from the server.
-fn skew(ahead: Option<i64>) -> String {
+fn describe_skew(ahead: Option<i64>) -> String {
     match ahead {
         Some(0) | None => "too far from the server's".to_owned(),
         Some(seconds) => format!("{} the server's", ClockOffset(-seconds)),
     }
 }
 
-pub(super) fn timed_out(time: Duration) -> Failure {
-    Failure::Timeout(format!("no answer in {} ms", time.as_millis()))
+pub(super) fn timed_out(time: Duration) -> AttemptFailure {
+    AttemptFailure::Timeout(format!("no answer in {} ms", time.as_millis()))
 }
 
-pub(super) fn invalid_response(target: Target<'_>, reason: &str) -> BucketError {
+pub(super) fn invalid_response(target: CacheRequest<'_>, reason: &str) -> BucketError {
     BucketError::InvalidResponse {
         operation: target.operation,
         key: target.key.to_owned(),
@@ -286,7 +299,7 @@ pub(super) fn invalid_response(target: Target<'_>, reason: &str) -> BucketError 
     }
 }
 
-fn other(target: Target<'_>, reason: String) -> BucketError {
+fn other(target: CacheRequest<'_>, reason: String) -> BucketError {
     BucketError::Other {
         operation: target.operation,
         key: target.key.to_owned(),
@@ -349,8 +362,8 @@ const TEXT_LEN_MAX: usize = 300;
 mod tests {
     use super::*;
 
-    fn target(operation: Operation) -> Target<'static> {
-        Target {
+    fn target(operation: BucketOp) -> CacheRequest<'static> {
+        CacheRequest {
             operation,
             key: "pack/1",
             bucket: "attic at http://s3",
@@ -358,7 +371,7 @@ mod tests {
     }
 
     /// The caller's error when a single attempt gets this response.
-    fn outcome(operation: Operation, status: u16, code: &str, retry_after: Option<u64>) -> String {
+    fn outcome(operation: BucketOp, status: u16, code: &str, retry_after: Option<u64>) -> String {
         let response = ErrorResponse {
             status,
             code: code.to_owned(),
@@ -380,7 +393,7 @@ mod tests {
 
     #[test]
     fn error_responses_are_classified() {
-        use Operation::{Delete, Get, Head, List, Put};
+        use BucketOp::{Delete, Get, Head, List, Put};
         let rows = [
             (Get, 404, "NoSuchKey", None, "NotFound"),
             (Head, 404, "NotFound", None, "NotFound"),
@@ -423,10 +436,10 @@ mod tests {
             code: "AccessDenied".to_owned(),
             ..ErrorResponse::default()
         };
-        let outcome = |ahead| classify(target(Operation::Put), ahead, &response);
+        let outcome = |ahead| classify(target(BucketOp::Put), ahead, &response);
         let text = |ahead| {
             outcome(ahead)
-                .error(target(Operation::Put), false)
+                .error(target(BucketOp::Put), false)
                 .to_string()
         };
         assert!(text(Some(3600)).contains("which is 60 minutes behind the server's"));

@@ -6,22 +6,22 @@ use crate::lock::Mutex;
 
 /// Limits the number of requests in flight.
 #[derive(Debug)]
-pub(super) struct Limiter {
+pub(super) struct ConcurrencyLimiter {
     permits: Semaphore,
-    window: Mutex<Window>,
+    window: Mutex<ConcurrencyWindow>,
 }
 
 /// A request's permit. Dropping it passes the permit to the next waiter.
 #[derive(Debug)]
-pub(super) struct Permit<'a> {
-    limiter: &'a Limiter,
+pub(super) struct RequestPermit<'a> {
+    limiter: &'a ConcurrencyLimiter,
     permit: Option<SemaphorePermit<'a>>,
     /// How often the window had been halved when the request began.
     halvings: u64,
 }
 
 #[derive(Debug, Default)]
-struct Window {
+struct ConcurrencyWindow {
     len: usize,
     /// Responses counted towards the next permit.
     responses: usize,
@@ -30,22 +30,22 @@ struct Window {
     halvings: u64,
 }
 
-impl Limiter {
-    pub(super) fn new() -> Limiter {
-        Limiter {
+impl ConcurrencyLimiter {
+    pub(super) fn new() -> ConcurrencyLimiter {
+        ConcurrencyLimiter {
             permits: Semaphore::new(WINDOW_START),
-            window: Mutex::new(Window {
+            window: Mutex::new(ConcurrencyWindow {
                 len: WINDOW_START,
-                ..Window::default()
+                ..ConcurrencyWindow::default()
             }),
         }
     }
 
     /// Waits for a permit in FIFO order. Cancel-safe.
-    pub(super) async fn acquire(&self) -> Permit<'_> {
+    pub(super) async fn acquire(&self) -> RequestPermit<'_> {
         let permit = self.permits.acquire().await;
         let halvings = self.window.lock().halvings;
-        Permit {
+        RequestPermit {
             limiter: self,
             permit: Some(permit.expect("it is never closed")),
             halvings,
@@ -53,9 +53,9 @@ impl Limiter {
     }
 }
 
-impl Permit<'_> {
+impl RequestPermit<'_> {
     /// Records a response that was not throttled. A full window of them adds one permit.
-    pub(super) fn answered(&self) {
+    pub(super) fn record_success(&self) {
         let mut window = self.limiter.window.lock();
         if self.halvings != window.halvings || window.len >= WINDOW_MAX {
             return;
@@ -73,7 +73,7 @@ impl Permit<'_> {
 
     /// Halves the window, unless it was halved since the request began. Concurrent requests are
     /// throttled together and count once.
-    pub(super) fn throttled(&self) {
+    pub(super) fn record_throttled(&self) {
         let mut window = self.limiter.window.lock();
         if self.halvings == window.halvings {
             window.halvings += 1;
@@ -86,7 +86,7 @@ impl Permit<'_> {
     }
 }
 
-impl Drop for Permit<'_> {
+impl Drop for RequestPermit<'_> {
     fn drop(&mut self) {
         let mut window = self.limiter.window.lock();
         if let Some(permit) = self.permit.take_if(|_| window.debt > 0) {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     /// Takes all free permits.
-    fn take_all(limiter: &Limiter) -> Vec<Permit<'_>> {
+    fn take_all(limiter: &ConcurrencyLimiter) -> Vec<RequestPermit<'_>> {
         let mut context = Context::from_waker(Waker::noop());
         let mut permits = Vec::new();
         while let Poll::Ready(permit) = pin!(limiter.acquire()).as_mut().poll(&mut context) {
@@ -120,39 +120,39 @@ mod tests {
 
     #[test]
     fn window_grows_by_one_per_round_up_to_the_maximum() {
-        let limiter = Limiter::new();
+        let limiter = ConcurrencyLimiter::new();
         for expected in 16..WINDOW_MAX {
             let permits = take_all(&limiter);
             assert_eq!(permits.len(), expected);
-            permits.iter().for_each(Permit::answered);
+            permits.iter().for_each(RequestPermit::record_success);
         }
         for _ in 0..3 {
             let permits = take_all(&limiter);
             assert_eq!(permits.len(), WINDOW_MAX);
-            permits.iter().for_each(Permit::answered);
+            permits.iter().for_each(RequestPermit::record_success);
         }
     }
 
     #[test]
     fn concurrent_throttles_halve_the_window_once() {
-        let limiter = Limiter::new();
+        let limiter = ConcurrencyLimiter::new();
         let permits = take_all(&limiter);
-        permits.iter().for_each(Permit::throttled);
+        permits.iter().for_each(RequestPermit::record_throttled);
         // Responses to earlier requests do not count for the new window.
-        permits.iter().for_each(Permit::answered);
+        permits.iter().for_each(RequestPermit::record_success);
         drop(permits);
         for expected in [8, 4, 4, 4] {
             let permits = take_all(&limiter);
             assert_eq!(permits.len(), expected);
-            permits[0].throttled();
+            permits[0].record_throttled();
         }
     }
 
     #[test]
     fn excess_permits_are_removed_on_release() {
-        let limiter = Limiter::new();
+        let limiter = ConcurrencyLimiter::new();
         let mut permits = take_all(&limiter);
-        permits[0].throttled();
+        permits[0].record_throttled();
         permits.truncate(9);
         assert_eq!(take_all(&limiter).len(), 0);
         permits.truncate(7);
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn cancelled_wait_leaks_no_permit() {
-        let limiter = Limiter::new();
+        let limiter = ConcurrencyLimiter::new();
         let mut context = Context::from_waker(Waker::noop());
         let permits = take_all(&limiter);
         {

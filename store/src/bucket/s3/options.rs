@@ -15,8 +15,8 @@ use thiserror::Error;
 use super::super::is_key_prefix;
 use super::clock::ServerClock;
 use super::connector;
-use super::credentials::Credentials;
-use super::policy::Policy;
+use super::credentials::S3Credentials;
+use super::policy::S3RetryPolicy;
 
 /// A bucket's location and access settings.
 #[derive(Clone, Debug)]
@@ -33,13 +33,13 @@ pub struct S3Options {
     /// endpoint and false for AWS.
     pub path_style: Option<bool>,
     /// The access key.
-    pub credentials: Credentials,
+    pub credentials: S3Credentials,
     /// Which servers to trust over `https://`.
     pub tls: ClientConfig,
     /// Maximum objects per listing page. `None` uses the server's default, usually 1000.
     pub page_len: Option<u16>,
     /// Retries and timeouts.
-    pub policy: Policy,
+    pub policy: S3RetryPolicy,
 }
 
 /// Invalid bucket options.
@@ -94,9 +94,9 @@ fn is_endpoint(text: &str) -> bool {
     !rest.is_empty() && !rest.starts_with('/') && rest.bytes().all(is_plain)
 }
 
-pub(super) fn client(options: &S3Options, clock: &ServerClock) -> Client {
+pub(super) fn build_client(options: &S3Options, clock: &ServerClock) -> Client {
     let region = options.region.clone().unwrap_or_else(|| REGION.to_owned());
-    let http = connector::pooled(options.tls.clone(), options.policy.connect_time_max);
+    let http = connector::pooled_client(options.tls.clone(), options.policy.connect_time_max);
     // The SDK cannot close a connection of our client, and would log that as an error after each 500.
     let retries = RetryConfig::disabled().with_reconnect_mode(ReconnectMode::ReuseAllConnections);
     let mut config = Builder::new()

@@ -6,7 +6,7 @@ use crate::backoff::Backoff;
 
 /// Retry and timeout settings.
 #[derive(Clone, Debug)]
-pub struct Policy {
+pub struct S3RetryPolicy {
     /// Maximum attempts per operation, at least one. A write is repeated only if throttled.
     pub tries_max: u32,
     /// Upper bound of the first backoff. Doubles with each retry.
@@ -23,9 +23,9 @@ pub struct Policy {
     pub bytes_per_second_min: u64,
 }
 
-impl Default for Policy {
-    fn default() -> Policy {
-        Policy {
+impl Default for S3RetryPolicy {
+    fn default() -> S3RetryPolicy {
+        S3RetryPolicy {
             tries_max: 6,
             pause_first: Duration::from_millis(200),
             pause_max: Duration::from_secs(10),
@@ -38,13 +38,13 @@ impl Default for Policy {
     }
 }
 
-impl Policy {
+impl S3RetryPolicy {
     /// The full-jitter backoff after `attempt` (1-based): `fraction` of its bound, plus any delay that the server
     /// requested, which is capped at `pause_max`.
     pub(super) fn pause(
         &self,
         attempt: u32,
-        share: f64,
+        fraction: f64,
         retry_after: Option<Duration>,
     ) -> Duration {
         let backoff = Backoff {
@@ -52,7 +52,7 @@ impl Policy {
             max: self.pause_max,
         };
         let bound = backoff.pause(attempt.saturating_sub(1));
-        let jitter = bound.mul_f64(share.clamp(0.0, 1.0));
+        let jitter = bound.mul_f64(fraction.clamp(0.0, 1.0));
         // Add jitter so that throttled requests do not all retry at once.
         retry_after.map_or(jitter, |retry_after| {
             retry_after.min(self.pause_max) + jitter
@@ -62,7 +62,7 @@ impl Policy {
     /// Timeout for an attempt that transfers `bytes`. Allows for the link being much slower than
     /// the last measured `bytes_per_second`.
     pub(super) fn attempt_time(&self, bytes: u64, bytes_per_second: Option<u64>) -> Duration {
-        let slowest = bytes_per_second.unwrap_or(0) / SLOWER_MAX;
+        let slowest = bytes_per_second.unwrap_or(0) / SLOWDOWN_MAX;
         self.attempt_time_max + self.transfer_time(bytes, slowest)
     }
 
@@ -77,7 +77,7 @@ impl Policy {
 }
 
 /// Tolerated slowdown factor since the last measurement.
-const SLOWER_MAX: u64 = 16;
+const SLOWDOWN_MAX: u64 = 16;
 
 #[cfg(test)]
 mod tests {
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_their_bound_and_jitter_takes_any_share_of_them() {
-        let policy = Policy::default();
+        let policy = S3RetryPolicy::default();
         let bounds: Vec<u128> = (1..=8)
             .map(|attempt| policy.pause(attempt, 1.0, None).as_millis())
             .collect();
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn retry_after_is_honoured_up_to_the_cap() {
-        let policy = Policy::default();
+        let policy = S3RetryPolicy::default();
         let pause = |seconds| policy.pause(1, 0.5, Some(Duration::from_secs(seconds)));
         assert_eq!(pause(2), Duration::from_millis(2100));
         assert_eq!(pause(3600), Duration::from_millis(10_100));
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn timeouts_grow_with_transfer_size() {
-        let policy = Policy::default();
+        let policy = S3RetryPolicy::default();
         let attempt = |bytes, speed| policy.attempt_time(bytes, speed).as_secs();
         assert_eq!(attempt(0, None), 20);
         assert_eq!(attempt(1 << 20, None), 20 + 256);

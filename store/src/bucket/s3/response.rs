@@ -9,15 +9,15 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
 use super::super::BucketError;
-use super::failure::{Failure, Target, invalid_response, root_cause, timed_out};
+use super::failure::{AttemptFailure, CacheRequest, invalid_response, root_cause, timed_out};
 
 /// Adds the requested range to the error for a read past the end of an object.
-pub(super) fn with_range(failure: Failure, range: Option<&Range<u64>>) -> Failure {
+pub(super) fn with_range(failure: AttemptFailure, range: Option<&Range<u64>>) -> AttemptFailure {
     match (failure, range) {
-        (Failure::Permanent(BucketError::Truncated { key, len, .. }), Some(range)) => {
+        (AttemptFailure::Permanent(BucketError::Truncated { key, len, .. }), Some(range)) => {
             let len = len.min(range.start);
             let wanted = range.end;
-            Failure::Permanent(BucketError::Truncated { key, len, wanted })
+            AttemptFailure::Permanent(BucketError::Truncated { key, len, wanted })
         }
         (failure, _) => failure,
     }
@@ -25,7 +25,7 @@ pub(super) fn with_range(failure: Failure, range: Option<&Range<u64>>) -> Failur
 
 /// Checks that the response headers describe exactly `range`.
 pub(super) fn check_range(
-    target: Target<'_>,
+    target: CacheRequest<'_>,
     range: &Range<u64>,
     output: &GetObjectOutput,
 ) -> Result<(), BucketError> {
@@ -64,39 +64,40 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
 }
 
 /// Reads a body of exactly `len` bytes. Each fragment must arrive within `pause_max`.
-pub(super) async fn collect(
-    target: Target<'_>,
+pub(super) async fn read_body(
+    target: CacheRequest<'_>,
     mut body: ByteStream,
     len: u64,
     pause_max: Duration,
-) -> Result<Bytes, Failure> {
-    let cut = |read: usize, reason: &str| {
-        Failure::ShortBody(format!("it announced {len} bytes and sent {read}{reason}"))
+) -> Result<Bytes, AttemptFailure> {
+    let short_body = |read: usize, reason: &str| {
+        AttemptFailure::ShortBody(format!("it announced {len} bytes and sent {read}{reason}"))
     };
     let mut read = BytesMut::new();
     let stalled = |_| timed_out(pause_max);
-    while let Some(piece) = timeout(pause_max, body.next()).await.map_err(stalled)? {
-        let piece = piece.map_err(|error| cut(read.len(), &format!(": {}", root_cause(&error))))?;
-        if (read.len() + piece.len()) as u64 > len {
+    while let Some(fragment) = timeout(pause_max, body.next()).await.map_err(stalled)? {
+        let fragment = fragment
+            .map_err(|error| short_body(read.len(), &format!(": {}", root_cause(&error))))?;
+        if (read.len() + fragment.len()) as u64 > len {
             return Err(invalid_response(target, "it sends more than it announced").into());
         }
         if read.is_empty() {
-            if piece.len() as u64 == len {
-                return Ok(piece);
+            if fragment.len() as u64 == len {
+                return Ok(fragment);
             }
             // The caller requested this much in one buffer, so it fits.
             read.reserve(usize::try_from(len).unwrap_or(0).min(RESERVE_MAX));
         }
-        read.extend_from_slice(&piece);
+        read.extend_from_slice(&fragment);
     }
     if read.len() as u64 == len {
         Ok(read.freeze())
     } else {
-        Err(cut(read.len(), ""))
+        Err(short_body(read.len(), ""))
     }
 }
 
-pub(super) fn declared_len(target: Target<'_>, len: Option<i64>) -> Result<u64, BucketError> {
+pub(super) fn declared_len(target: CacheRequest<'_>, len: Option<i64>) -> Result<u64, BucketError> {
     content_length(len)
         .ok_or_else(|| invalid_response(target, "the response has no content length"))
 }

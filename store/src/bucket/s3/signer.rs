@@ -10,19 +10,19 @@ use aws_sigv4::http_request::{
 use aws_sigv4::sign::v4::SigningParams;
 use hyper::Request;
 
-use super::credentials::Credentials;
+use super::credentials::S3Credentials;
 
 /// Signs with AWS Signature Version 4.
 #[derive(Debug)]
-pub struct Signer {
-    source: Credentials,
+pub struct S3RequestSigner {
+    source: S3Credentials,
     region: String,
 }
 
-impl Signer {
+impl S3RequestSigner {
     /// A signer with the keys of `source`.
-    pub fn new(source: Credentials, region: String) -> Signer {
-        Signer { source, region }
+    pub fn new(source: S3Credentials, region: String) -> S3RequestSigner {
+        S3RequestSigner { source, region }
     }
 
     /// Looks for another key after a refusal. Returns whether the key has changed since the request `began`.

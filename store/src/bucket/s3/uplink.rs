@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 #[derive(Debug, Default)]
-pub(super) struct Uplink {
+pub(super) struct UploadSpeedMeter {
     bytes_per_second: Option<u64>,
 }
 
-impl Uplink {
+impl UploadSpeedMeter {
     /// Records a successful upload. Small uploads are ignored because latency dominates them.
-    pub(super) fn sent(&mut self, len: usize, took: Duration) {
+    pub(super) fn record_upload(&mut self, len: usize, took: Duration) {
         if len >= MEASURED_LEN_MIN {
             let millis = took.as_millis().max(1);
             let speed = len as u128 * 1000 / millis;
@@ -18,7 +18,7 @@ impl Uplink {
     }
 
     /// Discards the measurement after a failed upload, since the link may have changed.
-    pub(super) fn failed(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.bytes_per_second = None;
     }
 
@@ -36,15 +36,15 @@ mod tests {
 
     #[test]
     fn large_uploads_set_the_speed_and_failures_reset_it() {
-        let mut uplink = Uplink::default();
-        uplink.sent(300, Duration::from_millis(40));
+        let mut uplink = UploadSpeedMeter::default();
+        uplink.record_upload(300, Duration::from_millis(40));
         assert_eq!(uplink.bytes_per_second(), None);
-        uplink.sent(1_000_000, Duration::from_secs(10));
-        uplink.sent(300, Duration::from_millis(40));
+        uplink.record_upload(1_000_000, Duration::from_secs(10));
+        uplink.record_upload(300, Duration::from_millis(40));
         assert_eq!(uplink.bytes_per_second(), Some(100_000));
-        uplink.sent(1_000_000, Duration::ZERO);
+        uplink.record_upload(1_000_000, Duration::ZERO);
         assert_eq!(uplink.bytes_per_second(), Some(1_000_000_000));
-        uplink.failed();
+        uplink.reset();
         assert_eq!(uplink.bytes_per_second(), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Tests that a build log is removed together with the last of its paths.
 
 use attic_store::Store;
-use attic_store::liveness::Reach;
+use attic_store::liveness::GcScope;
 
 use super::{Fixture, cache, nar_of, path};
 
@@ -26,7 +26,7 @@ fn a_log_expires_with_its_paths() {
         let fixture = two_outputs();
         fixture
             .store()
-            .expire(&cache(), time, Reach::Closure)
+            .expire(&cache(), time, GcScope::Closure)
             .expect("expires");
         assert_log_belongs_to(&fixture, &left);
     }
@@ -46,7 +46,7 @@ fn two_outputs() -> Fixture {
     fixture.publish_noise(2, 1, 100);
     let store = fixture.store();
     store.put_blob(&cache(), LOG, TEXT).expect("stores");
-    let unattached = || store.unattached(&cache(), "log/").expect("lists");
+    let unattached = || store.unattached_keys(&cache(), "log/").expect("lists");
     assert!(unattached().contains(LOG));
     let ties = [0, 1].map(|index| (*path(index).hash(), LOG.to_owned()));
     store.attach(&cache(), &ties).expect("attaches");

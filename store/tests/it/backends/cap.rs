@@ -1,6 +1,6 @@
 //! Near the size cap, pushes succeed and evict no more than necessary.
 
-use attic_store::{CollectOptions, ImportError, StoreError};
+use attic_store::{CollectionOptions, ImportError, StoreError};
 
 use super::*;
 
@@ -8,7 +8,7 @@ use super::*;
 fn push(fixture: &Fixture, closure: &[(u8, &[u8], &[u8])], time: u64) -> Result<(), ImportError> {
     let store = fixture.store();
     let lease = store.lease();
-    store.hold(&lease, closure.iter().map(|(_, nar, _)| hash_of(nar)));
+    store.retain_nars(&lease, closure.iter().map(|(_, nar, _)| hash_of(nar)));
     let is_there = |index: u8| store.path(&cache(), path(index).hash());
     for (index, _, _) in closure {
         if is_there(*index)?.is_some() {
@@ -131,7 +131,7 @@ fn a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
     fixture.options.size_cap = Some((14 << 20) + derived_allowance());
     fixture.reopen();
     let [foreseen, report] = [true, false].map(|dry_run| {
-        let options = CollectOptions {
+        let options = CollectionOptions {
             dry_run,
             full: false,
         };
@@ -157,7 +157,10 @@ fn a_cap_below_what_is_stored_is_reached_around_a_pin() {
     fixture.store().pin(pin).unwrap();
     fixture.options.size_cap = Some((10 << 20) + derived_allowance());
     fixture.reopen();
-    fixture.store().collect(&CollectOptions::default()).unwrap();
+    fixture
+        .store()
+        .collect(&CollectionOptions::default())
+        .unwrap();
     assert_below_cap(&fixture);
     fixture.assert_reads_back(&kept);
     let small = nar_of(&noise(802, 100_000));

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use attic_store::{ChunkId, CollectOptions, CollectProgress, ImportError, StoreError};
+use attic_store::{ChunkId, CollectionOptions, CollectionProgress, ImportError, StoreError};
 use proptest::prelude::*;
 
 use super::*;
 
-const FULL_DRY_RUN: CollectOptions = CollectOptions {
+const FULL_DRY_RUN: CollectionOptions = CollectionOptions {
     dry_run: true,
     ..FULL
 };
@@ -33,7 +33,7 @@ fn removing_a_path_frees_only_what_it_did_not_share() {
     assert!((1_000_000..1_900_000).contains(&freed), "{report:?}");
     let progress = fixture.store().collect_progress();
     let packs = report.deleted_packs + report.rewritten_packs;
-    let all = CollectProgress {
+    let all = CollectionProgress {
         packs_done: packs,
         packs,
         freed_bytes: report.freed_bytes,
@@ -77,10 +77,10 @@ fn one_full_collection_takes_removal_records_along() {
 
 #[test]
 fn a_lease_keeps_chunks_that_no_path_needs() {
-    let fixture = Fixture::with(Options {
+    let fixture = Fixture::with(StoreOptions {
         pack_len_target: 64 << 10,
         upload_grace: std::time::Duration::ZERO,
-        ..Options::default()
+        ..StoreOptions::default()
     });
     let nar = nar_of(&noise(53, 500_000));
     let row = fixture.publish(1, &nar, &[]);
@@ -261,7 +261,7 @@ fn paths_of_a_push_in_flight_are_not_evicted() {
 }
 
 /// Interleaves the chunks of two NARs in the same packs, then imports both.
-fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [Imported; 2] {
+fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [ImportedNar; 2] {
     let chunks = nars.map(chunks_of);
     for turn in 0..chunks[0].len().max(chunks[1].len()) {
         for chunk in chunks.iter().filter_map(|chunks| chunks.get(turn)) {
@@ -383,7 +383,7 @@ proptest! {
                     prop_assert_eq!(count, usize::from(model.remove(&index).is_some()));
                 }
                 Step::Collect(full) => {
-                    let options = CollectOptions { dry_run: false, full };
+                    let options = CollectionOptions { dry_run: false, full };
                     fixture.store().collect(&options).expect("collects");
                 }
                 Step::Find(content) => upload = Some(Upload::new(&fixture, content)),

@@ -19,7 +19,7 @@ fn a_torn_tail_loses_only_what_was_last() {
             &image.path().join("packs"),
         );
         truncate(&image.path().join(relative), cut);
-        let store = Store::open(image.path(), Options::default()).expect("recovers");
+        let store = Store::open(image.path(), StoreOptions::default()).expect("recovers");
         let rows = store.paths(&cache(), None, 10).expect("lists");
         for row in &rows {
             let plain = read_nar(&store, &row.info.nar_hash);
@@ -86,7 +86,7 @@ fn image_holds(fixture: &Fixture, acknowledged: &std::sync::Mutex<Vec<NarHash>>)
     if !before.iter().all(|pack| after.contains(pack)) {
         return;
     }
-    let store = Store::open(image.path(), Options::default()).expect("recovers");
+    let store = Store::open(image.path(), StoreOptions::default()).expect("recovers");
     for hash in promised.iter().filter(|hash| still.contains(hash)) {
         assert_eq!(hash_of(&read_nar(&store, hash)), *hash);
     }

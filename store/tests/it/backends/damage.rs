@@ -128,11 +128,11 @@ fn a_broken_index_is_rebuilt_at_open() {
 #[test]
 fn a_second_process_and_a_foreign_format_are_refused() {
     let fixture = Fixture::new();
-    let again = Store::open(fixture.dir.path(), Options::default());
+    let again = Store::open(fixture.dir.path(), StoreOptions::default());
     assert!(matches!(again.err(), Some(StoreError::Locked(_))));
     let other = tempfile::tempdir().expect("temporary folder");
     fs::write(other.path().join("format"), "attic-node store 99\n").expect("writes");
-    let outcome = Store::open(other.path(), Options::default());
+    let outcome = Store::open(other.path(), StoreOptions::default());
     assert!(matches!(outcome.err(), Some(StoreError::Format { .. })));
 }
 

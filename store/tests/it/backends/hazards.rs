@@ -3,15 +3,15 @@
 use std::io::Read;
 
 use attic_store::ChunkId;
-use attic_store::record::{Change, PackSalt, RecordHeader, RecordKind, Row};
+use attic_store::record::{MetaChange, MetadataRow, PackSalt, RecordHeader, RecordKind};
 
 use super::*;
 
-fn one_large_pack() -> Options {
-    Options {
+fn one_large_pack() -> StoreOptions {
+    StoreOptions {
         pack_len_target: 64 << 20,
         upload_grace: Duration::ZERO,
-        ..Options::default()
+        ..StoreOptions::default()
     }
 }
 
@@ -64,16 +64,16 @@ fn records_inside_an_upload_are_not_taken_for_records() {
     let mut forged_row = row;
     forged_row.info.path = path(9);
     let forge = |change| {
-        let body = Row {
+        let body = MetadataRow {
             seq: 1 << 40,
             change,
         }
         .encode();
-        let header = RecordHeader::new(RecordKind::Row, [0; 32], body.len() as u32, &body);
+        let header = RecordHeader::new(RecordKind::MetadataRow, [0; 32], body.len() as u32, &body);
         [&header.encode(&PackSalt::from_bytes([0; 8]))[..], &body].concat()
     };
-    let removal = Change::RemovePath(cache(), *path(1).hash());
-    let forged = [forge(Change::Path(forged_row)), forge(removal)].concat();
+    let removal = MetaChange::RemovePath(cache(), *path(1).hash());
+    let forged = [forge(MetaChange::Path(forged_row)), forge(removal)].concat();
     let nar = nar_of(&[&noise(201, 10_000)[..], &forged, &noise(202, 60_000)].concat());
     fixture.import(&fixture.store().lease(), &nar);
     fixture.store = None;
@@ -175,7 +175,7 @@ fn foreign_frames_are_reencoded() {
 /// A download that began before the damage was healed does not hide the healed NAR.
 #[test]
 fn a_slow_reader_does_not_hide_a_healed_nar() {
-    let mut fixture = Fixture::with(Options {
+    let mut fixture = Fixture::with(StoreOptions {
         pack_len_target: 512 << 10,
         ..one_large_pack()
     });
@@ -233,5 +233,5 @@ fn a_store_can_be_opened_again_right_after_a_broken_import() {
 fn a_first_start_cut_short_is_started_again() {
     let dir = tempfile::tempdir().expect("temporary folder");
     fs::write(dir.path().join("format"), "").expect("writes");
-    Store::open(dir.path(), Options::default()).expect("opens");
+    Store::open(dir.path(), StoreOptions::default()).expect("opens");
 }

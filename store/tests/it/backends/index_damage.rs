@@ -7,7 +7,7 @@ struct Copied {
     dir: TempDir,
     rows: Vec<PathRow>,
     nar: Vec<u8>,
-    options: Options,
+    options: StoreOptions,
 }
 
 impl Copied {

@@ -1,7 +1,7 @@
 //! Tests that NARs read back unchanged after they are imported or assembled, and published.
 
 use attic_store::frame::FrameEncoder;
-use attic_store::{Assembled, ChunkId, ImportError, StoreError};
+use attic_store::{AssembleResult, ChunkId, ImportError, StoreError};
 use sha2::{Digest, Sha256};
 
 use super::*;
@@ -112,7 +112,7 @@ fn both_ways_in_give_the_same_frames() {
     );
     let mut seen = Vec::new();
     let outcome = store.assemble(&lease, &ids, &mut |_, chunk| seen.extend_from_slice(chunk));
-    let Assembled::Done(done) = outcome.expect("assembles") else {
+    let AssembleResult::Done(done) = outcome.expect("assembles") else {
         panic!("chunks missing")
     };
     assert!(seen == nar);
@@ -135,15 +135,15 @@ fn assemble_names_what_is_missing_and_stores_nothing() {
     let outcome = store
         .assemble(&lease, &ids, &mut |_, _| {})
         .expect("assembles");
-    assert_eq!(outcome, Assembled::Missing(vec![0]));
+    assert_eq!(outcome, AssembleResult::Missing(vec![0]));
     assert_eq!(store.missing(&lease, &ids).expect("looks"), [true, false]);
 }
 
 #[test]
 fn bad_uploads_are_refused_and_invisible() {
-    let fixture = Fixture::with(Options {
+    let fixture = Fixture::with(StoreOptions {
         nar_size_max: 1_000_000,
-        ..Options::default()
+        ..StoreOptions::default()
     });
     let store = fixture.store();
     let lease = store.lease();
@@ -164,7 +164,7 @@ fn bad_uploads_are_refused_and_invisible() {
     let id = put_chunk(store, &lease, b"not a nar");
     let outcome = store.assemble(&lease, &[id], &mut |_, _| {});
     assert!(matches!(outcome, Err(ImportError::Nar(_))));
-    let absent = attic_store::Imported {
+    let absent = attic_store::ImportedNar {
         nar_hash: hash_of(b"absent"),
         nar_size: 1,
         ..fixture.import(&lease, &nar)

@@ -3,10 +3,10 @@
 use std::io::Write;
 
 use attic_store::chunker::CHUNK_LEN_MAX;
-use attic_store::frame::{FrameEncoder, states_len};
+use attic_store::frame::{FrameEncoder, declares_len};
 use attic_store::manifest::Manifest;
 use attic_store::nar::{NarLimits, NarParser};
-use attic_store::{ImportError, Imported};
+use attic_store::{ImportError, ImportedNar};
 use bytes::Bytes;
 
 use super::{Fixture, nar_of, noise};
@@ -36,7 +36,7 @@ fn no_frame_is_stored_if_one_is_not_the_signed_one() {
     *frames.last_mut().unwrap() = frames[0].clone();
     let target = Fixture::new();
     let refused = import(&target, &nar, &manifest, &frames);
-    assert!(matches!(refused, Err(ImportError::OtherFrames)));
+    assert!(matches!(refused, Err(ImportError::FrameMismatch)));
     for entry in manifest.chunks() {
         assert_eq!(target.store().frame(&entry.id).unwrap(), None);
     }
@@ -48,14 +48,14 @@ fn stored_frames_state_their_length_and_a_stream_does_not() {
     for len in powers.flat_map(|len| [len / 2 + 1, len]) {
         for chunk in [vec![7; len], noise(1, len)] {
             let frame = FrameEncoder::new().encode(&chunk).unwrap();
-            assert!(states_len(&frame, len as u32), "{len}");
+            assert!(declares_len(&frame, len as u32), "{len}");
         }
     }
     let mut encoder = zstd::Encoder::new(Vec::new(), 3).unwrap();
     encoder.write_all(&[7; 1000]).unwrap();
     encoder.flush().unwrap();
     let stream = encoder.finish().unwrap();
-    assert!(!states_len(&stream, 1000));
+    assert!(!declares_len(&stream, 1000));
 }
 
 fn frames_of(nar: &[u8]) -> (Manifest, Vec<Bytes>) {
@@ -75,7 +75,7 @@ fn import(
     nar: &[u8],
     manifest: &Manifest,
     frames: &[Bytes],
-) -> Result<Imported, ImportError> {
+) -> Result<ImportedNar, ImportError> {
     let mut parser = NarParser::new(NarLimits::default());
     parser.push(nar)?;
     let store = target.store();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::BuildId;
 
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 pub(super) struct Graph(Vec<Derivation>);
 
@@ -14,7 +14,7 @@ struct Derivation {
 }
 
 impl Graph {
-    pub(super) fn random(random: &mut Seed) -> Graph {
+    pub(super) fn random(random: &mut TestRng) -> Graph {
         let count = 20 + random.below(12) as usize;
         let derivation = |number: usize| Derivation {
             inputs: (0..number)

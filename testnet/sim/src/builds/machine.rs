@@ -9,7 +9,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::time::Millis;
 
 use crate::builds::graph::Graph;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// A deliberate bug, which some seed must expose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Half of them start at the same moment.
-    pub(super) fn new(random: &mut Seed, mutant: Option<Mutant>) -> Machine {
+    pub(super) fn new(random: &mut TestRng, mutant: Option<Mutant>) -> Machine {
         let id = NodeId::from_bytes(random.bytes(32).try_into().expect("32 bytes"));
         let start = Millis(if random.chance(0.5) {
             0

@@ -71,7 +71,7 @@ impl Bucket {
             let Object::Pack(chunks) = object else {
                 return None;
             };
-            Some((PackId::of_object_key(key)?, &**chunks, *modified))
+            Some((PackId::from_object_key(key)?, &**chunks, *modified))
         })
     }
 

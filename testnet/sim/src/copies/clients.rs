@@ -4,7 +4,7 @@ use attic_p2p::directory::Standing;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Del, DelReason, NarTag, PathOrigin, PathRecord, Record, Tombstones};
 use attic_store::NarHash;
-use attic_store::pusher::Pusher;
+use attic_store::pusher::PathPusher;
 
 use crate::copies::member::{IN_MEMORY, Member, Row};
 use crate::copies::path::{Build, Path};
@@ -78,7 +78,7 @@ impl World {
         }
         let mut record = self.record_of_push(at, path, contents);
         if contents == Contents::OfJob {
-            record.pushers.add_latest(Pusher::default());
+            record.pushers.add_latest(PathPusher::default());
         }
         let nar = record.info.nar_hash;
         let build = path.build(&record);

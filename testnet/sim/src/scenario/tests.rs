@@ -1,7 +1,7 @@
 //! Tests the parsing of scenario files.
 
 use super::*;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 const SMALLEST: &str = r#"
 about = "nothing"
@@ -62,7 +62,7 @@ fn units_are_parsed() {
 
 #[test]
 fn hosts_are_named_in_several_ways() {
-    let mut random = Seed::new(1);
+    let mut random = TestRng::new(1);
     for (text, expected) in [
         ("all", vec![0, 1, 2, 3, 4]),
         ("none", vec![]),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 use crate::index::Index;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// A time: `200us`, `50ms`, `1.5s`, `10min`, `3h`, `2d`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +88,7 @@ pub(crate) enum Hosts {
 
 impl Hosts {
     /// The selected indices out of `count` hosts, ascending.
-    pub(crate) fn among(self, count: usize, random: &mut Seed) -> Vec<Index> {
+    pub(crate) fn among(self, count: usize, random: &mut TestRng) -> Vec<Index> {
         let mut all: Vec<Index> = (0..count).collect();
         match self {
             Hosts::All => {}

@@ -10,7 +10,7 @@ use attic_p2p::provider;
 use attic_p2p::record::Record;
 use attic_p2p::replica::Event as ReplicaEvent;
 use attic_p2p::wire::{BaseName, BaseRegions, ChunkRange, Frame, Priority};
-use attic_store::delta::Region;
+use attic_store::delta::BaseRegion;
 
 use crate::content::{ChunkIdentity, Nar, NarIndex};
 use crate::download::Download;
@@ -425,7 +425,7 @@ fn base_of(nar: &Nar, ranges: &[ChunkRange]) -> Box<BaseRegions> {
             path: nar.hash,
             nar: nar.object.nar,
         },
-        regions: vec![Region { offset: 0, len: 0 }; chunks as usize],
+        regions: vec![BaseRegion { offset: 0, len: 0 }; chunks as usize],
     })
 }
 

@@ -9,7 +9,7 @@ use super::origin::Origin;
 use crate::bench::{Row, medians, progress};
 use crate::link::{Line, Link};
 use crate::nix::{KeyPair, NixClient};
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Case {
@@ -136,8 +136,8 @@ impl Home<'_> {
 /// 32 packages of random bytes, 1 MiB each. In every 32 KiB, `percent` differ from the first version.
 fn packages(version: &str, percent: usize) -> impl Iterator<Item = (String, Vec<u8>)> {
     (0..32).map(move |number| {
-        let mut bytes = Seed::new(number).bytes(1 << 20);
-        let other = Seed::new(!number).bytes(bytes.len());
+        let mut bytes = TestRng::new(number).bytes(1 << 20);
+        let other = TestRng::new(!number).bytes(bytes.len());
         for (block, other) in bytes.chunks_mut(32 << 10).zip(other.chunks(32 << 10)) {
             let len = block.len() * percent / 100;
             block[..len].copy_from_slice(&other[..len]);

@@ -7,7 +7,7 @@ use crate::bench::{Row, mib, progress};
 use crate::link::Link;
 use crate::nix::{KeyPair, NixClient};
 use crate::node::TestNode;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sys::env_number;
 use crate::upload::Upload;
 
@@ -63,7 +63,7 @@ fn measure(shape: Shape) -> Row {
 /// Uploads the paths from memory, so that only the fetching Nix has them on disk in full. They form
 /// a binary tree, and all refer to the last one as programs do to libc. Returns the root.
 fn upload(node: &TestNode, shape: Shape) -> String {
-    let mut seed = Seed::new(shape.file_len as u64);
+    let mut seed = TestRng::new(shape.file_len as u64);
     let mut names = vec![String::new(); shape.path_count];
     for number in (0..names.len()).rev() {
         let contents = compressible(&mut seed, shape.file_len);
@@ -78,7 +78,7 @@ fn upload(node: &TestNode, shape: Shape) -> String {
 }
 
 /// Bytes that compress to an eighth, and of which no chunk repeats.
-fn compressible(seed: &mut Seed, len: usize) -> Vec<u8> {
+fn compressible(seed: &mut TestRng, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     for block in bytes.chunks_exact_mut(1024) {
         block[..128].copy_from_slice(&seed.bytes(128));

@@ -8,7 +8,7 @@ use super::{
 use crate::bench::timed;
 use crate::cluster::{Cluster, ONE_COPY};
 use crate::http::Request;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 
 /// Node 4 fetches what nodes 0 to 3 hold.
 struct Holders {
@@ -90,7 +90,7 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
     let mut holders = Holders::new("black-holed", rounds * 3, LEN);
     // Limit the receiver, so losing peers costs responses but no bandwidth.
     holders.cluster.network().limit(4, Some(QUARTER_GIGABIT));
-    let mut seed = Seed::new(1);
+    let mut seed = TestRng::new(1);
     let mut healthy = vec![];
     let mut partitioned = vec![];
     let mut misses = vec![];
@@ -116,7 +116,7 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
 }
 
 /// Milliseconds until node 4 returns 404 for an unknown path.
-fn miss(cluster: &Cluster, seed: &mut Seed) -> f64 {
+fn miss(cluster: &Cluster, seed: &mut TestRng) -> f64 {
     let hash = attic_store::nixbase32::encode(&seed.bytes(20));
     let request = Request::narinfo("main", &hash);
     let mut client = cluster[4].connect();

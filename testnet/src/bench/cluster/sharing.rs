@@ -5,7 +5,7 @@ use crate::bench::timed;
 use crate::http::Request;
 use crate::nginx::Nginx;
 use crate::nix::NixClient;
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sharing::SharingCluster;
 use crate::sys::temp_dir;
 
@@ -16,7 +16,7 @@ pub(in crate::bench) fn sharing(repeat: u32) -> Vec<Row> {
 fn copy(repeat: u32) -> Row {
     progress("a path of 1 GB that does not compress");
     let mut sharing = SharingCluster::new(&["", ""]);
-    let path = sharing.install(&[0], "large", &Seed::new(1).bytes(1_000_000_000));
+    let path = sharing.install(&[0], "large", &TestRng::new(1).bytes(1_000_000_000));
     let files = temp_dir();
     let to = format!("file://{}?compression=none", files.path().display());
     sharing.stores[0].copy_to(&to, &[&path]).succeeds();
@@ -49,7 +49,7 @@ fn copy(repeat: u32) -> Row {
 fn sleep(repeat: u32) -> Row {
     const LEN: usize = 128 << 20;
     let mut sharing = SharingCluster::new(&["", "", ""]);
-    let path = sharing.install(&[0, 1], "large", &Seed::new(2).bytes(LEN));
+    let path = sharing.install(&[0, 1], "large", &TestRng::new(2).bytes(LEN));
     sharing.nodes.network().limit(2, Some(GIGABIT));
     let nar = Nar {
         target: sharing.await_offer(2, 2, &path),

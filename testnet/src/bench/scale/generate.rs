@@ -3,14 +3,14 @@
 use std::fs;
 use std::path::Path;
 
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::upload::Upload;
 
 /// Paths of 1 kB in families of a hundred, each with up to five references within its family.
 /// Returns [`SAMPLES`] of them, and last the one that was written last.
 pub(super) fn write_cache(dir: &Path, count: usize) -> Vec<String> {
     fs::create_dir_all(dir.join("nar")).expect("make a directory");
-    let mut seed = Seed::new(1);
+    let mut seed = TestRng::new(1);
     let mut family = Vec::<String>::new();
     let mut samples = Vec::new();
     for number in 0..count {

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use testnet::attic::{Api, AtticError, NarInfo, Uploaded};
 use testnet::http::Request;
 use testnet::jwt::Claims;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use super::Server;
@@ -58,7 +58,7 @@ impl Read for FailingReader<'_> {
 fn a_nar_that_contradicts_its_metadata_is_refused() {
     let server = &Server::start();
     server.create(&["test"]);
-    let mut seed = Seed::for_test("compat_lies");
+    let mut seed = TestRng::for_test("compat_lies");
     let upload = Upload::random(&mut seed, "lie", 300_000);
     let other = Upload::random(&mut seed, "other", 300_000);
     let info = info_of(&upload, "test");
@@ -104,7 +104,7 @@ fn a_nar_that_contradicts_its_metadata_is_refused() {
 fn an_upload_that_breaks_off_leaves_nothing() {
     let server = Server::start();
     server.create(&["test"]);
-    let upload = Upload::random(&mut Seed::for_test("compat_cut"), "cut", 2_000_000);
+    let upload = Upload::random(&mut TestRng::for_test("compat_cut"), "cut", 2_000_000);
     let api = api(&server);
     let info = info_of(&upload, "test");
     for len in [0, 100_000, upload.nar.len()] {
@@ -125,7 +125,7 @@ fn an_upload_that_breaks_off_leaves_nothing() {
 fn a_narinfo_matches_the_upload() {
     let server = Server::start();
     server.create(&["test"]);
-    let mut seed = Seed::for_test("compat_narinfo");
+    let mut seed = TestRng::for_test("compat_narinfo");
     let below = Upload::random(&mut seed, "below", 1000);
     let mut upload = Upload::random(&mut seed, "above", 1000);
     upload.references = vec![upload.base_name(), below.base_name()];

@@ -5,7 +5,7 @@ use testnet::attic::{Api, CreateCache, NarInfo};
 use testnet::http::{Request, Response};
 use testnet::jwt::{Claims, TokenKey};
 use testnet::nar::Node;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::unix_time;
 use testnet::upload::Upload;
 
@@ -26,7 +26,7 @@ impl Vault {
     fn new(test: &str) -> Vault {
         let server = Server::start();
         server.create(&["vault"]);
-        let mut seed = Seed::for_test(test);
+        let mut seed = TestRng::for_test(test);
         let path = Upload::random(&mut seed, "secret", 100_000);
         let absent = Upload::random(&mut seed, "secret", 100_000);
         put(&server, &info_of(&path, "vault"), &path.nar).expect("uploaded");
@@ -46,7 +46,7 @@ impl Vault {
     /// Tokens that grant no access to the cache.
     fn strangers(&self) -> Vec<(&'static str, Option<String>)> {
         let key = &self.server.key;
-        let other = TokenKey::hs256(&mut Seed::for_test("another key"));
+        let other = TokenKey::hs256(&mut TestRng::for_test("another key"));
         let all = Claims::all("root");
         let expired = Claims {
             exp: Some(unix_time().as_secs() - 3600),

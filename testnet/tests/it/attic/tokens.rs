@@ -8,7 +8,7 @@ use testnet::attic::CreateCache;
 use testnet::http::Request;
 use testnet::jwt::{Claims, RsaFile, TokenKey, sign_with_secret};
 use testnet::node::TestNode;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::unix_time;
 
 use super::{Server, accepting, config_request, missing_paths_request, refused, user};
@@ -126,7 +126,7 @@ fn token_validity_period_is_enforced() {
 
 #[test]
 fn token_issuer_and_audience_are_enforced() {
-    let key = TokenKey::hs256(&mut Seed::for_test("tester_iss"));
+    let key = TokenKey::hs256(&mut TestRng::for_test("tester_iss"));
     let free = TestNode::with_config(&accepting(&[&key]));
     let bound = "token-issuer = \"https://id.example\"\ntoken-audiences = [\"cache\", \"ci\"]\n";
     let bound = TestNode::with_config(&(accepting(&[&key]) + bound));
@@ -158,7 +158,7 @@ fn token_issuer_and_audience_are_enforced() {
 /// rotation.
 #[test]
 fn several_keys_are_accepted_at_once() {
-    let seed = &mut Seed::for_test("tester_keys");
+    let seed = &mut TestRng::for_test("tester_keys");
     let keys = [
         TokenKey::hs256(seed),
         TokenKey::hs256(seed),
@@ -180,7 +180,7 @@ fn several_keys_are_accepted_at_once() {
 #[test]
 fn a_token_cannot_choose_how_it_is_verified() {
     let rsa = TokenKey::rs256(RsaFile::PublicPem);
-    let hmac = TokenKey::hs256(&mut Seed::for_test("tester_confused"));
+    let hmac = TokenKey::hs256(&mut TestRng::for_test("tester_confused"));
     let node = TestNode::with_config(&accepting(&[&rsa, &hmac]));
     let claims = Claims::all("tester");
     let good = rsa.sign(&claims);

@@ -5,14 +5,14 @@ use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use crate::support::json_lines;
 
 /// A library, two programs that refer to it, and a system that refers to the first program.
 fn publish_paths(node: &TestNode, cache: &str) -> [Upload; 4] {
-    let mut seed = Seed::for_test("keeping");
+    let mut seed = TestRng::for_test("keeping");
     let mut publish = |name, references: &[&Upload]| {
         let mut path = Upload::random(&mut seed, name, 1000);
         path.references = references.iter().map(|path| path.base_name()).collect();
@@ -125,7 +125,7 @@ fn a_tenant_learns_nothing_of_unpublished_pins_and_other_caches() {
     let (cluster, [library, ..]) = office();
     let laptop = &cluster[1];
     laptop.run_ok(&["cache", "create", "vault"]);
-    let mut secret = Upload::random(&mut Seed::for_test("secret"), "secret", 1000);
+    let mut secret = Upload::random(&mut TestRng::for_test("secret"), "secret", 1000);
     secret.references = vec![library.base_name()];
     laptop.publish("vault", &secret);
     cluster[0].run_ok(&["pin", "add", "main", "secret", &library.path()]);

@@ -3,7 +3,7 @@
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::random_path;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::in_parallel;
 use testnet::upload::Upload;
@@ -12,7 +12,7 @@ const LEFT: &str = "stored only on this node";
 
 /// Pushes three paths to node 1, and stops it at once. Returns them, and the node's log.
 fn push_and_stop(cluster: &mut Cluster, len: usize) -> (Vec<Upload>, String) {
-    let uploads = Upload::many(&mut Seed::for_test("stop"), "pushed", 3, len);
+    let uploads = Upload::many(&mut TestRng::for_test("stop"), "pushed", 3, len);
     for upload in &uploads {
         cluster[1].publish("main", upload);
     }

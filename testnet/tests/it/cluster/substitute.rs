@@ -4,7 +4,7 @@ use testnet::http::Request;
 use testnet::nix::random_path;
 
 use testnet::cluster::{Cluster, ONE_COPY};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 
 use super::all_answer;
@@ -28,7 +28,7 @@ fn nix_substitutes_a_closure_that_was_pushed_to_another_node() {
 #[test]
 fn nix_substitutes_a_path_from_the_nix_store_of_another_member() {
     let sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
-    let contents = Seed::for_test("shared store").bytes(1 << 20);
+    let contents = TestRng::for_test("shared store").bytes(1 << 20);
     let path = sharing.install(&[0], "never-pushed", &contents);
     sharing.await_offer(1, 1, &path);
 

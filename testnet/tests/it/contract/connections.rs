@@ -6,7 +6,7 @@ use std::thread;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use testnet::http::Connection;
 use testnet::node::TestNode;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 /// Sends `bytes`, and gives the status of the answer, or `None` when the connection is closed
@@ -29,7 +29,7 @@ fn still_serves(node: &TestNode, after: &str) {
 #[test]
 fn garbage_is_refused_or_closed() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("garbage");
+    let mut seed = TestRng::for_test("garbage");
     let get = "GET /main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\n";
     let check = |bytes: &[u8]| {
         let what = bytes[..bytes.len().min(80)].escape_ascii().to_string();
@@ -66,7 +66,7 @@ fn garbage_is_refused_or_closed() {
 #[test]
 fn a_graceful_stop_finishes_requests_in_flight() {
     let mut node = TestNode::start();
-    let mut seed = Seed::for_test("graceful");
+    let mut seed = TestRng::for_test("graceful");
     let upload = Upload::random(&mut seed, "graceful", 8_000_000);
     node.publish("main", &upload);
     let address = node.address();

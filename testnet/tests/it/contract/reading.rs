@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use testnet::http::Response;
 use testnet::node::TestNode;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::in_parallel;
 use testnet::upload::Upload;
 
@@ -21,7 +21,7 @@ struct Filled {
 impl Filled {
     fn new(test: &str) -> Filled {
         let node = TestNode::start();
-        let mut seed = Seed::for_test(test);
+        let mut seed = TestRng::for_test(test);
         let upload = Upload::random(&mut seed, "reading", 3_000_000);
         node.publish("main", &upload);
         Filled { node, upload }
@@ -49,7 +49,7 @@ fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
     assert!(before.body == after.body, "the bytes changed");
 
     let other = TestNode::start();
-    let mut noise = Seed::new(1);
+    let mut noise = TestRng::new(1);
     other.publish("main", &Upload::file(&mut noise, "other", "other"));
     other.publish("main", &filled.upload.clone().zstd());
     let elsewhere = other.get(&target);
@@ -68,7 +68,7 @@ fn replacing_a_path_never_changes_what_an_old_url_gives() {
     let old_target = filled.nar_target();
     let old_body = filled.get(&old_target).body;
     node.run_ok(&["rm", "main", &old.path()]);
-    let new = Upload::random(&mut Seed::new(5), &old.name, 1000);
+    let new = Upload::random(&mut TestRng::new(5), &old.name, 1000);
     let new = Upload {
         hash: old.hash.clone(),
         ..new
@@ -93,7 +93,7 @@ fn narinfo_p99_is_below_500_ms_while_the_node_works() {
     let working = || !done.load(Ordering::Relaxed);
     let mut times: Vec<Duration> = thread::scope(|scope| {
         scope.spawn(|| {
-            let mut seed = Seed::new(17);
+            let mut seed = TestRng::new(17);
             while working() {
                 let upload = Upload::random(&mut seed, "busy", 4 << 20);
                 filled.node.publish("main", &upload);
@@ -105,7 +105,7 @@ fn narinfo_p99_is_below_500_ms_while_the_node_works() {
                 assert_eq!(filled.node.api("verify", Some("{}")).status, 200);
             }
         });
-        let read = |reader| timed_narinfos(filled, hit, &mut Seed::new(reader as u64));
+        let read = |reader| timed_narinfos(filled, hit, &mut TestRng::new(reader as u64));
         let times = scope.spawn(move || in_parallel(0..4, read)).join();
         done.store(true, Ordering::Relaxed);
         times.expect("the readers end").concat()
@@ -116,7 +116,7 @@ fn narinfo_p99_is_below_500_ms_while_the_node_works() {
 }
 
 /// Latencies of 500 narinfo requests, half of them hits.
-fn timed_narinfos(filled: &Filled, hit: &str, seed: &mut Seed) -> Vec<Duration> {
+fn timed_narinfos(filled: &Filled, hit: &str, seed: &mut TestRng) -> Vec<Duration> {
     let ask = |number: u64| {
         let absent = attic_store::nixbase32::encode(&seed.bytes(20));
         let (target, status) = match number % 2 {

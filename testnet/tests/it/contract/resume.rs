@@ -6,13 +6,13 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, large};
 use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 
 /// Downloads a path through a proxy that cuts the first `cuts` NAR responses. Returns the NAR
 /// requests and the full file size.
 fn download(test: &str, cuts: usize, after: u64) -> (Vec<Exchange>, u64) {
     let node = TestNode::start();
-    let contents = Seed::new(4).bytes(if large() { 1 << 30 } else { 24 << 20 });
+    let contents = TestRng::new(4).bytes(if large() { 1 << 30 } else { 24 << 20 });
     let path = NixClient::host().add_file(test, &contents);
     node.push(&[&path]).succeeds();
     let done = AtomicUsize::new(0);
@@ -65,7 +65,7 @@ fn a_download_cut_three_times_is_resumed() {
 #[test]
 fn a_download_outlives_a_crash_of_the_node() {
     let mut node = TestNode::start();
-    let contents = Seed::new(44).bytes(24 << 20);
+    let contents = TestRng::new(44).bytes(24 << 20);
     let path = NixClient::host().add_file("ranged-crash", &contents);
     node.push(&[&path]).succeeds();
     // The proxy outlives the node, so that the client sees one address.

@@ -7,7 +7,7 @@ use attic_store::NarHash;
 use testnet::http::{Connection, Request, Response};
 use testnet::nar::{Node, stream_file, tokens};
 use testnet::node::TestNode;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 use zstd::zstd_safe::CParameter;
 
@@ -62,7 +62,7 @@ fn assert_unpublishable_as(
 #[test]
 fn an_upload_becomes_visible_with_its_narinfo() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("copying");
+    let mut seed = TestRng::for_test("copying");
     for upload in [
         Upload::file(&mut seed, "plain", "plain"),
         Upload::file(&mut seed, "empty", "").zstd(),
@@ -95,7 +95,7 @@ fn an_upload_becomes_visible_with_its_narinfo() {
 #[test]
 fn invalid_nars_are_refused_and_leave_nothing() {
     let node = &TestNode::with_config("[store]\nnar-size-max = \"64 MiB\"\n");
-    let mut seed = Seed::for_test("lying_nars");
+    let mut seed = TestRng::for_test("lying_nars");
     let file = Node::file(seed.bytes(300_000));
     let good = file.to_nar();
     let mut wrong_magic = good.clone();
@@ -148,7 +148,7 @@ fn a_decompression_bomb_is_refused_and_leaves_nothing() {
     let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
     let zeros = stream_file(1024, |_| {}, |bytes| encoder.write_all(bytes));
     let (nar_hash, nar_size) = zeros.unwrap();
-    let mut bomb = Upload::file(&mut Seed::for_test("bomb"), "bomb", "").zstd();
+    let mut bomb = Upload::file(&mut TestRng::for_test("bomb"), "bomb", "").zstd();
     bomb.file = encoder.finish().unwrap();
 
     let started = Instant::now();
@@ -164,7 +164,7 @@ fn a_decompression_bomb_is_refused_and_leaves_nothing() {
 #[test]
 fn invalid_compression_is_refused_and_leaves_nothing() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("lying_compression");
+    let mut seed = TestRng::for_test("lying_compression");
     let honest = Upload::random(&mut seed, "lie", 300_000).zstd();
     let with_file = |file: Vec<u8>| Upload {
         file,
@@ -200,7 +200,7 @@ fn invalid_compression_is_refused_and_leaves_nothing() {
 #[test]
 fn bodies_are_framed_or_refused() {
     let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("framing"), "framing", "framing");
+    let upload = Upload::file(&mut TestRng::for_test("framing"), "framing", "framing");
     let len = upload.file.len();
     for framing in [
         "",
@@ -225,7 +225,7 @@ fn bodies_are_framed_or_refused() {
 #[test]
 fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
     let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("encoding"), "encoding", "x");
+    let upload = Upload::file(&mut TestRng::for_test("encoding"), "encoding", "x");
     put_nar(node, &upload);
     let body = zstd::encode_all(upload.narinfo().as_bytes(), 1).expect("compress");
     let request = Request::put(&upload.narinfo_target("main"), body)

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use testnet::node::{ISOLATED, TestNode};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::files_below;
 use testnet::upload::Upload;
@@ -27,7 +27,7 @@ const WAYS: [&str; 5] = ["empty", "half", "zeros", "noise", "flipped"];
 /// Regression test: 22 of 60 damaged data directories permanently prevented startup.
 #[test]
 fn damaged_rebuildable_files_do_not_prevent_startup() {
-    let mut seed = Seed::for_test("repairing derived");
+    let mut seed = TestRng::for_test("repairing derived");
     let mut node = TestNode::founding(ISOLATED);
     node.issue_token("somebody", &["--pull", "main"]);
     node.run_ok(&["invite"]);
@@ -65,7 +65,7 @@ fn replaceable(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-fn damage(file: &Path, way: &str, seed: &mut Seed) {
+fn damage(file: &Path, way: &str, seed: &mut TestRng) {
     // Some files disappear between starts.
     let Ok(mut bytes) = fs::read(file) else {
         return;

@@ -9,7 +9,7 @@ use testnet::mount::Disk;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
@@ -26,14 +26,14 @@ fn on_small_disk(config: &str) -> (Disk, TestNode) {
 #[test]
 fn a_full_disk_refuses_writes_and_goes_on_reading() {
     let (_disk, mut node) = on_small_disk("");
-    let mut seed = Seed::for_test("full_disk");
+    let mut seed = TestRng::for_test("full_disk");
     let kept = Upload::random(&mut seed, "kept", 4 << 20);
     let doomed = Upload::random(&mut seed, "doomed", 24 << 20);
     for upload in [&kept, &doomed] {
         node.publish("main", upload);
     }
     fill(&node, &mut seed);
-    let large = NixClient::host().add_file("full-disk-large", &Seed::new(77).bytes(128 << 20));
+    let large = NixClient::host().add_file("full-disk-large", &TestRng::new(77).bytes(128 << 20));
     node.push(&[&large]).exits_with(1).prints("space");
     assert_eq!(node.read(&large), Served::Absent);
     assert_serves(&node, &kept);
@@ -69,7 +69,7 @@ fn commands_find_a_node_that_has_started_on_a_full_disk() {
 fn a_lower_size_cap_frees_a_nearly_full_disk() {
     let disk = Disk::tmpfs(96 << 20);
     let mut node = TestNode::at(&disk.path().join("data"), "");
-    let mut seed = Seed::for_test("lower_cap");
+    let mut seed = TestRng::for_test("lower_cap");
     for number in 0..6 {
         let small = Upload::random(&mut seed, "small", 1000);
         node.publish("main", &small);
@@ -101,7 +101,12 @@ fn a_lower_size_cap_frees_a_nearly_full_disk() {
 fn a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
     let (disk, node) = on_small_disk(ISOLATED);
     // Enough paths to overflow the rest of a file's last page.
-    let file = |n: u64| (format!("full-again-{n}"), Seed::new(8000 + n).bytes(1000));
+    let file = |n: u64| {
+        (
+            format!("full-again-{n}"),
+            TestRng::new(8000 + n).bytes(1000),
+        )
+    };
     let paths = NixClient::host().add_files((0..200).map(file));
     let foreign = disk.path().join("foreign");
     node.push(&paths).succeeds();
@@ -131,10 +136,10 @@ fn a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
 #[test]
 fn a_disk_that_others_fill_costs_writes_and_nothing_else() {
     let (disk, mut node) = on_small_disk("");
-    let mut seed = Seed::for_test("foreign_full");
+    let mut seed = TestRng::for_test("foreign_full");
     let kept = Upload::random(&mut seed, "kept", 4 << 20);
     node.publish("main", &kept);
-    let large = NixClient::host().add_file("foreign-full-large", &Seed::new(78).bytes(1 << 20));
+    let large = NixClient::host().add_file("foreign-full-large", &TestRng::new(78).bytes(1 << 20));
     let foreign = disk.path().join("foreign");
     for round in 0..4 {
         let uploads = Upload::many(&mut seed, &format!("meanwhile-{round}"), 60, 20_000);
@@ -197,7 +202,7 @@ pub(super) fn fill_to_the_last_byte(path: &Path) {
 
 /// Uploads NARs that nothing refers to until three in a row find no space.
 #[track_caller]
-fn fill(node: &TestNode, seed: &mut Seed) {
+fn fill(node: &TestNode, seed: &mut TestRng) {
     let mut refused = 0;
     for number in 0..60 {
         let upload = Upload::random(seed, &format!("filler-{number}"), 4 << 20);

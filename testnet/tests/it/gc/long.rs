@@ -8,7 +8,7 @@ use testnet::native;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::{in_parallel, unix_time};
 use testnet::upload::Upload;
@@ -34,7 +34,7 @@ fn the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
         });
         let refusals = in_parallel(0..4, |worker| {
             let refusal = |number| {
-                let mut seed = Seed::new(worker as u64 * 1000 + number);
+                let mut seed = TestRng::new(worker as u64 * 1000 + number);
                 let len = if number == 12 { 8 << 20 } else { 1 << 20 };
                 let upload = Upload::random(&mut seed, "filler", len);
                 Some(native::push(address, token, &upload).err()?.to_string())
@@ -66,7 +66,7 @@ fn the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
 fn the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     const CAP: u64 = 64 << 20;
     let node = &TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
-    let mut seed = Seed::for_test("capacity");
+    let mut seed = TestRng::for_test("capacity");
     let mut highest = 0;
     let mut uploads = Vec::new();
     for number in 0..200 {
@@ -96,7 +96,7 @@ fn a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let address = node.address();
     let token = &node.token();
-    let mut seed = Seed::for_test("capacity_larger");
+    let mut seed = TestRng::for_test("capacity_larger");
     let small = Upload::many(&mut seed, "small", 8, 1 << 20);
     for upload in &small {
         native::push(address, token, upload).expect("it fits");

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::bucket::check::check;
-use attic_store::bucket::conformance::violations;
-use attic_store::bucket::s3::{Policy, S3Bucket, S3Options};
+use attic_store::bucket::conformance::find_violations;
+use attic_store::bucket::s3::{S3Bucket, S3Options, S3RetryPolicy};
 use attic_store::bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use testnet::garage::Garage;
@@ -29,11 +29,11 @@ fn bucket(options: S3Options) -> S3Bucket {
 
 /// The usual options with few retries and a short timeout.
 fn impatient(access: &S3Access) -> S3Options {
-    let policy = Policy {
+    let policy = S3RetryPolicy {
         tries_max: 2,
         pause_first: Duration::from_millis(1),
         attempt_time_max: Duration::from_millis(500),
-        ..Policy::default()
+        ..S3RetryPolicy::default()
     };
     S3Options {
         policy,
@@ -44,20 +44,20 @@ fn impatient(access: &S3Access) -> S3Options {
 /// Runs the conformance suite, with and without a prefix, and the bucket check.
 fn assert_conforms(access: &S3Access) {
     block_on(async {
-        let found = violations(&access.client(), "suite").await;
+        let found = find_violations(&access.client(), "suite").await;
         assert_eq!(found, Vec::<String>::new());
         let prefixed = bucket(S3Options {
             prefix: "cluster-1/".to_owned(),
             ..access.options()
         });
-        let found = violations(&prefixed, "suite").await;
+        let found = find_violations(&prefixed, "suite").await;
         assert_eq!(found, Vec::<String>::new());
 
         let client = || Arc::new(access.client()) as Arc<dyn Bucket>;
         let clients = [client(), client(), client(), client()];
         let report = check(&clients, 2).await;
-        assert!(report.holds(), "{report:#?}");
-        assert_eq!(report.left_behind, None);
+        assert!(report.is_consistent(), "{report:#?}");
+        assert_eq!(report.cleanup_error, None);
         let left = access.client().list("check/", None).await;
         assert_eq!(left.expect("lists").objects, []);
     });
@@ -81,7 +81,7 @@ fn a_bucket_that_keeps_old_versions_is_found_out_with_moto() {
     let keeps_versions = || {
         let clients = [Arc::new(access.client()) as Arc<dyn Bucket>];
         let report = block_on(check(&clients, 1));
-        assert!(report.holds(), "{report:#?}");
+        assert!(report.is_consistent(), "{report:#?}");
         report.keeps_versions
     };
     assert!(!keeps_versions());

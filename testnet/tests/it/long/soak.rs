@@ -12,7 +12,7 @@ use testnet::garage::Garage;
 use testnet::moto::Moto;
 use testnet::node::ISOLATED;
 use testnet::s3::S3Access;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::env_number;
 use testnet::tools::has_garage;
 
@@ -24,12 +24,12 @@ mod work;
 
 #[test]
 fn nothing_is_lost_and_nothing_returns_without_a_bucket() {
-    Soak::start(Seed::for_test("soak"), None).run();
+    Soak::start(TestRng::for_test("soak"), None).run();
 }
 
 #[test]
 fn nothing_is_lost_and_nothing_returns_with_s3() {
-    let seed = Seed::for_test("soak with a bucket");
+    let seed = TestRng::for_test("soak with a bucket");
     if has_garage() {
         let garage = Garage::start();
         Soak::start(seed, Some(garage.access())).run();
@@ -41,7 +41,7 @@ fn nothing_is_lost_and_nothing_returns_with_s3() {
 
 struct Soak {
     cluster: Cluster,
-    seed: Seed,
+    seed: TestRng,
     model: Model,
     config: String,
     has_bucket: bool,
@@ -62,7 +62,7 @@ enum Event {
 }
 
 impl Soak {
-    fn start(mut seed: Seed, bucket: Option<&S3Access>) -> Soak {
+    fn start(mut seed: TestRng, bucket: Option<&S3Access>) -> Soak {
         let mut config = FREQUENT_GC.to_owned();
         if let Some(access) = bucket {
             config += &access.config().replace(ISOLATED, "");

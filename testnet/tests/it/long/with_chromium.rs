@@ -10,7 +10,7 @@ use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 use testnet::sys::{hash_part, temp_dir};
 use testnet::upload::Upload;
@@ -247,7 +247,7 @@ fn many_members_are_grouped_by_route_and_their_names_stay_text() {
 #[test]
 fn paths_are_listed_page_by_page() {
     let node = TestNode::start();
-    let mut seed = Seed::new(1);
+    let mut seed = TestRng::new(1);
     for number in 0..120 {
         node.publish(
             "main",

@@ -12,9 +12,9 @@ use attic_p2p::ids::ClusterId;
 use attic_p2p::journal::{Entry, JOURNALS, read_entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
-use attic_store::bucket::pack::{PACKS, PackEnd, read_pack_end};
+use attic_store::bucket::pack::{PACKS, ParsedPackEnd, read_pack_end};
 use attic_store::bucket::s3::S3Bucket;
-use attic_store::bucket::{Bucket, Operation};
+use attic_store::bucket::{Bucket, BucketOp};
 use bytes::Bytes;
 use data_encoding::BASE64;
 use testnet::cluster::ONE_COPY;
@@ -119,7 +119,7 @@ fn packs(access: &S3Access, cluster: ClusterId) -> (BTreeSet<PackId>, BTreeSet<P
         let root = format!("{cluster}/");
         let there = list(&client, &format!("{root}{PACKS}")).await;
         let there = there.iter().map(|key| &key[root.len()..]);
-        let there = there.map(|key| PackId::of_object_key(key).expect("a pack"));
+        let there = there.map(|key| PackId::from_object_key(key).expect("a pack"));
         let mut named = BTreeSet::new();
         for key in list(&client, &format!("{root}{JOURNALS}")).await {
             let bytes = client.get(&key, 1 << 30).await.expect("an entry");
@@ -158,7 +158,7 @@ fn contents(access: &S3Access, cluster: ClusterId) -> Vec<BTreeSet<[u8; 32]>> {
         for key in list(&client, &format!("{cluster}/{PACKS}")).await {
             let pack = client.get(&key, 1 << 30).await.expect("a pack");
             match read_pack_end(pack.len() as u64, &pack) {
-                PackEnd::Whole(whole) => contents.push(whole.keys().copied().collect()),
+                ParsedPackEnd::Complete(whole) => contents.push(whole.keys().copied().collect()),
                 other => panic!("{key}: {other:?}"),
             }
         }
@@ -392,7 +392,7 @@ fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
     assert!(!status.writes);
     assert_eq!(status.requests.put, 0);
     let client = access.client();
-    assert_eq!(client.counters().of(Operation::Put).requests, 0);
+    assert_eq!(client.counters().for_operation(BucketOp::Put).requests, 0);
 }
 
 /// The lookup order is local, peers, bucket, upstreams. Each source here also has the paths

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, Outcome, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::unix_time;
 use testnet::upload::Upload;
@@ -17,7 +17,7 @@ use crate::support::{fresh_path, root_and_leaf};
 #[test]
 fn paths_are_listed_measured_and_removed() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("removal");
+    let mut seed = TestRng::for_test("removal");
     let uploads = Upload::many(&mut seed, "listed", 5, 50_000);
     for upload in &uploads {
         node.publish("main", upload);
@@ -55,7 +55,7 @@ fn changes_are_reported_in_json() {
     assert_eq!(key["public_key"], made["public_key"]);
     let key = cli.json(&["key", "rotate", "other", "--no-confirm"]);
     assert_eq!(key["old_public_keys"][0], made["public_key"]);
-    let upload = Upload::random(&mut Seed::for_test("removal_json"), "pinned", 5_000);
+    let upload = Upload::random(&mut TestRng::for_test("removal_json"), "pinned", 5_000);
     node.publish("main", &upload);
     let pin = cli.json(&["pin", "add", "main", "keep", &upload.path()]);
     let pinned = pin["path"].as_str().expect("a path");
@@ -105,7 +105,7 @@ fn assert_usage(node: &TestNode, uploads: &[Upload]) {
 
 /// References: root -> (leaf, shared), other -> shared.
 fn family(node: &TestNode) -> [Upload; 4] {
-    let mut seed = Seed::for_test("family");
+    let mut seed = TestRng::for_test("family");
     let mut make = |name: &str, references: &[&Upload]| {
         let mut upload = Upload::random(&mut seed, name, 10_000);
         upload.references = references.iter().map(|upload| upload.base_name()).collect();
@@ -248,7 +248,7 @@ fn caches_are_created_configured_and_destroyed() {
     let info = node.get("/second/nix-cache-info").text();
     assert!(info.contains("Priority: 41\n"), "{info}");
 
-    let upload = Upload::file(&mut Seed::for_test("caches"), "second", "x");
+    let upload = Upload::file(&mut TestRng::for_test("caches"), "second", "x");
     node.publish("second", &upload);
     assert_eq!(
         node.read(&upload.path()),
@@ -303,7 +303,7 @@ fn keys_are_shown_imported_and_rotated() {
     let cli = node.cli();
     cli.run_ok(&["key", "show", "main"])
         .prints(&node.public_key("main"));
-    let mut seed = Seed::for_test("keys");
+    let mut seed = TestRng::for_test("keys");
     let mut publish = || {
         let upload = Upload::random(&mut seed, "signed", 1000);
         node.publish("main", &upload);

@@ -6,7 +6,7 @@ use std::process::Command;
 use tempfile::TempDir;
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, Running, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::temp_dir;
 use testnet::upload::Upload;
 
@@ -101,7 +101,7 @@ fn use_reports_whether_the_daemon_applies_the_setting() {
 #[test]
 fn the_bytes_served_survive_a_restart() {
     let mut node = TestNode::start();
-    let upload = Upload::random(&mut Seed::new(1), "counted", 1000);
+    let upload = Upload::random(&mut TestRng::new(1), "counted", 1000);
     node.publish("main", &upload);
     node.read_whole(&upload.path());
     let before = node.status();

@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::temp_dir;
 
 #[test]
@@ -76,7 +76,7 @@ fn the_command_line_speaks_over_the_unix_socket() {
     over(&["use", "main"])
         .exits_with(2)
         .prints("Nix cannot substitute over unix:");
-    let contents = Seed::new(71).bytes(20 << 20);
+    let contents = TestRng::new(71).bytes(20 << 20);
     let path = NixClient::host().add_file("unix-socket", &contents);
     over(&["push", "main", &path])
         .succeeds()

@@ -4,7 +4,7 @@ use testnet::cluster::Cluster;
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::{base_name, unix_time};
 
 use crate::push::registered::Registered;
@@ -14,7 +14,7 @@ use crate::support::{json_lines, narinfo_status, root_and_leaf};
 fn chain() -> Registered {
     let mut store = Registered::new();
     store.add(&[], "library");
-    store.add(&[0], Seed::new(1).bytes(2 << 20));
+    store.add(&[0], TestRng::new(1).bytes(2 << 20));
     store.add(&[1], "script");
     store.add(&[2], "test");
     store.register();

@@ -10,7 +10,7 @@ use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program;
 use testnet::proxy::{Fault, FaultProxy};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::base_name;
 
@@ -20,7 +20,7 @@ use crate::support::{chroot_store_with, json_lines, root_and_leaf};
 fn a_push_finishes_although_every_third_request_fails() {
     let node = TestNode::with_config("[push]\nbody-max = \"1 MiB\"\n");
     let closure = Closure::load("S");
-    let proxy = FaultProxy::seeded(node.address(), Seed::for_test("faulty"), 0.3);
+    let proxy = FaultProxy::seeded(node.address(), TestRng::for_test("faulty"), 0.3);
     node.cli_through(&proxy).push(&[&closure.root]).succeeds();
     let all = proxy.log().len();
     let faults = all - proxy.count(Fault::None);
@@ -39,7 +39,7 @@ fn lost_answers_do_no_harm() {
         0 => Fault::LoseAnswer,
         _ => Fault::None,
     });
-    let contents = Seed::new(55).bytes(3 << 20);
+    let contents = TestRng::new(55).bytes(3 << 20);
     let path = NixClient::host().add_file("faulty-lost-answers", &contents);
     node.cli_through(&proxy).push(&[&path]).succeeds();
     node.read_whole(&path);
@@ -58,7 +58,7 @@ fn exit_codes_distinguish_success_failure_and_misuse() {
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
     let small = host.add_file("faulty-small", b"small");
-    let large = host.add_file("faulty-large", &Seed::new(5).bytes(2 << 20));
+    let large = host.add_file("faulty-large", &TestRng::new(5).bytes(2 << 20));
     node.push(&[&small]).exits_with(0);
     let large_name = base_name(&large);
     let reason = "NAR of 2.00 MiB; the node takes at most 1.00 MiB";
@@ -179,7 +179,7 @@ fn the_other_paths_of_a_push_become_visible() {
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
     let len = |n| if n == 7 { 2 << 20 } else { 9000 };
-    let file = |n: u64| (format!("faulty-partial-{n}"), Seed::new(n).bytes(len(n)));
+    let file = |n: u64| (format!("faulty-partial-{n}"), TestRng::new(n).bytes(len(n)));
     let paths = host.add_files((0..20).map(file));
     let failed = node.push(&paths).exits_with(1);
     let listed = |line: &&str| line.starts_with("not pushed: ");

@@ -12,7 +12,7 @@ use testnet::native;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::proxy::FaultProxy;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 use tokio::runtime::Runtime;
 
@@ -21,7 +21,7 @@ use crate::support::{assert_serves, json_lines};
 
 #[test]
 fn whole_paths_are_committed_references_first_when_the_disk_fills_up() {
-    let mut seed = Seed::new(5);
+    let mut seed = TestRng::new(5);
     let mut store = Registered::new();
     for number in 0..120 {
         let references = if number % 3 == 0 {
@@ -50,7 +50,7 @@ fn whole_paths_are_committed_references_first_when_the_disk_fills_up() {
 
 #[test]
 fn a_push_fits_a_quota_of_its_size_and_not_a_byte_less() {
-    let store = Registered::one_file(Seed::new(6).bytes(300_000));
+    let store = Registered::one_file(TestRng::new(6).bytes(300_000));
     let node = TestNode::start();
     let push_within = |quota: u64| {
         node.run_ok(&["cache", "configure", "main", "--quota", &quota.to_string()]);
@@ -83,7 +83,7 @@ fn a_large_closure_is_planned_in_parts_that_share_a_session() {
 /// The program lists chunks only for NARs of half a GiB, so this calls its client directly.
 #[test]
 fn a_chunk_list_that_is_longer_than_a_body_arrives_in_order_even_if_repeated() {
-    let mut seed = Seed::new(7);
+    let mut seed = TestRng::new(7);
     let node = TestNode::start();
     let stored = Upload::random(&mut seed, "stored", 4 << 20);
     node.publish("main", &stored);

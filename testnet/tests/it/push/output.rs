@@ -7,14 +7,14 @@ use serde_json::json;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::{base_name, temp_dir};
 
 use crate::support::{json_lines, root_and_leaf};
 
 fn two_paths(name: &str) -> Vec<String> {
-    let contents = Seed::new(66).bytes(200_000);
+    let contents = TestRng::new(66).bytes(200_000);
     let one = format!("{name}-one");
     let two = format!("{name}-two");
     NixClient::host().add_files([(one, contents), (two, b"two".to_vec())])
@@ -91,8 +91,8 @@ fn json_events_name_every_path() {
 #[test]
 fn the_deduplicated_share_is_reported() {
     let node = TestNode::start();
-    let shared = Seed::new(67).bytes(6 << 20);
-    let own = Seed::new(68).bytes(2 << 20);
+    let shared = TestRng::new(67).bytes(6 << 20);
+    let own = TestRng::new(68).bytes(2 << 20);
     let host = NixClient::host();
     let whole = host.add_file("output-share-all", &shared);
     let same = host.build(&format!("run \"output-share-same\" ''cp {whole} $out''"));
@@ -112,7 +112,7 @@ fn the_deduplicated_share_is_reported() {
 #[test]
 fn a_terminal_gets_a_bar_with_the_total_and_then_the_bytes_saved() {
     let node = TestNode::start();
-    let contents = Seed::new(69).bytes(3 << 20);
+    let contents = TestRng::new(69).bytes(3 << 20);
     let paths = ["output-terminal-a", "output-terminal-b"]
         .map(|name| NixClient::host().add_file(name, &contents));
     program::run_on_terminal(&node.cli().push_command(&paths))
@@ -127,7 +127,8 @@ fn a_terminal_gets_a_bar_with_the_total_and_then_the_bytes_saved() {
 fn a_dry_run_explains_every_path() {
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let paths = two_paths("output-reasons");
-    let large = NixClient::host().add_file("output-reasons-large", &Seed::new(70).bytes(2 << 20));
+    let large =
+        NixClient::host().add_file("output-reasons-large", &TestRng::new(70).bytes(2 << 20));
     node.push(&paths[..1]).succeeds();
     let names = [&paths[0], &paths[1], &large].map(|path| base_name(path));
     let push = ["push", "main", "--dry-run", &paths[0], &paths[1], &large];

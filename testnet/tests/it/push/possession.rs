@@ -15,7 +15,7 @@ use testnet::native::{chunks, info};
 use testnet::node::TestNode;
 use testnet::program;
 use testnet::proxy::FaultProxy;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
@@ -107,7 +107,7 @@ fn knowing_every_hash_is_not_possession() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
     let pusher = Pusher::admin(node);
-    let mut seed = Seed::for_test("secrecy");
+    let mut seed = TestRng::for_test("secrecy");
     let upload = Upload::random(&mut seed, "secret", 2_000_000);
     node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
@@ -159,7 +159,7 @@ fn knowing_every_hash_is_not_possession() {
 fn a_token_reveals_no_chunk_that_its_holder_lacks() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
-    let upload = Upload::random(&mut Seed::for_test("secrecy_token"), "secret", 2_000_000);
+    let upload = Upload::random(&mut TestRng::for_test("secrecy_token"), "secret", 2_000_000);
     node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
@@ -230,7 +230,7 @@ fn a_push_with_a_token_sends_only_what_is_missing() {
 fn a_commit_that_lies_about_its_nar_is_rejected() {
     let node = &TestNode::start();
     let pusher = Pusher::admin(node);
-    let mut seed = Seed::for_test("lying_commit");
+    let mut seed = TestRng::for_test("lying_commit");
     let upload = Upload::random(&mut seed, "announced", 900_000);
     let other = Upload::random(&mut seed, "other", 900_000);
     node.publish("main", &other);
@@ -256,7 +256,7 @@ fn a_commit_that_lies_about_its_nar_is_rejected() {
 #[test]
 fn the_push_api_needs_the_token() {
     let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("push_token"), "x", "x");
+    let upload = Upload::file(&mut TestRng::for_test("push_token"), "x", "x");
     let pusher = Pusher::admin(node);
     let grant = pusher.plan(&upload, "main");
     for route in ["missing", "commit"] {

@@ -14,7 +14,7 @@ use testnet::native;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, Running};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use crate::support::{assert_serves, json_lines};
@@ -22,7 +22,7 @@ use crate::support::{assert_serves, json_lines};
 /// A chroot store. Its paths are numbered from 0.
 pub(super) struct Registered {
     nix: NixClient,
-    seed: Seed,
+    seed: TestRng,
     pub(super) paths: Vec<Upload>,
     derivers: BTreeMap<usize, String>,
 }
@@ -33,7 +33,7 @@ impl Registered {
         fs::create_dir_all(nix.physical("/nix/store")).expect("make a store");
         Registered {
             nix,
-            seed: Seed::new(1),
+            seed: TestRng::new(1),
             paths: Vec::new(),
             derivers: BTreeMap::new(),
         }
@@ -54,9 +54,9 @@ impl Registered {
         for number in 0..100 {
             last = store.add(&[last], format!("small {number}").repeat(number));
         }
-        let shared = Seed::new(2).bytes(6 << 20);
+        let shared = TestRng::new(2).bytes(6 << 20);
         for number in 0..4 {
-            let own = Seed::new(10 + number).bytes(3 << 20);
+            let own = TestRng::new(10 + number).bytes(3 << 20);
             last = store.add(&[last], [shared.clone(), own, vec![0; 4 << 20]].concat());
         }
         store.register();

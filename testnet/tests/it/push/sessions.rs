@@ -7,7 +7,7 @@ use testnet::http::Request;
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::proxy::{Fault, FaultProxy, Head};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 
 use crate::push::registered::Registered;
 use crate::support::json_lines;
@@ -104,7 +104,7 @@ fn a_push_whose_session_is_lost_goes_on_and_sends_few_chunks_again() {
 /// Other requests find the session gone before the refusal that has ended it arrives.
 #[test]
 fn a_refusal_for_lack_of_space_takes_precedence_over_a_lost_session() {
-    let store = Registered::one_file(Seed::new(3).bytes(20 << 20));
+    let store = Registered::one_file(TestRng::new(3).bytes(20 << 20));
     let node = TestNode::start();
     let proxy = losing_session(&node, Fault::LateStatus(507), is_chunks);
     let cli = node.cli_through(&proxy);
@@ -145,7 +145,7 @@ fn a_path_fails_if_its_chunks_keep_getting_lost() {
 
 #[test]
 fn each_damaged_path_has_its_own_reason_and_fails_only_its_referrers() {
-    let mut seed = Seed::new(4);
+    let mut seed = TestRng::new(4);
     let mut store = Registered::new();
     let good = store.add(&[], "good");
     let refused = store.add(&[], seed.bytes(3 << 20));

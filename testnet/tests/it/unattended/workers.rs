@@ -13,7 +13,7 @@ use testnet::http::Request;
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, Running, until};
 use testnet::proxy::FaultProxy;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::env_number;
 
 use super::fake_nix::{FakeNix, full, numbered};
@@ -230,7 +230,7 @@ fn flush_pushes_the_queue_and_keeps_what_is_refused() {
 #[test]
 fn the_queue_survives_kills_of_hooks_and_workers() {
     let kills = env_number("ATTIC_NODE_TEST_KILLS", 20);
-    let mut seed = Seed::for_test("kills of the queue");
+    let mut seed = TestRng::for_test("kills of the queue");
     let node = TestNode::start();
     let user = User::of(&node);
     let mut promised = Vec::new();

@@ -96,7 +96,7 @@ impl CacheConfigs {
     /// Revokes a cache with the cluster key. This is for a cache that is not in escrow and whose creators are all
     /// revoked: no member can change it, yet the creators may still sign for it.
     ///
-    /// **Errors**: [`CacheChangeError::NotOwner`] if the cache is not orphaned, and [`CacheChangeError::Orphaned`] if
+    /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, and [`ShareError::Orphaned`] if
     /// this node does not have the cluster key.
     pub(crate) fn end_cache(&self, id: CacheId) -> Result<(), ShareError> {
         if !self.is_orphaned(id) {

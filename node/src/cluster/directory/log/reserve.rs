@@ -36,7 +36,7 @@ impl Reserve {
     /// Runs `write`. If other programs have filled the disk, the store releases space that it has set aside.
     pub(super) fn take<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match &self.store {
-            Some(store) => store.with_ballast(write),
+            Some(store) => store.with_emergency_space(write),
             None => write(),
         }
     }

@@ -8,7 +8,7 @@ use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, PathRecord, Record};
 use attic_p2p::wire::Object;
-use attic_store::pusher::Pushers;
+use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, StorePathHash};
 
 use crate::cluster::directory::view::{DirectoryView, PAGE, PathKey, logged};
@@ -122,7 +122,7 @@ impl DirectoryView {
     }
 
     /// The members that first pushed one version of a path.
-    pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> Pushers {
+    pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> FirstPushers {
         let pushers = self.read(|directory, log| directory.pushers(log, key, nar));
         logged(pushers.map(Some)).unwrap_or_default()
     }

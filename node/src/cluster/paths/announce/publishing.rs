@@ -4,7 +4,7 @@ use std::io;
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::NarTag;
-use attic_store::pusher::Pushers;
+use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 
 use crate::api::quarantine::{Quarantine, has_quarantined_contents};
@@ -105,7 +105,7 @@ impl Announce for PathAnnouncer {
         self.view.push_time(id, hash, now()).0
     }
 
-    fn pushers(&self, id: CacheId, info: &PathInfo) -> Pushers {
+    fn pushers(&self, id: CacheId, info: &PathInfo) -> FirstPushers {
         self.view.pushers((id, *info.path.hash()), &info.nar_hash)
     }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
-use attic_store::{Clearance, PackId, StorePathHash};
+use attic_store::{EvictPermit, PackId, StorePathHash};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -45,16 +45,16 @@ impl BucketCopies {
     }
 
     /// Whether the bucket's copy lets this node evict a path. After `Unconfirmed`, call `confirm`. This call blocks.
-    pub(crate) fn clearance(&self, path: PathKey) -> Clearance {
+    pub(crate) fn clearance(&self, path: PathKey) -> EvictPermit {
         let clearance = match self.outcome(&path) {
-            Some(true) => Clearance::Granted,
-            None if self.reaches_bucket() => Clearance::Unconfirmed,
-            Some(false) | None => return Clearance::Refused,
+            Some(true) => EvictPermit::Granted,
+            None if self.reaches_bucket() => EvictPermit::Unconfirmed,
+            Some(false) | None => return EvictPermit::Refused,
         };
         if self.context.view.may_be_durable(path.0, path.1) {
             clearance
         } else {
-            Clearance::Refused
+            EvictPermit::Refused
         }
     }
 

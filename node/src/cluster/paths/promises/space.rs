@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use attic_p2p::copies::Room;
-use attic_store::{CapShare, Store, StoreError};
+use attic_store::{CapThreshold, Store, StoreError};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -105,7 +105,8 @@ impl Space {
         let mut stalled_at = None;
         loop {
             let protected = self.room(len)?.protected;
-            if protected + len <= CapShare::PushFits.of(Some(cap)) || stalled_at == Some(protected)
+            if protected + len <= CapThreshold::PushFits.bytes_of(Some(cap))
+                || stalled_at == Some(protected)
             {
                 return Ok(());
             }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::log::LogError;
 use attic_p2p::record::{DelReason, PathTag, Record, Touch};
-use attic_store::liveness::{Unused, Uses};
+use attic_store::liveness::{PathUseGraph, UnusedPaths};
 use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
 
@@ -26,10 +26,10 @@ impl Retention {
         cache: &SharedCache,
         before: u64,
         dry_run: bool,
-    ) -> Result<Unused, ExpireError> {
+    ) -> Result<UnusedPaths, ExpireError> {
         // The lock blocks local pinning. Another node that pins concurrently re-announces the removed paths.
         let _alone = self.lifetimes.lock();
-        let mut uses = Uses::default();
+        let mut uses = PathUseGraph::default();
         self.view.each_use(cache.id, |path| {
             uses.insert(path.hash, path.used_at.0, path.references);
         })?;
@@ -65,7 +65,7 @@ impl Retention {
             commit.add(self.announcer.remove_records(&dots, DelReason::Expired));
         }
         commit.wait().map_err(ShareError::from)?;
-        Ok(Unused {
+        Ok(UnusedPaths {
             paths: expired,
             ..unused
         })

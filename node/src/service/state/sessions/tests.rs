@@ -1,4 +1,4 @@
-use attic_store::{Options, Store};
+use attic_store::{Store, StoreOptions};
 
 use super::*;
 use crate::api::rights::CacheRights;
@@ -18,7 +18,7 @@ impl Fixture {
         let tmp = tempfile::tempdir().unwrap();
         Fixture {
             sessions: Sessions::new(max, Duration::from_secs(60)),
-            store: Store::open(tmp.path(), Options::default()).unwrap(),
+            store: Store::open(tmp.path(), StoreOptions::default()).unwrap(),
             start: Instant::now(),
             _tmp: tmp,
         }

@@ -17,7 +17,7 @@ use crate::link::Link;
 use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::program::{self, Daemon, rss_peak, until};
-use crate::seed::Seed;
+use crate::seed::TestRng;
 use crate::sys::{read_trimmed, temp_dir};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -182,7 +182,7 @@ fn attic(link: &Link, origin: &Origin) -> Server {
         compression.type = 'zstd'
         chunking = {{ nar-size-threshold = 65536, min-size = 16384, avg-size = 65536, max-size = 262144 }}"
     );
-    let token_key = TokenKey::hs256(&mut Seed::new(1));
+    let token_key = TokenKey::hs256(&mut TestRng::new(1));
     let secret = read_trimmed(Path::new(&token_key.file()));
     let mut command = link.near().command(named(ATTICD));
     command

@@ -12,7 +12,7 @@ use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::random_path;
 use testnet::program::{self, Running, eventually, soon, until};
 use testnet::proxy::FaultProxy;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 use testnet::static_cache::StaticCache;
 use testnet::sys::hash_part;
@@ -129,7 +129,7 @@ fn a_lying_nix_store_harms_no_download() {
         // The order of sources differs from path to path.
         until("the liar to be used", || {
             number += 1;
-            let path = sharing.install(&[0], "tool", &Seed::new(number).bytes(2 << 20));
+            let path = sharing.install(&[0], "tool", &TestRng::new(number).bytes(2 << 20));
             sharing.await_offer(1, 2, &path);
             sharing.nodes[1].read_whole(&path);
             mode == Mode::EmptyStore || sharing.status(1).sources == 1

@@ -9,7 +9,7 @@ use testnet::mount::Disk;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use crate::support::{assert_serves, flip_bits, narinfo_status, offer};
@@ -44,7 +44,7 @@ fn with_cap(cluster: &mut Cluster, node: usize, mebibytes: u64) {
 #[test]
 fn a_path_whose_contents_were_seen_before_gets_its_copy() {
     let cluster = Cluster::on_loopback(2, "").join_all();
-    let mut seed = Seed::for_test("copies-again");
+    let mut seed = TestRng::for_test("copies-again");
     let again = Upload::random(&mut seed, "again", 10_000);
     let promoted = Upload::random(&mut seed, "promoted", 10_000);
     cluster[0].run_ok(&["cache", "create", "staging"]);
@@ -71,7 +71,7 @@ fn a_path_whose_contents_were_seen_before_gets_its_copy() {
 #[test]
 fn any_holder_makes_up_for_a_pusher_that_is_revoked() {
     let mut cluster = Cluster::on_loopback(3, "").join_all();
-    let uploads = Upload::many(&mut Seed::for_test("copies-revoked"), "path", 6, 10_000);
+    let uploads = Upload::many(&mut TestRng::for_test("copies-revoked"), "path", 6, 10_000);
     for upload in &uploads {
         cluster[2].publish("main", upload);
         wait_copies(&cluster, &[0, 1], &upload.path(), 1);
@@ -87,7 +87,7 @@ fn any_holder_makes_up_for_a_pusher_that_is_revoked() {
 #[test]
 fn a_copy_that_verify_finds_damaged_is_made_again() {
     let mut cluster = Cluster::on_loopback(2, "").join_all();
-    let upload = Upload::random(&mut Seed::for_test("copies-damaged"), "path", 1 << 20);
+    let upload = Upload::random(&mut TestRng::for_test("copies-damaged"), "path", 1 << 20);
     cluster[0].publish("main", &upload);
     until("the promise", || {
         cluster[1].cluster_metric("promised_paths") == 1.0
@@ -115,7 +115,7 @@ fn full_members_say_how_many_paths_have_one_copy_and_why() {
         with_cap(&mut cluster, node, 24);
     }
     let cluster = cluster.join_all();
-    let uploads = Upload::many(&mut Seed::for_test("copies-full"), "path", 22, 1 << 20);
+    let uploads = Upload::many(&mut TestRng::for_test("copies-full"), "path", 22, 1 << 20);
     for (number, upload) in uploads.iter().enumerate() {
         until("room for the path", || offer(&cluster[number % 2], upload));
     }
@@ -136,7 +136,7 @@ fn promises_make_room_for_a_large_push() {
     let mut cluster = Cluster::on_loopback(2, "");
     with_cap(&mut cluster, 1, 32);
     let cluster = cluster.join_all();
-    let uploads = Upload::many(&mut Seed::for_test("copies-room"), "path", 20, 1 << 20);
+    let uploads = Upload::many(&mut TestRng::for_test("copies-room"), "path", 20, 1 << 20);
     for upload in &uploads {
         cluster[0].publish("main", upload);
     }
@@ -156,7 +156,7 @@ fn leave_counts_the_paths_that_nobody_has_room_for() {
     let mut cluster = Cluster::on_loopback(2, "");
     with_cap(&mut cluster, 0, 16);
     let cluster = cluster.join_all();
-    let mut seed = Seed::for_test("copies-leave");
+    let mut seed = TestRng::for_test("copies-leave");
     let small = Upload::random(&mut seed, "small", 10_000);
     cluster[1].publish("main", &small);
     cluster[1].publish("main", &Upload::random(&mut seed, "large", 20 << 20));
@@ -169,7 +169,7 @@ fn leave_counts_the_paths_that_nobody_has_room_for() {
 #[test]
 fn a_member_that_rejoins_after_the_logs_were_shortened_restores_no_removed_path() {
     let cluster = Cluster::on_loopback(2, "").join_all();
-    let mut seed = Seed::for_test("copies-rejoin");
+    let mut seed = TestRng::for_test("copies-rejoin");
     let removed = Upload::random(&mut seed, "removed", 1000);
     cluster[0].publish("main", &removed);
     wait_copies(&cluster, &[1], &removed.path(), 1);
@@ -199,7 +199,7 @@ fn a_member_that_rejoins_after_the_logs_were_shortened_restores_no_removed_path(
 #[test]
 fn rm_fails_while_the_log_cannot_be_written() {
     let mut node = TestNode::founding(ISOLATED);
-    let uploads = Upload::many(&mut Seed::for_test("copies-unlogged"), "path", 250, 10);
+    let uploads = Upload::many(&mut TestRng::for_test("copies-unlogged"), "path", 250, 10);
     for upload in &uploads {
         node.publish("main", upload);
     }
@@ -235,7 +235,12 @@ fn rm_fails_while_the_log_cannot_be_written() {
 #[test]
 fn a_member_whose_cap_is_lowered_hands_paths_over_and_shrinks() {
     let mut cluster = Cluster::on_loopback(2, "").join_all();
-    let uploads = Upload::many(&mut Seed::for_test("copies-lowered"), "path", 20, 1 << 20);
+    let uploads = Upload::many(
+        &mut TestRng::for_test("copies-lowered"),
+        "path",
+        20,
+        1 << 20,
+    );
     for upload in &uploads {
         cluster[0].publish("main", upload);
         wait_copies(&cluster, &[1], &upload.path(), 1);

@@ -3,7 +3,7 @@
 use testnet::cluster::Cluster;
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
@@ -42,7 +42,7 @@ fn evicted(node: &TestNode) -> f64 {
 #[test]
 fn the_last_copy_is_never_evicted() {
     let mut cluster = cluster_with_a_small_disk(2, 1);
-    let mut seed = Seed::for_test("capacity-last-copy");
+    let mut seed = TestRng::for_test("capacity-last-copy");
     let precious = Upload::random(&mut seed, "precious", LEN);
     cluster[1].publish("main", &precious);
     let others = Upload::many(&mut seed, "other", 16, LEN);
@@ -80,7 +80,7 @@ fn the_last_copy_is_never_evicted() {
 #[test]
 fn a_copy_promised_by_a_peer_is_evicted() {
     let mut cluster = cluster_with_a_small_disk(2, 2);
-    let mut seed = Seed::for_test("capacity-promise");
+    let mut seed = TestRng::for_test("capacity-promise");
     let own = Upload::many(&mut seed, "own", 20, LEN);
     for upload in &own {
         until("room for the next path", || offer(&cluster[1], upload));
@@ -106,7 +106,7 @@ fn a_copy_promised_by_a_peer_is_evicted() {
 #[test]
 fn a_leaving_node_hands_over_its_promises() {
     let cluster = cluster_with_a_small_disk(3, 3);
-    let mut seed = Seed::for_test("capacity-leave");
+    let mut seed = TestRng::for_test("capacity-leave");
     let own = Upload::many(&mut seed, "own", 16, LEN);
     for upload in &own {
         until("room for the next path", || offer(&cluster[1], upload));
@@ -128,7 +128,7 @@ fn a_leaving_node_hands_over_its_promises() {
 #[test]
 fn a_leaving_node_does_not_rely_on_a_holder_that_is_away() {
     let mut cluster = Cluster::on_loopback(3, "").join_all();
-    let upload = Upload::random(&mut Seed::for_test("away"), "pushed", 100_000);
+    let upload = Upload::random(&mut TestRng::for_test("away"), "pushed", 100_000);
     cluster[0].stop();
     cluster[1].publish("main", &upload);
     wait_stored(&cluster[2], 1);

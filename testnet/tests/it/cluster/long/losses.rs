@@ -6,7 +6,7 @@ use rustix::process::{Signal, kill_process};
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::random_path;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 
 use crate::cluster::{all_answer, moved, realise, spread};
 use crate::support::flip_bits;
@@ -15,7 +15,7 @@ use crate::support::flip_bits;
 /// correctly from the other.
 #[test]
 fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
-    let mut seed = Seed::for_test("failure_killed");
+    let mut seed = TestRng::for_test("failure_killed");
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let paths: Vec<String> = (0..ROUNDS)
         .map(|round| random_path(&format!("failure-killed-{round}"), LEN as usize))

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::{NixClient, random_path};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use crate::cluster::{all_answer, all_keep_answering, realise};
@@ -178,7 +178,7 @@ fn a_path_pinned_during_a_partition_is_restored() {
 #[test]
 fn pins_come_along_when_a_cache_is_shared() {
     let cluster = Cluster::on_loopback(2, "");
-    let upload = Upload::random(&mut Seed::for_test("pinning-shared"), "early", 9000);
+    let upload = Upload::random(&mut TestRng::for_test("pinning-shared"), "early", 9000);
     cluster[0].publish("main", &upload);
     let cli = cluster[0].cli();
     cli.run_ok(&["pin", "add", "main", "early", &upload.path()]);
@@ -200,7 +200,7 @@ fn pins_come_along_when_a_cache_is_shared() {
 #[test]
 fn a_path_without_a_reachable_holder_cannot_be_pinned() {
     let mut cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
-    let upload = Upload::random(&mut Seed::for_test("pinning-reach"), "elsewhere", 9000);
+    let upload = Upload::random(&mut TestRng::for_test("pinning-reach"), "elsewhere", 9000);
     cluster[0].publish("main", &upload);
     wait_paths(&cluster, &[0, 1], 1);
     let path = upload.path();

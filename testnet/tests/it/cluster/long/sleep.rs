@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use testnet::cluster::Cluster;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 use testnet::sys::in_parallel;
 
@@ -31,7 +31,7 @@ fn misses_stop_waiting_for_a_member_that_answers_none() {
 fn all_downloads_from_a_nix_store_end_together() {
     const PATHS: usize = 40;
     let mut sharing = SharingCluster::new(&[""; 2]);
-    let mut seed = Seed::for_test("sleeping store");
+    let mut seed = TestRng::for_test("sleeping store");
     let install = |number| sharing.install(&[0], &format!("p{number}"), &seed.bytes(1 << 20));
     let paths: Vec<_> = (0..PATHS).map(install).collect();
     let urls: Vec<_> = paths

@@ -5,13 +5,13 @@ use std::time::Duration;
 use testnet::cluster::Cluster;
 use testnet::link::{Line, Link};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 /// Node 1 has lost its line while joining, and has restarted. Also returns the ticket.
 fn interrupted_join() -> (Cluster, String) {
     let mut cluster = Cluster::with_config(2, "[mesh]\nreplicas = 1\nmdns = false\n");
-    for upload in Upload::many(&mut Seed::for_test("slow join"), "slow-join", 1_500, 20) {
+    for upload in Upload::many(&mut TestRng::for_test("slow join"), "slow-join", 1_500, 20) {
         cluster[0].publish("main", &upload);
     }
     let ticket = cluster.invite(0, &[]);
@@ -38,7 +38,7 @@ fn a_node_can_leave_in_the_middle_of_a_join() {
 #[test]
 fn a_join_that_is_interrupted_ends_with_the_clusters_main() {
     let (mut cluster, ticket) = interrupted_join();
-    let own = Upload::random(&mut Seed::for_test("own main"), "own", 20);
+    let own = Upload::random(&mut TestRng::for_test("own main"), "own", 20);
     cluster[1].publish("main", &own);
     cluster.network().heal(1);
     let renamed = "your cache \"main\" is \"main-local\" now";
@@ -52,7 +52,12 @@ fn a_join_that_is_interrupted_ends_with_the_clusters_main() {
 fn leave_hands_everything_over_while_its_uploads_fill_the_line() {
     let mut cluster = Cluster::joined_with_config(2, "");
     cluster.network().limit(1, Some(32_000));
-    for upload in Upload::many(&mut Seed::for_test("slow leave"), "slow-leave", 2, 500_000) {
+    for upload in Upload::many(
+        &mut TestRng::for_test("slow leave"),
+        "slow-leave",
+        2,
+        500_000,
+    ) {
         cluster[1].publish("main", &upload);
     }
     cluster[1]

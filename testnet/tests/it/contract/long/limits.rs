@@ -5,7 +5,7 @@ use std::thread;
 use testnet::http::Connection;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use crate::support::assert_memory_below;
@@ -15,7 +15,7 @@ use crate::support::assert_memory_below;
 fn pushing_a_large_nar_needs_little_memory() {
     let node = TestNode::start();
     // The same bytes for every run, so that a store holds them once.
-    let contents = Seed::new(10).bytes(512 << 20);
+    let contents = TestRng::new(10).bytes(512 << 20);
     let path = NixClient::host().add_file("memory-large", &contents);
     drop(contents);
     let push = node.cli().start(&["push", "main", &path]);
@@ -33,7 +33,7 @@ fn pushing_a_large_nar_needs_little_memory() {
 #[test]
 fn two_hundred_downloads_need_little_memory() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("memory_downloads");
+    let mut seed = TestRng::for_test("memory_downloads");
     let upload = Upload::random(&mut seed, "download", 32 << 20);
     node.publish("main", &upload);
     // Every connection has begun to receive before the first one reads on.
@@ -52,7 +52,7 @@ fn two_hundred_downloads_need_little_memory() {
 #[test]
 fn a_thousand_clients_that_stall_need_little_memory() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("memory_stalled");
+    let mut seed = TestRng::for_test("memory_stalled");
     let upload = Upload::random(&mut seed, "stalled", 32 << 20);
     node.publish("main", &upload);
     let connections = begin_downloads(node, &upload, 1000);

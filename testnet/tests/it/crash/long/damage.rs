@@ -5,7 +5,7 @@ use std::path::Path;
 
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::env_number;
 use testnet::upload::Upload;
@@ -19,7 +19,7 @@ struct FilledNode {
 }
 
 impl FilledNode {
-    fn new(seed: &mut Seed) -> FilledNode {
+    fn new(seed: &mut TestRng) -> FilledNode {
         let node = TestNode::with_config("[store]\npack-size = \"2 MiB\"\n");
         let uploads = Upload::many(seed, "filled", 40, 300_000);
         let filled = FilledNode { node, uploads };
@@ -45,12 +45,12 @@ impl FilledNode {
 }
 
 /// Flips `count` random bits in every pack.
-fn corrupt(node: &TestNode, count: u64, seed: &mut Seed) {
+fn corrupt(node: &TestNode, count: u64, seed: &mut TestRng) {
     node.packs().iter().for_each(|pack| flip(pack, count, seed));
 }
 
 /// Flips one bit at each of `count` random places of a file.
-fn flip(file: &Path, count: u64, seed: &mut Seed) {
+fn flip(file: &Path, count: u64, seed: &mut TestRng) {
     let len = fs::metadata(file).expect("a pack").len();
     for _ in 0..count {
         flip_bits(file, seed.below(len), 1 << seed.below(8));
@@ -58,7 +58,7 @@ fn flip(file: &Path, count: u64, seed: &mut Seed) {
 }
 
 fn flipped_bytes_are_never_served(test: &str, restart: bool) {
-    let mut seed = Seed::for_test(test);
+    let mut seed = TestRng::for_test(test);
     let mut filled = FilledNode::new(&mut seed);
     if restart {
         filled.node.kill();
@@ -89,7 +89,7 @@ fn bytes_flipped_under_a_stopped_node_are_never_served() {
 
 #[test]
 fn verify_finds_what_is_damaged_and_what_was_healed() {
-    let mut seed = Seed::for_test("repairing_verify");
+    let mut seed = TestRng::for_test("repairing_verify");
     let filled = FilledNode::new(&mut seed);
     let cli = filled.node.cli();
     cli.run_ok(&["verify"]);
@@ -117,12 +117,12 @@ fn verify_finds_what_is_damaged_and_what_was_healed() {
 #[test]
 fn a_native_push_heals_undiscovered_damage() {
     let mut node = TestNode::start();
-    let contents = Seed::new(81).bytes(6 << 20);
+    let contents = TestRng::new(81).bytes(6 << 20);
     let path = NixClient::host().add_file("repairing-native", &contents);
     node.push(&[&path]).succeeds();
     for round in 0..3 {
         node.kill();
-        let mut seed = Seed::new(round);
+        let mut seed = TestRng::new(round);
         corrupt(&node, 2, &mut seed);
         node.start_again();
         node.run_ok(&["push", "main", &path, "--recheck"]);
@@ -142,10 +142,11 @@ fn a_native_push_heals_undiscovered_damage() {
 #[test]
 fn a_plain_push_heals_what_verify_found() {
     let node = TestNode::start();
-    let path = NixClient::host().add_file("repairing-verify-push", &Seed::new(82).bytes(6 << 20));
+    let path =
+        NixClient::host().add_file("repairing-verify-push", &TestRng::new(82).bytes(6 << 20));
     node.push(&[&path]).succeeds();
     for round in 0..3 {
-        let mut seed = Seed::new(100 + round);
+        let mut seed = TestRng::new(100 + round);
         corrupt(&node, 3, &mut seed);
         let found = node.run(&["verify", "--json"]).exits_with(1).json();
         assert_eq!(found["damaged_nars"], 1, "{found}");
@@ -171,7 +172,7 @@ fn a_plain_push_heals_what_verify_found() {
 #[test]
 fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
     let damages = env_number("ATTIC_NODE_TEST_DAMAGES", 30);
-    let mut seed = Seed::for_test("failure_large");
+    let mut seed = TestRng::for_test("failure_large");
     let mut node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let uploads = Upload::many(&mut seed, "large", 3, 4 << 20);
     let mut reads = 0;
@@ -230,7 +231,7 @@ fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
 /// Packs are the source of truth; the rest of the store can be rebuilt.
 #[test]
 fn a_lost_index_is_rebuilt_from_packs() {
-    let mut filled = FilledNode::new(&mut Seed::for_test("rebuild"));
+    let mut filled = FilledNode::new(&mut TestRng::for_test("rebuild"));
     assert!(filled.node.stop().success());
     filled.node.run_ok(&["verify", "--rebuild-index"]);
     filled.node.start_again();
@@ -246,7 +247,7 @@ fn a_lost_index_is_rebuilt_from_packs() {
 /// A pack that ends in the middle of a record, as after a power failure.
 #[test]
 fn a_torn_pack_loses_only_what_is_torn() {
-    let mut seed = Seed::for_test("torn");
+    let mut seed = TestRng::for_test("torn");
     let mut filled = FilledNode::new(&mut seed);
     filled.node.kill();
     let packs = filled.node.packs();

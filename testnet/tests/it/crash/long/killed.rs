@@ -12,7 +12,7 @@ use testnet::http::Request;
 use testnet::native;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::sys::{env_number, in_parallel};
 use testnet::upload::Upload;
@@ -41,12 +41,12 @@ struct Checker {
     uploads: Vec<Upload>,
     /// By hash part.
     expected: BTreeMap<String, Expected>,
-    seed: Seed,
+    seed: TestRng,
 }
 
 impl Checker {
     fn new(test: &str) -> Checker {
-        let seed = Seed::for_test(test);
+        let seed = TestRng::for_test(test);
         // Small packs, so that sealing and compaction happen often.
         let node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
         Checker {
@@ -59,7 +59,7 @@ impl Checker {
 
     /// Paths which share half of their bytes.
     fn more_uploads(&mut self) -> Vec<Upload> {
-        let shared = Seed::new(1).bytes(150_000);
+        let shared = TestRng::new(1).bytes(150_000);
         let seed = &mut self.seed;
         let make = |_| {
             let own = seed.bytes(150_000);
@@ -296,7 +296,7 @@ fn kills_during_everything_at_once_lose_nothing() {
 /// to an unknown cache and must not be treated as removed.
 #[test]
 fn a_path_pushed_before_its_cache_is_logged_stays() {
-    let mut seed = Seed::for_test("a_path_pushed_before_its_cache_is_logged_stays");
+    let mut seed = TestRng::for_test("a_path_pushed_before_its_cache_is_logged_stays");
     let mut node = TestNode::founding(ISOLATED);
     node.stop();
     let logs = node.data_dir().join("cluster/log");

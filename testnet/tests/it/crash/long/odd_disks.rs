@@ -5,7 +5,7 @@ use std::fs;
 use testnet::mount::Disk;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
@@ -19,7 +19,7 @@ fn with_btrfs_writes_go_on_when_there_is_space_again() {
     let disk = Disk::btrfs(200 << 20);
     let config = "[store]\npack-size = \"8 MiB\"\n";
     let node = TestNode::at(&disk.path().join("data"), config);
-    let mut seed = Seed::for_test("btrfs");
+    let mut seed = TestRng::for_test("btrfs");
     let mut upload = |name: &str| Upload::random(&mut seed, name, 1 << 20);
     let kept = upload("kept");
     node.publish("main", &kept);
@@ -51,7 +51,7 @@ fn with_exfat_a_node_works_and_logs_missing_features() {
     let config = ISOLATED;
     let mut node = TestNode::at(&disk.path().join("data"), config);
     node.run_ok(&["cluster", "init"]);
-    let upload = Upload::random(&mut Seed::for_test("exfat"), "exfat", 1 << 20);
+    let upload = Upload::random(&mut TestRng::for_test("exfat"), "exfat", 1 << 20);
     node.publish("main", &upload);
     node.run_ok(&["key", "rotate", "main", "--no-confirm"]);
     let id = node.id();

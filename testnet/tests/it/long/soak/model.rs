@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::{base_name, hash_part};
 use testnet::upload::Upload;
 
@@ -20,12 +20,12 @@ pub(super) struct SoakPath {
 
 /// Makes a path again, since the NARs of an hour would not fit in memory.
 struct Recipe {
-    seed: Seed,
+    seed: TestRng,
     len: usize,
     path: String,
     references: Vec<String>,
     /// Makes the contents of a second build, if the path is not reproducible.
-    other_build: Option<Seed>,
+    other_build: Option<TestRng>,
 }
 
 struct Fate {
@@ -37,7 +37,7 @@ struct Fate {
 
 impl Model {
     /// The first [`JOB_PATHS`] numbers belong to the job.
-    pub(super) fn new(seed: &mut Seed) -> Model {
+    pub(super) fn new(seed: &mut TestRng) -> Model {
         let mut model = Model {
             recipes: Vec::new(),
             fates: BTreeMap::new(),
@@ -49,9 +49,9 @@ impl Model {
     }
 
     /// The number of a new path, which is in no cache yet.
-    pub(super) fn invent(&mut self, seed: &mut Seed, len: usize) -> usize {
+    pub(super) fn invent(&mut self, seed: &mut TestRng, len: usize) -> usize {
         let number = self.recipes.len();
-        let seed = Seed::new(seed.bits());
+        let seed = TestRng::new(seed.bits());
         let path = make(seed.clone(), number, len).path();
         self.recipes.push(Recipe {
             seed,
@@ -68,8 +68,8 @@ impl Model {
         self.recipes[number].references.push(name);
     }
 
-    pub(super) fn add_build(&mut self, seed: &mut Seed, number: usize) {
-        self.recipes[number].other_build = Some(Seed::new(seed.bits()));
+    pub(super) fn add_build(&mut self, seed: &mut TestRng, number: usize) {
+        self.recipes[number].other_build = Some(TestRng::new(seed.bits()));
     }
 
     pub(super) fn has_two_builds(&self, entry: SoakPath) -> bool {
@@ -152,7 +152,7 @@ impl Model {
     }
 }
 
-fn make(mut seed: Seed, number: usize, len: usize) -> Upload {
+fn make(mut seed: TestRng, number: usize, len: usize) -> Upload {
     let mut upload = Upload::random(&mut seed, &format!("soak-{number}"), len);
     if number < JOB_PATHS {
         // Long records let a few pushes fill the mebibyte of log after which a member compacts.
@@ -163,12 +163,12 @@ fn make(mut seed: Seed, number: usize, len: usize) -> Upload {
     upload
 }
 
-pub(super) fn pick<T: Copy>(seed: &mut Seed, items: &[T]) -> T {
+pub(super) fn pick<T: Copy>(seed: &mut TestRng, items: &[T]) -> T {
     items[seed.below(items.len() as u64) as usize]
 }
 
 /// At most `count` of the items, in a random order.
-pub(super) fn sample<T>(seed: &mut Seed, mut items: Vec<T>, count: usize) -> Vec<T> {
+pub(super) fn sample<T>(seed: &mut TestRng, mut items: Vec<T>, count: usize) -> Vec<T> {
     let mut chosen = Vec::new();
     while chosen.len() < count && !items.is_empty() {
         let index = seed.below(items.len() as u64) as usize;

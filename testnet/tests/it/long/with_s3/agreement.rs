@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use attic_node_core::api::GcReply;
-use attic_store::{Options, Store};
+use attic_store::{Store, StoreOptions};
 use testnet::cluster::{Cluster, Network};
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{soon, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::sys::in_parallel;
 
 use super::{Server, contents, copy};
@@ -117,7 +117,7 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     // Exceed the size cap: data already in the bucket is evicted.
     for number in 0..4 {
         let name = format!("agreed-more-{number}");
-        let more = NixClient::host().add_file(&name, &Seed::new(number).bytes(10 << 20));
+        let more = NixClient::host().add_file(&name, &TestRng::new(number).bytes(10 << 20));
         cluster[0].push_durably("main", &more);
         for node in 0..4 {
             let bytes = cluster[node].disk_bytes();
@@ -162,7 +162,7 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
 /// Ids of all chunks and manifests that these caches' paths need. The store must not be in use.
 #[track_caller]
 fn keys(store: &Path, caches: &[&str]) -> BTreeSet<[u8; 32]> {
-    let store = Store::open(store, Options::default()).expect("a store");
+    let store = Store::open(store, StoreOptions::default()).expect("a store");
     let mut keys = BTreeSet::new();
     for cache in caches {
         let cache = cache.parse().expect("a name");

@@ -6,7 +6,7 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 
 use crate::push::directory;
@@ -101,7 +101,7 @@ enum Victim {
 /// the overhead over a clean push is at most `unanswered` bytes.
 fn dies(config: &str, victim: Victim, paths: &[String], unanswered: usize) {
     let test = &format!("death of the {victim:?}");
-    let mut seed = Seed::for_test(test);
+    let mut seed = TestRng::for_test(test);
     let undisturbed = TestNode::with_config(config);
     let proxy = FaultProxy::clean(undisturbed.address());
     undisturbed.cli_through(&proxy).push(paths).succeeds();
@@ -152,7 +152,7 @@ fn is_chunks(exchange: &Exchange) -> bool {
 
 fn large_paths(name: &str, count: u64) -> Vec<String> {
     let host = NixClient::host();
-    let path = |n| host.add_file(&format!("{name}-{n}"), &Seed::new(n).bytes(8 << 20));
+    let path = |n| host.add_file(&format!("{name}-{n}"), &TestRng::new(n).bytes(8 << 20));
     (0..count).map(path).collect()
 }
 

@@ -6,7 +6,7 @@ use testnet::mount::Disk;
 use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::program::{self, until};
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 
 use crate::support::{json_lines, narinfo_status};
@@ -16,7 +16,7 @@ fn paths() -> Vec<String> {
     let file = |n: u64| {
         (
             format!("faulty-full-{n}"),
-            Seed::new(5000 + n).bytes(1 << 20),
+            TestRng::new(5000 + n).bytes(1 << 20),
         )
     };
     NixClient::host().add_files((0..120).map(file))
@@ -71,7 +71,7 @@ fn a_push_that_meets_the_size_cap_keeps_what_arrived() {
     // Pushed paths are evictable at once, like any unpinned path.
     let (_, kept) = push_too_much(&node, "size cap of 67108864 bytes");
     assert!(kept >= 24, "{kept}");
-    let more = NixClient::host().add_file("faulty-full-more", &Seed::new(5999).bytes(16 << 20));
+    let more = NixClient::host().add_file("faulty-full-more", &TestRng::new(5999).bytes(16 << 20));
     // Recent reads may still hold their data.
     until("room for more", || node.push(&[&more]).status.success());
     node.read_whole(&more);
@@ -113,8 +113,8 @@ fn a_push_does_not_evict_its_cached_paths() {
 fn closures_that_fit_in_turn_are_pushed_in_turn() {
     let node = TestNode::with_config("[store]\nsize-cap = \"50 MiB\"\n");
     let host = NixClient::host();
-    let large = host.add_file("capacity-turn-large", &Seed::new(6000).bytes(25 << 20));
-    let leaf = host.add_file("capacity-turn-leaf", &Seed::new(6001).bytes(10 << 20));
+    let large = host.add_file("capacity-turn-large", &TestRng::new(6000).bytes(25 << 20));
+    let leaf = host.add_file("capacity-turn-leaf", &TestRng::new(6001).bytes(10 << 20));
     let root = referrer("capacity-turn-root", &leaf, 15 << 20);
     let closures: [&[&String]; 2] = [&[&large], &[&root, &leaf]];
     for turn in 0..4 {
@@ -137,7 +137,7 @@ fn small_paths_are_pushed_in_turn_below_a_small_cap() {
     let host = NixClient::host();
     let sets = [0, 1, 2].map(|set| {
         host.add_files((0..24).map(|n| {
-            let contents = Seed::new(6100 + 100 * set + n).bytes(250_000);
+            let contents = TestRng::new(6100 + 100 * set + n).bytes(250_000);
             (format!("capacity-small-{set}-{n}"), contents)
         }))
     });
@@ -161,7 +161,7 @@ fn a_push_beyond_the_quota_sends_nothing() {
     configure("3MiB").succeeds().prints("Quota: 3.00 MiB");
     let host = NixClient::host();
     let [small, large] = [1, 3].map(|mib: u64| {
-        let contents = Seed::new(6300 + mib).bytes((mib as usize) << 20);
+        let contents = TestRng::new(6300 + mib).bytes((mib as usize) << 20);
         host.add_file(&format!("capacity-quota-{mib}"), &contents)
     });
     node.push(&[&small, &large])
@@ -185,7 +185,7 @@ fn a_path_larger_than_the_cap_fails_alone() {
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let host = NixClient::host();
     let small = host.add_file("faulty-cap-small", b"small");
-    let large = host.add_file("faulty-cap-large", &Seed::new(5998).bytes(48 << 20));
+    let large = host.add_file("faulty-cap-large", &TestRng::new(5998).bytes(48 << 20));
     let pushed = node.push(&[&small, &large]).exits_with(1);
     pushed
         .prints("-faulty-cap-large: NAR of 48.00 MiB; at most ")
@@ -206,7 +206,7 @@ fn a_path_fits_below_the_size_cap_if_it_does_once_compressed() {
     let path = host.add_file("compressible", text.as_bytes());
     node.push(&[&path]).succeeds();
     node.read_whole(&path);
-    let random = host.add_file("incompressible", &Seed::new(6100).bytes(48 << 20));
+    let random = host.add_file("incompressible", &TestRng::new(6100).bytes(48 << 20));
     let refused = node.push(&[&random]).exits_with(1);
     refused.prints("fit below the size cap of the node (store.size-cap)");
 }

@@ -7,7 +7,7 @@ use testnet::cluster::ONE_COPY;
 use testnet::http::Request;
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use super::office::{OWN, READER, SOME, WRITER, office, wait_promised};
@@ -83,7 +83,7 @@ struct Build {
 
 impl Build {
     fn new(name: &str, log_len: usize) -> Build {
-        let mut seed = Seed::for_test(name);
+        let mut seed = TestRng::for_test(name);
         let log = seed.bytes(log_len);
         let output = Upload::random(&mut seed, name, 1000);
         let deriver = format!("{}.drv", output.base_name());

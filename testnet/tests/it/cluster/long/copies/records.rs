@@ -4,7 +4,7 @@ use std::fs::{self, File};
 
 use testnet::cluster::Cluster;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use super::office::{OWN, READER, SOME, WRITER, office, wait_for_status, wait_promised};
@@ -35,7 +35,7 @@ fn a_reader_keeps_and_reports_a_path_whose_record_is_lost() {
 #[test]
 fn an_offline_push_outlasts_rm_but_no_quarantine() {
     let mut cluster = office(&[(WRITER, SOME), (WRITER, SOME)]);
-    let mut seed = Seed::for_test("copies-offline");
+    let mut seed = TestRng::for_test("copies-offline");
     let bad = Upload::random(&mut seed, "bad", 1000);
     let removed = Upload::random(&mut seed, "removed", 1000);
     cluster[1].stop();
@@ -73,7 +73,7 @@ fn after_losing_the_record(right: &str) -> (Cluster, Upload) {
     let lengths = files
         .each_ref()
         .map(|file| fs::metadata(file).unwrap().len());
-    let upload = Upload::random(&mut Seed::for_test("copies-unrecorded"), "path", 10_000);
+    let upload = Upload::random(&mut TestRng::for_test("copies-unrecorded"), "path", 10_000);
     cluster[2].publish("main", &upload);
     wait_promised(&cluster[1], 1);
     cluster[2].kill();

@@ -2,7 +2,7 @@
 
 use testnet::cluster::Cluster;
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
@@ -73,7 +73,7 @@ impl Race {
         by_id.sort_by_key(|node| cluster[*node].view().node);
         let [winner, keepers @ ..] = by_id;
         let winner_id = cluster[winner].id();
-        let mut seed = Seed::for_test("two-builds");
+        let mut seed = TestRng::for_test("two-builds");
         let losing = Upload::random(&mut seed, "path", 10_000);
         let mut winning = Upload::random(&mut seed, "path", 10_000);
         winning.hash.clone_from(&losing.hash);

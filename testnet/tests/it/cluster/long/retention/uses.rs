@@ -2,7 +2,7 @@
 
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::program::until;
-use testnet::seed::Seed;
+use testnet::seed::TestRng;
 use testnet::upload::Upload;
 
 use super::age;
@@ -12,7 +12,7 @@ use crate::workstation::{Workstation, derivation};
 #[test]
 fn a_narinfo_on_a_member_without_a_copy_keeps_a_closure_and_a_new_copy_does_not() {
     let cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
-    let mut seed = Seed::for_test("expiry-uses");
+    let mut seed = TestRng::for_test("expiry-uses");
     let [leaf, mut root, unused] =
         ["leaf", "root", "unused"].map(|name| Upload::random(&mut seed, name, 1000));
     root.references.push(leaf.base_name());

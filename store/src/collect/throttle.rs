@@ -8,44 +8,44 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::error::Result;
-use crate::store::inner::Inner;
+use crate::store::inner::StoreInner;
 
 /// Progress of the current step.
-pub(super) struct Pace {
-    begun: Instant,
+pub(super) struct RewriteThrottle {
+    started_at: Instant,
     copied: u64,
 }
 
-impl Pace {
-    pub(super) fn begin() -> Pace {
-        Pace {
-            begun: Instant::now(),
+impl RewriteThrottle {
+    pub(super) fn begin() -> RewriteThrottle {
+        RewriteThrottle {
+            started_at: Instant::now(),
             copied: 0,
         }
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Counts a copied record of `len` bytes. At the end of a step, syncs and pauses.
-    pub(super) fn keep_pace(&self, pace: &mut Pace, len: u64) -> Result<()> {
-        pace.copied += len;
-        if pace.copied < STEP {
+    pub(super) fn throttle_rewrite(&self, throttle: &mut RewriteThrottle, len: u64) -> Result<()> {
+        throttle.copied += len;
+        if throttle.copied < STEP_LEN {
             return Ok(());
         }
         self.sync()?;
-        let is_pressed = self
-            .pressure()
+        let is_near_cap = self
+            .eviction_thresholds()
             .is_some_and(|pressure| self.size.total() > pressure.start);
-        if !is_pressed {
-            sleep((pace.begun.elapsed() * PAUSE).min(PAUSE_MAX));
+        if !is_near_cap {
+            sleep((throttle.started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
         }
-        *pace = Pace::begin();
+        *throttle = RewriteThrottle::begin();
         Ok(())
     }
 }
 
 /// Bytes copied between two pauses.
-const STEP: u64 = 1 << 20;
+const STEP_LEN: u64 = 1 << 20;
 /// Pause length as a multiple of the step's duration.
-const PAUSE: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);

@@ -1,9 +1,9 @@
 //! The fill levels of a store's size cap at which a node changes its behaviour. A *promise* is a member's commitment to
 //! keep a path; a *handover* passes it to another member.
 
-/// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictionThresholds`.
+/// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictLimits`.
 #[derive(Clone, Copy, Debug)]
-pub enum CapShare {
+pub enum CapThreshold {
     /// A member accepts copies while the paths that it may not evict stay within this level.
     Promises = 60,
     /// Above this level it hands such paths over, down to `Promises`. The gap keeps paths from moving back.
@@ -15,12 +15,12 @@ pub enum CapShare {
     /// Above this store size, garbage is collected ahead of schedule.
     Collection = 95,
     /// A store exceeds this only if its cap was lowered.
-    Whole = 100,
+    Full = 100,
 }
 
-impl CapShare {
+impl CapThreshold {
     /// The threshold in bytes. Without a cap, it is `u64::MAX`.
-    pub fn of(self, cap: Option<u64>) -> u64 {
+    pub fn bytes_of(self, cap: Option<u64>) -> u64 {
         cap.map_or(u64::MAX, |cap| cap / 100 * self as u64)
     }
 }
@@ -28,7 +28,7 @@ impl CapShare {
 /// The store sizes, in bytes, at which collection and eviction start and stop. They depend on the pack length too.
 #[cfg(feature = "backends")]
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pressure {
+pub(crate) struct EvictLimits {
     /// Writes are refused above this size.
     pub(crate) cap: u64,
     /// Collection starts above this size. Below it there is space to rewrite a pack.
@@ -41,15 +41,15 @@ pub(crate) struct Pressure {
 }
 
 #[cfg(feature = "backends")]
-impl Pressure {
+impl EvictLimits {
     /// Thresholds for a cap of `cap` bytes. Two packs fit between start and cap, since a pack may
     /// exceed `pack_len` by one record.
-    pub(crate) fn below(cap: u64, pack_len: u64) -> Pressure {
+    pub(crate) fn for_cap(cap: u64, pack_len: u64) -> EvictLimits {
         // Leaves a margin for pack footers and for index growth between measurements.
         const UNMEASURED_MAX: u64 = 1 << 20;
         let cap = cap - UNMEASURED_MAX.min(cap / 64);
         let start = cap - (2 * pack_len).min(cap / 8);
-        Pressure {
+        EvictLimits {
             cap,
             start,
             critical: start + (cap - start) / 4,
@@ -61,13 +61,13 @@ impl Pressure {
     ///
     /// `deferred_garbage` is the garbage in packs currently in use. It will be freed later, so below the critical size
     /// nothing is evicted instead of it.
-    pub(crate) fn wanted(&self, total: u64, len: u64, held_back: u64) -> u64 {
+    pub(crate) fn bytes_to_evict(&self, total: u64, len: u64, deferred_garbage: u64) -> u64 {
         let excess = total.saturating_sub(self.target);
-        let beyond = if total + len > self.critical {
+        let critical_excess = if total + len > self.critical {
             total + len - self.start
         } else {
             0
         };
-        excess.saturating_sub(held_back).max(beyond)
+        excess.saturating_sub(deferred_garbage).max(critical_excess)
     }
 }

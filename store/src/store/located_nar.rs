@@ -4,30 +4,30 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::hash::NarHash;
-use crate::locator::Location;
+use crate::locator::ChunkLocation;
 use crate::lock::Mutex;
 use crate::manifest::Manifest;
 use crate::pack_id::PackId;
 use crate::record::HEADER_LEN;
 
 /// A manifest and its chunks' locations.
-pub(crate) struct Located {
+pub(crate) struct LocatedNar {
     pub(crate) manifest: Manifest,
-    pub(crate) at: Vec<Location>,
+    pub(crate) locations: Vec<ChunkLocation>,
     /// The minimum required length of each pack.
     pub(crate) packs: BTreeMap<PackId, u64>,
 }
 
-impl Located {
-    pub(crate) fn new(manifest: Manifest, at: Vec<Location>) -> Located {
+impl LocatedNar {
+    pub(crate) fn new(manifest: Manifest, locations: Vec<ChunkLocation>) -> LocatedNar {
         let mut packs = BTreeMap::new();
-        for at in &at {
+        for at in &locations {
             let end: &mut u64 = packs.entry(at.pack).or_default();
             *end = record_end(at).max(*end);
         }
-        Located {
+        LocatedNar {
             manifest,
-            at,
+            locations,
             packs,
         }
     }
@@ -35,27 +35,27 @@ impl Located {
 
 /// An LRU cache of located NARs, bounded by total chunk count.
 #[derive(Default)]
-pub(crate) struct NarCache {
+pub(crate) struct LocatedNarCache {
     /// Each with its sequence number and its number of chunks, the most recently used last.
-    nars: Mutex<VecDeque<(u64, usize, Arc<Located>)>>,
+    nars: Mutex<VecDeque<(u64, usize, Arc<LocatedNar>)>>,
 }
 
-impl NarCache {
-    pub(crate) fn find(&self, hash: &NarHash, seq: u64) -> Option<Arc<Located>> {
+impl LocatedNarCache {
+    pub(crate) fn find(&self, hash: &NarHash, seq: u64) -> Option<Arc<LocatedNar>> {
         let mut nars = self.nars.lock();
-        let of = |(known, _, nar): &(u64, usize, Arc<Located>)| {
+        let is_match = |(known, _, nar): &(u64, usize, Arc<LocatedNar>)| {
             *known == seq && nar.manifest.nar_hash() == hash
         };
-        let position = nars.iter().rposition(of)?;
+        let position = nars.iter().rposition(is_match)?;
         let entry = nars.remove(position)?;
         let nar = Arc::clone(&entry.2);
         nars.push_back(entry);
         Some(nar)
     }
 
-    pub(crate) fn keep(&self, seq: u64, nar: Arc<Located>) {
+    pub(crate) fn keep(&self, seq: u64, nar: Arc<LocatedNar>) {
         let mut nars = self.nars.lock();
-        nars.push_back((seq, nar.at.len(), nar));
+        nars.push_back((seq, nar.locations.len(), nar));
         let mut chunks: usize = nars.iter().map(|(_, chunks, _)| chunks).sum();
         while (chunks > CACHED_CHUNKS_MAX || nars.len() > CACHED_NARS_MAX) && nars.len() > 1 {
             if let Some((_, len, _)) = nars.pop_front() {
@@ -76,7 +76,7 @@ impl NarCache {
 }
 
 /// The end offset of a chunk's record in its pack.
-pub(crate) fn record_end(at: &Location) -> u64 {
+pub(crate) fn record_end(at: &ChunkLocation) -> u64 {
     u64::from(at.offset) + HEADER_LEN as u64 + u64::from(at.frame_len)
 }
 

@@ -11,37 +11,38 @@ use std::{fs, io};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::error::{Result, StoreError, is_full};
+use crate::error::{Result, StoreError, is_disk_full};
 
 /// A preallocated file of up to `len` bytes.
-pub(crate) struct Ballast {
+pub(crate) struct EmergencySpaceFile {
     path: PathBuf,
     len: u64,
     /// Whether the file may be shorter than `len`.
-    short: AtomicBool,
+    is_short: AtomicBool,
 }
 
-impl Ballast {
+impl EmergencySpaceFile {
     /// Creates the handle for the store in `dir`. Does not touch disk.
-    pub(super) fn new(dir: &Path, len: u64) -> Ballast {
-        Ballast {
+    pub(super) fn new(dir: &Path, len: u64) -> EmergencySpaceFile {
+        EmergencySpaceFile {
             path: dir.join("ballast"),
             len,
-            short: AtomicBool::new(true),
+            is_short: AtomicBool::new(true),
         }
     }
 
     /// Calls [`grow`](Self::grow) if the file is missing or short. Cheap otherwise.
     pub(super) fn grow_if_short(&self) {
-        if self.short.load(Ordering::Relaxed) {
+        if self.is_short.load(Ordering::Relaxed) {
             self.grow();
         }
     }
 
     /// Grows the file as far as the disk allows. Ignores errors: the store works without it.
     pub(super) fn grow(&self) {
-        self.short.store(self.bytes() < self.len, Ordering::Relaxed);
-        if !self.short.load(Ordering::Relaxed) {
+        self.is_short
+            .store(self.bytes() < self.len, Ordering::Relaxed);
+        if !self.is_short.load(Ordering::Relaxed) {
             return;
         }
         let mut options = fs::File::options();
@@ -59,7 +60,7 @@ impl Ballast {
         while len >= LEN_MIN && fallocate(&file, FallocateFlags::empty(), 0, len).is_err() {
             len = len.saturating_sub(step);
         }
-        self.short.store(len < self.len, Ordering::Relaxed);
+        self.is_short.store(len < self.len, Ordering::Relaxed);
     }
 
     /// Bytes allocated on disk.
@@ -77,17 +78,17 @@ impl Ballast {
         &self,
         write: impl FnMut() -> io::Result<T>,
     ) -> io::Result<T> {
-        self.retry_if(write, is_full)
+        self.retry_if(write, is_disk_full)
     }
 
     fn retry_if<T, E: Display>(
         &self,
         mut work: impl FnMut() -> Result<T, E>,
-        lacks_space: impl Fn(&E) -> bool,
+        is_out_of_space: impl Fn(&E) -> bool,
     ) -> Result<T, E> {
         let mut outcome = work();
         if let Err(error) = &outcome
-            && lacks_space(error)
+            && is_out_of_space(error)
             && fs::remove_file(&self.path).is_ok()
         {
             tracing::warn!(%error, "no space left; releasing the ballast");
