@@ -8,7 +8,7 @@ use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::path::Path;
 use std::sync::Arc;
 
-use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::membership::scopes::CachePattern;
 use data_encoding::{BASE64, HEXLOWER};
 use parking_lot::RwLock;
 
@@ -51,11 +51,11 @@ impl Caller {
     pub(crate) fn may_create_any_name(&self) -> bool {
         match self {
             Caller::Admin => true,
-            Caller::Token(token) => token
-                .caches
-                .entries()
-                .iter()
-                .any(|(pattern, rights)| rights.create && Pattern::any().within(pattern)),
+            Caller::Token(token) => {
+                token.caches.entries().iter().any(|(pattern, rights)| {
+                    rights.create && CachePattern::any().is_within(pattern)
+                })
+            }
             Caller::Anonymous | Caller::Invalid(_) => false,
         }
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
-use attic_p2p::journal::{ENTRY_LEN_MAX, Entry};
+use attic_p2p::journal::{ENTRY_LEN_MAX, JournalEntry};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackContents, is_manifest};
 use attic_store::bucket::{Bucket, BucketError, BucketIndex, for_each_object};
@@ -389,9 +389,9 @@ pub(crate) async fn read_entry(
     cluster: &ClusterId,
     keeper: &NodeId,
     key: &str,
-) -> Result<Option<Entry>, BucketError> {
+) -> Result<Option<JournalEntry>, BucketError> {
     let bytes = remote.get(key, ENTRY_OBJECT_LEN_MAX).await?;
-    let read = Signed::<Entry>::decode(&bytes).ok();
+    let read = Signed::<JournalEntry>::decode(&bytes).ok();
     let entry = read.and_then(|signed| signed.check(cluster, keeper).cloned().ok());
     if entry.is_none() {
         tracing::error!(key, "an entry of a journal in the bucket cannot be read");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::builds::claims;
-use attic_p2p::builds::waiter::{Advice, Waiter};
+use attic_p2p::builds::waiter::{BuildDecision, BuildWaiter};
 use attic_p2p::ids::{BuildId, CacheId};
 use attic_store::StorePath;
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ pub(crate) struct Builds {
     names: Arc<Names>,
     nix_stores: Arc<NixStores>,
     /// The wait state of each Nix command, by its process id, with the time of its last request.
-    waiters: Mutex<BTreeMap<u32, (Waiter, Instant)>>,
+    waiters: Mutex<BTreeMap<u32, (BuildWaiter, Instant)>>,
     /// The main outputs of the builds that Nix waits for.
     awaited: Mutex<Recent<BuildId, StorePath>>,
     /// The fetched builds that the metrics have counted. Several commands may have waited for the same build.
@@ -128,7 +128,7 @@ impl Builds {
     pub(crate) fn under_way(&self) -> Vec<BuildView> {
         let others = self
             .exchange
-            .read(|claims, now| claims.under_way(now).collect::<Vec<_>>());
+            .read(|claims, now| claims.remote_builds(now).collect::<Vec<_>>());
         let mut views = self.own.views();
         views.extend(others.into_iter().map(|(build, builder)| {
             let path = self.awaited.lock().find(&build, Instant::now()).cloned();
@@ -158,8 +158,8 @@ impl Builds {
                 .read(|claims, now| waiter.advise(claims, build, uses, now))
         });
         match advice {
-            Advice::Build => BuildAdvice::Build,
-            Advice::Wait(builder) => {
+            BuildDecision::Build => BuildAdvice::Build,
+            BuildDecision::Wait(builder) => {
                 if let Some(path) = main_output(outputs) {
                     self.awaited
                         .lock()
@@ -167,7 +167,7 @@ impl Builds {
                 }
                 BuildAdvice::Wait(self.describe(builder))
             }
-            Advice::Fetch(builder, left) => {
+            BuildDecision::Fetch(builder, left) => {
                 for output in outputs {
                     self.nix_stores.expect(builder.node, *output.hash());
                 }
@@ -197,17 +197,17 @@ impl Builds {
         }
     }
 
-    fn with_waiter<T>(&self, command: &NixCommand, work: impl FnOnce(&mut Waiter) -> T) -> T {
+    fn with_waiter<T>(&self, command: &NixCommand, work: impl FnOnce(&mut BuildWaiter) -> T) -> T {
         let mut waiters = self.waiters.lock();
         let now = Instant::now();
         waiters.retain(|_, (_, used)| now - *used < WAITER_KEPT_FOR);
-        let new = || (Waiter::new(self.local.config.build_once.wait_max), now);
+        let new = || (BuildWaiter::new(self.local.config.build_once.wait_max), now);
         let (waiter, used) = waiters.entry(command.id).or_insert_with(new);
         *used = now;
         work(waiter)
     }
 
-    fn describe(&self, builder: claims::Builder) -> Builder {
+    fn describe(&self, builder: claims::RemoteBuilder) -> Builder {
         Builder {
             member: self.names.name_of(&self.context.network, builder.node),
             seconds: builder.time.as_secs_f64().round() as u64,

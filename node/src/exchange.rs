@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{ClusterId, NodeId};
-use attic_p2p::link::Links;
+use attic_p2p::link::LinkTable;
 use attic_p2p::link_speed::LinkSpeed;
 use attic_p2p::network::Network;
 use attic_p2p::peer_stats::PeerTable;
@@ -127,7 +127,7 @@ impl Exchange {
         self.0.me
     }
 
-    pub(crate) fn links(&self) -> &Links {
+    pub(crate) fn links(&self) -> &LinkTable {
         self.0.parts.network.links()
     }
 
@@ -152,7 +152,7 @@ impl Exchange {
         if now >= *observed_at + OBSERVE_EVERY {
             *observed_at = now;
             for node in self.0.streams.lock().keys() {
-                peers.observe_link(*node, self.links().to(*node).progress());
+                peers.observe_link(*node, self.links().link_to(*node).progress());
             }
         }
         f(now, &mut peers)
@@ -202,8 +202,8 @@ impl Exchange {
     pub(crate) fn speed(&self, node: &NodeId) -> Option<LinkSpeed> {
         let status = self.0.parts.network.status();
         let peer = status.peer(node)?;
-        let round_trip = peer.least_rtt.unwrap_or_default();
-        Some(self.links().to(*node).speed(peer.since, round_trip))
+        let round_trip = peer.min_rtt.unwrap_or_default();
+        Some(self.links().link_to(*node).speed(peer.since, round_trip))
     }
 
     /// Returns the number of bans with this cause since startup.

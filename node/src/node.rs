@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::identity::{Identity, IdentityError, keeps_modes};
+use attic_p2p::identity::{Identity, IdentityError, has_unix_permissions};
 use attic_store::{CacheName, Store, StoreError, StoreOptions};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
@@ -307,7 +307,7 @@ fn prepare(
     let data = DataDir::new(&config.data_dir);
     data.create()?;
     let lock = data.lock()?;
-    if !keeps_modes(&data.admin_token()) {
+    if !has_unix_permissions(&data.admin_token()) {
         tracing::warn!(
             folder = %data.root().display(),
             "this file system keeps no permissions: anyone who can read the folder can read the \

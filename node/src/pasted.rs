@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use attic_p2p::membership::backup::Backup;
+use attic_p2p::membership::backup::ClusterBackup;
 use attic_store::signature::{KeyError, PublicKey, SecretKey};
 use data_encoding::BASE64URL_NOPAD;
 use thiserror::Error;
@@ -139,7 +139,7 @@ pub fn token(text: &str) -> String {
 
 /// The cluster key in `text`, or else the trimmed text.
 pub fn cluster_key(text: &str) -> String {
-    match text.parse::<Backup>() {
+    match text.parse::<ClusterBackup>() {
         Ok(backup) => backup.key.to_text(),
         Err(_) => text.trim().to_owned(),
     }

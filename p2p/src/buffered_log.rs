@@ -9,9 +9,9 @@ use std::task::Poll;
 
 use bytes::Bytes;
 
-use crate::directory::needs;
+use crate::directory::log_dependencies;
 use crate::ids::NodeId;
-use crate::log::{Log, LogError, MemoryLog};
+use crate::log::{LogError, LogStore, MemoryLog};
 use crate::segment::Segment;
 
 /// Wraps the on-disk logs, and buffers the later segments that the disk has refused.
@@ -21,19 +21,19 @@ use crate::segment::Segment;
 pub struct BufferedLog<L> {
     /// The underlying storage. Only its segments survive a restart.
     pub disk: L,
-    own: NodeId,
+    own_node: NodeId,
     unwritten: MemoryLog,
     /// The unwritten segments in arrival order. A segment may depend on earlier ones of any log.
     order: VecDeque<(NodeId, u64)>,
     unwritten_bytes: usize,
 }
 
-impl<L: Log> BufferedLog<L> {
+impl<L: LogStore> BufferedLog<L> {
     /// Wraps `disk`. The segments of `own_node` are never buffered: they go straight to the disk.
-    pub fn new(disk: L, own: NodeId) -> BufferedLog<L> {
+    pub fn new(disk: L, own_node: NodeId) -> BufferedLog<L> {
         BufferedLog {
             disk,
-            own,
+            own_node,
             unwritten: MemoryLog::default(),
             order: VecDeque::new(),
             unwritten_bytes: 0,
@@ -52,7 +52,7 @@ impl<L: Log> BufferedLog<L> {
         self.write_first(self.order.len(), L::append)
     }
 
-    fn write_first(&mut self, count: usize, append: Append<L>) -> Result<(), LogError> {
+    fn write_first(&mut self, count: usize, append: AppendFn<L>) -> Result<(), LogError> {
         for _ in 0..count {
             let (node, seq) = self.order[0];
             if let Some(bytes) = self.unwritten.read(node, seq)? {
@@ -68,16 +68,18 @@ impl<L: Log> BufferedLog<L> {
 
     /// Writes the buffered segments that this node's own `segment` depends on. A removal depends on few, so it can be
     /// written even if the whole buffer does not fit on the disk.
-    fn write_needed(&mut self, segment: &Segment) -> Result<(), LogError> {
+    fn write_dependencies(&mut self, segment: &Segment) -> Result<(), LogError> {
         if segment.head().kind.begins_checkpoint() {
             return self.write_back();
         }
-        let mut needs = needs(segment);
-        needs.retain(|node, need| self.disk.last_seq(*node) < need.received.max(need.folded));
+        let mut needs = log_dependencies(segment);
+        needs.retain(|node, dependency| {
+            self.disk.last_seq(*node) < dependency.received.max(dependency.folded)
+        });
         let mut count = 0;
         let mut len = 0;
         let mut len_so_far = 0;
-        for (place, (node, seq)) in self.order.iter().enumerate() {
+        for (index, (node, seq)) in self.order.iter().enumerate() {
             if needs.is_empty() {
                 break;
             }
@@ -87,10 +89,10 @@ impl<L: Log> BufferedLog<L> {
                 .map_or(0, |bytes| bytes.len());
             if needs
                 .get(node)
-                .is_some_and(|need| *seq >= need.received.max(need.folded))
+                .is_some_and(|dependency| *seq >= dependency.received.max(dependency.folded))
             {
                 needs.remove(node);
-                count = place + 1;
+                count = index + 1;
                 len = len_so_far;
             }
         }
@@ -102,10 +104,10 @@ impl<L: Log> BufferedLog<L> {
     }
 
     fn is_unwritten(&self, node: NodeId, seq: u64) -> bool {
-        self.unwritten.first_from(node, seq) == Some(seq)
+        self.unwritten.first_seq_from(node, seq) == Some(seq)
     }
 
-    fn recount(&mut self) {
+    fn recount_bytes(&mut self) {
         let logs = self.unwritten.nodes().into_iter();
         self.unwritten_bytes = logs
             .map(|node| self.unwritten.len_bytes(node) as usize)
@@ -113,11 +115,11 @@ impl<L: Log> BufferedLog<L> {
     }
 }
 
-type Append<L> = fn(&mut L, NodeId, u64, Bytes) -> Result<(), LogError>;
+type AppendFn<L> = fn(&mut L, NodeId, u64, Bytes) -> Result<(), LogError>;
 
-impl<L: Log> Log for BufferedLog<L> {
+impl<L: LogStore> LogStore for BufferedLog<L> {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        if node == self.own {
+        if node == self.own_node {
             return self.disk.append(node, seq, bytes);
         }
         let written = self
@@ -140,7 +142,7 @@ impl<L: Log> Log for BufferedLog<L> {
 
     fn stage(&mut self, segment: &Segment, relies_on_others: bool) -> Poll<Result<(), LogError>> {
         if relies_on_others && self.has_unwritten() {
-            self.write_needed(segment)?;
+            self.write_dependencies(segment)?;
         }
         self.disk.stage(segment, relies_on_others)
     }
@@ -171,7 +173,7 @@ impl<L: Log> Log for BufferedLog<L> {
             return self.disk.repair(node, seq, bytes);
         }
         self.unwritten.repair(node, seq, bytes)?;
-        self.recount();
+        self.recount_bytes();
         Ok(())
     }
 
@@ -186,8 +188,8 @@ impl<L: Log> Log for BufferedLog<L> {
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
         self.unwritten.forget_after(node, seq)?;
         self.order
-            .retain(|(of, number)| *of != node || *number <= seq);
-        self.recount();
+            .retain(|(author, number)| *author != node || *number <= seq);
+        self.recount_bytes();
         self.disk.forget_after(node, seq)
     }
 
@@ -212,9 +214,9 @@ impl<L: Log> Log for BufferedLog<L> {
         }
     }
 
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
-        let written = self.disk.first_from(node, seq);
-        written.or_else(|| self.unwritten.first_from(node, seq))
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+        let written = self.disk.first_seq_from(node, seq);
+        written.or_else(|| self.unwritten.first_seq_from(node, seq))
     }
 
     fn len_bytes(&self, node: NodeId) -> u64 {

@@ -21,13 +21,13 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
 use crate::ids::NodeId;
-use crate::link::Link;
+use crate::link::PeerLink;
 
 /// Longest frame, in bytes: a mebibyte and its header.
 pub const FRAME_LEN_MAX: usize = 1024 * 1024 + 128;
 
 /// A send fails if the peer accepts no byte for this long.
-const STUCK_AFTER: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The most streams that a node may have open to one peer, not counting those that the peer opened.
 pub const STREAMS_OUT_MAX: usize = 4;
@@ -52,7 +52,7 @@ impl BulkStream {
         node: NodeId,
         stream: Stream,
         slot: OwnedSemaphorePermit,
-        link: Option<Link>,
+        link: Option<PeerLink>,
     ) -> BulkStream {
         let (reader, writer) = stream.split();
         let slot = Arc::new(slot);
@@ -60,15 +60,15 @@ impl BulkStream {
             node,
             sender: BulkSender {
                 writer,
-                first: BytesMut::new(),
-                whole: true,
+                first_write: BytesMut::new(),
+                is_at_boundary: true,
                 _slot: Arc::clone(&slot),
             },
             receiver: BulkReceiver {
                 reader,
-                part: Part::Length([0; 4]),
+                part: FramePart::Length([0; 4]),
                 filled: 0,
-                begun_at: None,
+                frame_started_at: None,
                 link,
                 _slot: slot,
             },
@@ -96,9 +96,9 @@ impl Debug for BulkStream {
 pub struct BulkSender {
     writer: WriteHalf<Stream>,
     /// The length and the beginning of the frame that is being sent.
-    first: BytesMut,
+    first_write: BytesMut,
     /// Whether the bytes sent so far end on a frame boundary.
-    whole: bool,
+    is_at_boundary: bool,
     _slot: Arc<OwnedSemaphorePermit>,
 }
 
@@ -117,19 +117,20 @@ impl BulkSender {
         if len > FRAME_LEN_MAX {
             return Err(BulkError::Length(len));
         }
-        if !self.whole {
+        if !self.is_at_boundary {
             return Err(BulkError::PartialFrame);
         }
-        self.first.clear();
-        self.first.extend_from_slice(&(len as u32).to_be_bytes());
-        self.first.extend_from_slice(head);
-        let room = FIRST_WRITE_LEN.saturating_sub(self.first.len());
-        let (early, late) = body.split_at(room.min(body.len()));
-        self.first.extend_from_slice(early);
-        self.whole = false;
-        write_all(&mut self.writer, &self.first).await?;
+        self.first_write.clear();
+        self.first_write
+            .extend_from_slice(&(len as u32).to_be_bytes());
+        self.first_write.extend_from_slice(head);
+        let capacity = FIRST_WRITE_LEN.saturating_sub(self.first_write.len());
+        let (early, late) = body.split_at(capacity.min(body.len()));
+        self.first_write.extend_from_slice(early);
+        self.is_at_boundary = false;
+        write_all(&mut self.writer, &self.first_write).await?;
         write_all(&mut self.writer, late).await?;
-        self.whole = true;
+        self.is_at_boundary = true;
         Ok(())
     }
 
@@ -141,7 +142,7 @@ impl BulkSender {
 
 async fn write_all(writer: &mut WriteHalf<Stream>, mut bytes: &[u8]) -> Result<(), BulkError> {
     while !bytes.is_empty() {
-        let written = timeout(STUCK_AFTER, writer.write(bytes)).await;
+        let written = timeout(WRITE_TIMEOUT, writer.write(bytes)).await;
         match written.map_err(|_| BulkError::Stuck)?? {
             0 => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
             len => bytes = &bytes[len..],
@@ -153,26 +154,26 @@ async fn write_all(writer: &mut WriteHalf<Stream>, mut bytes: &[u8]) -> Result<(
 /// The receiving half of a [`BulkStream`].
 pub struct BulkReceiver {
     reader: ReadHalf<Stream>,
-    part: Part,
+    part: FramePart,
     /// Bytes of `part` that have arrived.
     filled: usize,
     /// When the first byte of the current frame arrived.
-    begun_at: Option<Instant>,
+    frame_started_at: Option<Instant>,
     /// Set if this node opened the stream. Received bytes are then replies, and count as progress on the link.
-    link: Option<Link>,
+    link: Option<PeerLink>,
     _slot: Arc<OwnedSemaphorePermit>,
 }
 
 /// The part of a frame being read.
-enum Part {
+enum FramePart {
     Length([u8; 4]),
-    Frame(BytesMut),
+    Body(BytesMut),
 }
 
 impl BulkReceiver {
     /// The next frame; `None` when the peer has finished.
     ///
-    /// Has no deadline: the peer's [`Link`] tells whether it is worth waiting.
+    /// Has no deadline: the peer's [`PeerLink`] tells whether it is worth waiting.
     ///
     /// **Cancellation**: may be dropped and called again; no byte is lost.
     ///
@@ -185,42 +186,42 @@ impl BulkReceiver {
                 return Ok(Some(frame));
             }
             let rest = match &mut self.part {
-                Part::Length(bytes) => &mut bytes[self.filled..],
-                Part::Frame(bytes) => &mut bytes[self.filled..],
+                FramePart::Length(bytes) => &mut bytes[self.filled..],
+                FramePart::Body(bytes) => &mut bytes[self.filled..],
             };
             let count = self.reader.read(rest).await?;
             if count == 0 {
                 return match (&self.part, self.filled) {
-                    (Part::Length(_), 0) => Ok(None),
+                    (FramePart::Length(_), 0) => Ok(None),
                     _ => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
                 };
             }
             self.filled += count;
             if let Some(link) = &self.link {
-                link.answered(count);
-                link.moved(*self.begun_at.get_or_insert_with(Instant::now));
+                link.record_reply_bytes(count);
+                link.record_transfer(*self.frame_started_at.get_or_insert_with(Instant::now));
             }
         }
     }
 
     /// Moves to the next part if the current part is complete. Returns a completed frame.
     fn advance(&mut self) -> Result<Option<Bytes>, BulkError> {
-        if let Part::Length(bytes) = &self.part
+        if let FramePart::Length(bytes) = &self.part
             && self.filled == bytes.len()
         {
             let len = u32::from_be_bytes(*bytes) as usize;
             if len > FRAME_LEN_MAX {
                 return Err(BulkError::Length(len));
             }
-            self.part = Part::Frame(BytesMut::zeroed(len));
+            self.part = FramePart::Body(BytesMut::zeroed(len));
             self.filled = 0;
         }
-        if let Part::Frame(bytes) = &mut self.part
+        if let FramePart::Body(bytes) = &mut self.part
             && self.filled == bytes.len()
         {
             let frame = bytes.split().freeze();
-            self.begun_at = None;
-            self.part = Part::Length([0; 4]);
+            self.frame_started_at = None;
+            self.part = FramePart::Length([0; 4]);
             self.filled = 0;
             return Ok(Some(frame));
         }
@@ -235,7 +236,7 @@ pub enum BulkError {
     #[error("frame of {0} bytes is too long")]
     Length(usize),
     /// The peer has stopped reading.
-    #[error("the peer took no byte for {} s", STUCK_AFTER.as_secs())]
+    #[error("the peer took no byte for {} s", WRITE_TIMEOUT.as_secs())]
     Stuck,
     /// An earlier frame was only partly sent.
     #[error("a frame was left half sent")]
@@ -247,7 +248,7 @@ pub enum BulkError {
 
 /// Why no bulk stream was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum OpenError {
+pub enum OpenStreamError {
     /// There is no direct connection to the peer, or it closed.
     #[error("not connected")]
     NotConnected,

@@ -46,23 +46,27 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
+use crate::collector::condemnation_reader::CondemnationReader;
 use crate::collector::dependencies::PackDependencies;
-use crate::collector::reading::Reading;
-use crate::ids::{Dot, NodeId};
-use crate::journal::{Condemnations, condemnations_key, read_condemnations_key};
+use crate::ids::{NodeId, RecordId};
+use crate::journal::{Condemnations, condemnations_key, parse_condemnations_key};
 
-pub use crate::collector::reading::Unreadable;
+pub use crate::collector::condemnation_reader::BadCondemnation;
 
 pub use crate::collector::plan::{
-    AbortReason, Clocks, KeepReason, Limits, ListedPack, PackState, Plan, PlanInput, Repack, Totals,
+    AbortReason, ClockReadings, CollectionPlan, KeepReason, ListedPack, PackState, PlanInput,
+    PlanTotals, RepackReason, SafetyLimits,
 };
-pub use crate::collector::references::{References, ReferencesFull};
-pub use crate::collector::writer::{CheckPacks, Done, List, Read, WriteReferences, Writer};
+pub use crate::collector::references::{ReferenceIndex, ReferenceOverflow};
+pub use crate::collector::writer::{
+    CheckPacksStep, DurabilityResult, DurabilityWriter, WriteReferencesStep, WriterListStep,
+    WriterReadStep,
+};
 pub use crate::directory::Liveness;
 
+mod condemnation_reader;
 mod dependencies;
 mod plan;
-mod reading;
 mod references;
 mod writer;
 
@@ -73,30 +77,30 @@ mod writer;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Collector {
     /// Nothing is condemned.
-    Idle(Idle),
+    Idle(IdleStep),
     /// Write the next version of this keeper's condemnations.
-    Write(Write),
+    Write(WriteVersionStep),
     /// Read the journals for references to condemned packs.
-    ReadJournals(ReadJournals),
+    ReadJournals(ReadJournalsStep),
     /// List all condemnation keys: records that need condemned packs may have another reference.
-    List(ListCondemnations),
+    List(ListKeysStep),
     /// Read the condemnations.
-    Read(ReadCondemnations),
+    Read(ReadCondemnationsStep),
     /// Check that the replacement packs exist.
-    CheckPacks(CheckReplacements),
+    CheckPacks(CheckReplacementsStep),
     /// Delete packs.
-    Delete(Delete),
+    Delete(DeletePacksStep),
 }
 
 /// The collector is idle: nothing is condemned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Idle {
+pub struct IdleStep {
     version: u64,
 }
 
 /// The next step is writing a new version of this keeper's condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Write {
+pub struct WriteVersionStep {
     version: u64,
     sets: Condemnations,
     /// Whether the version records the outcome of a search for references.
@@ -105,41 +109,41 @@ pub struct Write {
 
 /// The next step is reading the journals for references to condemned packs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ReadJournals {
+pub struct ReadJournalsStep {
     version: u64,
     sets: Condemnations,
 }
 
 /// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ListCondemnations {
-    review: Review,
+pub struct ListKeysStep {
+    review: CondemnationReview,
 }
 
 /// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ReadCondemnations {
-    review: Review,
-    reading: Reading,
+pub struct ReadCondemnationsStep {
+    review: CondemnationReview,
+    reader: CondemnationReader,
 }
 
 /// The next step is checking that the replacement packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct CheckReplacements {
-    review: Review,
+pub struct CheckReplacementsStep {
+    review: CondemnationReview,
     packs: BTreeSet<PackId>,
 }
 
 /// The condemned packs under review, with the journal records that depend on them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Review {
-    step: ReadJournals,
+struct CondemnationReview {
+    step: ReadJournalsStep,
     dependencies: PackDependencies,
 }
 
 /// The next step is deleting packs, which can no longer be saved.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Delete {
+pub struct DeletePacksStep {
     version: u64,
     doomed: BTreeSet<PackId>,
     left: BTreeSet<PackId>,
@@ -161,13 +165,13 @@ impl Collector {
         // condemns is not doomed.
         sets.doomed.retain(|pack| !sets.condemned.contains(pack));
         if sets == Condemnations::default() {
-            return Collector::Idle(Idle { version });
+            return Collector::Idle(IdleStep { version });
         }
-        write_after(version, sets, false)
+        write_next_version(version, sets, false)
     }
 }
 
-impl Idle {
+impl IdleStep {
     /// Condemns packs, [`CONDEMNED_MAX`] at most; no more are taken from `packs`.
     ///
     /// Each pack must have appeared in a listing. Otherwise its upload may still be in flight, and
@@ -181,11 +185,11 @@ impl Idle {
             return Collector::Idle(self);
         }
         let doomed = BTreeSet::new();
-        write_after(self.version, Condemnations { condemned, doomed }, false)
+        write_next_version(self.version, Condemnations { condemned, doomed }, false)
     }
 }
 
-impl Write {
+impl WriteVersionStep {
     /// The key for a single write attempt. `random` must differ each time.
     pub fn key(&self, keeper: &NodeId, random: u32) -> String {
         condemnations_key(keeper, self.version, random)
@@ -203,17 +207,17 @@ impl Write {
 
     /// Advances after the bucket acknowledged the write.
     pub fn written(self) -> Collector {
-        let Write { version, sets, .. } = self;
+        let WriteVersionStep { version, sets, .. } = self;
         if !self.is_decided {
             if sets.condemned.is_empty() {
-                return write_after(version, sets, true);
+                return write_next_version(version, sets, true);
             }
-            return Collector::ReadJournals(ReadJournals { version, sets });
+            return Collector::ReadJournals(ReadJournalsStep { version, sets });
         }
         if sets.doomed.is_empty() {
-            return Collector::Idle(Idle { version });
+            return Collector::Idle(IdleStep { version });
         }
-        Collector::Delete(Delete {
+        Collector::Delete(DeletePacksStep {
             version,
             left: sets.doomed.clone(),
             doomed: sets.doomed,
@@ -221,7 +225,7 @@ impl Write {
     }
 }
 
-impl ReadJournals {
+impl ReadJournalsStep {
     /// The packs to find references to.
     pub fn condemned(&self) -> &BTreeSet<PackId> {
         &self.sets.condemned
@@ -231,15 +235,15 @@ impl ReadJournals {
     /// cover all journals, from listings started after the version was written.
     pub fn read(
         self,
-        references: &References,
-        liveness: impl FnMut(&Dot) -> Liveness,
+        references: &ReferenceIndex,
+        liveness: impl FnMut(&RecordId) -> Liveness,
     ) -> Collector {
         let dependencies = references.dependencies(&self.sets, liveness);
-        Review {
+        CondemnationReview {
             step: self,
             dependencies,
         }
-        .compare()
+        .check_alternatives()
     }
 
     /// Saves all condemned packs, because an unreadable journal object may refer to them.
@@ -252,41 +256,41 @@ impl ReadJournals {
     fn doom(mut self, saved: &BTreeSet<PackId>) -> Collector {
         let condemned = std::mem::take(&mut self.sets.condemned);
         self.sets.doomed.extend(condemned.difference(saved));
-        write_after(self.version, self.sets, true)
+        write_next_version(self.version, self.sets, true)
     }
 }
 
-fn write_after(version: u64, sets: Condemnations, is_decided: bool) -> Collector {
-    Collector::Write(Write {
+fn write_next_version(version: u64, sets: Condemnations, is_decided: bool) -> Collector {
+    Collector::Write(WriteVersionStep {
         version: version + 1,
         sets,
         is_decided,
     })
 }
 
-impl Review {
+impl CondemnationReview {
     /// Goes on to check the alternatives, if there are any.
-    fn compare(self) -> Collector {
-        if self.dependencies.alternatives().is_empty() {
+    fn check_alternatives(self) -> Collector {
+        if self.dependencies.alternative_packs().is_empty() {
             self.doom()
         } else {
-            Collector::List(ListCondemnations { review: self })
+            Collector::List(ListKeysStep { review: self })
         }
     }
 
-    fn read(mut self, reading: Reading) -> Collector {
-        if !reading.is_done() {
-            return Collector::Read(ReadCondemnations {
+    fn read(mut self, reader: CondemnationReader) -> Collector {
+        if !reader.is_done() {
+            return Collector::Read(ReadCondemnationsStep {
                 review: self,
-                reading,
+                reader,
             });
         }
-        self.dependencies = self.dependencies.without(&reading.condemned);
-        let packs = self.dependencies.alternatives();
+        self.dependencies = self.dependencies.without(&reader.condemned);
+        let packs = self.dependencies.alternative_packs();
         if packs.is_empty() {
             self.doom()
         } else {
-            Collector::CheckPacks(CheckReplacements {
+            Collector::CheckPacks(CheckReplacementsStep {
                 review: self,
                 packs,
             })
@@ -295,7 +299,7 @@ impl Review {
 
     /// Drops all alternatives, since an unreadable object may condemn any of them.
     fn without_alternatives(mut self) -> Collector {
-        let all = self.dependencies.alternatives();
+        let all = self.dependencies.alternative_packs();
         self.dependencies = self.dependencies.without(&all);
         self.doom()
     }
@@ -305,28 +309,28 @@ impl Review {
     }
 }
 
-impl ListCondemnations {
+impl ListKeysStep {
     /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a listing started after the
     /// journals were read. An unrecognised key saves all referenced packs.
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Collector {
-        match Reading::listed(keys.into_iter().collect()) {
-            Ok(reading) => self.review.read(reading),
+        match CondemnationReader::from_listing(keys.into_iter().collect()) {
+            Ok(reader) => self.review.read(reader),
             Err(_) => self.review.without_alternatives(),
         }
     }
 }
 
-impl ReadCondemnations {
+impl ReadCondemnationsStep {
     /// The keeper and key of the next object to read. Includes this keeper's own.
     pub fn next(&self) -> (&NodeId, &str) {
-        self.reading.next()
+        self.reader.next()
     }
 
     /// Continues with the object's content.
     pub fn read(mut self, condemnations: &Condemnations) -> Collector {
-        let packs = self.review.dependencies.alternatives();
-        self.reading.read(condemnations, packs.into_iter());
-        self.review.read(self.reading)
+        let packs = self.review.dependencies.alternative_packs();
+        self.reader.read(condemnations, packs.into_iter());
+        self.review.read(self.reader)
     }
 
     /// Saves all referenced packs, because the object is damaged or was replaced by a newer version.
@@ -335,21 +339,21 @@ impl ReadCondemnations {
     }
 }
 
-impl CheckReplacements {
+impl CheckReplacementsStep {
     /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
     }
 
     /// Continues with the packs that exist. All checks must start after the condemnations were read.
-    pub fn checked(mut self, there: &BTreeSet<PackId>) -> Collector {
-        let gone: BTreeSet<PackId> = self.packs.difference(there).copied().collect();
+    pub fn checked(mut self, existing: &BTreeSet<PackId>) -> Collector {
+        let gone: BTreeSet<PackId> = self.packs.difference(existing).copied().collect();
         self.review.dependencies = self.review.dependencies.without(&gone);
         self.review.doom()
     }
 }
 
-impl Delete {
+impl DeletePacksStep {
     /// The packs left to delete, in batches of any size. A missing pack counts as deleted.
     pub fn left(&self) -> &BTreeSet<PackId> {
         &self.left
@@ -362,20 +366,20 @@ impl Delete {
 
     /// Continues with the packs that still exist. The check must start after the deletions
     /// returned. Once all packs are gone, the condemnations are cleared.
-    pub fn checked(mut self, is_there: impl Fn(&PackId) -> bool) -> Collector {
-        self.left.retain(is_there);
+    pub fn checked(mut self, exists: impl Fn(&PackId) -> bool) -> Collector {
+        self.left.retain(exists);
         if !self.left.is_empty() {
             return Collector::Delete(self);
         }
-        write_after(self.version, Condemnations::default(), true)
+        write_next_version(self.version, Condemnations::default(), true)
     }
 }
 
 /// The keys of obsolete versions of `keeper`. The two highest versions are kept, since another
 /// keeper may have listed them and be about to read them.
-pub fn outdated<'a>(keeper: &NodeId, keys: &[&'a str]) -> Vec<&'a str> {
+pub fn outdated_keys<'a>(keeper: &NodeId, keys: &[&'a str]) -> Vec<&'a str> {
     let own = keys.iter().filter_map(|key| {
-        let (writer, version) = read_condemnations_key(key)?;
+        let (writer, version) = parse_condemnations_key(key)?;
         (writer == *keeper).then_some((version, *key))
     });
     let versions: BTreeSet<u64> = own.clone().map(|(version, _)| version).collect();

@@ -11,7 +11,7 @@ use libp2p::StreamProtocol;
 use libp2p::request_response::{self, ProtocolSupport};
 use tokio::time::Instant;
 
-use crate::link::Link;
+use crate::link::PeerLink;
 use crate::progress::RATE_MIN;
 
 pub use crate::progress::REQUEST_DEADLINE;
@@ -34,10 +34,10 @@ const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/sync/1");
 /// Streams per connection, in both directions together. Excess inbound requests are dropped.
 const STREAMS_MAX: usize = 2 * REQUESTS_PER_PEER_MAX;
 
-pub(crate) type Behaviour = request_response::Behaviour<Codec>;
-pub(crate) type Event = request_response::Event<Request, Bytes>;
+pub(crate) type ControlBehaviour = request_response::Behaviour<ControlCodec>;
+pub(crate) type ControlEvent = request_response::Event<ControlRequest, Bytes>;
 
-pub(crate) fn behaviour() -> Behaviour {
+pub(crate) fn behaviour() -> ControlBehaviour {
     let config = request_response::Config::default()
         .with_request_timeout(STREAM_TIME_MAX)
         .with_max_concurrent_streams(STREAMS_MAX);
@@ -45,29 +45,33 @@ pub(crate) fn behaviour() -> Behaviour {
 }
 
 #[derive(Debug)]
-pub(crate) struct Request {
+pub(crate) struct ControlRequest {
     pub(crate) body: Bytes,
     /// For an outgoing request, the peer's link, which records the progress of the response.
-    pub(crate) link: Option<Link>,
+    pub(crate) link: Option<PeerLink>,
 }
 
 /// Reads and writes length-prefixed messages. Each stream has its own clone.
 #[derive(Clone, Default)]
-pub(crate) struct Codec {
-    link: Option<Link>,
+pub(crate) struct ControlCodec {
+    link: Option<PeerLink>,
 }
 
-impl request_response::Codec for Codec {
+impl request_response::Codec for ControlCodec {
     type Protocol = StreamProtocol;
-    type Request = Request;
+    type Request = ControlRequest;
     type Response = Bytes;
 
-    async fn read_request<T>(&mut self, _: &StreamProtocol, io: &mut T) -> io::Result<Request>
+    async fn read_request<T>(
+        &mut self,
+        _: &StreamProtocol,
+        io: &mut T,
+    ) -> io::Result<ControlRequest>
     where
         T: AsyncRead + Unpin + Send,
     {
         let body = read(io, REQUEST_LEN_MAX, None).await?;
-        Ok(Request { body, link: None })
+        Ok(ControlRequest { body, link: None })
     }
 
     async fn read_response<T>(&mut self, _: &StreamProtocol, io: &mut T) -> io::Result<Bytes>
@@ -81,7 +85,7 @@ impl request_response::Codec for Codec {
         &mut self,
         _: &StreamProtocol,
         io: &mut T,
-        request: Request,
+        request: ControlRequest,
     ) -> io::Result<()> {
         self.link = request.link;
         write(io, &request.body, REQUEST_LEN_MAX).await
@@ -100,7 +104,7 @@ impl request_response::Codec for Codec {
 async fn read(
     io: &mut (impl AsyncRead + Unpin),
     len_max: usize,
-    link: Option<&Link>,
+    link: Option<&PeerLink>,
 ) -> io::Result<Bytes> {
     let mut len = [0; 4];
     io.read_exact(&mut len).await?;
@@ -117,8 +121,8 @@ async fn read(
         body.resize((filled + PART_LEN).min(len as usize), 0);
         io.read_exact(&mut body[filled..]).await?;
         if let Some(link) = link {
-            link.answered(body.len() - filled);
-            link.moved(begun_at);
+            link.record_reply_bytes(body.len() - filled);
+            link.record_transfer(begun_at);
         }
     }
     Ok(body.into())
@@ -128,10 +132,10 @@ async fn write(io: &mut (impl AsyncWrite + Unpin), body: &[u8], len_max: usize) 
     if body.len() > len_max {
         return Err(too_long(io::ErrorKind::InvalidInput, body.len()));
     }
-    let (early, late) = body.split_at(body.len().min(PART_LEN));
-    io.write_all(&[&(body.len() as u32).to_be_bytes(), early].concat())
+    let (first_part, rest) = body.split_at(body.len().min(PART_LEN));
+    io.write_all(&[&(body.len() as u32).to_be_bytes(), first_part].concat())
         .await?;
-    io.write_all(late).await?;
+    io.write_all(rest).await?;
     io.close().await
 }
 

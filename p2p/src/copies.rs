@@ -14,21 +14,22 @@
 //! - The promises of a member that has sent no heartbeat for [`LAPSE_AFTER`] do not count.
 
 pub use crate::copies::cache_members::{
-    CacheMembers, Copies, LAPSE_AFTER, PRESENCE_EVERY, Viewpoint, Whereabouts,
+    CacheMembers, CopyStatus, LAPSE_AFTER, LocalNodeState, PRESENCE_EVERY, PromisedCopies,
 };
-pub use crate::copies::plan::{Action, asks_for_copies, plan};
-pub use crate::copies::request::{Holding, Request, Step};
-pub use crate::copies::room::Room;
-pub use crate::copies::search::{Answer, Goal, Search};
-pub use crate::copies::shortfall::Shortfall;
+pub use crate::copies::capacity::StorageCapacity;
+pub use crate::copies::plan::{PathAction, plan, should_request_copies};
+pub use crate::copies::request::{EvaluatedKeepRequest, KeepStep, LocalCopyState};
+pub use crate::copies::search::{KeepReply, PromiseSearch, SearchGoal};
+pub use crate::copies::shortfall::CopyShortfall;
 pub use crate::copies::state::{
-    Depth, Difference, Knowledge, PathState, Rejoined, Replacement, Rival, StoredPath, Trigger,
+    IndexMismatch, LogSyncState, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
+    RivalAvailability, StoredPath, SweepDepth,
 };
 
 mod cache_members;
+mod capacity;
 mod plan;
 mod request;
-mod room;
 mod search;
 mod shortfall;
 mod state;

@@ -17,16 +17,16 @@ use std::time::{Duration, Instant};
 use attic_store::Backoff;
 use libp2p::Multiaddr;
 
-use crate::dialer::selection::Selection;
+use crate::dialer::selection::PeerSelection;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
 use crate::multiaddr::{first_hop, is_dialable, is_named, is_public, join, split};
 
-pub use crate::dialer::selection::{NEED_PATIENCE, NEED_STEP};
+pub use crate::dialer::selection::{ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
 
 mod on_demand;
+mod persistent_peers;
 mod selection;
-mod standing;
 
 /// The most connections that a node of a large cluster opens. Its persistent peers may take half of them.
 pub(crate) const OUTBOUND_MAX: usize = 256;
@@ -73,12 +73,12 @@ const JITTER_MAX: Duration = Duration::from_millis(250);
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(500);
 
 /// Burst size and interval for dialing unverified addresses.
-const UNVERIFIED_AT_ONCE: u32 = 32;
+const UNVERIFIED_BURST: u32 = 32;
 const UNVERIFIED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How an address became known, the most authoritative origin first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Origin {
+pub(crate) enum AddressSource {
     /// From the configuration. Never evicted or forgotten.
     Configured,
     /// From the ticket with which this node joins. Never evicted.
@@ -93,28 +93,28 @@ pub(crate) enum Origin {
 
 /// The node or address to dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Target {
+pub enum DialTarget {
     /// This node, at any of its addresses.
     Node(NodeId),
     /// Any node at this address.
     Address(Multiaddr),
 }
 
-impl Target {
+impl DialTarget {
     /// The node that must answer.
     pub fn node(&self) -> Option<NodeId> {
         match self {
-            Target::Node(node) => Some(*node),
-            Target::Address(_) => None,
+            DialTarget::Node(node) => Some(*node),
+            DialTarget::Address(_) => None,
         }
     }
 }
 
 /// A dial that the caller must make.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dial {
+pub struct DialOrder {
     /// The node or address to dial.
-    pub target: Target,
+    pub target: DialTarget,
     /// Its addresses, without a trailing `/p2p`. Never empty.
     pub(crate) addresses: Vec<Multiaddr>,
     /// Whether the user requested this target: in the configuration, or with a ticket that has not connected yet.
@@ -126,9 +126,9 @@ pub struct Dial {
 pub struct Dialer {
     me: NodeId,
     seed: u64,
-    targets: BTreeMap<Target, DialEntry>,
+    targets: BTreeMap<DialTarget, DialEntry>,
     list: Arc<MemberList>,
-    selection: Selection,
+    selection: PeerSelection,
     /// The last time slot assigned to an unverified address.
     unverified_until: Option<Instant>,
 }
@@ -138,7 +138,7 @@ struct DialEntry {
     /// Oldest first.
     addresses: Vec<Multiaddr>,
     /// The most authoritative origin among the addresses.
-    origin: Origin,
+    origin: AddressSource,
     state: DialState,
     /// Attempts in a row that failed.
     failures: u32,
@@ -147,7 +147,7 @@ struct DialEntry {
     /// When the last connection closed, unless the node is a CI job.
     lost: Option<Instant>,
     /// Whether an attempt has ended, or the node connected by itself.
-    tried: bool,
+    was_tried: bool,
     is_relayed: bool,
 }
 
@@ -168,7 +168,7 @@ impl Dialer {
             seed,
             targets: BTreeMap::new(),
             list: Arc::default(),
-            selection: Selection::default(),
+            selection: PeerSelection::default(),
             unverified_until: None,
         }
     }
@@ -186,7 +186,7 @@ impl Dialer {
         let is_former =
             |node| self.list.members.contains_key(&node) && !list.members.contains_key(&node);
         self.targets.retain(|target, entry| {
-            entry.origin == Origin::Configured || !target.node().is_some_and(is_former)
+            entry.origin == AddressSource::Configured || !target.node().is_some_and(is_former)
         });
         self.list = list;
     }
@@ -195,12 +195,14 @@ impl Dialer {
     pub(crate) fn forget_failed(&mut self, is_neighbour: impl Fn(&NodeId) -> bool) {
         self.targets.retain(|target, entry| {
             let (node, failures_max) = match target {
-                Target::Node(node) if self.list.is_temporary(node) => (node, FAILURES_TEMPORARY),
-                Target::Node(node) if self.list.is_stranger(node) => (node, FAILURES_STRANGER),
-                Target::Node(_) | Target::Address(_) => return true,
+                DialTarget::Node(node) if self.list.is_temporary(node) => {
+                    (node, FAILURES_TEMPORARY)
+                }
+                DialTarget::Node(node) if self.list.is_stranger(node) => (node, FAILURES_STRANGER),
+                DialTarget::Node(_) | DialTarget::Address(_) => return true,
             };
             entry.failures < failures_max
-                || entry.origin == Origin::Configured
+                || entry.origin == AddressSource::Configured
                 || entry.is_relayed
                 || is_neighbour(node)
         });
@@ -209,32 +211,38 @@ impl Dialer {
     /// Adds an address. A trailing `/p2p` identifies its node. For a circuit address, only the relay is added.
     ///
     /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port, unspecified IP).
-    pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: Origin) {
+    pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: AddressSource) {
         if let Some((node, address)) = split(&first_hop(address)) {
             self.add_bare(now, node, address, origin);
         }
     }
 
-    fn add_bare(&mut self, now: Instant, node: Option<NodeId>, address: Multiaddr, origin: Origin) {
+    fn add_bare(
+        &mut self,
+        now: Instant,
+        node: Option<NodeId>,
+        address: Multiaddr,
+        origin: AddressSource,
+    ) {
         if node == Some(self.me) || !is_dialable(&address) {
             return;
         }
-        let target = node.map_or_else(|| Target::Address(address.clone()), Target::Node);
+        let target = node.map_or_else(|| DialTarget::Address(address.clone()), DialTarget::Node);
         if let Some(entry) = self.targets.get_mut(&target) {
             if entry.addresses.contains(&address) {
                 entry.origin = entry.origin.min(origin);
-                if origin == Origin::Discovered {
+                if origin == AddressSource::Discovered {
                     let first = self.first_dial(now, &target, origin);
                     self.targets
                         .entry(target)
-                        .and_modify(|entry| entry.advance(first));
+                        .and_modify(|entry| entry.dial_by(first));
                 }
                 return;
             }
-            if origin == Origin::Reported && entry.addresses.len() == ADDRESSES_MAX {
+            if origin == AddressSource::Reported && entry.addresses.len() == ADDRESSES_MAX {
                 return;
             }
-        } else if !self.make_room(now, origin) {
+        } else if !self.make_capacity(now, origin) {
             return;
         }
         let first = self.first_dial(now, &target, origin);
@@ -245,7 +253,7 @@ impl Dialer {
             failures: 0,
             refused: false,
             lost: None,
-            tried: false,
+            was_tried: false,
             is_relayed: false,
         });
         entry.origin = entry.origin.min(origin);
@@ -257,12 +265,12 @@ impl Dialer {
         entry.addresses.push(address);
         self.selection.is_stale = true;
         // A new address triggers a retry, except after a refusal.
-        entry.advance(first);
+        entry.dial_by(first);
     }
 
     /// The most recently added address of `node` that has a host name.
     pub(crate) fn named_address(&self, node: NodeId) -> Option<Multiaddr> {
-        let entry = self.targets.get(&Target::Node(node))?;
+        let entry = self.targets.get(&DialTarget::Node(node))?;
         entry
             .addresses
             .iter()
@@ -274,70 +282,73 @@ impl Dialer {
     ///
     /// If `node` was unreachable for a while, a partition may have healed, so all other unreachable
     /// targets are retried immediately.
-    pub fn connected(&mut self, now: Instant, node: NodeId, target: Option<&Target>) {
+    pub fn on_connected(&mut self, now: Instant, node: NodeId, target: Option<&DialTarget>) {
         let mut was_lost = false;
-        for target in [Some(&Target::Node(node)), target].into_iter().flatten() {
+        for target in [Some(&DialTarget::Node(node)), target]
+            .into_iter()
+            .flatten()
+        {
             if let Some(entry) = self.targets.get_mut(target) {
                 was_lost |= entry.failures >= FAILURES_LOST && !entry.refused;
                 entry.state = DialState::Connected(node);
                 entry.failures = 0;
                 entry.refused = false;
-                entry.tried = true;
+                entry.was_tried = true;
             }
         }
         if was_lost {
             for (target, entry) in &mut self.targets {
-                entry.advance(now + jitter(self.seed, target, 0, JITTER_MAX));
+                entry.dial_by(now + jitter(self.seed, target, 0, JITTER_MAX));
             }
         }
     }
 
     /// Records whether `node` is connected through a relay alone. It is then still dialed.
     pub(crate) fn set_relayed(&mut self, node: NodeId, is_relayed: bool) {
-        if let Some(entry) = self.targets.get_mut(&Target::Node(node)) {
+        if let Some(entry) = self.targets.get_mut(&DialTarget::Node(node)) {
             entry.is_relayed = is_relayed;
-            entry.tried |= is_relayed;
+            entry.was_tried |= is_relayed;
         }
     }
 
     /// Ends the backoff for a node that is known to be online. Returns when it will be dialed.
-    pub(crate) fn hasten(&mut self, now: Instant, node: NodeId) -> Instant {
-        let target = Target::Node(node);
+    pub(crate) fn dial_soon(&mut self, now: Instant, node: NodeId) -> Instant {
+        let target = DialTarget::Node(node);
         let soon = now + jitter(self.seed, &target, 0, JITTER_MAX);
         let Some(entry) = self.targets.get_mut(&target).filter(|entry| !entry.refused) else {
             return now;
         };
         if entry.failures > 0 {
-            entry.advance(soon);
+            entry.dial_by(soon);
         }
         entry.next_dial().unwrap_or(now).max(now)
     }
 
     /// Records that the last direct connection to `node` has closed.
-    pub(crate) fn disconnected(&mut self, now: Instant, node: NodeId) {
+    pub(crate) fn on_disconnected(&mut self, now: Instant, node: NodeId) {
         let delay =
-            BACKOFF_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, JITTER_MAX);
-        let is_lasting = !self.list.is_temporary(&node);
+            BACKOFF_FIRST.mul_f64(0.5) + jitter(self.seed, &DialTarget::Node(node), 0, JITTER_MAX);
+        let is_permanent = !self.list.is_temporary(&node);
         for entry in self.targets.values_mut() {
             if entry.state == DialState::Connected(node) {
                 entry.state = DialState::Waiting(now + delay);
-                entry.lost = is_lasting.then_some(now);
+                entry.lost = is_permanent.then_some(now);
             }
         }
     }
 
     /// Records that `target` was unreachable.
-    pub fn failed(&mut self, now: Instant, target: &Target) {
+    pub fn on_dial_failed(&mut self, now: Instant, target: &DialTarget) {
         self.postpone(now, target, false);
     }
 
     /// Records that either side refused the connection to `target`.
-    pub(crate) fn refused(&mut self, now: Instant, target: &Target) {
+    pub(crate) fn on_dial_refused(&mut self, now: Instant, target: &DialTarget) {
         self.postpone(now, target, true);
     }
 
     /// Retries all targets after the machine woke up or its addresses changed.
-    pub(crate) fn network_changed(&mut self, now: Instant) {
+    pub(crate) fn on_network_changed(&mut self, now: Instant) {
         for (target, entry) in &mut self.targets {
             if let DialState::Waiting(at) = &mut entry.state {
                 *at = (now + jitter(self.seed, target, 0, JITTER_MAX)).min(*at);
@@ -348,12 +359,12 @@ impl Dialer {
     }
 
     /// Returns up to `capacity` due dials and marks them as in flight.
-    pub fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
-        self.select(now);
+    pub fn take_due_dials(&mut self, now: Instant, capacity: usize) -> Vec<DialOrder> {
+        self.update_selection(now);
         let mut dials = Vec::new();
         // A client is waiting for these members, so their dials do not queue behind those to offline members.
         for (target, entry) in &mut self.targets {
-            if dials.len() < room
+            if dials.len() < capacity
                 && entry.is_due(now)
                 && target
                     .node()
@@ -362,24 +373,24 @@ impl Dialer {
                 dials.push(entry.dial(target));
             }
         }
-        dials.extend(self.due_among(now, room - dials.len(), DialEntry::is_public));
-        dials.extend(self.due_among(now, room - dials.len(), |entry| !entry.is_public()));
+        dials.extend(self.take_due_among(now, capacity - dials.len(), DialEntry::is_public));
+        dials.extend(self.take_due_among(now, capacity - dials.len(), |entry| !entry.is_public()));
         dials
     }
 
-    fn due_among(
+    fn take_due_among(
         &mut self,
         now: Instant,
-        room: usize,
+        capacity: usize,
         is_among: fn(&DialEntry) -> bool,
-    ) -> Vec<Dial> {
+    ) -> Vec<DialOrder> {
         let is_busy = |entry: &&DialEntry| entry.state == DialState::Dialing && is_among(entry);
         let busy = self.targets.values().filter(is_busy).count();
         let mut due: Vec<_> = self
             .targets
             .iter_mut()
             .filter(|(_, entry)| entry.is_due(now) && is_among(entry))
-            .filter(|(target, entry)| entry.is_wanted(now, target, &self.selection))
+            .filter(|(target, entry)| entry.should_dial(now, target, &self.selection))
             .collect();
         due.sort_by_key(|(target, entry)| {
             let is_temporary = target
@@ -388,7 +399,7 @@ impl Dialer {
             (entry.is_relayed, is_temporary, entry.next_dial())
         });
         due.into_iter()
-            .take(room.min(DIALS_MAX.saturating_sub(busy)))
+            .take(capacity.min(DIALS_MAX.saturating_sub(busy)))
             .map(|(target, entry)| entry.dial(target))
             .collect()
     }
@@ -404,35 +415,35 @@ impl Dialer {
 
     /// Whether every target that should be dialed has connected or finished one attempt.
     pub(crate) fn has_tried_all(&self, now: Instant) -> bool {
-        self.targets
-            .iter()
-            .all(|(target, entry)| entry.tried || !entry.is_wanted(now, target, &self.selection))
+        self.targets.iter().all(|(target, entry)| {
+            entry.was_tried || !entry.should_dial(now, target, &self.selection)
+        })
     }
 
     /// All known addresses, in the form that [`Dialer::add`] takes.
-    pub(crate) fn known(&self) -> impl Iterator<Item = (Multiaddr, Origin)> {
+    pub(crate) fn known_addresses(&self) -> impl Iterator<Item = (Multiaddr, AddressSource)> {
         self.targets.iter().flat_map(|(target, entry)| {
-            let origin = entry.origin.min(Origin::Remembered);
+            let origin = entry.origin.min(AddressSource::Remembered);
             (entry.addresses.iter()).map(move |address| (join(target.node(), address), origin))
         })
     }
 
-    fn postpone(&mut self, now: Instant, target: &Target, refused: bool) {
+    fn postpone(&mut self, now: Instant, target: &DialTarget, refused: bool) {
         let lost_count = self
             .targets
             .iter()
             .filter(|(_, entry)| {
                 entry.lost.is_some() && !matches!(entry.state, DialState::Connected(_))
             })
-            .filter(|(target, entry)| entry.is_wanted(now, target, &self.selection))
+            .filter(|(target, entry)| entry.should_dial(now, target, &self.selection))
             .count() as u32;
         let entry = self.targets.get_mut(target);
         let Some(entry) = entry.filter(|entry| entry.state == DialState::Dialing) else {
             return;
         };
-        entry.tried = true;
-        if let Target::Node(node) = target {
-            self.selection.failed(*node);
+        entry.was_tried = true;
+        if let DialTarget::Node(node) = target {
+            self.selection.on_dial_failed(*node);
         }
         if refused != entry.refused {
             entry.failures = 0;
@@ -445,7 +456,10 @@ impl Dialer {
         let (first, max) = match ago.and_then(of_lost) {
             _ if refused => (BACKOFF_REFUSED, BACKOFF_MAX),
             _ if entry.is_relayed => (BACKOFF_FIRST, BACKOFF_RELAYED_MAX),
-            None if entry.origin <= Origin::Ticket && entry.lost.is_none() && entry.is_public() => {
+            None if entry.origin <= AddressSource::Ticket
+                && entry.lost.is_none()
+                && entry.is_public() =>
+            {
                 (BACKOFF_FIRST, BACKOFF_AWAITED_MAX)
             }
             Some((_, max)) => (BACKOFF_FIRST, for_lost_peers.clamp(*max, BACKOFF_MAX)),
@@ -458,19 +472,19 @@ impl Dialer {
     }
 
     /// Evicts a target if the table is full. Returns `false` if an address of this origin may not evict any.
-    fn make_room(&mut self, now: Instant, origin: Origin) -> bool {
+    fn make_capacity(&mut self, now: Instant, origin: AddressSource) -> bool {
         if self.targets.len() < TARGETS_MAX {
             return true;
         }
-        let is_verified = origin <= Origin::Remembered;
-        let is_unused = |target: &Target| {
+        let is_verified = origin <= AddressSource::Remembered;
+        let is_unused = |target: &DialTarget| {
             target.node().is_some_and(|node| {
-                !self.wants(now, &node) && !self.list.addresses(&node).is_empty()
+                !self.needs_connection(now, &node) && !self.list.addresses(&node).is_empty()
             })
         };
         let worst = (self.targets.iter())
             .filter(|(_, entry)| {
-                entry.origin > Origin::Ticket && matches!(entry.state, DialState::Waiting(_))
+                entry.origin > AddressSource::Ticket && matches!(entry.state, DialState::Waiting(_))
             })
             // An unverified address only evicts targets that have failed, or that the member list can restore.
             .filter(|(target, entry)| is_verified || entry.failures > 0 || is_unused(target))
@@ -482,7 +496,7 @@ impl Dialer {
     /// The next time slot for an unverified address: [`UNVERIFIED_BURST`] now, then one per
     /// [`UNVERIFIED_INTERVAL`]. Any host on the network can announce fake nodes.
     fn next_unverified_slot(&mut self, now: Instant) -> Instant {
-        let earliest = now.checked_sub(UNVERIFIED_INTERVAL * UNVERIFIED_AT_ONCE);
+        let earliest = now.checked_sub(UNVERIFIED_INTERVAL * UNVERIFIED_BURST);
         let until = self.unverified_until.max(earliest).unwrap_or(now);
         // At most `TARGETS_MAX` targets are waiting.
         let latest = now + UNVERIFIED_INTERVAL * TARGETS_MAX as u32;
@@ -492,12 +506,12 @@ impl Dialer {
     }
 
     /// When to dial an address that has just been added or discovered again.
-    fn first_dial(&mut self, now: Instant, target: &Target, origin: Origin) -> Instant {
+    fn first_dial(&mut self, now: Instant, target: &DialTarget, origin: AddressSource) -> Instant {
         let soon = now + jitter(self.seed, target, 0, JITTER_MAX);
         match (origin, target) {
-            (Origin::Configured | Origin::Ticket, _) => now,
-            (Origin::Remembered, _) => soon,
-            (_, Target::Node(node)) if *node < self.me => {
+            (AddressSource::Configured | AddressSource::Ticket, _) => now,
+            (AddressSource::Remembered, _) => soon,
+            (_, DialTarget::Node(node)) if *node < self.me => {
                 self.next_unverified_slot(now).max(soon + TIE_BREAK_DELAY)
             }
             _ => self.next_unverified_slot(now).max(soon),
@@ -507,24 +521,26 @@ impl Dialer {
 
 impl DialEntry {
     /// Whether to dial this target. A node without peers dials all targets, since its member list may be stale.
-    fn is_wanted(&self, now: Instant, target: &Target, selection: &Selection) -> bool {
-        self.origin == Origin::Configured
+    fn should_dial(&self, now: Instant, target: &DialTarget, selection: &PeerSelection) -> bool {
+        self.origin == AddressSource::Configured
             || self.is_relayed
             || selection.peer_count() == 0
-            || target.node().is_none_or(|node| selection.wants(now, &node))
+            || target
+                .node()
+                .is_none_or(|node| selection.needs_connection(now, &node))
     }
 
     fn is_due(&self, now: Instant) -> bool {
         self.next_dial().is_some_and(|at| at <= now)
     }
 
-    fn dial(&mut self, target: &Target) -> Dial {
+    fn dial(&mut self, target: &DialTarget) -> DialOrder {
         self.state = DialState::Dialing;
-        Dial {
+        DialOrder {
             target: target.clone(),
             addresses: self.addresses.clone(),
-            is_requested: self.origin == Origin::Configured
-                || (self.origin == Origin::Ticket && self.lost.is_none()),
+            is_requested: self.origin == AddressSource::Configured
+                || (self.origin == AddressSource::Ticket && self.lost.is_none()),
         }
     }
 
@@ -540,7 +556,7 @@ impl DialEntry {
     }
 
     /// Moves the next dial to `to` if that is earlier, except after a refusal.
-    fn advance(&mut self, to: Instant) {
+    fn dial_by(&mut self, to: Instant) {
         if let DialState::Waiting(at) = &mut self.state
             && !self.refused
         {
@@ -550,13 +566,13 @@ impl DialEntry {
 }
 
 /// A deterministic duration less than `below`.
-fn jitter(seed: u64, target: &Target, round: u32, below: Duration) -> Duration {
+fn jitter(seed: u64, target: &DialTarget, round: u32, below: Duration) -> Duration {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&seed.to_le_bytes());
     hasher.update(&round.to_le_bytes());
     match target {
-        Target::Node(node) => hasher.update(node.as_bytes()),
-        Target::Address(address) => hasher.update(address.as_ref()),
+        DialTarget::Node(node) => hasher.update(node.as_bytes()),
+        DialTarget::Address(address) => hasher.update(address.as_ref()),
     };
     let [low, high, ..] = *hasher.finalize().as_bytes();
     below * u32::from(u16::from_le_bytes([low, high])) / (1 << 16)

@@ -25,34 +25,37 @@ use std::sync::Arc;
 
 use attic_store::StorePathHash;
 
-use crate::directory::author::Author;
-use crate::directory::changes::Changes;
-use crate::directory::forgotten::Forgotten;
-use crate::directory::holders::Holders;
+use crate::directory::author::AuthorLog;
+use crate::directory::changes::ChangeList;
+use crate::directory::forgotten_jobs::ForgottenJobs;
+use crate::directory::holders::HolderIndex;
 use crate::directory::interner::Interner;
-use crate::directory::position::Position;
-use crate::directory::statements::{Permanent, Versions};
-use crate::directory::table::Table;
-use crate::ids::{CacheId, ClusterId, Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::directory::position::RecordPos;
+use crate::directory::sorted_set::SortedSet;
+use crate::directory::statements::{PermanentStatements, VersionedStatements};
+use crate::ids::{CacheId, ClusterId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
-use crate::membership::genesis::Genesis;
-use crate::membership::revocation::{Revocation, Subject};
+use crate::membership::genesis::ClusterGenesis;
+use crate::membership::revocation::{Revocation, RevokeTarget};
 use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, DelReason, Grant, NarTag, PathTag, Pin, Right, SealedRecord};
+use crate::record::{
+    CacheConfig, KeyGrant, NarTag, PathTag, Pin, RemovalReason, Right, SealedRecord,
+};
 use crate::segment::ForkProof;
 use crate::signed::Signed;
 
 pub use crate::directory::author::LogTip;
-pub(crate) use crate::directory::author::{NODES_MAX, needs};
-pub use crate::directory::changes::{Change, Folded};
-pub use crate::directory::checkpoint::{Live, LiveRecord};
-pub use crate::directory::refused::Refused;
-pub use crate::directory::repeats::Repeats;
+pub(crate) use crate::directory::author::{NODES_MAX, log_dependencies};
+pub use crate::directory::changes::{FoldResult, ViewChange};
+pub use crate::directory::checkpoint::{LiveRecord, LiveRecords};
+pub use crate::directory::rejection::Rejection;
+pub use crate::directory::repeats::RecordsToRepeat;
 
 pub use crate::directory::views::{
-    CacheView, Involvement, Liveness, PathUse, PinView, StaleRenewal, Standing, fallback_names,
+    CacheView, Liveness, PathStatus, PathUsage, PinView, PushInvolvement, StaleRenewal,
+    fallback_names,
 };
 
 mod attachments;
@@ -63,26 +66,26 @@ mod checkpoint;
 mod digest;
 mod ended_jobs;
 mod fold;
-mod forgotten;
+mod forgotten_jobs;
 mod holders;
 mod interner;
+mod last_use;
 mod live;
-mod notes;
-mod parts;
+mod path_parts;
 mod position;
 mod private_caches;
 mod promises;
 mod pushers;
 mod query;
-mod refused;
+mod rejection;
 mod removals;
 mod repeats;
 mod scans;
+mod signature_notes;
+mod sorted_set;
 mod statements;
-mod table;
 mod tokens;
 mod trust;
-mod uses;
 mod views;
 
 /// The directory is compared with a peer's in this many parts (shards), split by the first byte of each hash.
@@ -100,71 +103,71 @@ pub const FOLD_VERSION: u64 = 7;
 /// Each change ends in `finish_fold`, which reports it. All other methods only read, except `refold`, which replaces
 /// the entire directory.
 pub struct Directory {
-    genesis: Genesis,
+    genesis: ClusterGenesis,
     cluster: ClusterId,
-    unseal: Arc<dyn Unseal>,
+    unseal: Arc<dyn RecordUnsealer>,
     nodes: Interner<NodeId, u32>,
     cache_numbers: Interner<CacheId, u16>,
-    authors: BTreeMap<u32, Author>,
-    paths: Table<PathRow>,
-    by_nar: Table<NarRow>,
-    holders: Holders,
+    authors: BTreeMap<u32, AuthorLog>,
+    paths: SortedSet<PathRow>,
+    by_nar: SortedSet<NarRow>,
+    holders: HolderIndex,
     /// Holders of private caches' NARs, from sealed records.
-    sealed_holders: BTreeMap<CacheId, Holders>,
+    sealed_holders: BTreeMap<CacheId, HolderIndex>,
     /// For each cache, the members that promise to keep each path version.
-    promises: BTreeMap<CacheId, Holders>,
-    removals: Table<Removal>,
-    tombstones: Table<Tombstone>,
+    promises: BTreeMap<CacheId, HolderIndex>,
+    removals: SortedSet<RemovalRow>,
+    tombstones: SortedSet<Tombstone>,
     /// The path versions that each quarantine's tombstone names. Older programs omit them, so the digest does too.
-    quarantined_builds: BTreeMap<Tombstone, Vec<NarTag>>,
-    notes: Table<NoteRow>,
+    quarantined_versions: BTreeMap<Tombstone, Vec<NarTag>>,
+    notes: SortedSet<NoteRow>,
     /// The names of retired signing keys, by cache and author. They come from notes, the records that re-sign paths.
     ended_keys: BTreeMap<(u16, u32), BTreeSet<String>>,
-    attachments: Table<AttachmentRow>,
+    attachments: SortedSet<AttachmentRow>,
     /// The `key`, `hash` and `author` of each attachment.
-    attached_keys: Table<([u8; 8], [u8; 20], u32)>,
-    durable: Table<Durable>,
-    touches: Table<TouchRow>,
+    attached_keys: SortedSet<([u8; 8], [u8; 20], u32)>,
+    durable: SortedSet<DurableRow>,
+    touches: SortedSet<LastReadRow>,
     /// Keyed by token mark and revoking author.
     revoked_tokens: BTreeMap<([u8; 16], u32), UnixTime>,
-    members: Versions<NodeId, Signed<Certificate>>,
+    members: VersionedStatements<NodeId, Signed<Certificate>>,
     /// The nodes that have not left. They are few compared with a month of CI jobs.
     staying: BTreeSet<NodeId>,
-    rights: Versions<NodeId, Signed<MemberRights>>,
-    caches: Versions<CacheId, Signed<CacheConfig>>,
+    rights: VersionedStatements<NodeId, Signed<MemberRights>>,
+    caches: VersionedStatements<CacheId, Signed<CacheConfig>>,
     /// Each grant with the dot of its record.
-    grants: Versions<(CacheId, NodeId, Right), (Signed<Grant>, Dot)>,
-    pins: BTreeMap<(u32, Position), Pin>,
+    grants: VersionedStatements<(CacheId, NodeId, Right), (Signed<KeyGrant>, RecordId)>,
+    pins: BTreeMap<(u32, RecordPos), Pin>,
     /// The keys of `pins`, by cache and name.
-    pin_names: BTreeMap<(CacheId, String), BTreeSet<(u32, Position)>>,
-    forks: Permanent<NodeId, ForkProof>,
-    revocations: Permanent<(Subject, [u8; 32]), Signed<Revocation>>,
-    forgotten: Forgotten,
+    pin_names: BTreeMap<(CacheId, String), BTreeSet<(u32, RecordPos)>>,
+    forks: PermanentStatements<NodeId, ForkProof>,
+    revocations: PermanentStatements<(RevokeTarget, [u8; 32]), Signed<Revocation>>,
+    forgotten: ForgottenJobs,
     /// Set when a new revocation or fork may require truncating or removing a log.
     has_new_cut: bool,
     /// The authors whose checkpoint may be waiting for other logs.
-    pending: BTreeSet<u32>,
+    pending_checkpoints: BTreeSet<u32>,
     /// Nodes whose checkpoint took effect since the last `finish_fold`.
-    enacted: BTreeSet<NodeId>,
+    checkpointed: BTreeSet<NodeId>,
     /// The changes since the last `finish_fold`.
-    changes: Changes,
-    ignored: u64,
+    changes: ChangeList,
+    ignored_records: u64,
     /// Nodes with stored segments that cannot be folded yet, because an earlier segment is damaged
     /// or another log must be folded first.
     unfolded: BTreeSet<NodeId>,
 }
 
 /// Decrypts records of private caches.
-pub trait Unseal: Send + Sync {
+pub trait RecordUnsealer: Send + Sync {
     /// Decrypts a record of `author` to its wire form. `None` without the key.
     fn unseal(&self, author: NodeId, sealed: &SealedRecord) -> Option<Vec<u8>>;
 }
 
 /// An unsealer without keys, which decrypts nothing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NoKeys;
+pub struct KeylessUnsealer;
 
-impl Unseal for NoKeys {
+impl RecordUnsealer for KeylessUnsealer {
     fn unseal(&self, _author: NodeId, _sealed: &SealedRecord) -> Option<Vec<u8>> {
         None
     }
@@ -172,13 +175,13 @@ impl Unseal for NoKeys {
 
 /// Sizes, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct DirectoryStats {
     /// Logs that count.
     pub logs: usize,
     /// Path records that are not superseded; removed ones included until their author compacts.
     pub paths: usize,
     /// NARs with at least one holder.
-    pub held_nars: usize,
+    pub stored_nars: usize,
     /// Removals that are kept.
     pub removals: usize,
     /// Statements that a record's data is in the bucket.
@@ -195,7 +198,7 @@ pub struct Stats {
 
 impl Directory {
     /// Creates an empty directory.
-    pub fn new(genesis: Genesis, unseal: Arc<dyn Unseal>) -> Directory {
+    pub fn new(genesis: ClusterGenesis, unseal: Arc<dyn RecordUnsealer>) -> Directory {
         Directory {
             cluster: genesis.cluster_id(),
             genesis,
@@ -203,36 +206,36 @@ impl Directory {
             nodes: Interner::new(NODES_MAX),
             cache_numbers: Interner::new(1 << 16),
             authors: BTreeMap::new(),
-            paths: Table::default(),
-            by_nar: Table::default(),
-            holders: Holders::default(),
+            paths: SortedSet::default(),
+            by_nar: SortedSet::default(),
+            holders: HolderIndex::default(),
             sealed_holders: BTreeMap::new(),
             promises: BTreeMap::new(),
-            removals: Table::default(),
-            tombstones: Table::default(),
-            quarantined_builds: BTreeMap::new(),
-            notes: Table::default(),
+            removals: SortedSet::default(),
+            tombstones: SortedSet::default(),
+            quarantined_versions: BTreeMap::new(),
+            notes: SortedSet::default(),
             ended_keys: BTreeMap::new(),
-            attachments: Table::default(),
-            attached_keys: Table::default(),
-            durable: Table::default(),
-            touches: Table::default(),
+            attachments: SortedSet::default(),
+            attached_keys: SortedSet::default(),
+            durable: SortedSet::default(),
+            touches: SortedSet::default(),
             revoked_tokens: BTreeMap::new(),
-            members: Versions::default(),
+            members: VersionedStatements::default(),
             staying: BTreeSet::new(),
-            rights: Versions::default(),
-            caches: Versions::default(),
-            grants: Versions::default(),
+            rights: VersionedStatements::default(),
+            caches: VersionedStatements::default(),
+            grants: VersionedStatements::default(),
             pins: BTreeMap::new(),
             pin_names: BTreeMap::new(),
-            forks: Permanent::default(),
-            revocations: Permanent::default(),
-            forgotten: Forgotten::default(),
+            forks: PermanentStatements::default(),
+            revocations: PermanentStatements::default(),
+            forgotten: ForgottenJobs::default(),
             has_new_cut: false,
-            pending: BTreeSet::new(),
-            enacted: BTreeSet::new(),
-            changes: Changes::default(),
-            ignored: 0,
+            pending_checkpoints: BTreeSet::new(),
+            checkpointed: BTreeSet::new(),
+            changes: ChangeList::default(),
+            ignored_records: 0,
             unfolded: BTreeSet::new(),
         }
     }
@@ -241,9 +244,9 @@ impl Directory {
     ///
     /// Signatures are not checked again, since segments are verified on arrival. Folding a log
     /// stops at an unreadable segment and resumes once that segment is received from a peer.
-    pub fn load<L: Log>(
-        genesis: Genesis,
-        unseal: Arc<dyn Unseal>,
+    pub fn load<L: LogStore>(
+        genesis: ClusterGenesis,
+        unseal: Arc<dyn RecordUnsealer>,
         log: &mut L,
     ) -> Result<Directory, LogError> {
         let mut directory = Directory::new(genesis, unseal);
@@ -256,15 +259,15 @@ impl Directory {
     /// which must never move back.
     ///
     /// **Errors**: the log cannot be read. The directory is unchanged.
-    pub(crate) fn refold<L: Log>(&mut self, log: &mut L) -> Result<bool, LogError> {
+    pub(crate) fn refold<L: LogStore>(&mut self, log: &mut L) -> Result<bool, LogError> {
         let unseal = Arc::clone(&self.unseal);
         let mut fresh = Directory::load(self.genesis.clone(), unseal, log)?;
         fresh.inherit(self, log)?;
-        let is_whole = fresh.tips() == self.tips();
-        if is_whole {
+        let is_complete = fresh.tips() == self.tips();
+        if is_complete {
             *self = fresh;
         }
-        Ok(is_whole)
+        Ok(is_complete)
     }
 
     /// The cluster.
@@ -287,13 +290,13 @@ impl Directory {
     ///
     /// This is ahead of the folded log while a checkpoint is arriving without its predecessors or waiting for other
     /// logs.
-    pub fn next_wanted(&self, node: NodeId) -> u64 {
+    pub fn next_missing_seq(&self, node: NodeId) -> u64 {
         self.author(node)
             .map_or(1, |author| author.received().seq + 1)
     }
 
     /// The first segment that a peer needs to fold the log of `node`.
-    pub fn first_needed(&self, node: NodeId) -> u64 {
+    pub fn first_needed_seq(&self, node: NodeId) -> u64 {
         let base = self.author(node).and_then(|author| author.base.as_ref());
         base.map_or(1, |run| run.start)
     }
@@ -316,22 +319,22 @@ impl Directory {
     }
 
     /// Sizes, for metrics.
-    pub fn stats(&self) -> Stats {
-        let sealed: usize = self.sealed_holders.values().map(Holders::len).sum();
-        Stats {
+    pub fn stats(&self) -> DirectoryStats {
+        let sealed: usize = self.sealed_holders.values().map(HolderIndex::len).sum();
+        DirectoryStats {
             logs: self.authors.len(),
             paths: self.paths.len(),
-            held_nars: self.holders.len() + sealed,
+            stored_nars: self.holders.len() + sealed,
             removals: self.removals.len() + self.tombstones.len(),
             durable: self.durable.len(),
             touches: self.touches.len(),
             caches: self.cache_numbers.names.len(),
             forked: self.forks.len(),
-            ignored: self.ignored,
+            ignored: self.ignored_records,
         }
     }
 
-    fn author(&self, node: NodeId) -> Option<&Author> {
+    fn author(&self, node: NodeId) -> Option<&AuthorLog> {
         self.authors.get(&self.nodes.number(&node)?)
     }
 
@@ -340,19 +343,19 @@ impl Directory {
         if self.is_forgotten(node) {
             return Some(0);
         }
-        let revocations = self.revocations_of(Subject::Node(node));
+        let revocations = self.revocations_of(RevokeTarget::Node(node));
         revocations
             .filter_map(|revocation| revocation.upto_seq)
             .min()
     }
 
     /// The author's number and the position of a record, if both can exist.
-    fn place(&self, dot: &Dot) -> Option<(u32, Position)> {
-        Some((self.nodes.number(&dot.node)?, Position::of(dot)?))
+    fn locate(&self, dot: &RecordId) -> Option<(u32, RecordPos)> {
+        Some((self.nodes.number(&dot.node)?, RecordPos::of(dot)?))
     }
 
-    fn dot(&self, author: u32, position: Position) -> Dot {
-        Dot {
+    fn dot(&self, author: u32, position: RecordPos) -> RecordId {
+        RecordId {
             node: self.nodes.name(author),
             seq: u64::from(position.seq),
             index: position.index,
@@ -369,13 +372,13 @@ struct PathRow {
     /// Last byte first, see [`StorePathHash`].
     hash: [u8; 20],
     author: u32,
-    position: Position,
+    position: RecordPos,
     tag: NarTag,
 }
 
 impl PathRow {
-    fn first_of(cache: u16, hash: [u8; 20]) -> PathRow {
-        let position = Position { seq: 0, index: 0 };
+    fn lower_bound(cache: u16, hash: [u8; 20]) -> PathRow {
+        let position = RecordPos { seq: 0, index: 0 };
         PathRow {
             cache,
             hash,
@@ -416,11 +419,11 @@ struct NarRow {
 
 /// A removal, by node `by`, of the record at `position` of `author`. Unpins have no reason of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Removal {
+struct RemovalRow {
     author: u32,
-    position: Position,
+    position: RecordPos,
     by: u32,
-    reason: DelReason,
+    reason: RemovalReason,
 }
 
 /// The latest removal, or the latest quarantine, of a path by node `by`. It outlasts the path's records.
@@ -431,7 +434,7 @@ struct Tombstone {
     by: u32,
     /// In seconds since 1970.
     at: u32,
-    reason: DelReason,
+    reason: RemovalReason,
 }
 
 /// Indexes the newest note (added signatures) of `author` for a path.
@@ -440,7 +443,7 @@ struct NoteRow {
     cache: u16,
     hash: [u8; 20],
     author: u32,
-    position: Position,
+    position: RecordPos,
 }
 
 /// Indexes the newest record of `author` for one attachment of a path.
@@ -451,20 +454,20 @@ struct AttachmentRow {
     /// The first bytes of the key's hash.
     key: [u8; 8],
     author: u32,
-    position: Position,
+    position: RecordPos,
 }
 
 /// A statement, by node `by`, that the data of the record at `position` of `author` is in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Durable {
+struct DurableRow {
     author: u32,
-    position: Position,
+    position: RecordPos,
     by: u32,
 }
 
 /// The latest hour in which `author` reported a read of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct TouchRow {
+struct LastReadRow {
     cache: u16,
     tag: PathTag,
     author: u32,

@@ -43,23 +43,23 @@ use std::time::Duration;
 use attic_store::NarHash;
 use attic_store::split_mix::SplitMix64;
 
-use crate::fetch::chunks::ChunkMap;
-use crate::fetch::intents::Intents;
-use crate::fetch::rendezvous::Rendezvous;
-use crate::fetch::requests::{Requests, Settled};
-use crate::fetch::sources::Sources;
+use crate::fetch::chunks::ChunkStates;
+use crate::fetch::intents::IntentTable;
+use crate::fetch::rendezvous::CrowdRanking;
+use crate::fetch::requests::{RequestProgress, RequestTable};
+use crate::fetch::sources::SourceTable;
 use crate::ids::NodeId;
-use crate::peer_stats::{PeerTable, Urgency};
-use crate::wire::{Have, Layout, SectionSet};
+use crate::peer_stats::{DownloadUrgency, PeerTable};
+use crate::wire::{Have, NarLayout, SectionSet};
 
-pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tier};
-pub use intents::INTENT_LASTS;
+pub use event::{BanReason, FetchAction, FetchError, FetchEvent, FetchStats, RequestId, Tier};
+pub use intents::INTENT_LIFETIME;
 pub use sources::SOURCES_MAX;
 
 /// The number of sections, from the reader's position on, that are fetched strictly in order.
-pub const WINDOW: u32 = 4;
+pub const WINDOW_SECTIONS: u32 = 4;
 /// The most sources that have requests for one NAR at a time.
-pub const ACTIVE_MAX: usize = 6;
+pub const ACTIVE_SOURCES_MAX: usize = 6;
 /// The percentage of a NAR's bytes that may be requested twice.
 pub const HEDGE_PERCENT: u64 = 3;
 /// The minimum age of a request before it is repeated at a second source.
@@ -79,7 +79,7 @@ pub struct FetchOptions {
     /// The hash of the NAR to download.
     pub nar: NarHash,
     /// How the NAR is divided into chunks and sections.
-    pub layout: Arc<Layout>,
+    pub layout: Arc<NarLayout>,
     /// Bytes of frames that may be fetched beyond the reader's chunk; `u64::MAX` when every chunk
     /// goes to disk. The reader's own section is always fetched.
     pub read_ahead: u64,
@@ -89,85 +89,91 @@ pub struct FetchOptions {
 
 /// The state machine that schedules the requests for the download of one NAR.
 #[derive(Debug)]
-pub struct Fetch {
+pub struct FetchScheduler {
     me: NodeId,
     read_ahead: u64,
-    layout: Arc<Layout>,
-    chunks: ChunkMap,
-    sources: Sources,
-    requests: Requests,
-    rendezvous: Rendezvous,
-    intents: Intents,
+    layout: Arc<NarLayout>,
+    chunks: ChunkStates,
+    sources: SourceTable,
+    requests: RequestTable,
+    rendezvous: CrowdRanking,
+    intents: IntentTable,
     random: SplitMix64,
     /// The chunk that the client needs next.
-    reader: u32,
+    reader_chunk: u32,
     /// The bytes that may still be *hedged*: requested from a second source.
-    hedge_left: u64,
+    hedge_budget: u64,
     stats: FetchStats,
     checked_at: Option<Duration>,
-    progressed: Duration,
-    urgency: Urgency,
+    progressed_at: Duration,
+    urgency: DownloadUrgency,
     /// The download's entries in the queues of the peer table.
-    queued_at: Vec<(Urgency, NodeId)>,
+    queue_entries: Vec<(DownloadUrgency, NodeId)>,
     /// When the download last had a reason to wait: a source was busy or reserved for more urgent downloads, or a
     /// neighbour had an intent.
     deferred_at: Duration,
     starved_since: Option<Duration>,
     sourceless_since: Option<Duration>,
-    searched: Option<Duration>,
-    over: bool,
+    searched_at: Option<Duration>,
+    is_finished: bool,
     /// The result of the current call.
-    actions: Vec<Action>,
+    actions: Vec<FetchAction>,
 }
 
-impl Fetch {
+impl FetchScheduler {
     /// Creates a download that has no chunks and knows no source.
-    pub fn new(now: Duration, options: FetchOptions) -> Fetch {
+    pub fn new(now: Duration, options: FetchOptions) -> FetchScheduler {
         let layout = options.layout;
-        let whole = layout.bytes();
-        let hedge_left = (whole * HEDGE_PERCENT / 100).max(whole.min(HEDGE_LEFT_MIN));
-        Fetch {
+        let total_bytes = layout.total_bytes();
+        let hedge_budget =
+            (total_bytes * HEDGE_PERCENT / 100).max(total_bytes.min(HEDGE_BUDGET_MIN));
+        FetchScheduler {
             me: options.me,
             read_ahead: options.read_ahead,
-            chunks: ChunkMap::new(layout.clone()),
-            sources: Sources::new(options.nar, layout.sections()),
-            requests: Requests::default(),
-            rendezvous: Rendezvous::new(now),
-            intents: Intents::default(),
+            chunks: ChunkStates::new(layout.clone()),
+            sources: SourceTable::new(options.nar, layout.sections()),
+            requests: RequestTable::default(),
+            rendezvous: CrowdRanking::new(now),
+            intents: IntentTable::default(),
             random: SplitMix64::new(options.seed),
             layout,
-            reader: 0,
-            hedge_left,
+            reader_chunk: 0,
+            hedge_budget,
             stats: FetchStats::default(),
             checked_at: None,
-            progressed: now,
-            urgency: Urgency::Client,
-            queued_at: Vec::new(),
+            progressed_at: now,
+            urgency: DownloadUrgency::Client,
+            queue_entries: Vec::new(),
             deferred_at: now,
             starved_since: None,
             sourceless_since: None,
-            searched: None,
-            over: false,
+            searched_at: None,
+            is_finished: false,
             actions: Vec::new(),
         }
     }
 
     /// Marks chunks as stored, but cancels no request for them. Sections that become complete appear in
     /// [`FetchScheduler::stored`], and cause no action.
-    pub fn hold(&mut self, chunks: impl IntoIterator<Item = u32>) {
+    pub fn mark_stored(&mut self, chunks: impl IntoIterator<Item = u32>) {
         for chunk in chunks {
-            self.chunks.hold(chunk);
+            self.chunks.mark_stored(chunk);
         }
     }
 
     /// Whether a chunk has arrived, or was passed to [`FetchScheduler::mark_stored`].
     pub fn has_chunk(&self, chunk: u32) -> bool {
-        self.chunks.is_held(chunk)
+        self.chunks.is_stored(chunk)
     }
 
     /// Handles an event and returns the actions to run, in order; none once the download is over.
-    pub fn handle(&mut self, now: Duration, event: Event, peers: &mut PeerTable) -> Vec<Action> {
-        if self.over {
+    pub fn handle(
+        &mut self,
+        now: Duration,
+        event: FetchEvent,
+        peers: &mut PeerTable,
+    ) -> Vec<FetchAction> {
+        if self.is_finished {
             return Vec::new();
         }
         let may_request = self.apply(now, event, peers);
@@ -180,8 +186,8 @@ impl Fetch {
             self.schedule(now, peers);
             self.renew_intent(now, peers);
         }
-        self.conclude(now, peers);
-        if may_request || is_check_due || self.over {
+        self.finish_if_ended(now, peers);
+        if may_request || is_check_due || self.is_finished {
             self.requeue(now, peers);
         }
         std::mem::take(&mut self.actions)
@@ -192,7 +198,7 @@ impl Fetch {
         let checked_at = self.checked_at.unwrap_or_default();
         // Frequent checks only serve to send a request, or to move one to another source.
         let has_choice = self.sources.iter().count() > 1 && !self.sources.has_crowded_holder();
-        if self.over {
+        if self.is_finished {
             None
         } else if self.requests.is_empty() || (!has_choice && self.is_all_requested()) {
             Some(checked_at + IDLE_CHECK_EVERY)
@@ -202,20 +208,21 @@ impl Fetch {
     }
 
     fn is_all_requested(&self) -> bool {
-        self.needed().all(|at| self.chunks.open_in(at) == 0)
+        self.needed()
+            .all(|at| self.chunks.open_chunk_count(at) == 0)
     }
 
     /// Ends the download and cancels all requests.
-    pub fn stop(&mut self, peers: &mut PeerTable) -> Vec<Action> {
-        self.withdraw_all(peers);
+    pub fn stop(&mut self, peers: &mut PeerTable) -> Vec<FetchAction> {
+        self.cancel_all_requests(peers);
         self.leave_queues(peers);
-        self.over = true;
+        self.is_finished = true;
         std::mem::take(&mut self.actions)
     }
 
     /// The sections whose chunks are all stored.
-    pub fn held(&self) -> &SectionSet {
-        &self.chunks.held
+    pub fn stored(&self) -> &SectionSet {
+        &self.chunks.stored
     }
 
     /// The cost of the download so far.
@@ -224,51 +231,53 @@ impl Fetch {
     }
 
     /// The download's priority. It is that of a waiting client until a [`FetchEvent::Urgency`] changes it.
-    pub fn urgency(&self) -> Urgency {
+    pub fn urgency(&self) -> DownloadUrgency {
         self.urgency
     }
 
     /// Applies an event. Returns whether new requests may be possible.
-    fn apply(&mut self, now: Duration, event: Event, peers: &mut PeerTable) -> bool {
+    fn apply(&mut self, now: Duration, event: FetchEvent, peers: &mut PeerTable) -> bool {
         match event {
-            Event::Source { node, .. } if node == self.me || peers.snapshot(now, &node).banned => {}
-            Event::Source { node, tier, have } => match self.sections(have) {
+            FetchEvent::SourceAnnounced { node, .. }
+                if node == self.me || peers.snapshot(now, &node).banned => {}
+            FetchEvent::SourceAnnounced { node, tier, have } => match self.announced_sections(have)
+            {
                 Some(have) => {
                     if self.is_overtaken(&node, tier) {
-                        self.withdraw(node, peers);
+                        self.cancel_requests_to(node, peers);
                     }
                     self.sources.set(node, tier, have);
-                    self.rendezvous.moved = now;
+                    self.rendezvous.progressed_at = now;
                     if tier.is_far() {
                         self.announce_requests_to(node);
                     }
                 }
                 None => {
-                    self.withdraw(node, peers);
-                    self.lose(node, peers);
+                    self.cancel_requests_to(node, peers);
+                    self.remove_source(node, peers);
                 }
             },
-            Event::Gained { node, sections } => self.gained(now, node, &sections),
-            Event::Intent { node, sections } => self.on_intent(now, node, sections),
-            Event::Gone { node } => self.lose(node, peers),
-            Event::Resuming => self.sourceless_since = None,
-            Event::Arrived {
+            FetchEvent::SectionsGained { node, sections } => self.gained(now, node, &sections),
+            FetchEvent::Intent { node, sections } => self.on_intent(now, node, sections),
+            FetchEvent::SourceGone { node } => self.remove_source(node, peers),
+            FetchEvent::Resuming => self.sourceless_since = None,
+            FetchEvent::ChunkArrived {
                 node,
                 request,
                 chunk,
                 delta_len,
-            } => return self.arrived(now, node, request, chunk, delta_len, peers),
-            Event::Present { chunk } => self.obtained(now, chunk, peers),
-            Event::Bad { node } => {
+            } => return self.on_chunk_arrived(now, node, request, chunk, delta_len, peers),
+            FetchEvent::ChunkStored { chunk } => self.on_chunk_stored(now, chunk, peers),
+            FetchEvent::BadChunk { node } => {
                 // Chunks that were in flight at the ban do not count as a second offence.
                 if !peers.snapshot(now, &node).banned {
                     let time = peers.ban(now, node);
                     let why = BanReason::WrongBytes;
-                    self.actions.push(Action::Ban { node, time, why });
+                    self.actions.push(FetchAction::Ban { node, time, why });
                 }
-                self.lose(node, peers);
+                self.remove_source(node, peers);
             }
-            Event::Busy {
+            FetchEvent::Busy {
                 node,
                 request,
                 retry,
@@ -276,42 +285,45 @@ impl Fetch {
                 if self.drop_request(node, request, peers) {
                     let retry = retry.clamp(RETRY_MIN, RETRY_MAX);
                     self.sources.avoid(node, now + retry);
-                    self.sources.note_busy(now, node);
+                    self.sources.record_busy(now, node);
                     self.deferred_at = now;
                 }
             }
-            Event::NotFound {
+            FetchEvent::NotFound {
                 node,
                 request,
                 chunk,
-            } => match chunk.filter(|chunk| *chunk < self.layout.chunks()) {
+            } => match chunk.filter(|chunk| *chunk < self.layout.chunk_count()) {
                 Some(chunk) => {
-                    self.sources.lose(node, self.layout.section_of(chunk));
+                    self.sources
+                        .remove_section(node, self.layout.section_of(chunk));
                     if self.requests.settle(request, node, chunk).is_some() {
-                        self.released(node, &[chunk], peers);
+                        self.release_chunks(node, &[chunk], peers);
                     }
                 }
-                None => self.lose(node, peers),
+                None => self.remove_source(node, peers),
             },
-            Event::Error { node, request } => {
+            FetchEvent::Error { node, request } => {
                 if self.drop_request(node, request, peers) {
                     self.count_error(now, node, peers);
                 }
             }
-            Event::Reader { chunk } => self.reader = chunk.min(self.layout.chunks()),
-            Event::Urgency(urgency) => {
+            FetchEvent::ReaderMoved { chunk } => {
+                self.reader_chunk = chunk.min(self.layout.chunk_count())
+            }
+            FetchEvent::Urgency(urgency) => {
                 if urgency < self.urgency {
-                    self.progressed = now;
+                    self.progressed_at = now;
                 }
                 self.urgency = urgency;
             }
-            Event::Tick => return false,
+            FetchEvent::Tick => return false,
         }
         true
     }
 
     /// The sections that a peer announced; `None` if the peer is no source.
-    fn sections(&self, have: Have) -> Option<SectionSet> {
+    fn announced_sections(&self, have: Have) -> Option<SectionSet> {
         match have {
             Have::Complete => Some(SectionSet::full(self.layout.sections())),
             Have::Partial(have) if have.len() == self.layout.sections() => Some(have),
@@ -322,15 +334,15 @@ impl Fetch {
     fn gained(&mut self, now: Duration, node: NodeId, sections: &[u32]) {
         for &section in sections {
             let was_scarce = self.sources.is_scarce(section);
-            self.sources.gain(node, section);
-            if was_scarce && !self.sources.is_scarce(section) && !self.held().contains(section) {
-                self.rendezvous.moved = now;
+            self.sources.add_section(node, section);
+            if was_scarce && !self.sources.is_scarce(section) && !self.stored().contains(section) {
+                self.rendezvous.progressed_at = now;
             }
         }
     }
 
     /// Records a chunk from a source. Returns whether another request may be possible.
-    fn arrived(
+    fn on_chunk_arrived(
         &mut self,
         now: Duration,
         node: NodeId,
@@ -339,59 +351,62 @@ impl Fetch {
         delta_len: Option<u32>,
         peers: &mut PeerTable,
     ) -> bool {
-        if chunk >= self.layout.chunks() {
+        if chunk >= self.layout.chunk_count() {
             return false;
         }
         let len = self.layout.chunk_len(chunk);
         if let Some(request) = self.requests.get_mut(request, node)
             && std::mem::take(&mut request.measures_rtt)
         {
-            peers.observe_rtt(node, now.saturating_sub(request.issued));
+            peers.observe_rtt(node, now.saturating_sub(request.issued_at));
         }
         match delta_len {
-            Some(delta_len) => peers.arrived_as_delta(now, node, len, delta_len.into()),
-            None => peers.arrived(now, node, len),
+            Some(delta_len) => peers.record_delta(now, node, len, delta_len.into()),
+            None => peers.record_arrival(now, node, len),
         }
-        let tier = self.sources.delivered(now, node);
-        self.intents.delivered(&node);
-        if let Some(settled) = self.requests.settle(request, node, chunk) {
-            if let (Settled::Request { issued }, Some(tier)) = (settled, tier) {
-                self.requests.took(tier, now.saturating_sub(issued));
+        let tier = self.sources.record_delivery(now, node);
+        self.intents.record_delivery(&node);
+        if let Some(progress) = self.requests.settle(request, node, chunk) {
+            if let (RequestProgress::Finished { issued_at }, Some(tier)) = (progress, tier) {
+                self.requests
+                    .record_latency(tier, now.saturating_sub(issued_at));
             }
             self.sources.reduce_in_flight(node, len);
-            self.chunks.release(chunk);
+            self.chunks.remove_request(chunk);
         }
-        if self.chunks.is_held(chunk) {
+        if self.chunks.is_stored(chunk) {
             self.stats.wasted += len;
         } else {
             self.stats.arrived += len;
-            self.obtained(now, chunk, peers);
+            self.on_chunk_stored(now, chunk, peers);
         }
-        self.requests.is_empty() || schedule::has_room(&peers.snapshot(now, &node))
+        self.requests.is_empty() || schedule::has_capacity(&peers.snapshot(now, &node))
     }
 
     /// Marks a chunk as stored and cancels other requests for it.
-    fn obtained(&mut self, now: Duration, chunk: u32, peers: &mut PeerTable) {
-        if chunk >= self.layout.chunks() || self.chunks.is_held(chunk) {
+    fn on_chunk_stored(&mut self, now: Duration, chunk: u32, peers: &mut PeerTable) {
+        if chunk >= self.layout.chunk_count() || self.chunks.is_stored(chunk) {
             return;
         }
-        let twice = self.chunks.request_count(chunk) > 0;
-        if let Some(section) = self.chunks.hold(chunk) {
-            self.actions.push(Action::Complete { section });
+        let is_requested_elsewhere = self.chunks.request_count(chunk) > 0;
+        if let Some(section) = self.chunks.mark_stored(chunk) {
+            self.actions.push(FetchAction::SectionComplete { section });
         }
-        self.progressed = now;
-        if twice {
-            for (request, node) in self.requests.matching(|other| other.waits_for(chunk)) {
-                self.released(node, &[chunk], peers);
-                if let Some(Settled::Request { .. }) = self.requests.settle(request, node, chunk) {
-                    self.actions.push(Action::Cancel { node, request });
+        self.progressed_at = now;
+        if is_requested_elsewhere {
+            for (request, node) in self.requests.matching(|other| other.is_waiting_for(chunk)) {
+                self.release_chunks(node, &[chunk], peers);
+                if let Some(RequestProgress::Finished { .. }) =
+                    self.requests.settle(request, node, chunk)
+                {
+                    self.actions.push(FetchAction::Cancel { node, request });
                 }
             }
         }
     }
 
     /// Forgets a source, its intent and all requests to it.
-    fn lose(&mut self, node: NodeId, peers: &mut PeerTable) {
+    fn remove_source(&mut self, node: NodeId, peers: &mut PeerTable) {
         for (request, _) in self.requests.matching(|request| request.node == node) {
             self.drop_request(node, request, peers);
         }
@@ -402,7 +417,7 @@ impl Fetch {
     /// Backs off from a source after an error, and drops it after several.
     fn count_error(&mut self, now: Duration, node: NodeId, peers: &mut PeerTable) {
         match self.sources.count_error(node) {
-            errors if errors >= ERRORS_MAX => self.lose(node, peers),
+            errors if errors >= ERRORS_MAX => self.remove_source(node, peers),
             errors => self.sources.avoid(node, now + RETRY_AFTER_ERROR * errors),
         }
     }
@@ -410,43 +425,43 @@ impl Fetch {
     /// Forgets a request. Returns whether it was in flight.
     fn drop_request(&mut self, node: NodeId, request: RequestId, peers: &mut PeerTable) -> bool {
         let dropped = self.requests.take(request, node);
-        let known = dropped.is_some();
-        self.released(node, &dropped.unwrap_or_default(), peers);
-        known
+        let was_in_flight = dropped.is_some();
+        self.release_chunks(node, &dropped.unwrap_or_default(), peers);
+        was_in_flight
     }
 
-    fn withdraw(&mut self, node: NodeId, peers: &mut PeerTable) {
+    fn cancel_requests_to(&mut self, node: NodeId, peers: &mut PeerTable) {
         for (request, _) in self.requests.matching(|request| request.node == node) {
-            self.actions.push(Action::Cancel { node, request });
+            self.actions.push(FetchAction::Cancel { node, request });
             self.drop_request(node, request, peers);
         }
     }
 
-    fn withdraw_all(&mut self, peers: &mut PeerTable) {
+    fn cancel_all_requests(&mut self, peers: &mut PeerTable) {
         for node in self.sources.nodes() {
-            self.withdraw(node, peers);
+            self.cancel_requests_to(node, peers);
         }
     }
 
     /// Records that chunks which were requested from `node` will not come from it.
-    fn released(&mut self, node: NodeId, chunks: &[u32], peers: &mut PeerTable) {
+    fn release_chunks(&mut self, node: NodeId, chunks: &[u32], peers: &mut PeerTable) {
         for &chunk in chunks {
             let len = self.layout.chunk_len(chunk);
-            self.chunks.release(chunk);
+            self.chunks.remove_request(chunk);
             self.sources.reduce_in_flight(node, len);
-            peers.abandoned(node, len);
+            peers.record_abandoned(node, len);
         }
     }
 
     /// Ends the download if it is complete or has starved.
-    fn conclude(&mut self, now: Duration, peers: &mut PeerTable) {
-        if self.held().is_full() {
-            self.over = true;
-            self.actions.push(Action::Done);
-        } else if let Some(error) = self.starved(now, peers) {
-            self.withdraw_all(peers);
-            self.over = true;
-            self.actions.push(Action::Failed(error));
+    fn finish_if_ended(&mut self, now: Duration, peers: &mut PeerTable) {
+        if self.stored().is_full() {
+            self.is_finished = true;
+            self.actions.push(FetchAction::Done);
+        } else if let Some(error) = self.check_starvation(now, peers) {
+            self.cancel_all_requests(peers);
+            self.is_finished = true;
+            self.actions.push(FetchAction::Failed(error));
         }
     }
 }
@@ -456,7 +471,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// The same interval while no request is in flight, or none could move to another source.
 const IDLE_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The minimum hedging budget, so that a small NAR can still get a second request.
-const HEDGE_LEFT_MIN: u64 = 512 << 10;
+const HEDGE_BUDGET_MIN: u64 = 512 << 10;
 /// Bounds of the retry delay of a busy peer.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(5);

@@ -3,25 +3,25 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::slice;
 
-use crate::network::mdns::packet::{Packet, answer};
+use crate::network::mdns::packet::{MdnsPacket, encode};
 
 /// Decodes an mDNS packet. Panics unless each address in it survives a round trip.
 pub fn mdns(bytes: &[u8]) {
     let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
     for source in [IpAddr::from([10, 0, 0, 1]), link_local.into()] {
-        let Some(Packet::Answer(sightings)) = Packet::decode(bytes, source) else {
+        let Some(MdnsPacket::Response(sightings)) = MdnsPacket::decode(bytes, source) else {
             continue;
         };
         for sighting in sightings {
-            let again = answer(
+            let again = encode(
                 sighting.node,
                 slice::from_ref(&sighting.address),
                 sighting.ttl,
             )
-            .and_then(|bytes| Packet::decode(&bytes, source));
+            .and_then(|bytes| MdnsPacket::decode(&bytes, source));
             // A packet that may come from a reflector yields its source as well.
             let has_survived =
-                matches!(&again, Some(Packet::Answer(all)) if all.contains(&sighting));
+                matches!(&again, Some(MdnsPacket::Response(all)) if all.contains(&sighting));
             assert!(has_survived, "{sighting:?} became {again:?}");
         }
     }

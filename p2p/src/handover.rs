@@ -14,23 +14,23 @@ use crate::ids::NodeId;
 
 /// A node's promise and handover state for one path. The node's `Promises` and the simulator drive it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Handover {
+pub struct PathHandover {
     is_promised: bool,
-    leaving: Option<HandoverState>,
+    leaving: Option<HandoverPhase>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum HandoverState {
+enum HandoverPhase {
     /// A promise request is in flight.
     Requested,
     /// The given node promised.
     Accepted(NodeId),
 }
 
-impl Handover {
+impl PathHandover {
     /// The state after a restart, which preserves only this node's promise.
-    pub fn restored(is_promised: bool) -> Handover {
-        Handover {
+    pub fn restored(is_promised: bool) -> PathHandover {
+        PathHandover {
             is_promised,
             leaving: None,
         }
@@ -49,15 +49,15 @@ impl Handover {
     /// The node that promised to keep the path instead of this node.
     pub fn successor(&self) -> Option<NodeId> {
         match self.leaving {
-            Some(HandoverState::Accepted(successor)) => Some(successor),
-            Some(HandoverState::Requested) | None => None,
+            Some(HandoverPhase::Accepted(successor)) => Some(successor),
+            Some(HandoverPhase::Requested) | None => None,
         }
     }
 
     /// Whether this node must keep the path. `is_own` is whether it pushed the path. `is_promise_counted`
     /// checks that another node's promise still counts.
-    pub fn must_keep(&self, is_own: bool, does_keep: impl FnOnce(NodeId) -> bool) -> bool {
-        (is_own || self.is_promised) && !self.successor().is_some_and(does_keep)
+    pub fn must_keep(&self, is_own: bool, is_promise_counted: impl FnOnce(NodeId) -> bool) -> bool {
+        (is_own || self.is_promised) && !self.successor().is_some_and(is_promise_counted)
     }
 
     /// Clears the leaving mark because the path was pushed here.
@@ -67,7 +67,7 @@ impl Handover {
 
     /// Promises to keep the path, or returns false if it is leaving. The node must have the path,
     /// and must not evict it between that check and this call.
-    pub fn promise(&mut self) -> bool {
+    pub fn try_promise(&mut self) -> bool {
         if self.is_leaving() {
             return false;
         }
@@ -76,14 +76,14 @@ impl Handover {
     }
 
     /// Marks the path as leaving. Call this before requesting another node's promise.
-    pub fn request(&mut self) {
-        self.leaving = Some(HandoverState::Requested);
+    pub fn begin_request(&mut self) {
+        self.leaving = Some(HandoverPhase::Requested);
     }
 
     /// Records the reply, with the promising node if there is one. It is ignored if the mark was cleared.
-    pub fn responded(&mut self, successor: Option<NodeId>) {
-        if self.leaving == Some(HandoverState::Requested) {
-            self.leaving = successor.map(HandoverState::Accepted);
+    pub fn record_reply(&mut self, successor: Option<NodeId>) {
+        if self.leaving == Some(HandoverPhase::Requested) {
+            self.leaving = successor.map(HandoverPhase::Accepted);
         }
     }
 }

@@ -17,7 +17,7 @@ use libp2p_identity::{DecodingError, KeyType, Keypair, PeerId};
 use thiserror::Error;
 
 use crate::ids::NodeId;
-use crate::signed::Signer;
+use crate::signed::StatementSigner;
 
 /// A node's key pair. `Debug` shows only the public id.
 #[derive(Clone)]
@@ -88,7 +88,7 @@ impl Identity {
     }
 }
 
-impl Signer for Identity {
+impl StatementSigner for Identity {
     fn public(&self) -> NodeId {
         self.node_id()
     }
@@ -129,7 +129,7 @@ fn read_private(file: &Path) -> Result<String, IdentityError> {
     let io = |source| IdentityError::Io("read", file.into(), source);
     let opened = File::open(file).map_err(io)?;
     let mode = opened.metadata().map_err(io)?.permissions().mode() & 0o7777;
-    if mode & 0o077 != 0 && keeps_modes(file) {
+    if mode & 0o077 != 0 && has_unix_permissions(file) {
         return Err(IdentityError::Mode(file.into(), mode));
     }
     let mut text = String::new();
@@ -164,13 +164,13 @@ fn create(file: &Path) -> io::Result<()> {
 
 /// Writes `keypair` to a temporary file, which replaces `file` when it is committed.
 fn stage(file: &Path, keypair: &Keypair) -> io::Result<AtomicFile> {
-    let mut next = next_version(file)?;
+    let mut next = temporary_file(file)?;
     next.write_all(encode(keypair)?.as_bytes())?;
     Ok(next)
 }
 
 /// Creates a temporary file for `file`. Its name has the process id, since no lock excludes other processes.
-fn next_version(file: &Path) -> io::Result<AtomicFile> {
+fn temporary_file(file: &Path) -> io::Result<AtomicFile> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(format!(".{}.tmp", process::id()));
     AtomicFile::create_via(temporary.into(), file, PRIVATE_MODE)
@@ -178,10 +178,10 @@ fn next_version(file: &Path) -> io::Result<AtomicFile> {
 
 /// Whether the file system of `file` stores permissions. exFAT and many network shares report one
 /// mode for all files. Assumes that it does if no probe file can be created.
-pub fn keeps_modes(file: &Path) -> bool {
+pub fn has_unix_permissions(file: &Path) -> bool {
     static PROBES: AtomicU32 = AtomicU32::new(0);
     let number = PROBES.fetch_add(1, Ordering::Relaxed);
-    let probe = next_version(&file.with_extension(number.to_string()));
+    let probe = temporary_file(&file.with_extension(number.to_string()));
     let mode = probe.and_then(|probe| probe.file().metadata());
     mode.map_or(true, |probe| probe.permissions().mode() & 0o077 == 0)
 }
@@ -195,14 +195,14 @@ mod tests {
 
     use super::*;
 
-    fn place() -> (tempfile::TempDir, PathBuf) {
+    fn temp_key_file() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("identity.key");
         (dir, file)
     }
 
     fn file_with(text: &[u8], mode: u32) -> (tempfile::TempDir, PathBuf) {
-        let (dir, file) = place();
+        let (dir, file) = temp_key_file();
         fs::write(&file, text).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
         (dir, file)
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_created_identity_is_private_and_stays() {
-        let (dir, file) = place();
+        let (dir, file) = temp_key_file();
         let first = Identity::load_or_create(&file).unwrap();
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o7777, 0o600);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_takes_the_place_of_another() {
+    fn an_identity_replaces_another() {
         let (dir, file) = file_with(b"x", 0o600);
         for _ in 0..2 {
             let identity = Identity::generate();
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_missing_identity_is_not_created_by_load() {
-        let (_dir, file) = place();
+        let (_dir, file) = temp_key_file();
         assert!(matches!(Identity::load(&file), Err(IdentityError::Io(..))));
         assert!(!file.exists());
     }
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_key_that_wins_the_race_is_the_one_used() {
-        let (_dir, file) = place();
+        let (_dir, file) = temp_key_file();
         let winner = Identity::load_or_create(&file).unwrap();
         create(&file).unwrap();
         assert_eq!(Identity::load(&file).unwrap().peer_id(), winner.peer_id());
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn debug_does_not_show_the_key() {
-        let (_dir, file) = place();
+        let (_dir, file) = temp_key_file();
         let identity = Identity::load_or_create(&file).unwrap();
         let secret = fs::read_to_string(&file).unwrap();
         assert!(!format!("{identity:?}").contains(secret.trim_end()));

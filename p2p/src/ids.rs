@@ -58,11 +58,11 @@ impl Debug for NodeId {
 }
 
 impl FromStr for NodeId {
-    type Err = IdError;
+    type Err = ParseIdError;
 
-    fn from_str(text: &str) -> Result<NodeId, IdError> {
-        let peer: PeerId = text.parse().map_err(|_| IdError("node"))?;
-        NodeId::from_peer_id(&peer).ok_or(IdError("node"))
+    fn from_str(text: &str) -> Result<NodeId, ParseIdError> {
+        let peer: PeerId = text.parse().map_err(|_| ParseIdError("node"))?;
+        NodeId::from_peer_id(&peer).ok_or(ParseIdError("node"))
     }
 }
 
@@ -100,11 +100,11 @@ macro_rules! hex_id {
         }
 
         impl FromStr for $name {
-            type Err = IdError;
+            type Err = ParseIdError;
 
-            fn from_str(text: &str) -> Result<$name, IdError> {
-                let bytes = HEXLOWER.decode(text.as_bytes()).map_err(|_| IdError($what))?;
-                bytes.try_into().map($name).map_err(|_| IdError($what))
+            fn from_str(text: &str) -> Result<$name, ParseIdError> {
+                let bytes = HEXLOWER.decode(text.as_bytes()).map_err(|_| ParseIdError($what))?;
+                bytes.try_into().map($name).map_err(|_| ParseIdError($what))
             }
         }
     };
@@ -146,7 +146,7 @@ hex_id!(
 
 impl BuildId {
     /// The id of the build whose first output, in the order of their names, is this path.
-    pub fn of(output: &StorePathHash) -> BuildId {
+    pub fn from_output(output: &StorePathHash) -> BuildId {
         let hash = blake3::derive_key("attic-node 2026-12 build claim", output.as_bytes());
         BuildId(*hash.first_chunk().expect("a hash has 32 bytes"))
     }
@@ -161,7 +161,7 @@ impl ManifestId {
 
 /// Permanently identifies a record by its position in its author's log. Also called a *dot*, as in CRDTs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Dot {
+pub struct RecordId {
     /// The log's author.
     pub node: NodeId,
     /// Number of the segment, from 1.
@@ -173,7 +173,7 @@ pub struct Dot {
 /// Text that is not an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("not the id of a {0}")]
-pub struct IdError(&'static str);
+pub struct ParseIdError(&'static str);
 
 #[cfg(test)]
 mod tests {

@@ -23,10 +23,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::ids::{CacheId, ClusterId, Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::ids::{CacheId, ClusterId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::membership::genesis::ClusterKey;
-use crate::private::{Escrowed, open_escrow};
+use crate::private::{EscrowedKey, open_escrow};
 use crate::record::{Record, kind};
 use crate::segment::{Segment, SegmentKind};
 use crate::signed::{Signed, Statement};
@@ -38,27 +38,27 @@ pub const CONDEMNATIONS: &str = "gc/";
 
 /// One object of a keeper's journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct JournalEntry {
     /// The cluster.
     pub cluster: ClusterId,
     /// The journal's writer.
     pub keeper: NodeId,
     /// The packs that records need.
-    pub references: Vec<Reference>,
+    pub references: Vec<PackReference>,
     /// Segments of any log that the journal did not have yet.
     pub segments: Vec<Vec<u8>>,
 }
 
 /// The packs that a path record needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Reference {
+pub struct PackReference {
     /// The record.
-    pub dot: Dot,
+    pub dot: RecordId,
     /// The packs, with the bytes of each that it needs.
     pub packs: Vec<(PackId, u32)>,
 }
 
-impl Statement for Entry {
+impl Statement for JournalEntry {
     const DOMAIN: &'static str = "attic-node journal 1";
     const LEN_MAX: usize = ENTRY_LEN_MAX;
 }
@@ -77,7 +77,7 @@ pub struct Condemnations {
 
 impl Condemnations {
     /// Whether a pack is condemned or doomed, and so must not be relied on.
-    pub fn names(&self, pack: &PackId) -> bool {
+    pub fn contains(&self, pack: &PackId) -> bool {
         self.condemned.contains(pack) || self.doomed.contains(pack)
     }
 
@@ -109,8 +109,8 @@ pub fn before_entry(keeper: &NodeId, number: u64) -> String {
 }
 
 /// Parses an entry key into keeper and number. `None` for other keys.
-pub fn read_entry_key(key: &str) -> Option<(NodeId, u64)> {
-    read_key(key.strip_prefix(JOURNALS)?)
+pub fn parse_entry_key(key: &str) -> Option<(NodeId, u64)> {
+    parse_key(key.strip_prefix(JOURNALS)?)
 }
 
 /// The key of a version of a keeper's condemnations. `random` must differ each time: a restarted keeper does not know
@@ -121,13 +121,13 @@ pub fn condemnations_key(keeper: &NodeId, version: u64, random: u32) -> String {
 
 /// Parses a condemnation key into keeper and version. `None` for other keys. Versions are below
 /// 2^63, so incrementing cannot overflow.
-pub(crate) fn read_condemnations_key(key: &str) -> Option<(NodeId, u64)> {
-    let read = read_key(key.strip_prefix(CONDEMNATIONS)?);
+pub(crate) fn parse_condemnations_key(key: &str) -> Option<(NodeId, u64)> {
+    let read = parse_key(key.strip_prefix(CONDEMNATIONS)?);
     read.filter(|(_, version)| version >> 63 == 0)
 }
 
 /// The keeper and the number of `<keeper>/<number>-<random>`.
-fn read_key(rest: &str) -> Option<(NodeId, u64)> {
+fn parse_key(rest: &str) -> Option<(NodeId, u64)> {
     let (keeper, name) = rest.split_once('/')?;
     let (number, random) = name.split_once('-')?;
     let is_digit = |digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
@@ -140,7 +140,7 @@ fn read_key(rest: &str) -> Option<(NodeId, u64)> {
 
 /// The highest version of one keeper's condemnations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Newest<'a> {
+pub struct NewestCondemnations<'a> {
     /// The version number.
     pub version: u64,
     /// Its keys. After a lost response there can be several, and their union counts.
@@ -150,10 +150,10 @@ pub struct Newest<'a> {
 /// Each keeper's highest version in a listing. Other keys are skipped.
 pub fn newest_condemnations<'a>(
     keys: impl IntoIterator<Item = &'a str>,
-) -> BTreeMap<NodeId, Newest<'a>> {
-    let mut newest: BTreeMap<NodeId, Newest<'_>> = BTreeMap::new();
+) -> BTreeMap<NodeId, NewestCondemnations<'a>> {
+    let mut newest: BTreeMap<NodeId, NewestCondemnations<'_>> = BTreeMap::new();
     for key in keys {
-        let Some((keeper, version)) = read_condemnations_key(key) else {
+        let Some((keeper, version)) = parse_condemnations_key(key) else {
             continue;
         };
         let known = newest.entry(keeper).or_default();
@@ -179,9 +179,13 @@ pub enum JournalError {
     Foreign,
 }
 
-impl Signed<Entry> {
+impl Signed<JournalEntry> {
     /// The entry, if the keeper whose journal it is in wrote it.
-    pub fn check(&self, cluster: &ClusterId, keeper: &NodeId) -> Result<&Entry, JournalError> {
+    pub fn check(
+        &self,
+        cluster: &ClusterId,
+        keeper: &NodeId,
+    ) -> Result<&JournalEntry, JournalError> {
         let entry = self.verify(keeper).map_err(|_| JournalError::Damaged)?;
         if entry.cluster == *cluster && entry.keeper == *keeper {
             Ok(entry)
@@ -193,7 +197,7 @@ impl Signed<Entry> {
 
 /// The result of a [`LogRestorer`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreStats {
     /// Logs with at least one restored segment.
     pub logs: usize,
     /// Segments that were kept.
@@ -201,21 +205,21 @@ pub struct Restored {
     /// Segments that are damaged, from another cluster, or conflicting.
     pub refused: usize,
     /// Segments dropped because they follow a gap.
-    pub left_out: usize,
+    pub after_gap: usize,
 }
 
 /// Rebuilds a cluster's logs from segments that are added in any order, and possibly more than once.
 #[derive(Debug)]
-pub struct Restore {
+pub struct LogRestorer {
     cluster: ClusterId,
     logs: BTreeMap<NodeId, BTreeMap<u64, Segment>>,
     refused: usize,
 }
 
-impl Restore {
+impl LogRestorer {
     /// Starts with no segments.
-    pub fn new(cluster: ClusterId) -> Restore {
-        Restore {
+    pub fn new(cluster: ClusterId) -> LogRestorer {
+        LogRestorer {
             cluster,
             logs: BTreeMap::new(),
             refused: 0,
@@ -224,7 +228,7 @@ impl Restore {
 
     /// Verifies and adds a segment. Of two conflicting segments, the first is kept.
     pub fn add(&mut self, bytes: Bytes) {
-        let segment = Segment::verified(bytes)
+        let segment = Segment::decode_verified(bytes)
             .ok()
             .filter(|segment| segment.head().cluster == self.cluster);
         let Some(segment) = segment else {
@@ -238,12 +242,12 @@ impl Restore {
     }
 
     /// Decrypts the latest owner key of each cache with the cluster key. Includes destroyed caches.
-    pub fn escrowed(&self, key: &ClusterKey) -> Vec<Escrowed> {
-        let mut newest: BTreeMap<CacheId, Escrowed> = BTreeMap::new();
+    pub fn escrowed_keys(&self, key: &ClusterKey) -> Vec<EscrowedKey> {
+        let mut newest: BTreeMap<CacheId, EscrowedKey> = BTreeMap::new();
         let segments = self.logs.values().flat_map(BTreeMap::values);
         let records = segments.flat_map(|segment| segment.entries().map(|entry| entry.record));
         for record in records.filter(|record| record.kind == kind::GRANT) {
-            if let Record::Grant(grant) = record.read()
+            if let Record::Grant(grant) = record.decode()
                 && let Some(found) = open_escrow(&grant, key, self.cluster)
                 && newest.get(&found.cache).map(|known| known.epoch) < Some(found.epoch)
             {
@@ -257,16 +261,16 @@ impl Restore {
     /// gap are kept if they start with a checkpoint.
     ///
     /// **Errors**: from the log, which is then partly written.
-    pub fn write<L: Log>(self, log: &mut L) -> Result<Restored, LogError> {
-        let mut restored = Restored {
+    pub fn write<L: LogStore>(self, log: &mut L) -> Result<RestoreStats, LogError> {
+        let mut restored = RestoreStats {
             refused: self.refused,
-            ..Restored::default()
+            ..RestoreStats::default()
         };
         for (node, segments) in self.logs {
             let run = newest_run(&segments);
             restored.logs += usize::from(!run.is_empty());
             let end = run.last().map_or(0, |last| last.head().seq);
-            restored.left_out += segments.keys().filter(|seq| **seq > end).count();
+            restored.after_gap += segments.keys().filter(|seq| **seq > end).count();
             for segment in run {
                 log.append(node, segment.head().seq, segment.bytes().clone())?;
                 restored.segments += 1;
@@ -308,7 +312,7 @@ mod tests {
     use crate::log::MemoryLog;
     use crate::private::put_into_escrow;
     use crate::record::{CacheGenesis, NarTag};
-    use crate::segment::{Place, SegmentId};
+    use crate::segment::{SegmentId, SegmentPosition};
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([3; 16]);
 
@@ -317,9 +321,9 @@ mod tests {
         let mut prev = SegmentId::before_first(&CLUSTER);
         let mut made = Vec::new();
         for seq in 1..=count {
-            let body = Record::Hold(vec![NarTag::from_bytes([seq as u8; 8])]);
+            let body = Record::Have(vec![NarTag::from_bytes([seq as u8; 8])]);
             let body = body.encode().unwrap();
-            let place = Place {
+            let position = SegmentPosition {
                 cluster: CLUSTER,
                 seq,
                 prev,
@@ -328,9 +332,9 @@ mod tests {
             let segment = match checkpoint_at {
                 Some(at) if seq == at || seq == at + 1 => {
                     let part = (seq - at) as u32;
-                    Segment::checkpoint(&author, place, (part, 2), &[]).unwrap()
+                    Segment::checkpoint(&author, position, (part, 2), &[]).unwrap()
                 }
-                _ => Segment::append(&author, place, &body).unwrap(),
+                _ => Segment::append(&author, position, &body).unwrap(),
             };
             prev = segment.id();
             made.push(segment);
@@ -338,8 +342,8 @@ mod tests {
         made
     }
 
-    fn restored(given: &[Segment]) -> (Option<(u64, u64)>, Restored) {
-        let mut restore = Restore::new(CLUSTER);
+    fn restored(given: &[Segment]) -> (Option<(u64, u64)>, RestoreStats) {
+        let mut restore = LogRestorer::new(CLUSTER);
         for segment in given.iter().rev().chain(given) {
             restore.add(segment.bytes().clone());
         }
@@ -351,13 +355,13 @@ mod tests {
     #[test]
     fn segments_in_any_order_make_a_log() {
         let all = segments(5, None);
-        let (range, whole) = restored(&all);
-        assert_eq!((range, whole.logs, whole.segments), (Some((1, 5)), 1, 5));
-        assert_eq!((whole.refused, whole.left_out), (0, 0));
+        let (range, stats) = restored(&all);
+        assert_eq!((range, stats.logs, stats.segments), (Some((1, 5)), 1, 5));
+        assert_eq!((stats.refused, stats.after_gap), (0, 0));
         assert_eq!(restored(&all[1..]).0, None, "the first segment is missing");
         let gap = [&all[..2], &all[3..]].concat();
         let (range, cut) = restored(&gap);
-        assert_eq!((range, cut.left_out), (Some((1, 2)), 2));
+        assert_eq!((range, cut.after_gap), (Some((1, 2)), 2));
     }
 
     #[test]
@@ -372,13 +376,13 @@ mod tests {
     #[test]
     fn damaged_and_foreign_segments_are_refused() {
         let all = segments(3, None);
-        let mut restore = Restore::new(ClusterId::from_bytes([4; 16]));
+        let mut restore = LogRestorer::new(ClusterId::from_bytes([4; 16]));
         restore.add(all[0].bytes().clone());
         restore.add(Bytes::from_static(b"nothing"));
         assert_eq!(restore.refused, 2);
         let mut bad = all[0].bytes().to_vec();
         *bad.last_mut().unwrap() ^= 1;
-        let mut restore = Restore::new(CLUSTER);
+        let mut restore = LogRestorer::new(CLUSTER);
         restore.add(bad.into());
         assert_eq!((restore.refused, restore.logs.len()), (1, 0));
     }
@@ -386,7 +390,7 @@ mod tests {
     #[test]
     fn latest_escrow_epoch_is_found() {
         let key = ClusterKey::from_seed([5; 32]);
-        let cluster = key.found("office".parse().unwrap(), [0; 16]);
+        let cluster = key.create_genesis("office".parse().unwrap(), [0; 16]);
         let seed = [7; 32];
         let author = Identity::from_seed([1; 32]);
         let genesis = CacheGenesis {
@@ -394,33 +398,33 @@ mod tests {
             owner: Identity::from_seed(seed).node_id(),
             nonce: [3; 16],
         };
-        let mut place = Place {
+        let mut position = SegmentPosition {
             cluster: cluster.cluster_id(),
             seq: 1,
             prev: SegmentId::before_first(&cluster.cluster_id()),
             hlc: 1,
         };
-        let mut restore = Restore::new(cluster.cluster_id());
+        let mut restore = LogRestorer::new(cluster.cluster_id());
         for epoch in [1, 3, 2] {
             let grant = put_into_escrow(&seed, &genesis, epoch, &cluster, [epoch as u8; 32]);
             let body = Record::Grant(grant.unwrap()).encode().unwrap();
-            let segment = Segment::append(&author, place, &body).unwrap();
-            place.seq += 1;
-            place.prev = segment.id();
+            let segment = Segment::append(&author, position, &body).unwrap();
+            position.seq += 1;
+            position.prev = segment.id();
             restore.add(segment.bytes().clone());
         }
-        let found = restore.escrowed(&key);
+        let found = restore.escrowed_keys(&key);
         assert_eq!(found.len(), 1);
         assert_eq!((found[0].cache, found[0].epoch), (genesis.cache_id(), 3));
         let other = ClusterKey::from_seed([6; 32]);
-        assert!(restore.escrowed(&other).is_empty());
+        assert!(restore.escrowed_keys(&other).is_empty());
     }
 
     #[test]
     fn keys_are_read_as_they_were_made() {
         let keeper = Identity::from_seed([1; 32]).node_id();
         let key = entry_key(&keeper, 77, 5);
-        assert_eq!(read_entry_key(&key), Some((keeper, 77)));
+        assert_eq!(parse_entry_key(&key), Some((keeper, 77)));
         assert!(key.starts_with(&journal_prefix(&keeper)));
         assert!(
             entry_key(&keeper, 9, 0) < entry_key(&keeper, 16, 0),
@@ -432,19 +436,19 @@ mod tests {
             &key[..key.len() - 1],
             &key.replace('-', "+"),
         ] {
-            assert_eq!(read_entry_key(bad), None, "{bad}");
+            assert_eq!(parse_entry_key(bad), None, "{bad}");
         }
         let old = condemnations_key(&keeper, 9, 9);
         let new = condemnations_key(&keeper, 10, 1);
         let late = condemnations_key(&keeper, 10, 2);
-        assert_eq!(read_condemnations_key(&old), Some((keeper, 9)));
-        assert_eq!(read_condemnations_key(&old.to_uppercase()), None);
+        assert_eq!(parse_condemnations_key(&old), Some((keeper, 9)));
+        assert_eq!(parse_condemnations_key(&old.to_uppercase()), None);
         let last = condemnations_key(&keeper, u64::MAX, 0);
-        assert_eq!(read_condemnations_key(&last), None);
-        assert_eq!(read_condemnations_key(&old[..old.len() - 9]), None);
+        assert_eq!(parse_condemnations_key(&last), None);
+        assert_eq!(parse_condemnations_key(&old[..old.len() - 9]), None);
         let newest = newest_condemnations([new.as_str(), old.as_str(), "gc/other", &late]);
         let keys = vec![new.as_str(), late.as_str()];
-        let expected = Newest { version: 10, keys };
+        let expected = NewestCondemnations { version: 10, keys };
         assert_eq!(newest, BTreeMap::from([(keeper, expected)]));
     }
 
@@ -452,22 +456,22 @@ mod tests {
     fn entry_is_bound_to_its_keeper_and_cluster() {
         let keeper = Identity::from_seed([1; 32]);
         let pack = PackId::from_bytes([7; 16]);
-        let dot = Dot {
+        let dot = RecordId {
             node: keeper.node_id(),
             seq: 3,
             index: 0,
         };
-        let entry = Entry {
+        let entry = JournalEntry {
             cluster: CLUSTER,
             keeper: keeper.node_id(),
-            references: vec![Reference {
+            references: vec![PackReference {
                 dot,
                 packs: vec![(pack, 5)],
             }],
             segments: vec![vec![1, 2, 3]],
         };
         let bytes = Signed::new(entry.clone(), &keeper).encode();
-        let read = Signed::<Entry>::decode(&bytes).unwrap();
+        let read = Signed::<JournalEntry>::decode(&bytes).unwrap();
         assert_eq!(read.check(&CLUSTER, &keeper.node_id()), Ok(&entry));
         let other = Identity::from_seed([2; 32]).node_id();
         assert_eq!(read.check(&CLUSTER, &other), Err(JournalError::Damaged));

@@ -18,22 +18,22 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
 use crate::ids::NodeId;
-use crate::link_speed::{Answer, LinkSpeed};
+use crate::link_speed::{LinkSpeed, TransferSample};
 use crate::peer_state::PeerState;
-use crate::progress::{Progress, REQUEST_DEADLINE};
+use crate::progress::{LinkProgress, REQUEST_DEADLINE};
 use crate::request_queue::RequestQueue;
 
 /// The links to all peers. A link lasts as long as a connection or a caller references it. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Links {
+pub struct LinkTable {
     epoch: Instant,
     by_node: Arc<Mutex<BTreeMap<NodeId, Weak<LinkState>>>>,
 }
 
 /// The link to one peer. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Link {
-    links: Links,
+pub struct PeerLink {
+    links: LinkTable,
     state: Arc<LinkState>,
 }
 
@@ -45,28 +45,28 @@ struct LinkState {
 
 /// A guard for an open request. Dropping it before [`Self::mark_arrived`] counts the request as failed.
 #[derive(Debug)]
-pub struct ExpectedAnswer {
-    link: Link,
+pub struct ExpectedReply {
+    link: PeerLink,
     has_arrived: bool,
 }
 
 /// A link was silent for too long, or stayed below the lowest rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the link makes no progress")]
-pub struct Stalled;
+pub struct StallError;
 
-impl Default for Links {
-    fn default() -> Links {
-        Links {
+impl Default for LinkTable {
+    fn default() -> LinkTable {
+        LinkTable {
             epoch: Instant::now(),
             by_node: Arc::default(),
         }
     }
 }
 
-impl Links {
+impl LinkTable {
     /// The link to a node. It is silent while the node is not connected.
-    pub fn to(&self, node: NodeId) -> Link {
+    pub fn link_to(&self, node: NodeId) -> PeerLink {
         let mut by_node = self.by_node.lock();
         let state = by_node
             .get(&node)
@@ -77,7 +77,7 @@ impl Links {
                 by_node.insert(node, Arc::downgrade(&state));
                 state
             });
-        Link {
+        PeerLink {
             links: self.clone(),
             state,
         }
@@ -101,48 +101,48 @@ impl Links {
     pub async fn wait<T>(
         &self,
         nodes: &[NodeId],
-        patience: Duration,
-        answer: impl Future<Output = T>,
-    ) -> Result<T, Stalled> {
-        let links: Vec<Link> = nodes.iter().map(|node| self.to(*node)).collect();
+        timeout: Duration,
+        reply: impl Future<Output = T>,
+    ) -> Result<T, StallError> {
+        let links: Vec<PeerLink> = nodes.iter().map(|node| self.link_to(*node)).collect();
         unless(
-            join_all(links.iter().map(|link| link.stalled(patience))),
-            answer,
+            join_all(links.iter().map(|link| link.wait_until_stalled(timeout))),
+            reply,
         )
         .await
     }
 }
 
-impl Link {
+impl PeerLink {
     /// Waits for `reply` as long as the link makes progress, on this request or on any other.
     ///
     /// **Errors**: the link was silent for `timeout` beyond its expected delay, or stayed below the lowest rate.
     pub async fn wait<T>(
         &self,
-        patience: Duration,
-        answer: impl Future<Output = T>,
-    ) -> Result<T, Stalled> {
-        unless(self.stalled(patience), answer).await
+        timeout: Duration,
+        reply: impl Future<Output = T>,
+    ) -> Result<T, StallError> {
+        unless(self.wait_until_stalled(timeout), reply).await
     }
 
     /// Records a request to which a responsive peer replies at once.
-    pub fn expect_answer(&self) -> ExpectedAnswer {
-        self.peer().expect_answer(self.links.now());
-        ExpectedAnswer {
+    pub fn expect_reply(&self) -> ExpectedReply {
+        self.peer().expect_reply(self.links.now());
+        ExpectedReply {
             link: self.clone(),
             has_arrived: false,
         }
     }
 
     /// Records that a client has waited for the peer in vain.
-    pub fn failed_client(&self) {
-        self.peer().failed_client(self.links.now());
+    pub fn record_client_failure(&self) {
+        self.peer().record_client_failure(self.links.now());
     }
 
     /// Whether the peer owes a reply, and its link has made no progress for `timeout`.
-    pub fn is_silent(&self, patience: Duration) -> bool {
-        let since = self.peer().unanswered_since(self.links.now());
-        since.is_some_and(|since| self.is_stalled(self.links.epoch + since, patience))
+    pub fn is_silent(&self, timeout: Duration) -> bool {
+        let since = self.peer().awaiting_since(self.links.now());
+        since.is_some_and(|since| self.is_stalled(self.links.epoch + since, timeout))
     }
 
     /// Whether the peer has been silent for longer than any request waits. A frozen peer stays connected for up to a
@@ -152,13 +152,13 @@ impl Link {
     }
 
     /// Records that a look-up had no reply after `late_after`.
-    pub fn was_late(&self, late_after: Duration) {
-        self.peer().was_late(self.links.now(), late_after);
+    pub fn record_late_lookup(&self, late_after: Duration) {
+        self.peer().record_late_lookup(self.links.now(), late_after);
     }
 
     /// Records that a look-up got its reply in time.
-    pub fn was_prompt(&self) {
-        self.peer().was_prompt();
+    pub fn record_prompt_lookup(&self) {
+        self.peer().record_prompt_lookup();
     }
 
     /// Whether the last look-ups were all late.
@@ -167,8 +167,8 @@ impl Link {
     }
 
     /// Measures the rate by a chunk or a piece that has just arrived.
-    pub fn measure(&self, answer: Answer) {
-        self.peer().speed.note(answer, std::time::Instant::now());
+    pub fn measure(&self, sample: TransferSample) {
+        self.peer().speed.record(sample, std::time::Instant::now());
     }
 
     /// The speed of the connection that was opened at `connected_at`, whose lowest round trip is `round_trip`.
@@ -180,8 +180,8 @@ impl Link {
     }
 
     /// Whether a [`Self::wait`] that began at `since` would give up now.
-    pub fn is_stalled(&self, since: Instant, patience: Duration) -> bool {
-        self.stalls_at(since, patience) <= Instant::now()
+    pub fn is_stalled(&self, since: Instant, timeout: Duration) -> bool {
+        self.stalls_at(since, timeout) <= Instant::now()
     }
 
     /// Whether the link has met its byte quota after `since`. Short replies alone do not meet it.
@@ -197,42 +197,43 @@ impl Link {
     }
 
     /// A snapshot of the link's progress. For a distant peer, it takes the node's other links into account.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> LinkProgress {
         let progress = self.peer().progress;
         if progress.is_far() {
-            self.beside_others(progress)
+            self.with_other_links(progress)
         } else {
             progress
         }
     }
 
-    fn beside_others(&self, mut progress: Progress) -> Progress {
+    fn with_other_links(&self, mut progress: LinkProgress) -> LinkProgress {
         for other in self.links.by_node.lock().values().filter_map(Weak::upgrade) {
             if !Arc::ptr_eq(&other, &self.state) {
-                progress.beside(&other.peer.lock().progress);
+                progress.account_for_other(&other.peer.lock().progress);
             }
         }
         progress
     }
 
-    pub(crate) fn answered(&self, bytes: usize) {
-        self.peer().answered(self.links.now(), bytes as u64);
+    pub(crate) fn record_reply_bytes(&self, bytes: usize) {
+        self.peer()
+            .record_reply_bytes(self.links.now(), bytes as u64);
     }
 
-    pub(crate) fn received(&self, bytes: usize) {
+    pub(crate) fn record_raw_bytes(&self, bytes: usize) {
         self.peer()
             .progress
-            .received(self.links.now(), bytes as u64);
+            .record_raw_bytes(self.links.now(), bytes as u64);
     }
 
-    pub(crate) fn moved(&self, since: Instant) {
+    pub(crate) fn record_transfer(&self, since: Instant) {
         self.peer()
             .progress
-            .moved(self.links.now(), since.elapsed());
+            .record_transfer(self.links.now(), since.elapsed());
     }
 
-    pub(crate) fn pinged(&self, round_trip: Duration) {
-        self.peer().progress.pinged(round_trip);
+    pub(crate) fn record_ping(&self, round_trip: Duration) {
+        self.peer().progress.record_ping(round_trip);
     }
 
     pub(crate) fn requests(&self) -> &RequestQueue {
@@ -243,49 +244,49 @@ impl Link {
         self.state.peer.lock()
     }
 
-    async fn stalled(&self, patience: Duration) {
+    async fn wait_until_stalled(&self, timeout: Duration) {
         let since = Instant::now();
-        while !self.is_stalled(since, patience) {
-            sleep_until(self.stalls_at(since, patience)).await;
+        while !self.is_stalled(since, timeout) {
+            sleep_until(self.stalls_at(since, timeout)).await;
         }
     }
 
-    fn stalls_at(&self, since: Instant, patience: Duration) -> Instant {
+    fn stalls_at(&self, since: Instant, timeout: Duration) -> Instant {
         let epoch = self.links.epoch;
         let now = self.links.now();
         let progress = self.progress();
-        let at = progress.stalls_at(now, since - epoch, patience);
-        if at > now || patience < REQUEST_DEADLINE {
+        let at = progress.stalls_at(now, since - epoch, timeout);
+        if at > now || timeout < REQUEST_DEADLINE {
             return epoch + at;
         }
         // Another link may have starved this one on a slow line. A wait with a short timeout ignores that, since giving
         // up only leads to trying another peer.
         epoch
             + self
-                .beside_others(progress)
-                .stalls_at(now, since - epoch, patience)
+                .with_other_links(progress)
+                .stalls_at(now, since - epoch, timeout)
     }
 }
 
-impl ExpectedAnswer {
+impl ExpectedReply {
     /// Records that the peer has replied.
-    pub fn arrived(mut self) {
+    pub fn mark_arrived(mut self) {
         self.has_arrived = true;
     }
 }
 
-impl Drop for ExpectedAnswer {
+impl Drop for ExpectedReply {
     fn drop(&mut self) {
         let now = self.link.links.now();
         self.link.peer().stop_expecting(now, self.has_arrived);
     }
 }
 
-async fn unless<T>(stalled: impl Future, answer: impl Future<Output = T>) -> Result<T, Stalled> {
+async fn unless<T>(stalled: impl Future, reply: impl Future<Output = T>) -> Result<T, StallError> {
     tokio::select! {
         biased;
-        answer = answer => Ok(answer),
-        _ = stalled => Err(Stalled),
+        reply = reply => Ok(reply),
+        _ = stalled => Err(StallError),
     }
 }
 
@@ -300,13 +301,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_to_a_near_peer_waits_longer_while_another_fills_a_slow_line() {
         let second = Duration::from_secs(1);
-        for (patience, seconds) in [(second, 1), (REQUEST_DEADLINE, 15)] {
-            let links = Links::default();
-            let [silent, busy] = [1, 2].map(|number| links.to(NodeId::from_bytes([number; 32])));
+        for (timeout, seconds) in [(second, 1), (REQUEST_DEADLINE, 15)] {
+            let links = LinkTable::default();
+            let [silent, busy] =
+                [1, 2].map(|number| links.link_to(NodeId::from_bytes([number; 32])));
             sleep(second).await;
-            busy.moved(links.epoch);
+            busy.record_transfer(links.epoch);
             let asked_at = Instant::now();
-            assert_eq!(silent.wait(patience, pending::<()>()).await, Err(Stalled));
+            assert_eq!(silent.wait(timeout, pending::<()>()).await, Err(StallError));
             assert_eq!(asked_at.elapsed().as_secs(), seconds);
         }
     }

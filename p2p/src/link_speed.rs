@@ -15,13 +15,13 @@ pub const OUTRUN_FACTOR: u32 = 4;
 
 /// The size and timing of a chunk or a piece that a peer has sent.
 #[derive(Clone, Copy, Debug)]
-pub struct Answer {
+pub struct TransferSample {
     /// The bytes that were transferred.
     pub len: u64,
     /// Whether it came as a delta.
     pub is_delta: bool,
     /// When it was requested.
-    pub asked_at: Instant,
+    pub requested_at: Instant,
 }
 
 /// The estimated speed of one link. Only plain frames are measured, since a delta may have waited for the CPU.
@@ -32,33 +32,33 @@ pub struct LinkSpeed {
     plain: Throughput,
     /// The time that deltas have taken since the last plain frame.
     delta_time: Duration,
-    answered_at: Option<Instant>,
+    last_reply_at: Option<Instant>,
 }
 
 impl LinkSpeed {
-    pub(crate) fn note(&mut self, answer: Answer, now: Instant) {
+    pub(crate) fn record(&mut self, sample: TransferSample, now: Instant) {
         // The round trip is all the time of a short reply, and says nothing about the rate.
-        let due_at = answer.asked_at + self.round_trip.max(FAR_ROUND_TRIP);
-        let previous = self.answered_at.replace(now).unwrap_or(due_at);
+        let due_at = sample.requested_at + self.round_trip.max(FAR_ROUND_TRIP);
+        let previous = self.last_reply_at.replace(now).unwrap_or(due_at);
         let waited = now.saturating_duration_since(previous.max(due_at));
-        if answer.is_delta {
+        if sample.is_delta {
             self.delta_time += waited;
         } else {
             self.delta_time = Duration::ZERO;
-            self.plain.add(answer.len, waited);
+            self.plain.add(sample.len, waited);
         }
     }
 
     /// Forgets what was measured on an earlier connection.
     pub(crate) fn forget_before(&mut self, connected_at: Instant) {
-        if self.answered_at.is_some_and(|at| at < connected_at) {
+        if self.last_reply_at.is_some_and(|at| at < connected_at) {
             *self = LinkSpeed::default();
         }
     }
 
     /// Bytes per second, once enough has arrived to tell.
     pub fn rate(&self) -> Option<u64> {
-        if self.plain.bytes < MEMORY_LEN / 2 && self.plain.waited < MEMORY_TIME {
+        if self.plain.bytes < WINDOW_LEN / 2 && self.plain.waited < WINDOW_TIME {
             return None;
         }
         Some(self.plain.rate())
@@ -75,8 +75,8 @@ impl LinkSpeed {
     /// A busy machine makes a link look slow, and deltas would never correct that. So a low rate
     /// counts only for a while, after which a near link gets plain frames again.
     pub fn is_slow(&self, is_wireless: impl FnOnce() -> bool, now: Instant) -> bool {
-        let is_current = self.has_answered_within(SLOW_FOR, now)
-            && self.delta_time < DELTA_TIME_FACTOR * self.time_for(MEMORY_LEN);
+        let is_current = self.has_replied_within(SLOW_FOR, now)
+            && self.delta_time < DELTA_TIME_FACTOR * self.time_for(WINDOW_LEN);
         match self.rate() {
             Some(FAST_RATE..) => false,
             Some(_) if is_current => true,
@@ -90,17 +90,17 @@ impl LinkSpeed {
         let Some(rate @ ..AMPLE_RATE) = self.rate() else {
             return false;
         };
-        if !self.has_answered_within(OUTRUN_FOR, now) {
+        if !self.has_replied_within(OUTRUN_FOR, now) {
             return false;
         }
         let mut tried = rivals();
-        tried.retain(|rival| rival.plain.bytes > 0 && rival.has_answered_within(SLOW_FOR, now));
+        tried.retain(|rival| rival.plain.bytes > 0 && rival.has_replied_within(SLOW_FOR, now));
         let rate_to_beat = rate * u64::from(OUTRUN_FACTOR);
         tried.is_empty() || tried.iter().any(|rival| rival.plain.rate() > rate_to_beat)
     }
 
-    fn has_answered_within(&self, time: Duration, now: Instant) -> bool {
-        self.answered_at
+    fn has_replied_within(&self, time: Duration, now: Instant) -> bool {
+        self.last_reply_at
             .is_some_and(|at| now.saturating_duration_since(at) < time)
     }
 }
@@ -114,8 +114,8 @@ struct Throughput {
 
 impl Throughput {
     fn add(&mut self, len: u64, waited: Duration) {
-        let is_full = self.bytes >= MEMORY_LEN && self.waited >= MEMORY_TIME;
-        if is_full || self.waited >= MEMORY_TIME_MAX {
+        let is_full = self.bytes >= WINDOW_LEN && self.waited >= WINDOW_TIME;
+        if is_full || self.waited >= WINDOW_TIME_MAX {
             self.bytes /= 2;
             self.waited /= 2;
         }
@@ -136,11 +136,11 @@ const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
 /// The link is measured again once deltas have taken this many times as long as a measurement would.
 const DELTA_TIME_FACTOR: u32 = 30;
 /// The rate is averaged over about this many bytes.
-const MEMORY_LEN: u64 = 1 << 20;
+const WINDOW_LEN: u64 = 1 << 20;
 /// The rate is averaged over at least this time, so that a short pause does not make a fast link look slow.
-const MEMORY_TIME: Duration = Duration::from_millis(200);
+const WINDOW_TIME: Duration = Duration::from_millis(200);
 /// The rate is averaged over at most this time.
-const MEMORY_TIME_MAX: Duration = Duration::from_secs(4);
+const WINDOW_TIME_MAX: Duration = Duration::from_secs(4);
 /// A link with this rate is never outrun: the requests queued at its source take only half a second.
 const AMPLE_RATE: u64 = 2_000_000;
 /// A link that has been outrun is no longer measured, so it is tried again after this time.
@@ -152,19 +152,19 @@ mod tests {
 
     const FAR: Duration = Duration::from_millis(30);
 
-    struct Line {
+    struct SimulatedLink {
         speed: LinkSpeed,
         is_wireless: bool,
         now: Instant,
     }
 
-    impl Line {
-        fn new(round_trip: Duration) -> Line {
+    impl SimulatedLink {
+        fn new(round_trip: Duration) -> SimulatedLink {
             let speed = LinkSpeed {
                 round_trip,
                 ..LinkSpeed::default()
             };
-            Line {
+            SimulatedLink {
                 speed,
                 is_wireless: false,
                 now: Instant::now(),
@@ -173,28 +173,28 @@ mod tests {
 
         /// Receives mebibytes that were asked for at once.
         fn receive(&mut self, mib: u64, mbit: u64, is_delta: bool) {
-            let answer = Answer {
+            let sample = TransferSample {
                 len: 128 << 10,
                 is_delta,
-                asked_at: self.now,
+                requested_at: self.now,
             };
             self.now += self.speed.round_trip;
             for _ in 0..8 * mib {
-                self.now += Duration::from_micros(answer.len * 8 / mbit);
-                self.speed.note(answer, self.now);
+                self.now += Duration::from_micros(sample.len * 8 / mbit);
+                self.speed.record(sample, self.now);
             }
         }
 
         /// Receives 400 answers of 2 kB, each asked for when the one before had come.
         fn one_by_one(mut self, millis_each: u64) -> LinkSpeed {
             for _ in 0..400 {
-                let answer = Answer {
+                let sample = TransferSample {
                     len: 2000,
                     is_delta: false,
-                    asked_at: self.now,
+                    requested_at: self.now,
                 };
                 self.now += Duration::from_millis(millis_each);
-                self.speed.note(answer, self.now);
+                self.speed.record(sample, self.now);
             }
             self.speed
         }
@@ -206,10 +206,10 @@ mod tests {
 
     #[test]
     fn a_far_or_wireless_link_is_slow_until_it_is_measured() {
-        let mut wireless = Line::new(Duration::ZERO);
+        let mut wireless = SimulatedLink::new(Duration::ZERO);
         assert!(!wireless.is_slow());
         wireless.is_wireless = true;
-        for mut line in [Line::new(FAR), wireless] {
+        for mut line in [SimulatedLink::new(FAR), wireless] {
             assert!(line.is_slow());
             line.receive(1, 300, false);
             line.now += SLOW_FOR;
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_near_link_is_slow_within_a_megabyte_and_until_it_is_fast_again() {
-        let mut line = Line::new(Duration::ZERO);
+        let mut line = SimulatedLink::new(Duration::ZERO);
         line.receive(1, 40, false);
         assert!(line.is_slow());
         assert!(!line.speed.is_slow(|| false, line.now + SLOW_FOR));
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn a_near_link_is_measured_again_after_many_deltas() {
         for (round_trip, stays_slow) in [(Duration::ZERO, false), (FAR, true)] {
-            let mut line = Line::new(round_trip);
+            let mut line = SimulatedLink::new(round_trip);
             line.receive(1, 40, false);
             line.receive(20, 40, true);
             assert!(line.is_slow());
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn neither_deltas_nor_pauses_make_a_link_slow() {
-        let mut line = Line::new(FAR);
+        let mut line = SimulatedLink::new(FAR);
         for _ in 0..20 {
             line.receive(8, 1000, false);
             line.receive(1, 80, false);
@@ -256,17 +256,17 @@ mod tests {
     }
 
     #[test]
-    fn short_answers_do_not_count_the_round_trip_as_a_low_rate() {
-        let time = Line::new(FAR).one_by_one(31).time_for(200_000);
+    fn short_replies_do_not_count_the_round_trip_as_a_low_rate() {
+        let time = SimulatedLink::new(FAR).one_by_one(31).time_for(200_000);
         assert_eq!(time, FAR + Duration::from_millis(100));
     }
 
     #[test]
     fn only_a_slow_link_is_outrun_and_only_by_a_faster_or_untried_one() {
-        let slow = Line::new(Duration::ZERO).one_by_one(16);
-        let fast = Line::new(Duration::ZERO).one_by_one(3);
+        let slow = SimulatedLink::new(Duration::ZERO).one_by_one(16);
+        let fast = SimulatedLink::new(Duration::ZERO).one_by_one(3);
         let untried = LinkSpeed::default();
-        let now = slow.answered_at.unwrap();
+        let now = slow.last_reply_at.unwrap();
         assert!(slow.is_outrun(|| vec![untried], now));
         assert!(slow.is_outrun(|| vec![slow, fast], now));
         assert!(!slow.is_outrun(|| vec![slow, untried], now));
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn a_new_connection_is_measured_anew() {
-        let mut line = Line::new(FAR);
+        let mut line = SimulatedLink::new(FAR);
         let connected_at = line.now;
         line.receive(1, 300, false);
         line.speed.forget_before(connected_at);

@@ -21,10 +21,10 @@ use crate::segment::Segment;
 /// gap, in front of a checkpoint whose earlier segments were never there.
 ///
 /// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all
-/// earlier appends *for the same node* are. A segment that was [staged](Log::stage) must be durable
+/// earlier appends *for the same node* are. A segment that was [staged](LogStore::stage) must be durable
 /// when `append` returns, or this node could reuse a number and fork its log. All other changes may
 /// be lost until [`LogStore::sync`], and lost segments are fetched again.
-pub trait Log {
+pub trait LogStore {
     /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
     ///
     /// **Errors**: nothing was stored.
@@ -94,7 +94,7 @@ pub trait Log {
     fn range(&self, node: NodeId) -> Option<(u64, u64)>;
 
     /// The lowest segment number from `seq` on that is stored or known to have been stored.
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64>;
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64>;
 
     /// Approximate size of the stored segments of `node`, in bytes.
     fn len_bytes(&self, node: NodeId) -> u64;
@@ -146,7 +146,7 @@ impl MemoryLog {
     }
 }
 
-impl Log for MemoryLog {
+impl LogStore for MemoryLog {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if self.range(node).is_some_and(|(_, last)| last >= seq) {
             let source = io::Error::from(io::ErrorKind::AlreadyExists);
@@ -199,7 +199,7 @@ impl Log for MemoryLog {
         self.lens.get(&node).copied().unwrap_or(0)
     }
 
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
         let mut rest = self.segments.range((node, seq)..=(node, u64::MAX));
         rest.next().map(|((_, seq), _)| *seq)
     }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use libp2p::Multiaddr;
 
 use crate::ids::NodeId;
-use crate::record::Hub;
+use crate::record::HubKind;
 
 /// The current members, this node included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberList {
     /// By node.
-    pub members: BTreeMap<NodeId, Member>,
+    pub members: BTreeMap<NodeId, ListedMember>,
     /// Whether this node has caught up with a peer. Until then, any other node may be a member too.
     pub is_complete: bool,
     /// How many of them this node connects to.
@@ -21,19 +21,19 @@ pub struct MemberList {
 
 /// The properties that decide whether a member is dialed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct ListedMember {
     /// Whether it is about to vanish, like a CI job's node.
     pub is_temporary: bool,
     /// The addresses in its [`MemberContact`](crate::record::MemberContact).
     pub addresses: Vec<Multiaddr>,
     /// Whether it relays between sites.
-    pub hub: Option<Hub>,
+    pub hub: Option<HubKind>,
     /// Whether it may write the bucket. Every administrator may.
     pub is_keeper: bool,
     /// Whether it takes a copy of every path.
     pub keeps_all: bool,
     /// Whether it takes copies and has all rights of this node, and so can take over any of its paths.
-    pub can_succeed: bool,
+    pub may_take_over: bool,
 }
 
 /// How many peers a node has. Only tests change these.
@@ -42,7 +42,7 @@ pub struct PeerLimits {
     /// Up to this many members all connect to each other.
     pub full_mesh: usize,
     /// In a larger cluster, a node stays connected to this many peers, plus a few with special roles.
-    pub standing: usize,
+    pub persistent: usize,
     /// How long a node keeps any other connection after it has last needed it.
     pub linger: Duration,
 }
@@ -51,7 +51,7 @@ impl Default for PeerLimits {
     fn default() -> PeerLimits {
         PeerLimits {
             full_mesh: 128,
-            standing: 16,
+            persistent: 16,
             linger: Duration::from_secs(60),
         }
     }
@@ -64,7 +64,7 @@ impl MemberList {
     }
 
     /// The members that are not CI jobs, ascending.
-    pub(crate) fn lasting(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+    pub(crate) fn lasting(&self) -> impl Iterator<Item = (NodeId, &ListedMember)> {
         self.members
             .iter()
             .map(|(node, member)| (*node, member))

@@ -36,6 +36,7 @@ pub mod address;
 pub mod backup;
 mod bounded;
 pub mod certificate;
+pub mod clone_detection;
 pub mod ended_jobs;
 #[cfg(test)]
 pub(crate) mod fixture;
@@ -43,14 +44,13 @@ pub mod gate;
 pub mod genesis;
 pub mod hello;
 pub mod invite;
+pub mod legacy_nodes;
 pub mod newcomer;
-pub mod older;
 pub(crate) mod refusal;
 pub mod revocation;
 pub mod rights;
 pub mod scopes;
 pub mod sealing;
-pub mod starts;
 pub mod ticket;
 pub mod time;
 

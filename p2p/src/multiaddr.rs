@@ -32,7 +32,7 @@ pub(crate) fn join(node: Option<NodeId>, address: &Multiaddr) -> Multiaddr {
 }
 
 /// Strips the trailing peer id from an address.
-pub(crate) fn bare(address: Multiaddr) -> Multiaddr {
+pub(crate) fn without_peer_id(address: Multiaddr) -> Multiaddr {
     split(&address).map_or(address, |(_, bare)| bare)
 }
 
@@ -78,11 +78,11 @@ pub(crate) fn is_dialable(address: &Multiaddr) -> bool {
 /// Whether an address is a host and TCP port or a relay circuit through one, optionally followed by
 /// a node id.
 pub fn is_node_address(address: &Multiaddr) -> bool {
-    let mut place = address.clone();
-    if let Some(Protocol::P2p(_)) = place.iter().last() {
-        place.pop();
+    let mut host_address = address.clone();
+    if let Some(Protocol::P2p(_)) = host_address.iter().last() {
+        host_address.pop();
     }
-    is_dialable(&place)
+    is_dialable(&host_address)
 }
 
 /// The address of a circuit through the relay at `address`.

@@ -17,24 +17,24 @@ use libp2p::Multiaddr;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::bulk::{BulkStream, OpenError};
+use crate::bulk::{BulkStream, OpenStreamError};
 use crate::control::{REQUEST_DEADLINE, REQUEST_LEN_MAX};
-use crate::dialer::{NEED_PATIENCE, NEED_STEP};
+use crate::dialer::{ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
 use crate::identity::Identity;
 use crate::ids::NodeId;
-use crate::link::{Link, Links};
+use crate::link::{LinkTable, PeerLink};
 use crate::member_list::MemberList;
-use crate::network::command::{Command, Request};
-use crate::network::supervisor::Supervisor;
+use crate::network::command::{NetCommand, OutboundControlRequest};
+use crate::network::supervisor::SwarmSupervisor;
 use crate::network::swarm::state::NetworkState;
-use crate::request_queue::Slot;
-use crate::transport::gate::Gate;
+use crate::request_queue::SlotPolicy;
+use crate::transport::gate::AdmissionGate;
 
-pub use crate::network::error::{DialError, PublishError, RequestError, StartError};
-pub use crate::network::event::{Direction, GossipToken, Misbehaviour, NetworkEvent};
-pub use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX, Topic};
-pub use crate::network::status::{BanInfo, Counters, PeerInfo, Status};
-pub use crate::replica::Verdict;
+pub use crate::network::error::{DialError, GossipPublishError, NetworkStartError, RequestError};
+pub use crate::network::event::{ConnectionDirection, GossipToken, NetworkEvent, PeerMisbehaviour};
+pub use crate::network::options::{GOSSIP_LEN_MAX, GossipTopic, NetworkOptions, TOPICS_MAX};
+pub use crate::network::status::{NetworkCounters, NetworkStatus, PeerBan, PeerInfo};
+pub use crate::replica::GossipDecision;
 mod behaviour;
 pub(crate) mod command;
 pub(crate) mod error;
@@ -60,14 +60,14 @@ const COMMANDS_MAX: usize = 256;
 /// [`Network::shutdown`] is called.
 #[derive(Clone, Debug)]
 pub struct Network {
-    pub(crate) commands: mpsc::Sender<Command>,
-    pub(crate) status: watch::Receiver<Arc<Status>>,
-    links: Links,
+    pub(crate) commands: mpsc::Sender<NetCommand>,
+    pub(crate) status: watch::Receiver<Arc<NetworkStatus>>,
+    links: LinkTable,
 }
 
 /// Everything that the network delivers to the node.
 #[derive(Debug)]
-pub struct Inbox {
+pub struct NetworkInbox {
     /// Events, in the order in which they happened.
     pub events: mpsc::Receiver<NetworkEvent>,
     /// Bulk streams that peers opened. They have their own queue, so that a flood of messages cannot delay a download.
@@ -79,20 +79,20 @@ impl Network {
     /// Starts the network, in the tokio runtime this is called in.
     pub fn start(
         options: NetworkOptions,
-        gate: Arc<dyn Gate>,
+        gate: Arc<dyn AdmissionGate>,
         identity: Identity,
-    ) -> Result<(Network, Inbox), StartError> {
-        let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
+    ) -> Result<(Network, NetworkInbox), NetworkStartError> {
+        let (commands, command_receiver) = mpsc::channel(COMMANDS_MAX);
         let (happened, events) = mpsc::channel(EVENTS_MAX);
         let (opened, streams) = mpsc::channel(STREAMS_MAX);
         let (publisher, status) = watch::channel(Arc::default());
         let state = NetworkState::new(options, identity.node_id(), happened, opened, publisher);
         let links = state.links.clone();
-        let supervisor = Supervisor {
+        let supervisor = SwarmSupervisor {
             gate,
             identity,
             state,
-            inbox,
+            commands: command_receiver,
         };
         supervisor.start()?;
         Ok((
@@ -101,23 +101,32 @@ impl Network {
                 status,
                 links,
             },
-            Inbox { events, streams },
+            NetworkInbox { events, streams },
         ))
     }
 
     /// Gossips a message to all subscribers of the topic.
-    pub async fn publish(&self, topic: &Topic, bytes: Bytes) -> Result<(), PublishError> {
+    pub async fn publish(
+        &self,
+        topic: &GossipTopic,
+        bytes: Bytes,
+    ) -> Result<(), GossipPublishError> {
         if bytes.len() > GOSSIP_LEN_MAX {
-            return Err(PublishError::Length(bytes.len()));
+            return Err(GossipPublishError::Length(bytes.len()));
         }
         let topic = topic.clone();
-        let published = self.call(|reply| Command::Publish(topic, bytes, reply));
-        published.await.unwrap_or(Err(PublishError::Unavailable))
+        let published = self.call(|reply| NetCommand::Publish(topic, bytes, reply));
+        published
+            .await
+            .unwrap_or(Err(GossipPublishError::Unavailable))
     }
 
     /// Reports whether a gossip message is accepted. Has no effect after about ten seconds or after a restart.
-    pub async fn report(&self, token: GossipToken, verdict: Verdict) {
-        let _ = self.commands.send(Command::Report(token, verdict)).await;
+    pub async fn report_validation(&self, token: GossipToken, decision: GossipDecision) {
+        let _ = self
+            .commands
+            .send(NetCommand::ReportValidation(token, decision))
+            .await;
     }
 
     /// Queues a control request, sends it, and waits for the reply as long as the link makes progress. The request is
@@ -127,22 +136,22 @@ impl Network {
     pub async fn request(
         &self,
         node: NodeId,
-        slot: Slot,
+        slot: SlotPolicy,
         bytes: Bytes,
     ) -> Result<Bytes, RequestError> {
         if bytes.len() > REQUEST_LEN_MAX {
             return Err(RequestError::Length(bytes.len()));
         }
         let link = self.link(node);
-        let _share = link.requests().share(slot).await;
+        let _share = link.requests().acquire_share(slot).await;
         let response = async {
             let turn = link
                 .requests()
-                .turn(slot)
+                .acquire_turn(slot)
                 .await
                 .ok_or(RequestError::TooMany)?;
             let response = self.call(|reply| {
-                Command::Request(Request {
+                NetCommand::Request(OutboundControlRequest {
                     node,
                     body: bytes,
                     _turn: turn,
@@ -156,22 +165,22 @@ impl Network {
     }
 
     /// The link to a node, which tells whether the node is alive.
-    pub fn link(&self, node: NodeId) -> Link {
-        self.links.to(node)
+    pub fn link(&self, node: NodeId) -> PeerLink {
+        self.links.link_to(node)
     }
 
     /// The links to all nodes.
-    pub fn links(&self) -> &Links {
+    pub fn links(&self) -> &LinkTable {
         &self.links
     }
 
     /// Opens a bulk stream to a peer, which sees it with the first frame.
-    pub async fn open_bulk(&self, node: NodeId) -> Result<BulkStream, OpenError> {
-        let open = || self.call(|reply| Command::OpenBulk(node, reply));
+    pub async fn open_bulk(&self, node: NodeId) -> Result<BulkStream, OpenStreamError> {
+        let open = || self.call(|reply| NetCommand::OpenBulk(node, reply));
         match open().await {
             Some(opened) => opened,
             // The connection has closed, and another may have replaced it.
-            None => open().await.unwrap_or(Err(OpenError::Unavailable)),
+            None => open().await.unwrap_or(Err(OpenStreamError::Unavailable)),
         }
     }
 
@@ -180,88 +189,94 @@ impl Network {
     /// Makes one attempt of up to about ten seconds; use [`NetworkOptions::peers`] for retries. With a
     /// trailing `/p2p/…`, only that node is accepted and an existing connection is reused.
     pub async fn dial(&self, address: Multiaddr) -> Result<NodeId, DialError> {
-        let dialed = self.call(|reply| Command::Dial(address, reply));
+        let dialed = self.call(|reply| NetCommand::Dial(address, reply));
         dialed.await.unwrap_or(Err(DialError::Unavailable))
     }
 
     /// Dials addresses reported by a peer, ignoring any without `/p2p/…`. They never evict other
     /// addresses and are evicted first.
-    pub async fn suggest(&self, addresses: Vec<Multiaddr>) {
-        let _ = self.commands.send(Command::Suggest(addresses)).await;
+    pub async fn suggest_addresses(&self, addresses: Vec<Multiaddr>) {
+        let _ = self
+            .commands
+            .send(NetCommand::SuggestAddresses(addresses))
+            .await;
     }
 
     /// Connects to nodes that are known to be online: directly if that is quick, otherwise through a relay. Returns
     /// once [`NetworkStatus::is_seeking`] reflects the search.
     pub async fn seek(&self, nodes: Vec<NodeId>) {
-        self.call(|reply| Command::Seek(nodes, reply)).await;
+        self.call(|reply| NetCommand::Seek(nodes, reply)).await;
     }
 
     /// Whether the cluster is too large for a full mesh, so that most members are dialed only when needed.
-    pub fn dials_on_demand(&self) -> bool {
-        self.status.borrow().standing.is_some()
+    pub fn is_dialing_on_demand(&self) -> bool {
+        self.status.borrow().persistent_peers.is_some()
     }
 
     /// In a large cluster, connects to one of these members, the first preferred. Waits up to
     /// [`ON_DEMAND_TIMEOUT`], but not for members that have recently been unreachable.
     pub async fn reach(&self, nodes: &[NodeId]) {
-        if !self.dials_on_demand() {
+        if !self.is_dialing_on_demand() {
             return;
         }
-        let has_one = |status: &Status| nodes.iter().any(|node| status.peer(node).is_some());
+        let has_one = |status: &NetworkStatus| nodes.iter().any(|node| status.peer(node).is_some());
         let dial = async {
             while self
-                .call(|reply| Command::Need(nodes.to_vec(), reply))
+                .call(|reply| NetCommand::RequestConnection(nodes.to_vec(), reply))
                 .await
                 == Some(true)
             {
-                if timeout(NEED_STEP, self.until(has_one)).await.is_ok() {
+                if timeout(ON_DEMAND_INTERVAL, self.until(has_one))
+                    .await
+                    .is_ok()
+                {
                     break;
                 }
             }
         };
-        let _ = timeout(NEED_PATIENCE, dial).await;
+        let _ = timeout(ON_DEMAND_TIMEOUT, dial).await;
     }
 
     /// Like [`Network::reach`], but does not wait. The caller repeats it while it needs the connection.
-    pub fn need(&self, nodes: Vec<NodeId>) {
+    pub fn request_connection(&self, nodes: Vec<NodeId>) {
         let _ = self
             .commands
-            .try_send(Command::Need(nodes, oneshot::channel().0));
+            .try_send(NetCommand::RequestConnection(nodes, oneshot::channel().0));
     }
 
     /// Replaces the member list. Members that are no longer on it are no longer dialed.
     pub async fn set_members(&self, list: Arc<MemberList>) {
-        let _ = self.commands.send(Command::SetMembers(list)).await;
+        let _ = self.commands.send(NetCommand::SetMembers(list)).await;
     }
 
     /// Sets the peers that are used as relays only if no other peer can relay.
     pub async fn spare_relays(&self, nodes: BTreeSet<NodeId>) {
-        let _ = self.commands.send(Command::SpareRelays(nodes)).await;
+        let _ = self.commands.send(NetCommand::SpareRelays(nodes)).await;
     }
 
     /// Immediately redials all known disconnected nodes, as after a network change. Includes nodes
     /// that refused this node.
-    pub async fn retry(&self) {
-        let _ = self.commands.send(Command::Retry).await;
+    pub async fn redial_all(&self) {
+        let _ = self.commands.send(NetCommand::RedialAll).await;
     }
 
     /// Closes all connections to `node` and refuses new ones for `time`, unless a longer ban exists. At most 1,024 bans
     /// are kept; beyond that, the one that ends first is lifted.
     pub async fn ban(&self, node: NodeId, time: Duration, why: impl Into<String> + Send) {
         let why = why.into();
-        let _ = self.commands.send(Command::Ban(node, time, why)).await;
+        let _ = self.commands.send(NetCommand::Ban(node, time, why)).await;
     }
 
     /// The network's status, at most a second old.
-    pub fn status(&self) -> Arc<Status> {
+    pub fn status(&self) -> Arc<NetworkStatus> {
         Arc::clone(&self.status.borrow())
     }
 
     /// Waits until the status satisfies `predicate`, or the network has ended.
-    pub async fn until(&self, wanted: impl Fn(&Status) -> bool) {
+    pub async fn until(&self, predicate: impl Fn(&NetworkStatus) -> bool) {
         let mut status = self.status.clone();
         // Fails when there will be no other status.
-        let _ = status.wait_for(|status| wanted(status)).await;
+        let _ = status.wait_for(|status| predicate(status)).await;
     }
 
     /// Connected peers, ordered by node.
@@ -286,12 +301,12 @@ impl Network {
 
     /// Stops the network and waits for its task to end. All handles become unusable.
     pub async fn shutdown(&self) {
-        let _ = self.commands.send(Command::Shutdown).await;
+        let _ = self.commands.send(NetCommand::Shutdown).await;
         self.commands.closed().await;
     }
 
     /// Sends a command with a reply; `None` if the network ended or restarted.
-    async fn call<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+    async fn call<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> NetCommand) -> Option<T> {
         let (reply, replied) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;
         replied.await.ok()

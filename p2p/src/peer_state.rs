@@ -4,72 +4,73 @@
 use std::time::Duration;
 
 use crate::link_speed::LinkSpeed;
-use crate::progress::Progress;
+use crate::progress::LinkProgress;
 
 #[derive(Debug, Default)]
 pub(crate) struct PeerState {
-    pub(crate) progress: Progress,
+    pub(crate) progress: LinkProgress,
     pub(crate) speed: LinkSpeed,
     /// The number of open requests to which a responsive peer replies at once.
-    expected: usize,
+    open_requests: usize,
     /// Since when a reply is owed. Stays set when a request fails, so that a sleeping peer is waited for only once.
-    unanswered_since: Option<Duration>,
+    awaiting_since: Option<Duration>,
     failed_at: Duration,
     /// The number of consecutive look-ups with a late reply or none, and the time of the last.
-    late: Option<(u8, Duration)>,
+    late_lookups: Option<(u8, Duration)>,
 }
 
 impl PeerState {
     /// Records that bytes of any reply have arrived.
-    pub(crate) fn answered(&mut self, now: Duration, bytes: u64) {
-        self.progress.answered(now, bytes);
-        if self.expected == 0 {
-            self.unanswered_since = None;
+    pub(crate) fn record_reply_bytes(&mut self, now: Duration, bytes: u64) {
+        self.progress.record_reply_bytes(now, bytes);
+        if self.open_requests == 0 {
+            self.awaiting_since = None;
         }
     }
 
-    pub(crate) fn expect_answer(&mut self, now: Duration) {
-        self.unanswered_since = self.unanswered_since(now).or(Some(now));
-        self.expected += 1;
+    pub(crate) fn expect_reply(&mut self, now: Duration) {
+        self.awaiting_since = self.awaiting_since(now).or(Some(now));
+        self.open_requests += 1;
     }
 
     /// Ends one [`PeerState::expect_reply`].
-    pub(crate) fn stop_expecting(&mut self, now: Duration, is_answered: bool) {
-        self.expected -= 1;
-        if is_answered {
-            self.unanswered_since = (self.expected > 0).then_some(now);
+    pub(crate) fn stop_expecting(&mut self, now: Duration, has_replied: bool) {
+        self.open_requests -= 1;
+        if has_replied {
+            self.awaiting_since = (self.open_requests > 0).then_some(now);
         } else {
             self.failed_at = now;
         }
     }
 
     /// Records that a client has waited for the peer in vain. All of the peer's current silence then counts.
-    pub(crate) fn failed_client(&mut self, now: Duration) {
-        self.unanswered_since = Some(Duration::ZERO);
+    pub(crate) fn record_client_failure(&mut self, now: Duration) {
+        self.awaiting_since = Some(Duration::ZERO);
         self.failed_at = now;
     }
 
     /// Since when the peer owes a reply.
-    pub(crate) fn unanswered_since(&self, now: Duration) -> Option<Duration> {
-        let is_forgotten = self.expected == 0 && now >= self.failed_at + FAILURE_COUNTS_FOR;
-        self.unanswered_since.filter(|_| !is_forgotten)
+    pub(crate) fn awaiting_since(&self, now: Duration) -> Option<Duration> {
+        let is_forgotten = self.open_requests == 0 && now >= self.failed_at + FAILURE_COUNTS_FOR;
+        self.awaiting_since.filter(|_| !is_forgotten)
     }
 
     /// Records a late look-up. Overlapping ones count once, so that a single pause does not mark a peer as always late.
-    pub(crate) fn was_late(&mut self, now: Duration, late_after: Duration) {
-        let (count, at) = self.late.get_or_insert((1, now));
+    pub(crate) fn record_late_lookup(&mut self, now: Duration, late_after: Duration) {
+        let (count, at) = self.late_lookups.get_or_insert((1, now));
         if now >= *at + late_after {
             *count = count.saturating_add(1);
             *at = now;
         }
     }
 
-    pub(crate) fn was_prompt(&mut self) {
-        self.late = None;
+    pub(crate) fn record_prompt_lookup(&mut self) {
+        self.late_lookups = None;
     }
 
     pub(crate) fn is_always_late(&self) -> bool {
-        self.late.is_some_and(|(count, _)| count >= LATE_IN_A_ROW)
+        self.late_lookups
+            .is_some_and(|(count, _)| count >= LATE_IN_A_ROW)
     }
 }
 
@@ -85,7 +86,7 @@ mod tests {
 
     fn after_a_failed_request() -> PeerState {
         let mut peer = PeerState::default();
-        peer.expect_answer(SECOND);
+        peer.expect_reply(SECOND);
         peer.stop_expecting(6 * SECOND, false);
         peer
     }
@@ -93,43 +94,43 @@ mod tests {
     #[test]
     fn the_wait_of_a_failed_request_counts_for_the_next_one() {
         let mut peer = after_a_failed_request();
-        peer.expect_answer(10 * SECOND);
-        assert_eq!(peer.unanswered_since(10 * SECOND), Some(SECOND));
+        peer.expect_reply(10 * SECOND);
+        assert_eq!(peer.awaiting_since(10 * SECOND), Some(SECOND));
     }
 
     #[test]
-    fn any_answer_or_a_minute_ends_the_effect_of_a_failure() {
+    fn any_reply_or_a_minute_ends_the_effect_of_a_failure() {
         let mut peer = after_a_failed_request();
-        peer.answered(7 * SECOND, 1);
-        assert_eq!(peer.unanswered_since(7 * SECOND), None);
+        peer.record_reply_bytes(7 * SECOND, 1);
+        assert_eq!(peer.awaiting_since(7 * SECOND), None);
 
         let mut peer = after_a_failed_request();
-        peer.expect_answer(66 * SECOND);
-        assert_eq!(peer.unanswered_since(66 * SECOND), Some(66 * SECOND));
+        peer.expect_reply(66 * SECOND);
+        assert_eq!(peer.awaiting_since(66 * SECOND), Some(66 * SECOND));
     }
 
     #[test]
-    fn an_answer_restarts_the_wait_of_the_other_open_requests() {
+    fn a_reply_restarts_the_wait_of_the_other_open_requests() {
         let mut peer = PeerState::default();
-        peer.expect_answer(SECOND);
-        peer.expect_answer(SECOND);
+        peer.expect_reply(SECOND);
+        peer.expect_reply(SECOND);
         peer.stop_expecting(2 * SECOND, true);
-        assert_eq!(peer.unanswered_since(99 * SECOND), Some(2 * SECOND));
+        assert_eq!(peer.awaiting_since(99 * SECOND), Some(2 * SECOND));
         peer.stop_expecting(3 * SECOND, true);
-        assert_eq!(peer.unanswered_since(3 * SECOND), None);
+        assert_eq!(peer.awaiting_since(3 * SECOND), None);
     }
 
     #[test]
     fn a_peer_is_always_late_after_three_pauses_until_it_is_prompt() {
         let mut peer = PeerState::default();
         for _ in 0..10 {
-            peer.was_late(SECOND, SECOND);
+            peer.record_late_lookup(SECOND, SECOND);
         }
-        peer.was_late(2 * SECOND, SECOND);
+        peer.record_late_lookup(2 * SECOND, SECOND);
         assert!(!peer.is_always_late());
-        peer.was_late(3 * SECOND, SECOND);
+        peer.record_late_lookup(3 * SECOND, SECOND);
         assert!(peer.is_always_late());
-        peer.was_prompt();
+        peer.record_prompt_lookup();
         assert!(!peer.is_always_late());
     }
 }

@@ -10,7 +10,7 @@ use attic_store::Backoff;
 
 use crate::ids::NodeId;
 use crate::link_speed::RATE_UNKNOWN;
-use crate::progress::Progress;
+use crate::progress::LinkProgress;
 
 /// Maximum tracked peers. The least recently used is evicted, unbanned peers first.
 pub const PEERS_MAX: usize = 1024;
@@ -34,17 +34,17 @@ const STRIKE_DECAY: Duration = Duration::from_secs(3600);
 /// Statistics for up to [`PEERS_MAX`] peers.
 #[derive(Debug, Default)]
 pub struct PeerTable {
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerStats>,
     /// Peers in LRU order, keyed by an increasing counter.
     uses: BTreeMap<u64, NodeId>,
     next_use: u64,
     /// How many downloads of each urgency wait for capacity at a peer.
-    waiting: BTreeMap<(Urgency, NodeId), u32>,
+    waiting: BTreeMap<(DownloadUrgency, NodeId), u32>,
 }
 
 /// The priority of a download, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
+pub enum DownloadUrgency {
     /// A client is waiting for the download.
     Client,
     /// A client will request the NAR soon.
@@ -66,7 +66,7 @@ pub struct PeerSnapshot {
     pub(crate) goodput: u64,
     pub(crate) demoted: bool,
     pub(crate) banned: bool,
-    pub(crate) link: Progress,
+    pub(crate) link: LinkProgress,
 }
 
 impl PeerSnapshot {
@@ -87,9 +87,9 @@ impl PeerSnapshot {
 }
 
 #[derive(Debug, Default)]
-struct Peer {
+struct PeerStats {
     last_use: u64,
-    link: Progress,
+    link: LinkProgress,
     /// When the last delta arrived. A delta uses far less bandwidth than the requested size suggests.
     delta_at: Option<Duration>,
     goodput: u64,
@@ -111,7 +111,7 @@ impl PeerTable {
     }
 
     /// Records that `bytes` were requested from the peer.
-    pub fn requested(&mut self, now: Duration, node: NodeId, bytes: u64) {
+    pub fn record_request(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         if peer.outstanding == 0 {
             peer.window_start = now;
@@ -121,7 +121,7 @@ impl PeerTable {
     }
 
     /// Records that requested `bytes` have arrived.
-    pub fn arrived(&mut self, now: Duration, node: NodeId, bytes: u64) {
+    pub fn record_arrival(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
         peer.window_bytes += bytes;
@@ -129,7 +129,7 @@ impl PeerTable {
     }
 
     /// Records that requested `bytes` have arrived as a delta of `delta_len` bytes.
-    pub fn arrived_as_delta(&mut self, now: Duration, node: NodeId, bytes: u64, delta_len: u64) {
+    pub fn record_delta(&mut self, now: Duration, node: NodeId, bytes: u64, delta_len: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
         peer.window_bytes += delta_len;
@@ -141,7 +141,7 @@ impl PeerTable {
     }
 
     /// Records that requested `bytes` will not arrive, or no longer matter.
-    pub fn abandoned(&mut self, node: NodeId, bytes: u64) {
+    pub fn record_abandoned(&mut self, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
     }
@@ -153,17 +153,17 @@ impl PeerTable {
     }
 
     /// Updates the progress of the peer's link. A source without a link is rated by its chunks alone.
-    pub fn observe_link(&mut self, node: NodeId, link: Progress) {
+    pub fn observe_link(&mut self, node: NodeId, link: LinkProgress) {
         self.touch(node).link = link;
     }
 
     /// Records that a download begins to wait for capacity at a peer.
-    pub(crate) fn enqueue(&mut self, urgency: Urgency, node: NodeId) {
+    pub(crate) fn enqueue(&mut self, urgency: DownloadUrgency, node: NodeId) {
         *self.waiting.entry((urgency, node)).or_default() += 1;
     }
 
     /// Undoes one `enqueue`.
-    pub(crate) fn dequeue(&mut self, urgency: Urgency, node: NodeId) {
+    pub(crate) fn dequeue(&mut self, urgency: DownloadUrgency, node: NodeId) {
         if let Some(count @ 2..) = self.waiting.remove(&(urgency, node)) {
             self.waiting.insert((urgency, node), count - 1);
         }
@@ -171,13 +171,13 @@ impl PeerTable {
 
     /// Whether a more urgent download waits for the peer. A background copy from a slow peer also yields to those that
     /// wait for other slow peers, since they may share a line.
-    pub(crate) fn is_outranked(&self, urgency: Urgency, node: &NodeId) -> bool {
+    pub(crate) fn is_outranked(&self, urgency: DownloadUrgency, node: &NodeId) -> bool {
         let is_slow = |node| {
             self.peers
                 .get(node)
                 .is_some_and(|peer| (1..SHARED_LINE_RATE).contains(&peer.goodput))
         };
-        let yields_line = urgency == Urgency::Copy && is_slow(node);
+        let yields_line = urgency == DownloadUrgency::Copy && is_slow(node);
         self.waiting
             .keys()
             .take_while(|(other, _)| *other < urgency)
@@ -220,7 +220,7 @@ impl PeerTable {
 
     /// A snapshot of the peer. Unknown peers get a decent score so that they are tried.
     pub fn snapshot(&self, now: Duration, node: &NodeId) -> PeerSnapshot {
-        let unknown = Peer::default();
+        let unknown = PeerStats::default();
         let peer = self.peers.get(node).unwrap_or(&unknown);
         let filled = peer.bandwidth_delay();
         PeerSnapshot {
@@ -235,13 +235,13 @@ impl PeerTable {
     }
 
     /// All peers, by id.
-    pub fn summaries(&self, now: Duration) -> impl Iterator<Item = PeerSnapshot> + '_ {
+    pub fn snapshots(&self, now: Duration) -> impl Iterator<Item = PeerSnapshot> + '_ {
         self.peers.keys().map(move |node| self.snapshot(now, node))
     }
 
-    fn touch(&mut self, node: NodeId) -> &mut Peer {
+    fn touch(&mut self, node: NodeId) -> &mut PeerStats {
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node) {
-            self.forget_one();
+            self.evict_one();
         }
         self.next_use += 1;
         let peer = self.peers.entry(node).or_default();
@@ -252,7 +252,7 @@ impl PeerTable {
     }
 
     /// Evicts the least recently used peer, preferring unbanned peers.
-    fn forget_one(&mut self) {
+    fn evict_one(&mut self) {
         let unbanned = |node: &&NodeId| self.peers[*node].banned_until.is_none();
         let forgotten = self.uses.values().find(unbanned);
         if let Some(node) = forgotten.or_else(|| self.uses.values().next()).copied()
@@ -263,7 +263,7 @@ impl PeerTable {
     }
 }
 
-impl Peer {
+impl PeerStats {
     fn active_strikes(&self, now: Duration) -> u32 {
         let expired = now.saturating_sub(self.last_strike).as_secs() / STRIKE_DECAY.as_secs();
         let expired = u32::try_from(expired).unwrap_or(u32::MAX);
@@ -347,9 +347,9 @@ mod tests {
         let mut now = at(0);
         while now < at(2_000) {
             let asked = table.snapshot(now, &peer).in_flight_max;
-            table.requested(now, peer, asked);
+            table.record_request(now, peer, asked);
             now += rtt.max(Duration::from_micros(asked * 1_000_000 / rate));
-            table.arrived(now, peer, asked);
+            table.record_arrival(now, peer, asked);
         }
         let in_flight = table.snapshot(now, &peer).in_flight_max;
         assert!(in_flight >= 10 << 20, "{in_flight}");
@@ -382,9 +382,9 @@ mod tests {
         let mut table = PeerTable::new();
         table.ban(at(0), node(0));
         for number in 1..3 * PEERS_MAX as u64 {
-            table.requested(at(0), node(number), 1);
+            table.record_request(at(0), node(number), 1);
         }
-        assert_eq!(table.summaries(at(0)).count(), PEERS_MAX);
+        assert_eq!(table.snapshots(at(0)).count(), PEERS_MAX);
         assert_eq!(table.uses.len(), PEERS_MAX);
         assert!(table.banned_until(at(1), &node(0)).is_some());
     }
@@ -392,11 +392,11 @@ mod tests {
     #[test]
     fn idle_and_fast_peers_score_higher() {
         let mut table = PeerTable::new();
-        table.requested(at(0), node(1), 8 << 20);
+        table.record_request(at(0), node(1), 8 << 20);
         assert!(score(&table, 2) > score(&table, 1));
-        table.arrived(at(50), node(1), 8 << 20);
+        table.record_arrival(at(50), node(1), 8 << 20);
         assert!(score(&table, 1) > score(&table, 2));
-        table.abandoned(node(1), 1);
+        table.record_abandoned(node(1), 1);
         assert_eq!(table.snapshot(at(50), &node(1)).outstanding, 0);
     }
 }

@@ -40,7 +40,7 @@
 //! [`KeyGrant`]: crate::record::KeyGrant
 
 pub use crate::private::epoch_key::EpochKey;
-pub use crate::private::escrow::{Escrowed, open_escrow, put_into_escrow};
+pub use crate::private::escrow::{EscrowedKey, open_escrow, put_into_escrow};
 pub use crate::private::keyring::{Keyring, SealRecordError};
 pub use crate::private::read_grant::{grant_read, open_read_grant};
 

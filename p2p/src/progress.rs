@@ -13,12 +13,12 @@ pub const RATE_MIN: u64 = 2_000;
 /// The time over which a link must reach [`RATE_MIN`].
 pub const RATE_SPAN: Duration = Duration::from_secs(30);
 /// The bytes of one [`RATE_SPAN`] at [`RATE_MIN`].
-pub const QUOTA: u64 = RATE_MIN * RATE_SPAN.as_secs();
+pub const QUOTA_BYTES: u64 = RATE_MIN * RATE_SPAN.as_secs();
 
 /// Records when data has arrived from one peer, for all requests together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
-    heard_at: Duration,
+pub struct LinkProgress {
+    last_progress_at: Duration,
     quota_met_at: Option<Duration>,
     bytes_since_quota: u64,
     round_trip: Duration,
@@ -28,12 +28,12 @@ pub struct Progress {
     congested_at: Option<Duration>,
 }
 
-impl Progress {
+impl LinkProgress {
     /// Records that bytes of a reply have arrived.
-    pub fn answered(&mut self, now: Duration, bytes: u64) {
-        self.heard_at = now;
+    pub fn record_reply_bytes(&mut self, now: Duration, bytes: u64) {
+        self.last_progress_at = now;
         self.bytes_since_quota += bytes;
-        if self.bytes_since_quota >= QUOTA {
+        if self.bytes_since_quota >= QUOTA_BYTES {
             if self.is_fast(now) {
                 self.congested_at = None;
             }
@@ -44,17 +44,17 @@ impl Progress {
 
     /// Records bytes that are still encrypted. A slow line takes seconds for one Noise message, so packets that are too
     /// long for a ping end a silence. They do not count towards the rate.
-    pub fn received(&mut self, now: Duration, bytes: u64) {
+    pub fn record_raw_bytes(&mut self, now: Duration, bytes: u64) {
         if bytes >= PACKET_LEN_MIN {
-            self.heard_at = now;
+            self.last_progress_at = now;
         }
     }
 
     /// Records that a transfer has advanced. `waited` is how long it has waited for the line: since a message's first
     /// byte arrived, or since a write found the socket full.
-    pub fn moved(&mut self, now: Duration, waited: Duration) {
+    pub fn record_transfer(&mut self, now: Duration, waited: Duration) {
         if waited >= SLOW_AFTER && !self.is_fast(now) {
-            self.heard_at = now;
+            self.last_progress_at = now;
             self.congested_at = Some(now);
         }
     }
@@ -71,13 +71,13 @@ impl Progress {
     }
 
     /// Records the round trip of a ping. A ping does not count as progress.
-    pub fn pinged(&mut self, round_trip: Duration) {
+    pub fn record_ping(&mut self, round_trip: Duration) {
         self.round_trip = round_trip;
     }
 
     /// Takes another link of this node into account. Two far links may share a line, whose queue one of them fills. Two
     /// near links may do so too, if the line is slow.
-    pub fn beside(&mut self, other: &Progress) {
+    pub fn account_for_other(&mut self, other: &LinkProgress) {
         if self.is_far() && other.is_far() {
             self.line_busy_at = self.line_busy_at.max(other.quota_met_at);
         }
@@ -105,7 +105,7 @@ impl Progress {
 
     /// The silence beyond the expected delay, for a caller that began to wait at `since`.
     pub fn silence(&self, now: Duration, since: Duration) -> Duration {
-        now.saturating_sub(since.max(self.heard_at) + self.delay(now))
+        now.saturating_sub(since.max(self.last_progress_at) + self.delay(now))
     }
 
     pub(crate) fn has_delivered_since(&self, since: Duration) -> bool {
@@ -118,8 +118,8 @@ impl Progress {
     }
 
     /// The time at which the link is silent or trickles for a caller that began at `since`, unless more arrives.
-    pub fn stalls_at(&self, now: Duration, since: Duration, patience: Duration) -> Duration {
-        let silent_at = since.max(self.heard_at) + self.delay(now) + patience;
+    pub fn stalls_at(&self, now: Duration, since: Duration, timeout: Duration) -> Duration {
+        let silent_at = since.max(self.last_progress_at) + self.delay(now) + timeout;
         silent_at.min(self.trickles_at(since))
     }
 }
@@ -141,8 +141,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// The second in which a caller with a patience of 5 s gives up, within ten minutes.
-    fn stall(each_second: impl Fn(&mut Progress, Duration)) -> Option<u32> {
-        let mut link = Progress::default();
+    fn stall(each_second: impl Fn(&mut LinkProgress, Duration)) -> Option<u32> {
+        let mut link = LinkProgress::default();
         (1..600).find(|second| {
             let now = SECOND * *second;
             each_second(&mut link, now);
@@ -152,26 +152,32 @@ mod tests {
 
     #[test]
     fn a_link_lives_at_the_lowest_rate_and_fails_below_it() {
-        assert_eq!(stall(|link, now| link.answered(now, RATE_MIN)), None);
         assert_eq!(
-            stall(|link, now| link.answered(now, RATE_MIN - 1)),
+            stall(|link, now| link.record_reply_bytes(now, RATE_MIN)),
+            None
+        );
+        assert_eq!(
+            stall(|link, now| link.record_reply_bytes(now, RATE_MIN - 1)),
             Some(30)
         );
     }
 
     #[test]
     fn pings_and_gossip_keep_no_request_alive() {
-        assert_eq!(stall(|link, now| link.received(now, 62)), Some(5));
-        assert_eq!(stall(|link, now| link.received(now, 60_000)), Some(30));
+        assert_eq!(stall(|link, now| link.record_raw_bytes(now, 62)), Some(5));
+        assert_eq!(
+            stall(|link, now| link.record_raw_bytes(now, 60_000)),
+            Some(30)
+        );
     }
 
     #[test]
     fn a_pause_is_excused_only_in_a_slow_transfer() {
-        for (bytes, second) in [(1_000, 16), (QUOTA, 6)] {
+        for (bytes, second) in [(1_000, 16), (QUOTA_BYTES, 6)] {
             let stalled = stall(|link, now| {
                 if now == SECOND {
-                    link.answered(now, bytes);
-                    link.moved(now, SECOND);
+                    link.record_reply_bytes(now, bytes);
+                    link.record_transfer(now, SECOND);
                 }
             });
             assert_eq!(stalled, Some(second));
@@ -182,11 +188,11 @@ mod tests {
     fn a_busy_line_excuses_only_a_far_peer_and_only_for_a_while() {
         for (round_trip, second) in [(Duration::ZERO, 5), (SECOND / 30, 9)] {
             let stalled = stall(|link, now| {
-                let mut busy = Progress::default();
-                busy.pinged(SECOND / 30);
-                busy.answered(now, QUOTA);
-                link.pinged(round_trip);
-                link.beside(&busy);
+                let mut busy = LinkProgress::default();
+                busy.record_ping(SECOND / 30);
+                busy.record_reply_bytes(now, QUOTA_BYTES);
+                link.record_ping(round_trip);
+                link.account_for_other(&busy);
             });
             assert_eq!(stalled, Some(second));
         }

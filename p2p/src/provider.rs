@@ -29,12 +29,15 @@ use bytes::Bytes;
 
 use crate::fetch::WAIT_MAX;
 use crate::ids::NodeId;
-use crate::provider::requester::{Piece, Requester, Response};
+use crate::provider::requester::{PendingResponse, ResponsePart, ServedPeer};
 use crate::wire::{
-    BaseRegions, ChunkRange, ErrorCode, Frame, Have, Object, Priority, RequestNumber,
+    BaseRegions, ChunkRange, Frame, Have, NarObject, RequestErrorCode, RequestNumber,
+    RequestPriority,
 };
 
-pub use event::{Action, DeltaOffer, Event, LocalCopy, ProviderStats, TaskId};
+pub use event::{
+    DeltaOffer, LocalCopy, ProviderAction, ProviderEvent, ProviderStats, ProviderTaskId,
+};
 pub use requester::UNSENT_MAX;
 
 /// The most peers served at a time.
@@ -61,64 +64,69 @@ pub const RETRY: Duration = Duration::from_millis(100);
 
 /// Serves all peers of a node.
 #[derive(Debug, Default)]
-pub struct Provider {
-    requesters: BTreeMap<NodeId, Requester>,
+pub struct ProviderScheduler {
+    requesters: BTreeMap<NodeId, ServedPeer>,
     /// The round-robin queue. Holds each peer with requests once.
     turns: VecDeque<NodeId>,
-    lookups: BTreeMap<TaskId, Lookup>,
-    reads: BTreeMap<TaskId, ReadUnderWay>,
-    watchers: BTreeMap<Object, BTreeSet<(NodeId, RequestNumber)>>,
+    lookups: BTreeMap<ProviderTaskId, PendingLookup>,
+    reads: BTreeMap<ProviderTaskId, PendingRead>,
+    watchers: BTreeMap<NarObject, BTreeSet<(NodeId, RequestNumber)>>,
     /// The last intent of each of this node's downloads and when it expires, for peers that subscribe later.
-    intents: BTreeMap<Object, (Vec<u32>, Duration)>,
+    intents: BTreeMap<NarObject, (Vec<u32>, Duration)>,
     next_task: u64,
     /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
     stats: ProviderStats,
     /// The result of the current call.
-    actions: Vec<Action>,
+    actions: Vec<ProviderAction>,
 }
 
 #[derive(Debug)]
-struct Lookup {
+struct PendingLookup {
     peer: NodeId,
     req: RequestNumber,
-    object: Object,
-    wanted: Wanted,
+    object: NarObject,
+    content: ServeTarget,
 }
 
-impl Lookup {
-    fn new(peer: NodeId, req: RequestNumber, object: Object, wanted: Wanted) -> Lookup {
-        Lookup {
+impl PendingLookup {
+    fn new(
+        peer: NodeId,
+        req: RequestNumber,
+        object: NarObject,
+        content: ServeTarget,
+    ) -> PendingLookup {
+        PendingLookup {
             peer,
             req,
             object,
-            wanted,
+            content,
         }
     }
 }
 
 #[derive(Debug)]
-enum Wanted {
+enum ServeTarget {
     Have,
     Manifest,
-    Whole,
+    CompleteNar,
     Chunks {
         ranges: Vec<ChunkRange>,
-        priority: Priority,
-        expires: Duration,
+        priority: RequestPriority,
+        expires_at: Duration,
         base: Option<Box<BaseRegions>>,
     },
 }
 
 /// The result of a read.
-enum Outcome {
+enum ReadResult {
     Frame(Bytes),
     Delta(Bytes),
     Missing,
 }
 
 #[derive(Debug)]
-struct ReadUnderWay {
+struct PendingRead {
     peer: NodeId,
     req: RequestNumber,
     chunk: u32,
@@ -126,33 +134,33 @@ struct ReadUnderWay {
     is_remote: bool,
 }
 
-impl Provider {
+impl ProviderScheduler {
     /// Creates an idle provider.
-    pub fn new() -> Provider {
-        Provider::default()
+    pub fn new() -> ProviderScheduler {
+        ProviderScheduler::default()
     }
 
     /// Handles an event and returns the actions to run, in order.
-    pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, now: Duration, event: ProviderEvent) -> Vec<ProviderAction> {
         match event {
-            Event::Frame { peer, frame } => self.frame(now, peer, frame),
-            Event::Gone { peer } => self.gone(peer),
-            Event::Found { task, copy } => self.found(now, task, copy),
-            Event::Absent { task } => self.absent(task),
-            Event::Forbidden { task } => self.forbidden(task),
-            Event::Begun { object } => self.begun(&object),
-            Event::Read { task, bytes } => {
-                self.read(task, bytes.map_or(Outcome::Missing, Outcome::Frame));
+            ProviderEvent::Frame { peer, frame } => self.frame(now, peer, frame),
+            ProviderEvent::PeerGone { peer } => self.on_peer_gone(peer),
+            ProviderEvent::Found { task, copy } => self.on_found(now, task, copy),
+            ProviderEvent::Absent { task } => self.on_absent(task),
+            ProviderEvent::Forbidden { task } => self.on_forbidden(task),
+            ProviderEvent::FetchStarted { object } => self.on_fetch_started(&object),
+            ProviderEvent::Read { task, bytes } => {
+                self.on_read(task, bytes.map_or(ReadResult::Missing, ReadResult::Frame));
             }
-            Event::Delta { task, bytes } => self.read(task, Outcome::Delta(bytes)),
-            Event::Sent { peer, bytes } => {
+            ProviderEvent::Delta { task, bytes } => self.on_read(task, ReadResult::Delta(bytes)),
+            ProviderEvent::Sent { peer, bytes } => {
                 if let Some(requester) = self.requesters.get_mut(&peer) {
                     requester.unsent = requester.unsent.saturating_sub(bytes);
                 }
             }
-            Event::Gained { object, sections } => self.gained(object, &sections),
-            Event::Intent { object, sections } => self.on_intent(now, object, sections),
-            Event::Tick => self.expire(now),
+            ProviderEvent::SectionsGained { object, sections } => self.gained(object, &sections),
+            ProviderEvent::Intent { object, sections } => self.on_intent(now, object, sections),
+            ProviderEvent::Tick => self.expire(now),
         }
         self.serve(now);
         std::mem::take(&mut self.actions)
@@ -161,14 +169,14 @@ impl Provider {
     /// Current load and totals.
     pub fn stats(&self) -> ProviderStats {
         ProviderStats {
-            slots: self.slots(),
-            requests: self.requesters.values().map(Requester::requests).sum(),
+            slots: self.used_slots(),
+            requests: self.requesters.values().map(ServedPeer::requests).sum(),
             ..self.stats
         }
     }
 
     /// Whether a request for the object is queued. The caller must be able to read it until then.
-    pub fn is_sending(&self, object: &Object) -> bool {
+    pub fn is_sending(&self, object: &NarObject) -> bool {
         let mut responses = self
             .requesters
             .values()
@@ -180,7 +188,10 @@ impl Provider {
         match frame {
             Frame::HaveQuery { req, object } => self.watch(peer, req, object),
             Frame::ManifestQuery { req, object } => {
-                self.admit(now, Lookup::new(peer, req, object, Wanted::Manifest));
+                self.admit(
+                    now,
+                    PendingLookup::new(peer, req, object, ServeTarget::Manifest),
+                );
             }
             Frame::Get {
                 req,
@@ -190,42 +201,45 @@ impl Provider {
                 deadline,
                 base,
             } => {
-                let wanted = Wanted::Chunks {
+                let content = ServeTarget::Chunks {
                     ranges,
                     priority,
-                    expires: now + deadline,
+                    expires_at: now + deadline,
                     base,
                 };
-                self.admit(now, Lookup::new(peer, req, object, wanted));
+                self.admit(now, PendingLookup::new(peer, req, object, content));
             }
             Frame::GetMany { req, objects } => {
                 for (index, object) in (0..).zip(objects) {
                     let req = req.wrapping_add(index);
-                    self.admit(now, Lookup::new(peer, req, object, Wanted::Whole));
+                    self.admit(
+                        now,
+                        PendingLookup::new(peer, req, object, ServeTarget::CompleteNar),
+                    );
                 }
             }
             Frame::Cancel { req } => self.cancel(peer, req),
-            Frame::Credit { bytes } => self.requester(peer).credited(bytes),
+            Frame::Credit { bytes } => self.requester(peer).add_credit(bytes),
             // Greetings and responses.
             _ => {}
         }
     }
 
-    fn requester(&mut self, peer: NodeId) -> &mut Requester {
+    fn requester(&mut self, peer: NodeId) -> &mut ServedPeer {
         self.requesters.entry(peer).or_default()
     }
 
     fn send(&mut self, peer: NodeId, frame: Frame) {
-        self.actions.push(Action::Send { peer, frame });
+        self.actions.push(ProviderAction::Send { peer, frame });
     }
 
     /// The response for both absent and forbidden objects.
-    fn not_found(&mut self, peer: NodeId, req: RequestNumber) {
+    fn send_not_found(&mut self, peer: NodeId, req: RequestNumber) {
         self.send(peer, Frame::NotFound { req, chunk: None });
     }
 
     /// The number of peers with open requests.
-    fn slots(&self) -> usize {
+    fn used_slots(&self) -> usize {
         let requesters = self.requesters.values();
         requesters
             .filter(|requester| requester.requests() > 0)
@@ -233,26 +247,26 @@ impl Provider {
     }
 
     /// Starts the lookup for a request, or refuses it as busy.
-    fn admit(&mut self, now: Duration, lookup: Lookup) {
-        let Lookup { peer, req, .. } = lookup;
+    fn admit(&mut self, now: Duration, lookup: PendingLookup) {
+        let PendingLookup { peer, req, .. } = lookup;
         let background = matches!(
-            lookup.wanted,
-            Wanted::Chunks {
-                priority: Priority::Background,
+            lookup.content,
+            ServeTarget::Chunks {
+                priority: RequestPriority::Background,
                 ..
             }
         );
-        if !self.has_slot(now, peer, background) {
+        if !self.try_take_slot(now, peer, background) {
             self.stats.refused += 1;
             return self.send(peer, Frame::Busy { req, retry: RETRY });
         }
-        self.requester(peer).looked_up += 1;
+        self.requester(peer).pending_lookups += 1;
         self.look_up(lookup);
     }
 
     /// Whether to accept one more request from a peer. An idle peer begins a new turn.
-    fn has_slot(&mut self, now: Duration, peer: NodeId, background: bool) -> bool {
-        let slots = self.slots();
+    fn try_take_slot(&mut self, now: Duration, peer: NodeId, background: bool) -> bool {
+        let slots = self.used_slots();
         let contested = self.refused_at.is_some_and(|at| now < at + CONTESTED_FOR);
         let requester = self.requester(peer);
         if requester.requests() > 0 {
@@ -271,17 +285,18 @@ impl Provider {
         slots < SLOTS_MAX
     }
 
-    fn look_up(&mut self, lookup: Lookup) {
+    fn look_up(&mut self, lookup: PendingLookup) {
         let task = self.new_task();
         let peer = lookup.peer;
         let object = lookup.object;
         self.lookups.insert(task, lookup);
-        self.actions.push(Action::LookUp { task, peer, object });
+        self.actions
+            .push(ProviderAction::LookUp { task, peer, object });
     }
 
-    fn new_task(&mut self) -> TaskId {
+    fn new_task(&mut self) -> ProviderTaskId {
         self.next_task += 1;
-        TaskId(self.next_task)
+        ProviderTaskId(self.next_task)
     }
 
     fn cancel(&mut self, peer: NodeId, req: RequestNumber) {
@@ -292,14 +307,14 @@ impl Provider {
         if let Some(watch) = requester.watches.remove(&req) {
             self.unwatch(peer, req, &watch.object);
         }
-        let cancelled = |lookup: &Lookup| lookup.peer == peer && lookup.req == req;
-        let of = self.lookups.iter().filter(|(_, lookup)| cancelled(lookup));
-        for task in of.map(|(task, _)| *task).collect::<Vec<_>>() {
+        let cancelled = |lookup: &PendingLookup| lookup.peer == peer && lookup.req == req;
+        let matching = self.lookups.iter().filter(|(_, lookup)| cancelled(lookup));
+        for task in matching.map(|(task, _)| *task).collect::<Vec<_>>() {
             self.take_lookup(task);
         }
     }
 
-    fn gone(&mut self, peer: NodeId) {
+    fn on_peer_gone(&mut self, peer: NodeId) {
         for (req, watch) in self.requesters.remove(&peer).unwrap_or_default().watches {
             self.unwatch(peer, req, &watch.object);
         }
@@ -308,86 +323,88 @@ impl Provider {
         self.turns.retain(|turn| *turn != peer);
     }
 
-    fn absent(&mut self, task: TaskId) {
+    fn on_absent(&mut self, task: ProviderTaskId) {
         let Some(lookup) = self.take_lookup(task) else {
             return;
         };
         let peer = lookup.peer;
         let req = lookup.req;
-        match lookup.wanted {
+        match lookup.content {
             // The watch stays, so the peer is told if this node begins to fetch the object.
-            Wanted::Have => self.respond_to_watch(peer, req, Have::Nothing),
-            Wanted::Manifest | Wanted::Whole | Wanted::Chunks { .. } => self.not_found(peer, req),
+            ServeTarget::Have => self.respond_to_watch(peer, req, Have::Nothing),
+            ServeTarget::Manifest | ServeTarget::CompleteNar | ServeTarget::Chunks { .. } => {
+                self.send_not_found(peer, req)
+            }
         }
     }
 
     /// Responds as if the object did not exist, and sends no later updates.
-    fn forbidden(&mut self, task: TaskId) {
+    fn on_forbidden(&mut self, task: ProviderTaskId) {
         let Some(lookup) = self.take_lookup(task) else {
             return;
         };
         let peer = lookup.peer;
         let req = lookup.req;
-        if let Wanted::Have = lookup.wanted {
+        if let ServeTarget::Have = lookup.content {
             self.requester(peer).watches.remove(&req);
             self.unwatch(peer, req, &lookup.object);
         }
-        self.not_found(peer, req);
+        self.send_not_found(peer, req);
     }
 
-    fn take_lookup(&mut self, task: TaskId) -> Option<Lookup> {
+    fn take_lookup(&mut self, task: ProviderTaskId) -> Option<PendingLookup> {
         let lookup = self.lookups.remove(&task)?;
         // Only lookups that lead to a transfer count as requests.
-        if !matches!(lookup.wanted, Wanted::Have) {
-            self.requester(lookup.peer).looked_up -= 1;
+        if !matches!(lookup.content, ServeTarget::Have) {
+            self.requester(lookup.peer).pending_lookups -= 1;
         }
         Some(lookup)
     }
 
-    fn found(&mut self, now: Duration, task: TaskId, copy: LocalCopy) {
+    fn on_found(&mut self, now: Duration, task: ProviderTaskId, copy: LocalCopy) {
         let Some(lookup) = self.take_lookup(task) else {
             return;
         };
         let peer = lookup.peer;
         let req = lookup.req;
-        let count = copy.layout.chunks();
+        let count = copy.layout.chunk_count();
         let in_bounds = |range: &ChunkRange| {
             let end = range.first.checked_add(range.count);
             end.is_some_and(|end| end <= count)
         };
-        let mut response = Response {
+        let mut response = PendingResponse {
             req,
             object: lookup.object,
             layout: copy.layout,
             is_remote: copy.is_remote,
-            priority: Priority::Client,
-            expires: now + WAIT_MAX,
+            priority: RequestPriority::Client,
+            expires_at: now + WAIT_MAX,
             manifest: Bytes::new(),
             manifest_sent: 0,
             ranges: VecDeque::new(),
             base: None,
             reading: 0,
         };
-        match lookup.wanted {
-            Wanted::Have => return self.respond_to_watch(peer, req, copy.have),
-            Wanted::Manifest => response.manifest = copy.manifest,
-            Wanted::Whole if response.layout.bytes() <= SMALL_LEN_MAX => {
+        match lookup.content {
+            ServeTarget::Have => return self.respond_to_watch(peer, req, copy.have),
+            ServeTarget::Manifest => response.manifest = copy.manifest,
+            ServeTarget::CompleteNar if response.layout.total_bytes() <= SMALL_LEN_MAX => {
                 response.manifest = copy.manifest;
                 response.ranges.push_back(ChunkRange { first: 0, count });
             }
-            Wanted::Chunks {
+            ServeTarget::Chunks {
                 ranges,
                 priority,
-                expires,
+                expires_at,
                 base,
             } if ranges.iter().all(in_bounds) => {
                 response.ranges = ranges.into();
                 response.priority = priority;
-                response.expires = expires;
+                response.expires_at = expires_at;
                 response.base = base.map(|base| (base.name, base.regions.into()));
             }
-            Wanted::Whole | Wanted::Chunks { .. } => {
-                let code = ErrorCode::Malformed;
+            ServeTarget::CompleteNar | ServeTarget::Chunks { .. } => {
+                let code = RequestErrorCode::Malformed;
                 return self.send(peer, Frame::Error { req, code });
             }
         }
@@ -397,7 +414,7 @@ impl Provider {
         }
     }
 
-    fn read(&mut self, id: TaskId, outcome: Outcome) {
+    fn on_read(&mut self, id: ProviderTaskId, outcome: ReadResult) {
         let Some(read) = self.reads.remove(&id) else {
             return;
         };
@@ -406,13 +423,13 @@ impl Provider {
         let chunk = read.chunk;
         let requester = self.requester(peer);
         if read.is_remote {
-            requester.remote_read_done(read.len);
+            requester.on_remote_read_done(read.len);
         }
-        let Some(last) = requester.read_done(req) else {
+        let Some(last) = requester.on_read_done(req) else {
             return requester.refund(read.len);
         };
         let (len, frame) = match outcome {
-            Outcome::Frame(bytes) => (
+            ReadResult::Frame(bytes) => (
                 bytes.len(),
                 Frame::Data {
                     req,
@@ -421,7 +438,7 @@ impl Provider {
                     bytes,
                 },
             ),
-            Outcome::Delta(bytes) => (
+            ReadResult::Delta(bytes) => (
                 bytes.len(),
                 Frame::Delta {
                     req,
@@ -430,7 +447,7 @@ impl Provider {
                     bytes,
                 },
             ),
-            Outcome::Missing => (
+            ReadResult::Missing => (
                 0,
                 Frame::NotFound {
                     req,
@@ -453,22 +470,23 @@ impl Provider {
             for response in requester
                 .responses
                 .iter()
-                .filter(|open| open.expires <= now)
+                .filter(|open| open.expires_at <= now)
             {
                 let req = response.req;
-                let code = ErrorCode::Expired;
+                let code = RequestErrorCode::Expired;
                 let frame = Frame::Error { req, code };
-                self.actions.push(Action::Send { peer: *peer, frame });
+                self.actions
+                    .push(ProviderAction::Send { peer: *peer, frame });
             }
-            requester.responses.retain(|open| open.expires > now);
+            requester.responses.retain(|open| open.expires_at > now);
         }
-        let has_work = |peer: &NodeId| self.requesters.get(peer).is_some_and(Requester::has_work);
+        let has_work = |peer: &NodeId| self.requesters.get(peer).is_some_and(ServedPeer::has_work);
         self.turns.retain(has_work);
     }
 
     /// Serves peers in turn until all are blocked.
     fn serve(&mut self, now: Duration) {
-        for priority in [Priority::Client, Priority::Background] {
+        for priority in [RequestPriority::Client, RequestPriority::Background] {
             let mut blocked = 0;
             while blocked < self.turns.len()
                 && let Some(peer) = self.turns.pop_front()
@@ -478,7 +496,7 @@ impl Provider {
                 } else {
                     blocked += 1;
                 }
-                if self.requesters.get(&peer).is_some_and(Requester::has_work) {
+                if self.requesters.get(&peer).is_some_and(ServedPeer::has_work) {
                     self.turns.push_back(peer);
                 }
             }
@@ -486,16 +504,16 @@ impl Provider {
     }
 
     /// Serves about [`QUANTUM`] bytes to one peer. Returns whether anything was served.
-    fn serve_one(&mut self, now: Duration, peer: NodeId, priority: Priority) -> bool {
-        let mut given = 0;
-        while given < QUANTUM
+    fn serve_one(&mut self, now: Duration, peer: NodeId, priority: RequestPriority) -> bool {
+        let mut served_bytes = 0;
+        while served_bytes < QUANTUM
             && let Some(requester) = self.requesters.get_mut(&peer)
-            && let Some((piece, len)) = requester.next(now, priority)
+            && let Some((part, len)) = requester.next_part(now, priority)
         {
-            given += len;
-            match piece {
-                Piece::Manifest(frame) => self.send(peer, frame),
-                Piece::Chunk {
+            served_bytes += len;
+            match part {
+                ResponsePart::Manifest(frame) => self.send(peer, frame),
+                ResponsePart::Chunk {
                     req,
                     object,
                     chunk,
@@ -503,7 +521,7 @@ impl Provider {
                     is_remote,
                 } => {
                     let task = self.new_task();
-                    let read = ReadUnderWay {
+                    let read = PendingRead {
                         peer,
                         req,
                         chunk,
@@ -512,7 +530,7 @@ impl Provider {
                     };
                     self.reads.insert(task, read);
                     let offer = base.map(|(base, region)| DeltaOffer { peer, base, region });
-                    self.actions.push(Action::Read {
+                    self.actions.push(ProviderAction::Read {
                         task,
                         object,
                         chunk,
@@ -521,7 +539,7 @@ impl Provider {
                 }
             }
         }
-        given > 0
+        served_bytes > 0
     }
 }
 

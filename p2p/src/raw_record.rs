@@ -13,7 +13,7 @@ pub struct RawRecord<'a> {
 
 impl<'a> RawRecord<'a> {
     /// Reads a record from the front of `bytes` and returns it with the remaining bytes.
-    pub fn take(bytes: &'a [u8]) -> Result<(RawRecord<'a>, &'a [u8]), RecordError> {
+    pub fn split_first(bytes: &'a [u8]) -> Result<(RawRecord<'a>, &'a [u8]), RecordError> {
         let ((kind, body), rest) = postcard::take_from_bytes::<(u8, &[u8])>(bytes)?;
         if body.len() > RECORD_LEN_MAX {
             return Err(RecordError::Length);

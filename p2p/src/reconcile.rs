@@ -54,7 +54,7 @@ pub enum SyncRequest {
     /// Requests these segments, as many as fit into a response.
     Pull {
         /// In order of urgency.
-        ranges: Vec<Range>,
+        ranges: Vec<SegmentRange>,
     },
     /// Requests digests of the state, [`SHARDS_PER_REQUEST`] shards (256ths) at a time.
     Shards {
@@ -72,7 +72,7 @@ pub const SHARDS_PER_REQUEST: u8 = 8;
 
 /// Segments of one log, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Range {
+pub struct SegmentRange {
     /// The log's author.
     pub node: NodeId,
     /// The first segment requested. If the log's live part starts later, the response starts there.
@@ -81,9 +81,9 @@ pub struct Range {
     pub to: u64,
 }
 
-impl Range {
-    pub(crate) fn one(node: NodeId, seq: u64) -> Range {
-        Range {
+impl SegmentRange {
+    pub(crate) fn single(node: NodeId, seq: u64) -> SegmentRange {
+        SegmentRange {
             node,
             from: seq,
             to: seq,
@@ -107,7 +107,7 @@ pub enum SyncResponse {
     /// To [`SyncRequest::Tips`].
     Tips {
         /// The tips of the logs in the requested groups.
-        tips: Vec<TipHint>,
+        tips: Vec<AbbreviatedTip>,
         /// The groups that did not fit, and must be requested again.
         left: u64,
     },
@@ -119,7 +119,7 @@ pub enum SyncResponse {
 
 /// An abbreviated log tip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TipHint {
+pub struct AbbreviatedTip {
     /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
@@ -128,10 +128,10 @@ pub struct TipHint {
     pub id: [u8; 8],
 }
 
-impl From<&LogTip> for TipHint {
-    fn from(tip: &LogTip) -> TipHint {
+impl From<&LogTip> for AbbreviatedTip {
+    fn from(tip: &LogTip) -> AbbreviatedTip {
         let id = tip.id.as_bytes().first_chunk().expect("8 of 32 bytes");
-        TipHint {
+        AbbreviatedTip {
             node: tip.node,
             seq: tip.seq,
             id: *id,
@@ -141,19 +141,19 @@ impl From<&LogTip> for TipHint {
 
 /// Hashes of the tips of all logs, by group and in total.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct TipSummary {
     /// The hash over all groups.
     pub all: u64,
     /// The hash of each group.
     pub groups: [u64; GROUPS],
 }
 
-impl Summary {
+impl TipSummary {
     /// Summarises `tips`, which must be sorted by node.
-    pub fn of(tips: &[LogTip]) -> Summary {
+    pub fn from_tips(tips: &[LogTip]) -> TipSummary {
         let mut hashers = vec![blake3::Hasher::new(); GROUPS];
         for tip in tips {
-            let hasher = &mut hashers[group(&tip.node)];
+            let hasher = &mut hashers[group_index(&tip.node)];
             hasher.update(tip.node.as_bytes());
             hasher.update(&tip.seq.to_le_bytes());
             hasher.update(tip.id.as_bytes());
@@ -165,11 +165,11 @@ impl Summary {
             all.update(&sum.to_le_bytes());
         }
         let all = first_u64(&all);
-        Summary { all, groups }
+        TipSummary { all, groups }
     }
 
     /// The groups that differ from `others`, as a mask for [`SyncRequest::Tips`].
-    pub fn differing(&self, others: &[u64]) -> u64 {
+    pub fn differing_groups(&self, others: &[u64]) -> u64 {
         let pairs = self.groups.iter().zip(others).enumerate();
         let differing = pairs.filter(|(_, (mine, other))| mine != other);
         differing.fold(0, |bits, (group, _)| bits | 1 << group)
@@ -177,13 +177,13 @@ impl Summary {
 }
 
 /// The tips of the logs in `groups`, as many as fit into a response, and the groups that are left over.
-pub(crate) fn tips_in(tips: &[LogTip], groups: u64) -> (Vec<TipHint>, u64) {
+pub(crate) fn tips_in_groups(tips: &[LogTip], groups: u64) -> (Vec<AbbreviatedTip>, u64) {
     let mut hints = Vec::new();
     let mut left = 0;
     for number in (0..GROUPS).filter(|number| groups & 1 << number != 0) {
-        let of_group = tips.iter().filter(|tip| group(&tip.node) == number);
+        let of_group = tips.iter().filter(|tip| group_index(&tip.node) == number);
         let before = hints.len();
-        hints.extend(of_group.map(TipHint::from));
+        hints.extend(of_group.map(AbbreviatedTip::from));
         // A single group always fits: there are at most 2^19 nodes, 8,192 to a group.
         if before > 0 && hints.len() > TIPS_MAX {
             hints.truncate(before);
@@ -195,11 +195,11 @@ pub(crate) fn tips_in(tips: &[LogTip], groups: u64) -> (Vec<TipHint>, u64) {
 }
 
 /// The group of `node`, as a mask for [`SyncRequest::Tips`].
-pub fn group_of(node: &NodeId) -> u64 {
-    1 << group(node)
+pub fn group_mask(node: &NodeId) -> u64 {
+    1 << group_index(node)
 }
 
-fn group(node: &NodeId) -> usize {
+fn group_index(node: &NodeId) -> usize {
     // The last byte of a key has a sign bit in it; the first is uniform.
     usize::from(node.as_bytes()[0]) % GROUPS
 }
@@ -218,12 +218,14 @@ impl SyncRequest {
     }
 
     /// Reads a request.
-    pub fn decode(bytes: &[u8]) -> Result<SyncRequest, MessageError> {
+    pub fn decode(bytes: &[u8]) -> Result<SyncRequest, SyncMessageError> {
         let (request, _) = postcard::take_from_bytes(payload(bytes, REQUEST_LEN_MAX)?)?;
         match &request {
-            SyncRequest::Pull { ranges } if ranges.len() > RANGES_MAX => Err(MessageError::Length),
+            SyncRequest::Pull { ranges } if ranges.len() > RANGES_MAX => {
+                Err(SyncMessageError::Length)
+            }
             SyncRequest::Shards { first, .. } if first % SHARDS_PER_REQUEST != 0 => {
-                Err(MessageError::Malformed)
+                Err(SyncMessageError::Malformed)
             }
             SyncRequest::Pull { .. }
             | SyncRequest::Hello { .. }
@@ -237,7 +239,7 @@ impl SyncRequest {
 #[derive(Serialize, Deserialize)]
 enum ResponseHead {
     Hello(u64, Option<Vec<u64>>),
-    Tips(Vec<TipHint>, u64),
+    Tips(Vec<AbbreviatedTip>, u64),
     Segments(Vec<u16>),
     Shards(Option<Vec<u64>>),
 }
@@ -272,10 +274,10 @@ impl SyncResponse {
     }
 
     /// Reads a response; segments are slices of it.
-    pub fn decode(bytes: &Bytes) -> Result<SyncResponse, MessageError> {
+    pub fn decode(bytes: &Bytes) -> Result<SyncResponse, SyncMessageError> {
         let (head, rest) = postcard::take_from_bytes(payload(bytes, RESPONSE_LEN_MAX)?)?;
         let exactly = |len: usize, hashes: Option<Vec<u64>>| match hashes {
-            Some(hashes) if hashes.len() != len => Err(MessageError::Malformed),
+            Some(hashes) if hashes.len() != len => Err(SyncMessageError::Malformed),
             hashes => Ok(hashes),
         };
         Ok(match head {
@@ -289,18 +291,18 @@ impl SyncResponse {
                 SyncResponse::Shards(exactly(SHARDS_PER_REQUEST.into(), digests)?)
             }
             ResponseHead::Segments(lens) => {
-                SyncResponse::Segments(slices(bytes.slice_ref(rest), &lens)?)
+                SyncResponse::Segments(split_segments(bytes.slice_ref(rest), &lens)?)
             }
         })
     }
 }
 
-fn slices(mut bytes: Bytes, lengths: &[u16]) -> Result<Vec<Bytes>, MessageError> {
+fn split_segments(mut bytes: Bytes, lengths: &[u16]) -> Result<Vec<Bytes>, SyncMessageError> {
     let mut segments = Vec::new();
     for length in lengths {
         let length = usize::from(*length);
         if length > SEGMENT_LEN_MAX || length > bytes.len() {
-            return Err(MessageError::Length);
+            return Err(SyncMessageError::Length);
         }
         segments.push(bytes.split_to(length));
     }
@@ -308,20 +310,20 @@ fn slices(mut bytes: Bytes, lengths: &[u16]) -> Result<Vec<Bytes>, MessageError>
 }
 
 /// The bytes after the version.
-fn payload(bytes: &[u8], len_max: usize) -> Result<&[u8], MessageError> {
+fn payload(bytes: &[u8], len_max: usize) -> Result<&[u8], SyncMessageError> {
     if bytes.len() > len_max {
-        return Err(MessageError::Length);
+        return Err(SyncMessageError::Length);
     }
     match bytes.split_first() {
         Some((&VERSION, rest)) => Ok(rest),
-        Some((version, _)) => Err(MessageError::Version(*version)),
-        None => Err(MessageError::Length),
+        Some((version, _)) => Err(SyncMessageError::Version(*version)),
+        None => Err(SyncMessageError::Length),
     }
 }
 
 /// Why a message cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum MessageError {
+pub enum SyncMessageError {
     /// Empty, or longer than its bound.
     #[error("message length out of bounds")]
     Length,
@@ -333,9 +335,9 @@ pub enum MessageError {
     Malformed,
 }
 
-impl From<postcard::Error> for MessageError {
-    fn from(_: postcard::Error) -> MessageError {
-        MessageError::Malformed
+impl From<postcard::Error> for SyncMessageError {
+    fn from(_: postcard::Error) -> SyncMessageError {
+        SyncMessageError::Malformed
     }
 }
 
@@ -371,7 +373,7 @@ mod tests {
             },
             SyncRequest::Tips { groups: 5 },
             SyncRequest::Pull {
-                ranges: vec![Range {
+                ranges: vec![SegmentRange {
                     node,
                     from: 1,
                     to: u64::MAX,
@@ -397,7 +399,7 @@ mod tests {
                 is_joining: true,
             },
             SyncResponse::Tips {
-                tips: vec![TipHint::from(&tip(1, 2))],
+                tips: vec![AbbreviatedTip::from(&tip(1, 2))],
                 left: 9,
             },
             SyncResponse::Segments(vec![Bytes::from_static(b"abc"), Bytes::new()]),
@@ -411,15 +413,18 @@ mod tests {
     #[test]
     fn a_difference_shows_in_its_group_alone() {
         let mut tips: Vec<LogTip> = (0..1000).map(|node| tip(node * 64, 1)).collect();
-        let before = Summary::of(&tips);
-        assert_eq!(before.differing(&Summary::of(&tips).groups), 0);
+        let before = TipSummary::from_tips(&tips);
+        assert_eq!(
+            before.differing_groups(&TipSummary::from_tips(&tips).groups),
+            0
+        );
         tips[500].seq += 1;
-        let after = Summary::of(&tips);
+        let after = TipSummary::from_tips(&tips);
         assert_ne!(before.all, after.all);
-        let differing = before.differing(&after.groups);
+        let differing = before.differing_groups(&after.groups);
         assert_eq!(differing.count_ones(), 1);
-        let (hints, left) = tips_in(&tips, differing);
-        assert!(hints.contains(&TipHint::from(&tips[500])));
+        let (hints, left) = tips_in_groups(&tips, differing);
+        assert!(hints.contains(&AbbreviatedTip::from(&tips[500])));
         assert_eq!(left, 0);
     }
 
@@ -428,8 +433,8 @@ mod tests {
         let tips: Vec<LogTip> = (0..200).map(|node| tip(node * 327, 1_000_000)).collect();
         let mut other = tips.clone();
         other[7].seq += 1;
-        let mine = Summary::of(&tips);
-        let theirs = Summary::of(&other);
+        let mine = TipSummary::from_tips(&tips);
+        let theirs = TipSummary::from_tips(&other);
         let hello = SyncRequest::Hello {
             summary: mine.all,
             sync_back: true,
@@ -440,8 +445,8 @@ mod tests {
             groups,
             is_joining: false,
         };
-        let groups = mine.differing(&theirs.groups);
-        let (tips, left) = tips_in(&other, groups);
+        let groups = mine.differing_groups(&theirs.groups);
+        let (tips, left) = tips_in_groups(&other, groups);
         let response = SyncResponse::Tips { tips, left };
         let asked = hello.encode().len() + SyncRequest::Tips { groups }.encode().len();
         let answered = welcome.encode().len() + response.encode().len();
@@ -454,7 +459,7 @@ mod tests {
         let mut groups = u64::MAX;
         let mut seen = 0;
         while groups != 0 {
-            let (tips, left) = tips_in(&tips, groups);
+            let (tips, left) = tips_in_groups(&tips, groups);
             seen += tips.len();
             assert!(left.count_ones() < groups.count_ones());
             let response = SyncResponse::Tips { tips, left };

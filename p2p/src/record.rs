@@ -14,7 +14,7 @@ use std::ops::Not;
 use attic_store::{NarHash, StorePath, StorePathHash};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::ids::{CacheId, Dot, NodeId};
+use crate::ids::{CacheId, NodeId, RecordId};
 use crate::membership::certificate::Certificate;
 use crate::membership::ended_jobs::EndedJobs;
 use crate::membership::revocation::Revocation;
@@ -24,21 +24,23 @@ use crate::segment::ForkProof;
 use crate::signed::Signed;
 
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
-pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, RequiredKeys, Right, TenantMark};
-pub use crate::record::contact::{Contact, Hub};
+pub use crate::record::cache::{
+    CacheConfig, CacheGenesis, KeyGrant, RequiredKeys, Right, TenantMark,
+};
+pub use crate::record::contact::{HubKind, MemberContact};
 pub use crate::record::key_history::KeyPeriod;
-pub use crate::record::notes::{Note, Notes};
 pub use crate::record::path::{PathOrigin, PathRecord};
-pub use crate::record::presence::{Abilities, CopyPolicy, Presence};
+pub use crate::record::presence::{Abilities, CopyPolicy, MemberPresence};
+pub use crate::record::signature_notes::{SignatureNote, SignatureNotes};
 
 mod cache;
 mod contact;
 mod key_history;
 mod merge;
-mod notes;
 mod part;
 mod path;
 mod presence;
+mod signature_notes;
 
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,32 +52,32 @@ pub enum Record {
     /// A cache's configuration.
     Cache(Signed<CacheConfig>),
     /// A node may read, or sign for, a cache.
-    Grant(Signed<Grant>),
+    Grant(Signed<KeyGrant>),
     /// Publishes a path in a cache, replacing the author's earlier record for that path.
     Path(PathRecord),
     /// The author stores these NARs completely.
-    Hold(Vec<NarTag>),
+    Have(Vec<NarTag>),
     /// The author no longer stores these NARs.
     Release(Vec<NarTag>),
     /// Paths that were read.
-    Touch(Touch),
+    Touch(PathReads),
     /// Pins a path.
     Pin(Pin),
     /// Pins that are withdrawn.
-    Unpin(Vec<Dot>),
+    Unpin(Vec<RecordId>),
     /// Paths that are removed: exactly these records, which the author has seen.
-    Del(Del),
+    Remove(RemovalRecord),
     /// An encrypted record of a private cache.
     Sealed(SealedRecord),
     /// Proof that a node forked its log.
     Fork(ForkProof),
     /// In a checkpoint (a compacted log): the positions up to which its author had applied other logs.
-    After(Vec<Frontier>),
+    DependsOn(Vec<LogFrontier>),
     /// The author left the cluster and is not a member until it publishes a certificate again.
-    Left(Left),
+    Left(DepartureRecord),
     /// A keeper verified that the data of these path or escrow records is in the bucket, and so
     /// survives the loss of all nodes.
-    Durable(Vec<Dot>),
+    Durable(Vec<RecordId>),
     /// Revoked client tokens.
     RevokedTokens(Vec<RevokedToken>),
     /// A part of the path that follows, see [`PathRecord::into_records`].
@@ -83,17 +85,17 @@ pub enum Record {
     /// The rights of a member.
     Rights(Signed<MemberRights>),
     /// Paths that were removed on request. Outlasts the [`RemovalRecord`] that names their records.
-    Tombstones(Tombstones),
+    Tombstones(TombstoneRecord),
     /// New signatures for paths that are published already.
-    Notes(Notes),
+    Notes(SignatureNotes),
     /// The author keeps these paths until it withdraws the promise.
-    Promise(Promises),
+    Promise(PromiseRecord),
     /// The author no longer promises to keep these paths.
-    Withdraw(Promises),
+    Withdraw(PromiseRecord),
     /// Where the author can be dialed.
-    Contact(Contact),
+    Contact(MemberContact),
     /// The author's daily heartbeat. Versions without promises write none.
-    Presence(Presence),
+    Presence(MemberPresence),
     /// A build log or a realisation that goes with a path.
     Attachment(Attachment),
     /// Drops the logs of CI jobs. The author's log has repeated their live records.
@@ -135,27 +137,27 @@ impl NarTag {
 ///
 /// Only a writer of the cache can craft a collision, and it may remove the path anyway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BuildTag(pub(crate) NarTag);
+pub struct VersionTag(pub(crate) NarTag);
 
-impl BuildTag {
+impl VersionTag {
     /// The tag of the path with this hash part and NAR.
-    pub fn of(hash: &StorePathHash, nar: NarTag) -> BuildTag {
+    pub fn new(hash: &StorePathHash, nar: NarTag) -> VersionTag {
         let mut bytes = nar.0;
         for (at, byte) in hash.as_bytes().iter().enumerate() {
             // The multiplication keeps equal bytes of the hash part from cancelling out.
             bytes[at % 8] = bytes[at % 8].wrapping_mul(31).wrapping_add(*byte);
         }
-        BuildTag(NarTag(bytes))
+        VersionTag(NarTag(bytes))
     }
 }
 
 /// Paths of a cache that a member promises to keep, or no longer does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promises {
+pub struct PromiseRecord {
     /// The cache.
     pub cache: CacheId,
     /// The path versions.
-    pub builds: Vec<BuildTag>,
+    pub versions: Vec<VersionTag>,
 }
 
 /// A build log or a realisation of a path. The record has the hash of its bytes, so any member may serve them.
@@ -182,11 +184,11 @@ impl Attachment {
 
 /// Paths of a cache that were removed on request. No push up to `at` may be announced again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tombstones {
+pub struct TombstoneRecord {
     /// The cache.
     pub cache: CacheId,
     /// The reason.
-    pub reason: DelReason,
+    pub reason: RemovalReason,
     /// The time of the removal, or of the latest push known to its author if that is later.
     pub at: UnixTime,
     /// The paths.
@@ -194,22 +196,22 @@ pub struct Tombstones {
     /// The path versions that a quarantine covers, as far as its author knew them. On the wire they follow the other
     /// fields, so older programs ignore them.
     #[serde(skip)]
-    pub builds: Vec<(StorePathHash, NarTag)>,
+    pub versions: Vec<(StorePathHash, NarTag)>,
 }
 
-impl Tombstones {
+impl TombstoneRecord {
     fn encode(&self) -> Vec<u8> {
-        let mut body = plain(self);
-        if !self.builds.is_empty() {
-            body.extend(plain(&self.builds));
+        let mut body = to_postcard(self);
+        if !self.versions.is_empty() {
+            body.extend(to_postcard(&self.versions));
         }
         body
     }
 
-    fn decode(body: &[u8]) -> Option<Tombstones> {
-        let (mut tombstones, rest): (Tombstones, _) = postcard::take_from_bytes(body).ok()?;
+    fn decode(body: &[u8]) -> Option<TombstoneRecord> {
+        let (mut tombstones, rest): (TombstoneRecord, _) = postcard::take_from_bytes(body).ok()?;
         // Unreadable trailing bytes are ignored, since all versions must obey the removal.
-        tombstones.builds = read(rest).unwrap_or_default();
+        tombstones.versions = read(rest).unwrap_or_default();
         Some(tombstones)
     }
 
@@ -217,13 +219,13 @@ impl Tombstones {
     pub(crate) fn retain(&mut self, keep: impl FnMut(&StorePathHash) -> bool) {
         self.paths.retain(keep);
         let kept: BTreeSet<&StorePathHash> = self.paths.iter().collect();
-        self.builds.retain(|(hash, _)| kept.contains(hash));
+        self.versions.retain(|(hash, _)| kept.contains(hash));
     }
 }
 
 /// Paths of a cache that were read in one hour.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Touch {
+pub struct PathReads {
     /// The cache.
     pub cache: CacheId,
     /// Hours since 1970.
@@ -266,7 +268,7 @@ pub struct RevokedToken {
 
 /// Announces that the record's author left the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Left {
+pub struct DepartureRecord {
     /// The time of leaving. Informational only.
     pub at: UnixTime,
 }
@@ -285,26 +287,26 @@ pub struct Pin {
     /// The creation time, used for display and to find the newest pins.
     pub created_at: UnixTime,
     /// Whether the cache's readers may look it up. Encoded only if set; older versions do not read it.
-    #[serde(deserialize_with = "flag_if_any", skip_serializing_if = "Not::not")]
+    #[serde(deserialize_with = "false_if_absent", skip_serializing_if = "Not::not")]
     pub published: bool,
 }
 
-fn flag_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+fn false_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Ok(bool::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Removed paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Del {
+pub struct RemovalRecord {
     /// The records that are removed.
-    pub dots: Vec<Dot>,
+    pub dots: Vec<RecordId>,
     /// The reason.
-    pub reason: DelReason,
+    pub reason: RemovalReason,
 }
 
 /// Why paths were removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum DelReason {
+pub enum RemovalReason {
     /// Past the retention period, as far as the author knew. A node that knows of a later use republishes the path.
     Expired,
     /// Removed on request.
@@ -328,7 +330,7 @@ pub struct SealedRecord {
 
 /// A position in one node's log, given as the last segment that is included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Frontier {
+pub struct LogFrontier {
     /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
@@ -340,7 +342,7 @@ impl Record {
     ///
     /// **Errors**: [`RecordError::Length`] when it does not fit a segment.
     pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
-        let (kind, body) = self.parts();
+        let (kind, body) = self.kind_and_body();
         if body.len() > RECORD_LEN_MAX {
             return Err(RecordError::Length);
         }
@@ -349,84 +351,87 @@ impl Record {
 
     /// Reads one record that fills `bytes`. An unreadable body is not an error, see [`RawRecord::decode`].
     pub fn decode(bytes: &[u8]) -> Result<Record, RecordError> {
-        let (raw, rest) = RawRecord::take(bytes)?;
+        let (raw, rest) = RawRecord::split_first(bytes)?;
         if !rest.is_empty() {
             return Err(RecordError::Malformed);
         }
-        Ok(raw.read())
+        Ok(raw.decode())
     }
 
     /// The number of its kind. Costs as much as encoding the record.
     pub fn kind(&self) -> u8 {
-        self.parts().0
+        self.kind_and_body().0
     }
 
     /// The kind and the encoded body.
-    fn parts(&self) -> (u8, Vec<u8>) {
+    fn kind_and_body(&self) -> (u8, Vec<u8>) {
         match self {
             Record::Member(signed) => (kind::MEMBER, signed.encode()),
             Record::Revoke(signed) => (kind::REVOKE, signed.encode()),
             Record::Cache(signed) => (kind::CACHE, signed.encode()),
             Record::Grant(signed) => (kind::GRANT, signed.encode()),
             Record::Path(path) => (kind::PATH, path.encode()),
-            Record::Hold(tags) => (kind::HOLD, plain(tags)),
-            Record::Release(tags) => (kind::RELEASE, plain(tags)),
-            Record::Touch(touch) => (kind::TOUCH, plain(touch)),
-            Record::Pin(pin) => (kind::PIN, plain(pin)),
-            Record::Unpin(dots) => (kind::UNPIN, plain(&group(dots))),
-            Record::Del(del) => (kind::DEL, plain(&(group(&del.dots), del.reason))),
-            Record::Sealed(sealed) => (kind::SEALED, plain(sealed)),
-            Record::Fork(proof) => (kind::FORK, plain(proof)),
-            Record::After(frontiers) => (kind::AFTER, plain(frontiers)),
-            Record::Left(left) => (kind::LEFT, plain(left)),
-            Record::Durable(dots) => (kind::DURABLE, plain(&group(dots))),
-            Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, plain(tokens)),
-            Record::PathPart(part) => (kind::PATH_PART, plain(part)),
+            Record::Have(tags) => (kind::HAVE, to_postcard(tags)),
+            Record::Release(tags) => (kind::RELEASE, to_postcard(tags)),
+            Record::Touch(touch) => (kind::TOUCH, to_postcard(touch)),
+            Record::Pin(pin) => (kind::PIN, to_postcard(pin)),
+            Record::Unpin(dots) => (kind::UNPIN, to_postcard(&group_by_node(dots))),
+            Record::Remove(del) => (
+                kind::REMOVE,
+                to_postcard(&(group_by_node(&del.dots), del.reason)),
+            ),
+            Record::Sealed(sealed) => (kind::SEALED, to_postcard(sealed)),
+            Record::Fork(proof) => (kind::FORK, to_postcard(proof)),
+            Record::DependsOn(frontiers) => (kind::DEPENDS_ON, to_postcard(frontiers)),
+            Record::Left(left) => (kind::LEFT, to_postcard(left)),
+            Record::Durable(dots) => (kind::DURABLE, to_postcard(&group_by_node(dots))),
+            Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, to_postcard(tokens)),
+            Record::PathPart(part) => (kind::PATH_PART, to_postcard(part)),
             Record::Rights(signed) => (kind::RIGHTS, signed.encode()),
             Record::Tombstones(tombstones) => (kind::TOMBSTONES, tombstones.encode()),
             Record::Notes(notes) => (kind::NOTES, notes.encode()),
-            Record::Promise(promises) => (kind::PROMISE, plain(promises)),
-            Record::Withdraw(promises) => (kind::WITHDRAW, plain(promises)),
+            Record::Promise(promises) => (kind::PROMISE, to_postcard(promises)),
+            Record::Withdraw(promises) => (kind::WITHDRAW, to_postcard(promises)),
             Record::Contact(contact) => (kind::CONTACT, contact.encode()),
             Record::Presence(presence) => (kind::PRESENCE, presence.encode()),
-            Record::Attachment(attachment) => (kind::ATTACHMENT, plain(attachment)),
+            Record::Attachment(attachment) => (kind::ATTACHMENT, to_postcard(attachment)),
             Record::Forget(signed) => (kind::FORGET, signed.encode()),
             Record::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
 }
 
-fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
+fn decode_known(kind: u8, body: &[u8]) -> Option<Record> {
     Some(match kind {
         kind::MEMBER => Record::Member(Signed::decode(body).ok()?),
         kind::REVOKE => Record::Revoke(Signed::decode(body).ok()?),
         kind::CACHE => Record::Cache(Signed::decode(body).ok()?),
         kind::GRANT => Record::Grant(Signed::decode(body).ok()?),
         kind::PATH => Record::Path(PathRecord::decode(body)?),
-        kind::HOLD => Record::Hold(read(body)?),
+        kind::HAVE => Record::Have(read(body)?),
         kind::RELEASE => Record::Release(read(body)?),
         kind::TOUCH => Record::Touch(read(body)?),
         kind::PIN => Record::Pin(read::<Pin>(body).filter(|pin| pin.name.len() <= PIN_NAME_MAX)?),
         kind::UNPIN => Record::Unpin(ungroup(read(body)?)),
-        kind::DEL => {
+        kind::REMOVE => {
             let (dots, reason) = read(body)?;
             let dots = ungroup(dots);
-            Record::Del(Del { dots, reason })
+            Record::Remove(RemovalRecord { dots, reason })
         }
         kind::SEALED => Record::Sealed(read(body)?),
         kind::FORK => Record::Fork(read(body)?),
-        kind::AFTER => Record::After(read(body)?),
+        kind::DEPENDS_ON => Record::DependsOn(read(body)?),
         kind::LEFT => Record::Left(read(body)?),
         kind::DURABLE => Record::Durable(ungroup(read(body)?)),
         kind::REVOKED_TOKENS => Record::RevokedTokens(read(body)?),
         kind::PATH_PART => Record::PathPart(read(body)?),
         kind::RIGHTS => Record::Rights(Signed::decode(body).ok()?),
-        kind::TOMBSTONES => Record::Tombstones(Tombstones::decode(body)?),
-        kind::NOTES => Record::Notes(Notes::decode(body)?),
+        kind::TOMBSTONES => Record::Tombstones(TombstoneRecord::decode(body)?),
+        kind::NOTES => Record::Notes(SignatureNotes::decode(body)?),
         kind::PROMISE => Record::Promise(read(body)?),
         kind::WITHDRAW => Record::Withdraw(read(body)?),
-        kind::CONTACT => Record::Contact(Contact::decode(body)?),
-        kind::PRESENCE => Record::Presence(Presence::decode(body)?),
+        kind::CONTACT => Record::Contact(MemberContact::decode(body)?),
+        kind::PRESENCE => Record::Presence(MemberPresence::decode(body)?),
         kind::ATTACHMENT => Record::Attachment(read(body)?),
         kind::FORGET => Record::Forget(Signed::decode(body).ok()?),
         _ => return None,
@@ -437,23 +442,23 @@ fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Option<T> {
     Some(postcard::take_from_bytes(body).ok()?.0)
 }
 
-fn plain(value: &impl Serialize) -> Vec<u8> {
+fn to_postcard(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("records are plain data")
 }
 
 /// Record ids in wire form, grouped so that a run of one node's records names the node only once.
-type Groups = Vec<(NodeId, Vec<(u64, u16)>)>;
+type GroupedRecordIds = Vec<(NodeId, Vec<(u64, u16)>)>;
 
-fn group(dots: &[Dot]) -> Groups {
-    let places = |run: &[Dot]| run.iter().map(|dot| (dot.seq, dot.index)).collect();
+fn group_by_node(dots: &[RecordId]) -> GroupedRecordIds {
+    let positions = |run: &[RecordId]| run.iter().map(|dot| (dot.seq, dot.index)).collect();
     let runs = dots.chunk_by(|one, next| one.node == next.node);
-    runs.map(|run| (run[0].node, places(run))).collect()
+    runs.map(|run| (run[0].node, positions(run))).collect()
 }
 
-fn ungroup(groups: Groups) -> Vec<Dot> {
-    let dots = |(node, places): (NodeId, Vec<(u64, u16)>)| {
-        let dot = move |(seq, index)| Dot { node, seq, index };
-        places.into_iter().map(dot)
+fn ungroup(groups: GroupedRecordIds) -> Vec<RecordId> {
+    let dots = |(node, positions): (NodeId, Vec<(u64, u16)>)| {
+        let dot = move |(seq, index)| RecordId { node, seq, index };
+        positions.into_iter().map(dot)
     };
     groups.into_iter().flat_map(dots).collect()
 }
@@ -465,15 +470,15 @@ pub(crate) mod kind {
     pub(crate) const CACHE: u8 = 3;
     pub(crate) const GRANT: u8 = 4;
     pub(crate) const PATH: u8 = 5;
-    pub(crate) const HOLD: u8 = 6;
+    pub(crate) const HAVE: u8 = 6;
     pub(crate) const RELEASE: u8 = 7;
     pub(crate) const TOUCH: u8 = 8;
     pub(crate) const PIN: u8 = 9;
     pub(crate) const UNPIN: u8 = 10;
-    pub(crate) const DEL: u8 = 11;
+    pub(crate) const REMOVE: u8 = 11;
     pub(crate) const SEALED: u8 = 12;
     pub(crate) const FORK: u8 = 13;
-    pub(crate) const AFTER: u8 = 14;
+    pub(crate) const DEPENDS_ON: u8 = 14;
     pub(crate) const LEFT: u8 = 15;
     pub(crate) const DURABLE: u8 = 16;
     pub(crate) const REVOKED_TOKENS: u8 = 17;
@@ -491,8 +496,8 @@ pub(crate) mod kind {
 
 impl RawRecord<'_> {
     /// Decodes the body. Returns [`Record::Unknown`] if this version cannot read it.
-    pub fn read(&self) -> Record {
-        read_known(self.kind, self.body).unwrap_or_else(|| Record::Unknown {
+    pub fn decode(&self) -> Record {
+        decode_known(self.kind, self.body).unwrap_or_else(|| Record::Unknown {
             kind: self.kind,
             body: self.body.into(),
         })
@@ -507,24 +512,24 @@ mod tests {
 
     use super::*;
 
-    fn dot(node: u8, seq: u64, index: u16) -> Dot {
+    fn dot(node: u8, seq: u64, index: u16) -> RecordId {
         let node = NodeId::from_bytes([node; 32]);
-        Dot { node, seq, index }
+        RecordId { node, seq, index }
     }
 
     #[test]
     fn records_survive_the_wire() {
         let tags = vec![NarTag([1; 8]), NarTag([2; 8])];
         let dots = vec![dot(1, 2, 3), dot(1, 900, 0), dot(2, 1, 1)];
-        let reason = DelReason::Removed;
-        let frontier = Frontier {
+        let reason = RemovalReason::Removed;
+        let frontier = LogFrontier {
             node: NodeId::from_bytes([3; 32]),
             seq: 77,
         };
         for record in [
-            Record::Hold(tags.clone()),
+            Record::Have(tags.clone()),
             Record::Release(tags),
-            Record::Touch(Touch {
+            Record::Touch(PathReads {
                 cache: CacheId::from_bytes([8; 16]),
                 hour: 480_000,
                 paths: vec![PathTag([1; 8]), PathTag([255; 8])],
@@ -535,7 +540,7 @@ mod tests {
                 mark: [9; 16],
                 at: UnixTime(1_700_000_000),
             }]),
-            Record::Del(Del { dots, reason }),
+            Record::Remove(RemovalRecord { dots, reason }),
             Record::Sealed(SealedRecord {
                 cache: CacheId::from_bytes([4; 16]),
                 epoch: 1,
@@ -546,8 +551,8 @@ mod tests {
                 index: 1,
                 bytes: vec![7; 300],
             }),
-            Record::After(vec![frontier]),
-            Record::Left(Left { at: UnixTime(7) }),
+            Record::DependsOn(vec![frontier]),
+            Record::Left(DepartureRecord { at: UnixTime(7) }),
             Record::Unknown {
                 kind: 200,
                 body: [1, 2, 3].into(),
@@ -561,8 +566,10 @@ mod tests {
     #[test]
     fn a_removed_dot_costs_few_bytes() {
         let dots = (0..100).map(|seq| dot(1, 1000 + seq, 3)).collect();
-        let reason = DelReason::Expired;
-        let encoded = Record::Del(Del { dots, reason }).encode().unwrap();
+        let reason = RemovalReason::Expired;
+        let encoded = Record::Remove(RemovalRecord { dots, reason })
+            .encode()
+            .unwrap();
         assert!(encoded.len() < 100 * 4 + 50, "{}", encoded.len());
     }
 
@@ -585,7 +592,10 @@ mod tests {
             kind: 99,
             body: &body,
         };
-        assert_eq!(RawRecord::take(&raw.encode()), Err(RecordError::Length));
+        assert_eq!(
+            RawRecord::split_first(&raw.encode()),
+            Err(RecordError::Length)
+        );
         let kind = 99;
         let body = body.into();
         let record = Record::Unknown { kind, body };

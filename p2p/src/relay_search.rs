@@ -11,19 +11,19 @@ use crate::ids::NodeId;
 
 /// The running searches, by the node that each is looking for.
 #[derive(Default)]
-pub(crate) struct RelaySearches(BTreeMap<NodeId, Search>);
+pub(crate) struct RelaySearches(BTreeMap<NodeId, RelaySearch>);
 
-struct Search {
+struct RelaySearch {
     begins_at: Instant,
-    asked: BTreeSet<NodeId>,
-    waits_for: Option<NodeId>,
+    tried: BTreeSet<NodeId>,
+    pending_relay: Option<NodeId>,
     /// Whether no relay is left to try. A relay that connects within [`OPEN_FOR`] is still tried.
     is_idle: bool,
 }
 
 /// A circuit to request: to `node`, through `relay`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Route {
+pub(crate) struct RelayRoute {
     pub(crate) node: NodeId,
     pub(crate) relay: NodeId,
 }
@@ -32,15 +32,18 @@ impl RelaySearches {
     /// Starts a search that tries all relays from `begins_at` on, unless one is already running.
     pub(crate) fn start(&mut self, node: NodeId, begins_at: Instant) {
         if !self.is_seeking(&node) {
-            self.0.insert(node, Search::new(begins_at));
+            self.0.insert(node, RelaySearch::new(begins_at));
         }
     }
 
     /// Continues with the other relays after a circuit has closed immediately.
-    pub(crate) fn skip(&mut self, now: Instant, route: Route) {
-        let search = self.0.entry(route.node).or_insert_with(|| Search::new(now));
+    pub(crate) fn skip_relay(&mut self, now: Instant, route: RelayRoute) {
+        let search = self
+            .0
+            .entry(route.node)
+            .or_insert_with(|| RelaySearch::new(now));
         search.begins_at = now;
-        search.asked.insert(route.relay);
+        search.tried.insert(route.relay);
     }
 
     /// Drops a search. Otherwise it would resume if its node disconnected within [`OPEN_FOR`].
@@ -49,53 +52,53 @@ impl RelaySearches {
     }
 
     /// Records that the requested circuit is open, or has failed.
-    pub(crate) fn answered(&mut self, route: Route) {
+    pub(crate) fn on_reply(&mut self, route: RelayRoute) {
         if let Some(search) = self.0.get_mut(&route.node) {
-            search.waits_for.take_if(|relay| *relay == route.relay);
+            search.pending_relay.take_if(|relay| *relay == route.relay);
         }
     }
 
     /// Records that a relay has disconnected. No search waits for it, and each tries it again if it returns.
-    pub(crate) fn relay_lost(&mut self, relay: NodeId) {
+    pub(crate) fn on_relay_lost(&mut self, relay: NodeId) {
         for search in self.0.values_mut() {
-            search.waits_for.take_if(|other| *other == relay);
-            search.asked.remove(&relay);
+            search.pending_relay.take_if(|other| *other == relay);
+            search.tried.remove(&relay);
         }
     }
 
     /// Returns up to `capacity` circuits to request now. `relays_to` lists the usable relays for a node, the best
     /// first, or `None` if the node needs no relay.
-    pub(crate) fn due<'a>(
+    pub(crate) fn take_due_routes<'a>(
         &mut self,
         now: Instant,
-        room: usize,
+        capacity: usize,
         relays_to: impl Fn(&NodeId) -> Option<&'a [NodeId]>,
-    ) -> Vec<Route> {
+    ) -> Vec<RelayRoute> {
         let mut pending: Vec<NodeId> = self
             .0
             .values()
-            .filter_map(|search| search.waits_for)
+            .filter_map(|search| search.pending_relay)
             .collect();
         let mut routes = Vec::new();
         for (&node, search) in &mut self.0 {
             let relays = relays_to(&node);
             search.is_idle = relays.is_none();
-            if search.waits_for.is_some() || now < search.begins_at {
+            if search.pending_relay.is_some() || now < search.begins_at {
                 continue;
             }
             let next = relays
                 .into_iter()
                 .flatten()
-                .find(|relay| !search.asked.contains(relay));
-            search.is_idle = next.is_none() || routes.len() >= room;
+                .find(|relay| !search.tried.contains(relay));
+            search.is_idle = next.is_none() || routes.len() >= capacity;
             if let Some(&relay) = next
                 && !search.is_idle
                 && pending.iter().filter(|other| **other == relay).count() < PENDING_PER_RELAY_MAX
             {
-                search.asked.insert(relay);
-                search.waits_for = Some(relay);
+                search.tried.insert(relay);
+                search.pending_relay = Some(relay);
                 pending.push(relay);
-                routes.push(Route { node, relay });
+                routes.push(RelayRoute { node, relay });
             }
         }
         self.0
@@ -117,7 +120,7 @@ impl RelaySearches {
     }
 
     /// The number of searches that are not idle.
-    pub(crate) fn sought(&self) -> usize {
+    pub(crate) fn active_count(&self) -> usize {
         self.0.values().filter(|search| !search.is_idle).count()
     }
 
@@ -130,12 +133,12 @@ impl RelaySearches {
     }
 }
 
-impl Search {
-    fn new(begins_at: Instant) -> Search {
-        Search {
+impl RelaySearch {
+    fn new(begins_at: Instant) -> RelaySearch {
+        RelaySearch {
             begins_at,
-            asked: BTreeSet::new(),
-            waits_for: None,
+            tried: BTreeSet::new(),
+            pending_relay: None,
             is_idle: false,
         }
     }
@@ -165,12 +168,12 @@ mod tests {
 
     /// Refuses every request that is due, and returns the relays that were asked.
     fn refuse_all(searches: &mut RelaySearches, now: Instant, relays: &[NodeId]) -> Vec<NodeId> {
-        let mut asked = Vec::new();
-        while let [route] = searches.due(now, 9, |_| Some(relays))[..] {
-            searches.answered(route);
-            asked.push(route.relay);
+        let mut tried = Vec::new();
+        while let [route] = searches.take_due_routes(now, 9, |_| Some(relays))[..] {
+            searches.on_reply(route);
+            tried.push(route.relay);
         }
-        asked
+        tried
     }
 
     #[test]
@@ -205,12 +208,14 @@ mod tests {
         for number in 10..10 + PENDING_PER_RELAY_MAX as u8 + 1 {
             searches.start(node(number), now);
         }
-        let routes = searches.due(now, 99, |_| Some(&relays));
+        let routes = searches.take_due_routes(now, 99, |_| Some(&relays));
         assert_eq!(routes.len(), PENDING_PER_RELAY_MAX);
         assert!(routes.iter().all(|route| route.relay == relays[0]));
-        searches.relay_lost(relays[0]);
+        searches.on_relay_lost(relays[0]);
         assert_eq!(
-            searches.due(now, 99, |_| Some(&relays[1..])).len(),
+            searches
+                .take_due_routes(now, 99, |_| Some(&relays[1..]))
+                .len(),
             PENDING_PER_RELAY_MAX
         );
     }

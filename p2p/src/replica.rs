@@ -25,24 +25,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::directory::{Change, Directory, Folded, Refused, Unseal};
+use crate::directory::{Directory, FoldResult, RecordUnsealer, Rejection, ViewChange};
 use crate::identity::Identity;
 use crate::ids::NodeId;
-use crate::log::{Log, LogError};
+use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
-use crate::membership::genesis::Genesis;
+use crate::membership::genesis::ClusterGenesis;
 use crate::record::Record;
-use crate::replica::checkpoint_parts::Checkpoint;
-use crate::replica::peers::{Lags, Sync};
-use crate::replica::record_queue::{RecordQueue, Staged};
-use crate::replica::repair_state::Repair;
-use crate::replica::waiting::Waiting;
+use crate::replica::checkpoint_parts::CheckpointWriter;
+use crate::replica::peers::{PeerTipsMap, SyncScheduler};
+use crate::replica::record_queue::{RecordQueue, StagedSegment};
+use crate::replica::repair_state::RepairState;
+use crate::replica::waiting::WaitingSegments;
 use crate::segment::{ForkProof, Segment, SegmentKind};
 use crate::signed::Signed;
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
-pub use crate::replica::peers::{Lag, SyncProgress};
-pub use crate::replica::repair_state::Repairs;
+pub use crate::replica::peers::{PeerLag, SyncProgress};
+pub use crate::replica::repair_state::RepairStats;
 
 mod checkpoint;
 mod checkpoint_parts;
@@ -75,19 +75,19 @@ pub struct Replica<L> {
     certificate: Signed<Certificate>,
     directory: Directory,
     log: L,
-    phase: Phase,
+    phase: WritePhase,
     /// Whether this node had never caught up with its cluster when it started.
     is_newcomer: bool,
     queue: RecordQueue,
-    staged: Option<Staged>,
-    checkpoint: Option<Checkpoint>,
-    waiting: Waiting,
-    sync: Sync,
-    lags: Lags,
+    staged: Option<StagedSegment>,
+    checkpoint: Option<CheckpointWriter>,
+    waiting: WaitingSegments,
+    sync: SyncScheduler,
+    lags: PeerTipsMap,
     log_len_max: u64,
     /// Authors whose logs hit the size limit, and when to resume fetching them.
-    too_long: BTreeMap<NodeId, Millis>,
-    repair: Repair,
+    too_long: BTreeMap<NodeId, UnixMillis>,
+    repair: RepairState,
     /// Whether this instance has written to this node's log.
     has_written: bool,
     /// Bytes written to this node's log since the last scan for obsolete records.
@@ -96,21 +96,21 @@ pub struct Replica<L> {
     scan_after: usize,
     /// The length of this node's log after the last scan or checkpoint; 0 before the first.
     scanned_len: u64,
-    wake: Option<Millis>,
+    wake: Option<UnixMillis>,
     /// The output of the event being handled.
-    actions: Vec<Action>,
+    actions: Vec<ReplicaAction>,
 }
 
 /// The parameters of a replica.
-pub struct Setup<L> {
+pub struct ReplicaSetup<L> {
     /// Signs this node's log.
     pub identity: Identity,
     /// The cluster.
-    pub genesis: Genesis,
+    pub genesis: ClusterGenesis,
     /// This node's certificate, the first record of its log.
     pub certificate: Signed<Certificate>,
     /// Opens records of private caches.
-    pub unseal: Arc<dyn Unseal>,
+    pub unseal: Arc<dyn RecordUnsealer>,
     /// The stored segments.
     pub log: L,
     /// Maximum bytes of one node's log. Doubled while a checkpoint is arriving.
@@ -121,7 +121,7 @@ pub struct Setup<L> {
 
 /// An input to a replica.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum ReplicaEvent {
     /// Records to publish, without a receipt.
     Local(Vec<Record>),
     /// Records to publish, answered by an [`ReplicaAction::Receipt`] with this id.
@@ -163,7 +163,7 @@ pub enum Event {
     /// A member disconnected.
     PeerDown(NodeId),
     /// Gossip to this peer was dropped.
-    Unsent(NodeId),
+    GossipDropped(NodeId),
     /// The time of the last [`ReplicaAction::Wake`] has come, or a pending [`LogStore::stage`] is over. Any
     /// other time does no harm.
     Tick,
@@ -171,11 +171,11 @@ pub enum Event {
 
 /// An output of a replica.
 #[derive(Debug)]
-pub enum Action {
+pub enum ReplicaAction {
     /// Gossip this message.
     Publish(Bytes),
     /// Report this decision about the last [`ReplicaEvent::Gossip`] to gossipsub.
-    Report(Verdict),
+    Report(GossipDecision),
     /// Send this request. The replica has no deadline for it: an [`ReplicaEvent::Response`] or an
     /// [`ReplicaEvent::PeerDown`] must follow.
     Request {
@@ -194,7 +194,7 @@ pub enum Action {
         bytes: Bytes,
     },
     /// The directory may have changed.
-    Changed(Vec<Change>),
+    Changed(Vec<ViewChange>),
     /// A peer violated the protocol.
     Misbehaved {
         /// The peer.
@@ -214,12 +214,12 @@ pub enum Action {
     /// Log storage failed. Failed writes are retried.
     LogFailed(LogError),
     /// Send [`ReplicaEvent::Tick`] at this time. Replaces any earlier timer.
-    Wake(Millis),
+    Wake(UnixMillis),
 }
 
 /// The result of validating a gossip message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum GossipDecision {
     /// Forward the message.
     Accept,
     /// Drop the message.
@@ -230,7 +230,7 @@ pub enum Verdict {
 
 /// The pending work of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
+pub struct ReplicaBacklog {
     /// Bytes of records that are not written yet.
     pub queued_bytes: usize,
     /// Bytes of segments that came before their predecessors.
@@ -239,7 +239,7 @@ pub struct Backlog {
     pub sessions: usize,
 }
 
-impl Backlog {
+impl ReplicaBacklog {
     /// Most bytes of records that wait to be written; more are rejected.
     pub const QUEUED_BYTES_MAX: usize = record_queue::WAITING_BYTES_MAX;
     /// Most bytes of segments that wait for others; when they are reached, all are dropped.
@@ -250,11 +250,11 @@ impl Backlog {
 
 /// Whether this node may write its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum WritePhase {
     /// Not yet: peers may have later segments of the log.
     Starting {
         /// When the wait began.
-        since: Option<Millis>,
+        since: Option<UnixMillis>,
         /// The log's highest known segment, from the disk or from peers.
         known_end: u64,
         /// Whether the disk lost a part.
@@ -266,14 +266,14 @@ enum Phase {
     Retired,
 }
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// Creates a replica by folding the stored log.
-    pub fn new(setup: Setup<L>) -> Result<Replica<L>, LogError> {
+    pub fn new(setup: ReplicaSetup<L>) -> Result<Replica<L>, LogError> {
         let me = setup.identity.node_id();
         let mut log = setup.log;
         let last = log.last_seq(me);
         let directory = Directory::load(setup.genesis, setup.unseal, &mut log)?;
-        let phase = Phase::Starting {
+        let phase = WritePhase::Starting {
             since: None,
             known_end: last,
             damaged: directory.seq(me) < last,
@@ -289,12 +289,12 @@ impl<L: Log> Replica<L> {
             queue: RecordQueue::default(),
             staged: None,
             checkpoint: None,
-            waiting: Waiting::default(),
-            sync: Sync::new(setup.seed),
-            lags: Lags::default(),
+            waiting: WaitingSegments::default(),
+            sync: SyncScheduler::new(setup.seed),
+            lags: PeerTipsMap::default(),
             log_len_max: setup.log_len_max,
             too_long: BTreeMap::new(),
-            repair: Repair::default(),
+            repair: RepairState::default(),
             has_written: false,
             bytes_since_scan: 0,
             scan_after: SCAN_BYTES_MIN,
@@ -306,7 +306,7 @@ impl<L: Log> Replica<L> {
 
     /// Makes the log writable at once, in a cluster that was just founded: no peer can have segments of it.
     pub fn start_first_log(&mut self) {
-        self.phase = Phase::Running;
+        self.phase = WritePhase::Running;
     }
 
     /// Declares that this node has never caught up with its cluster. Only comparisons with peers that have caught up
@@ -323,30 +323,32 @@ impl<L: Log> Replica<L> {
     ///
     /// May block on the log. Work per call is bounded, with two exceptions: writing a checkpoint,
     /// and a full refold after a mismatch with a peer (at most once an hour).
-    pub fn handle(&mut self, now: Millis, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, now: UnixMillis, event: ReplicaEvent) -> Vec<ReplicaAction> {
         match event {
-            Event::Local(records) => _ = self.publish(now, records),
-            Event::Commit { id, records } => {
+            ReplicaEvent::Local(records) => _ = self.publish(now, records),
+            ReplicaEvent::Commit { id, records } => {
                 if self.publish(now, records) {
                     self.queue.add_receipt(id);
                 } else {
                     let is_logged = false;
-                    self.actions.push(Action::Receipt { id, is_logged });
+                    self.actions.push(ReplicaAction::Receipt { id, is_logged });
                 }
             }
-            Event::Gossip { from, bytes } => self.receive_gossip(now, from, bytes),
-            Event::Request { from, id, bytes } => self.respond(now, from, id, &bytes),
-            Event::Response { from, id, bytes } => self.receive_response(now, from, id, bytes),
-            Event::FromBucket(segments) => self.receive_from_bucket(now, segments),
-            Event::PeerUp(node) => self.sync.peer_up(node),
-            Event::PeerDown(node) => {
+            ReplicaEvent::Gossip { from, bytes } => self.receive_gossip(now, from, bytes),
+            ReplicaEvent::Request { from, id, bytes } => self.respond(now, from, id, &bytes),
+            ReplicaEvent::Response { from, id, bytes } => {
+                self.receive_response(now, from, id, bytes)
+            }
+            ReplicaEvent::FromBucket(segments) => self.receive_from_bucket(now, segments),
+            ReplicaEvent::PeerUp(node) => self.sync.peer_up(node),
+            ReplicaEvent::PeerDown(node) => {
                 self.sync.peer_down(node);
                 self.lags.remove(&node);
             }
-            Event::Unsent(node) => self.sync.unsent(now, node),
-            Event::Tick => self.wake = None,
+            ReplicaEvent::GossipDropped(node) => self.sync.on_gossip_dropped(now, node),
+            ReplicaEvent::Tick => self.wake = None,
         }
-        self.proceed(now);
+        self.run_due_work(now);
         std::mem::take(&mut self.actions)
     }
 
@@ -376,7 +378,7 @@ impl<L: Log> Replica<L> {
     /// Lasts until one peer has responded, or for three seconds without peers. There is no timeout
     /// if the disk is known to have lost part of the log, or while this node is joining.
     pub fn is_starting(&self) -> bool {
-        matches!(self.phase, Phase::Starting { .. })
+        matches!(self.phase, WritePhase::Starting { .. })
     }
 
     /// Whether this node has, at some point since the start, fetched all acceptable segments of a peer.
@@ -386,7 +388,7 @@ impl<L: Log> Replica<L> {
 
     /// Whether writing has stopped because this node's log was forked or dropped. The node needs a new identity.
     pub fn is_retired(&self) -> bool {
-        self.phase == Phase::Retired
+        self.phase == WritePhase::Retired
     }
 
     /// Whether a segment of `node` was refused because its log is too long.
@@ -395,13 +397,13 @@ impl<L: Log> Replica<L> {
     }
 
     /// How many logs are too long.
-    pub fn too_long(&self) -> usize {
+    pub fn too_long_count(&self) -> usize {
         self.too_long.len()
     }
 
     /// Pending work, for metrics.
-    pub fn backlog(&self) -> Backlog {
-        Backlog {
+    pub fn backlog(&self) -> ReplicaBacklog {
+        ReplicaBacklog {
             queued_bytes: self.queue.bytes,
             waiting_bytes: self.waiting.bytes,
             sessions: self.sync.sessions.len(),
@@ -411,54 +413,57 @@ impl<L: Log> Replica<L> {
     /// Switches to new keys, decrypts previously unreadable records and returns the possible changes.
     ///
     /// **Errors**: the log cannot be read; the replica must not be used then.
-    pub fn set_keys(&mut self, unseal: Arc<dyn Unseal>) -> Result<Vec<Change>, LogError> {
-        self.directory.unseal_with(unseal, &mut self.log)
+    pub fn set_keys(
+        &mut self,
+        unseal: Arc<dyn RecordUnsealer>,
+    ) -> Result<Vec<ViewChange>, LogError> {
+        self.directory.set_unsealer(unseal, &mut self.log)
     }
 
     /// Runs all due work.
-    fn proceed(&mut self, now: Millis) {
-        self.settle(now);
-        if self.phase == Phase::Running {
+    fn run_due_work(&mut self, now: UnixMillis) {
+        self.update_phase(now);
+        if self.phase == WritePhase::Running {
             self.publish_uncarried(now);
             self.flush(now);
         } else {
             self.abandon_write();
         }
         self.send_receipts();
-        self.repair(now);
+        self.run_repair(now);
         self.start_sessions(now);
         let writing = match self.phase {
-            Phase::Starting { since, damaged, .. } if !damaged => {
+            WritePhase::Starting { since, damaged, .. } if !damaged => {
                 since.and_then(|since| Some(since.plus(self.start_timeout()?)))
             }
-            Phase::Running if self.staged.is_none() => self.queue.due_at(),
-            Phase::Starting { .. } | Phase::Running | Phase::Retired => None,
+            WritePhase::Running if self.staged.is_none() => self.queue.due_at(),
+            WritePhase::Starting { .. } | WritePhase::Running | WritePhase::Retired => None,
         };
         let repair = self.repair.next_wake(self.sync.has_peers());
         let wakes = [writing, self.sync.next_wake(), repair];
         let next = wakes.into_iter().flatten().min();
         if next != self.wake {
-            self.actions.extend(next.map(Action::Wake));
+            self.actions.extend(next.map(ReplicaAction::Wake));
         }
         self.wake = next;
     }
 
     /// Enables writing once the tip of this node's log is known.
-    fn settle(&mut self, now: Millis) {
+    fn update_phase(&mut self, now: UnixMillis) {
         if self.directory.has_forked(self.me) || self.directory.is_forgotten(self.me) {
-            self.phase = Phase::Retired;
+            self.phase = WritePhase::Retired;
         }
         let last = self.log.last_seq(self.me);
-        if self.phase == Phase::Running && last > self.directory.seq(self.me) {
+        if self.phase == WritePhase::Running && last > self.directory.seq(self.me) {
             // A refold stopped at a damaged segment, so the next number is already taken.
-            self.phase = Phase::Starting {
+            self.phase = WritePhase::Starting {
                 since: None,
                 known_end: last,
                 damaged: true,
             };
         }
         let timeout = self.start_timeout();
-        if let Phase::Starting {
+        if let WritePhase::Starting {
             since,
             known_end,
             damaged,
@@ -468,7 +473,7 @@ impl<L: Log> Replica<L> {
             let since = *since.get_or_insert(now);
             let waited = timeout.is_some_and(|timeout| now >= since.plus(timeout));
             if (complete && self.sync.knows_own_tip) || (waited && !*damaged) {
-                self.phase = Phase::Running;
+                self.phase = WritePhase::Running;
             }
         }
     }
@@ -477,17 +482,17 @@ impl<L: Log> Replica<L> {
         if self.is_joining() {
             None
         } else if self.sync.has_peers() {
-            Some(START_AMONG_PEERS)
+            Some(START_TIMEOUT_WITH_PEERS)
         } else {
-            Some(START_ALONE)
+            Some(START_TIMEOUT_ALONE)
         }
     }
 
     /// Restarts the timeout of `WritePhase::Starting` after a segment of `author` has arrived, if that is this node, or
     /// if this node's log is *blocked*: its next segment has arrived, but waits for another log.
-    fn prolong_start(&mut self, now: Millis, author: NodeId) {
+    fn prolong_start(&mut self, now: UnixMillis, author: NodeId) {
         if (author == self.me || self.is_blocked(self.me))
-            && let Phase::Starting { since, .. } = &mut self.phase
+            && let WritePhase::Starting { since, .. } = &mut self.phase
         {
             *since = Some(now);
         }
@@ -496,27 +501,27 @@ impl<L: Log> Replica<L> {
     /// Records a peer's tip for this node's log.
     ///
     /// Lost segments can still be fetched as long as this instance has not written.
-    fn note_own_tip(&mut self, now: Millis, seq: u64) {
-        let is_news = seq > self.directory.seq(self.me);
+    fn record_own_tip(&mut self, now: UnixMillis, seq: u64) {
+        let is_ahead = seq > self.directory.seq(self.me);
         match &mut self.phase {
-            Phase::Starting { known_end, .. } => *known_end = seq.max(*known_end),
-            Phase::Running if is_news && !self.has_written => {
-                self.phase = Phase::Starting {
+            WritePhase::Starting { known_end, .. } => *known_end = seq.max(*known_end),
+            WritePhase::Running if is_ahead && !self.has_written => {
+                self.phase = WritePhase::Starting {
                     since: Some(now),
                     known_end: seq,
                     damaged: false,
                 };
             }
-            Phase::Running | Phase::Retired => {}
+            WritePhase::Running | WritePhase::Retired => {}
         }
     }
 
     /// Queues records. Returns whether all were accepted.
-    fn publish(&mut self, now: Millis, records: Vec<Record>) -> bool {
+    fn publish(&mut self, now: UnixMillis, records: Vec<Record>) -> bool {
         let mut rejected = Vec::new();
         for record in records {
-            let may = self.phase != Phase::Retired && self.has_room_for(&record);
-            if !may || !self.directory.can_publish(self.me, &record) {
+            let has_capacity = self.phase != WritePhase::Retired && self.has_capacity_for(&record);
+            if !has_capacity || !self.directory.may_publish(self.me, &record) {
                 rejected.push(record);
                 continue;
             }
@@ -532,17 +537,17 @@ impl<L: Log> Replica<L> {
         if rejected.is_empty() {
             return true;
         }
-        self.actions.push(Action::Rejected(rejected));
+        self.actions.push(ReplicaAction::Rejected(rejected));
         false
     }
 
     /// Whether this node's log has capacity for the record. The last eighth is reserved for removals and cluster
     /// administration. The record's length is ignored, since otherwise only some of the records of a long, split path
     /// might be accepted.
-    fn has_room_for(&self, record: &Record) -> bool {
+    fn has_capacity_for(&self, record: &Record) -> bool {
         match record {
             Record::Sealed(sealed) if self.is_nearly_full() => {
-                let inside = self.directory.unsealed(self.me, sealed);
+                let inside = self.directory.unseal_record(self.me, sealed);
                 matches!(inside, Some(Record::Tombstones(_) | Record::Withdraw(_)))
             }
             Record::Path(_)
@@ -550,7 +555,7 @@ impl<L: Log> Replica<L> {
             | Record::Notes(_)
             | Record::Attachment(_)
             | Record::PathPart(_)
-            | Record::Hold(_)
+            | Record::Have(_)
             | Record::Touch(_)
             | Record::Pin(_)
             | Record::Sealed(_) => !self.is_nearly_full(),
@@ -559,97 +564,102 @@ impl<L: Log> Replica<L> {
     }
 
     fn is_nearly_full(&self) -> bool {
-        let waits = self.queue.bytes as u64;
+        let queued_bytes = self.queue.bytes as u64;
         // New records follow the checkpoint, which replaces the rest of the log.
         let len = match &self.checkpoint {
             Some(checkpoint) => checkpoint.len_bytes,
             None => self.log.len_bytes(self.me),
         };
-        !self.queue.has_room() || len + waits >= self.log_len_max / 8 * 7
+        !self.queue.has_capacity() || len + queued_bytes >= self.log_len_max / 8 * 7
     }
 
     /// Writes the fork proofs, revocations and lists of ended jobs that this node knows but no log has (*uncarried*).
-    fn publish_uncarried(&mut self, now: Millis) {
+    fn publish_uncarried(&mut self, now: UnixMillis) {
         if self.queue.bytes == 0 {
-            for record in self.directory.uncarried() {
+            for record in self.directory.uncarried_records() {
                 // A record that does not fit stays uncarried and is tried again.
                 self.queue.push(now, &record);
             }
         }
     }
 
-    fn receive_gossip(&mut self, now: Millis, from: NodeId, bytes: Bytes) {
+    fn receive_gossip(&mut self, now: UnixMillis, from: NodeId, bytes: Bytes) {
         let outcome = self.receive(now, from, bytes);
-        if let Err(Refused::Gap { .. } | Refused::Waiting(_)) = outcome {
+        if let Err(Rejection::Gap { .. } | Rejection::Waiting(_)) = outcome {
             self.sync.sync_soon(from);
         }
-        let verdict = match outcome {
+        let decision = match outcome {
             // The log's first segment is missing, and with it the certificate that shows its author to be a member.
-            Err(Refused::Gap { next: 1 }) => Verdict::Ignore,
-            Ok(()) | Err(Refused::Gap { .. } | Refused::Waiting(_)) => Verdict::Accept,
-            Err(refused) if refused.is_misbehaviour() => Verdict::Reject,
-            Err(_) => Verdict::Ignore,
+            Err(Rejection::Gap { next: 1 }) => GossipDecision::Ignore,
+            Ok(()) | Err(Rejection::Gap { .. } | Rejection::Waiting(_)) => GossipDecision::Accept,
+            Err(refused) if refused.is_misbehaviour() => GossipDecision::Reject,
+            Err(_) => GossipDecision::Ignore,
         };
-        self.actions.push(Action::Report(verdict));
+        self.actions.push(ReplicaAction::Report(decision));
     }
 
-    fn receive_from_bucket(&mut self, now: Millis, segments: Vec<Bytes>) {
-        let mut has_news = false;
+    fn receive_from_bucket(&mut self, now: UnixMillis, segments: Vec<Bytes>) {
+        let mut has_new_segments = false;
         for bytes in segments {
-            self.look_ahead(bytes.clone());
+            self.preview_forgets(bytes.clone());
             if self.receive_one(now, self.me, bytes).is_ok() {
-                has_news = true;
+                has_new_segments = true;
                 self.retry_waiting();
             }
         }
-        if has_news {
-            self.sync.has_news_from_bucket = true;
+        if has_new_segments {
+            self.sync.has_new_from_bucket = true;
             // They are not gossiped, and a peer may have no bucket.
             self.sync.sync_with_all(now);
         }
     }
 
     /// Folds a segment and any segments that were waiting for it.
-    fn receive(&mut self, now: Millis, from: NodeId, bytes: Bytes) -> Result<(), Refused> {
+    fn receive(&mut self, now: UnixMillis, from: NodeId, bytes: Bytes) -> Result<(), Rejection> {
         let outcome = self.receive_one(now, from, bytes);
         match &outcome {
             Ok(()) => self.retry_waiting(),
-            Err(refused) if refused.is_misbehaviour() => self.blame(from, refused.to_string()),
+            Err(refused) if refused.is_misbehaviour() => self.report(from, refused.to_string()),
             Err(_) => {}
         }
         outcome
     }
 
-    fn receive_one(&mut self, now: Millis, from: NodeId, bytes: Bytes) -> Result<(), Refused> {
+    fn receive_one(
+        &mut self,
+        now: UnixMillis,
+        from: NodeId,
+        bytes: Bytes,
+    ) -> Result<(), Rejection> {
         let segment = Segment::decode(bytes)?;
         // Duplicates are common, so skip their signature check.
         let checked = self.directory.check(&segment, &self.log);
-        if let Err(Refused::Known | Refused::Cluster) = checked {
+        if let Err(Rejection::Duplicate | Rejection::WrongCluster) = checked {
             return checked;
         }
         segment.verify()?;
         let author = segment.head().node;
-        let is_fork = matches!(checked, Err(Refused::Fork(_)));
-        if author == self.me && self.phase == Phase::Running && !is_fork {
+        let is_fork = matches!(checked, Err(Rejection::Fork(_)));
+        if author == self.me && self.phase == WritePhase::Running && !is_fork {
             // Once this node is writing, only it may append to its log.
-            return Err(Refused::Known);
+            return Err(Rejection::Duplicate);
         }
-        if author != self.me && self.exceeds(&segment) {
+        if author != self.me && self.exceeds_size_limit(&segment) {
             self.too_long.insert(author, now.plus(TOO_LONG_PAUSE));
-            return Err(Refused::TooLong);
+            return Err(Rejection::LogTooLong);
         }
-        let outcome = checked.and_then(|()| self.take_checked(&segment));
+        let outcome = checked.and_then(|()| self.add_checked_segment(&segment));
         match &outcome {
-            Err(Refused::Gap { next: 1 }) => {}
-            Err(Refused::Gap { .. } | Refused::Waiting(_)) => {
-                self.note_end(from, author, segment.head().seq);
+            Err(Rejection::Gap { next: 1 }) => {}
+            Err(Rejection::Gap { .. } | Rejection::Waiting(_)) => {
+                self.record_peer_tip(from, author, segment.head().seq);
                 self.waiting.add(segment);
             }
-            Err(Refused::Fork(proof)) => {
+            Err(Rejection::Fork(proof)) => {
                 let proof = ForkProof::clone(proof);
                 match self.directory.add_fork_proof(proof, &mut self.log) {
-                    Ok(folded) => self.actions.push(Action::Changed(folded.changes)),
-                    Err(error) => self.actions.push(Action::LogFailed(error)),
+                    Ok(folded) => self.actions.push(ReplicaAction::Changed(folded.changes)),
+                    Err(error) => self.actions.push(ReplicaAction::LogFailed(error)),
                 }
             }
             Ok(()) | Err(_) => {}
@@ -659,7 +669,7 @@ impl<L: Log> Replica<L> {
 
     /// Whether the segment would make its log too long. A checkpoint gets twice the limit, because it arrives before
     /// the segments it replaces are deleted.
-    fn exceeds(&self, segment: &Segment) -> bool {
+    fn exceeds_size_limit(&self, segment: &Segment) -> bool {
         let max = match segment.head().kind {
             SegmentKind::Append => self.log_len_max,
             SegmentKind::Checkpoint { .. } => self.log_len_max.saturating_mul(2),
@@ -668,45 +678,46 @@ impl<L: Log> Replica<L> {
         len + segment.bytes().len() as u64 > max
     }
 
-    fn blame(&mut self, node: NodeId, why: String) {
-        self.actions.push(Action::Misbehaved { node, why });
+    fn report(&mut self, node: NodeId, why: String) {
+        self.actions.push(ReplicaAction::Misbehaved { node, why });
     }
 
-    fn take(&mut self, segment: &Segment) -> Result<(), Refused> {
+    fn add_segment(&mut self, segment: &Segment) -> Result<(), Rejection> {
         self.directory.check(segment, &self.log)?;
-        self.take_checked(segment)
+        self.add_checked_segment(segment)
     }
 
-    fn take_checked(&mut self, segment: &Segment) -> Result<(), Refused> {
-        let folded = self.directory.take_checked(segment, &mut self.log)?;
+    fn add_checked_segment(&mut self, segment: &Segment) -> Result<(), Rejection> {
+        let folded = self.directory.add_checked_segment(segment, &mut self.log)?;
         self.too_long.remove(&segment.head().node);
-        self.report(folded);
+        self.report_fold(folded);
         Ok(())
     }
 
-    fn report(&mut self, folded: Folded) {
+    fn report_fold(&mut self, folded: FoldResult) {
         if !folded.changes.is_empty() {
-            self.actions.push(Action::Changed(folded.changes));
+            self.actions.push(ReplicaAction::Changed(folded.changes));
         }
         for (node, seq) in folded.obsolete_before {
             let outcome = self.log.forget_before(node, seq);
-            self.actions.extend(outcome.err().map(Action::LogFailed));
+            self.actions
+                .extend(outcome.err().map(ReplicaAction::LogFailed));
         }
     }
 
     /// Reads a segment ahead of its turn, for records that drop the logs of ended CI jobs. Those logs will never
     /// arrive, so the segments that wait for them are folded now.
-    fn look_ahead(&mut self, bytes: Bytes) {
+    fn preview_forgets(&mut self, bytes: Bytes) {
         let Ok(segment) = Segment::decode(bytes) else {
             return;
         };
-        match self.directory.look_ahead(&segment, &mut self.log) {
+        match self.directory.preview_forgets(&segment, &mut self.log) {
             Ok(Some(folded)) => {
-                self.report(folded);
+                self.report_fold(folded);
                 self.retry_waiting();
             }
             Ok(None) => {}
-            Err(error) => self.actions.push(Action::LogFailed(error)),
+            Err(error) => self.actions.push(ReplicaAction::LogFailed(error)),
         }
     }
 
@@ -715,13 +726,13 @@ impl<L: Log> Replica<L> {
         let mut progress = true;
         while progress {
             progress = false;
-            for segment in self.waiting.take_fitting(&self.directory) {
-                if segment.head().node != self.me && self.exceeds(&segment) {
+            for segment in self.waiting.take_next_segments(&self.directory) {
+                if segment.head().node != self.me && self.exceeds_size_limit(&segment) {
                     continue;
                 }
-                match self.take(&segment) {
+                match self.add_segment(&segment) {
                     Ok(()) => progress = true,
-                    Err(Refused::Waiting(_)) => self.waiting.add(segment),
+                    Err(Rejection::Waiting(_)) => self.waiting.add(segment),
                     // The segment is fetched and checked again if needed.
                     Err(_) => {}
                 }
@@ -734,10 +745,10 @@ impl<L: Log> Replica<L> {
 const TOO_LONG_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// How long to wait for a first peer.
-const START_ALONE: Duration = Duration::from_secs(3);
+const START_TIMEOUT_ALONE: Duration = Duration::from_secs(3);
 
 /// How long to wait for a first reply, or for more of this node's log, when there are peers.
-const START_AMONG_PEERS: Duration = Duration::from_secs(30);
+const START_TIMEOUT_WITH_PEERS: Duration = Duration::from_secs(30);
 
 /// The least growth of this node's log, in bytes, between two scans for obsolete records.
 const SCAN_BYTES_MIN: usize = 1 << 20;

@@ -15,7 +15,7 @@ pub const TRANSFERS_PER_PEER_MAX: usize = 12;
 
 /// How a request gets one of the peer's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Slot {
+pub enum SlotPolicy {
     /// Takes a free slot, or fails at once.
     IfFree,
     /// Waits for any slot.
@@ -50,11 +50,11 @@ impl Default for RequestQueue {
 
 impl RequestQueue {
     /// Waits until requests of this kind are below their share of the slots. Cancel safe.
-    pub(crate) async fn share(&self, slot: Slot) -> Vec<SemaphorePermit<'_>> {
-        let limits = match slot {
-            Slot::IfFree | Slot::Any => &[][..],
-            Slot::Transfer => &[&self.transfers],
-            Slot::Poll => &[&self.polls, &self.transfers],
+    pub(crate) async fn acquire_share(&self, policy: SlotPolicy) -> Vec<SemaphorePermit<'_>> {
+        let limits = match policy {
+            SlotPolicy::IfFree | SlotPolicy::Any => &[][..],
+            SlotPolicy::Transfer => &[&self.transfers],
+            SlotPolicy::Poll => &[&self.polls, &self.transfers],
         };
         let mut permits = Vec::new();
         for limit in limits {
@@ -65,12 +65,12 @@ impl RequestQueue {
 
     /// Waits for a turn, which the request keeps while its stream is open. `None` if the policy is `IfFree` and no turn
     /// is free. Cancel safe.
-    pub(crate) async fn turn(&self, slot: Slot) -> Option<OwnedSemaphorePermit> {
-        if slot == Slot::IfFree {
-            return self.free_turn();
+    pub(crate) async fn acquire_turn(&self, policy: SlotPolicy) -> Option<OwnedSemaphorePermit> {
+        if policy == SlotPolicy::IfFree {
+            return self.try_acquire_turn();
         }
         let turn = Arc::clone(&self.slots).acquire_owned().await;
-        let paced_until = self.count();
+        let paced_until = self.count_request();
         if paced_until > Instant::now() + BURST {
             sleep_until(paced_until - BURST).await;
         }
@@ -78,16 +78,16 @@ impl RequestQueue {
     }
 
     /// Takes a turn without waiting. Leaves a quarter of the burst allowance to the requests that would wait.
-    fn free_turn(&self) -> Option<OwnedSemaphorePermit> {
+    fn try_acquire_turn(&self) -> Option<OwnedSemaphorePermit> {
         if *self.paced_until.lock() > Instant::now() + BURST * 3 / 4 {
             return None;
         }
         let slot = Arc::clone(&self.slots).try_acquire_owned().ok()?;
-        self.count();
+        self.count_request();
         Some(slot)
     }
 
-    fn count(&self) -> Instant {
+    fn count_request(&self) -> Instant {
         let mut paced_until = self.paced_until.lock();
         *paced_until = Instant::now().max(*paced_until) + INTERVAL;
         *paced_until
@@ -106,15 +106,15 @@ mod tests {
     use super::*;
 
     /// Sends as many requests of each kind as need not wait, and counts them.
-    fn admitted<const N: usize>(kinds: [Slot; N]) -> [usize; N] {
+    fn admitted<const N: usize>(kinds: [SlotPolicy; N]) -> [usize; N] {
         let queue = RequestQueue::default();
         let mut open = Vec::new();
         kinds.map(|slot| {
             let before = open.len();
-            while let Some(share) = queue.share(slot).now_or_never()
-                && let Some(Some(turn)) = queue.turn(slot).now_or_never()
+            while let Some(acquire_share) = queue.acquire_share(slot).now_or_never()
+                && let Some(Some(turn)) = queue.acquire_turn(slot).now_or_never()
             {
-                open.push((share, turn));
+                open.push((acquire_share, turn));
             }
             open.len() - before
         })
@@ -122,7 +122,7 @@ mod tests {
 
     #[tokio::test]
     async fn transfers_of_all_kinds_leave_slots_to_look_ups() {
-        use Slot::{IfFree, Poll, Transfer};
+        use SlotPolicy::{IfFree, Poll, Transfer};
         assert_eq!(admitted([Transfer, Poll, IfFree]), [12, 0, 4]);
         assert_eq!(admitted([Poll, Transfer, IfFree]), [8, 4, 4]);
         assert_eq!(admitted([IfFree]), [16]);

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::ids::{ClusterId, Dot, NodeId};
+use crate::ids::{ClusterId, NodeId, RecordId};
 use crate::raw_record::{RawRecord, RecordError};
-use crate::signed::{Signed, SignedError, Signer, Statement};
+use crate::signed::{Signed, SignedError, Statement, StatementSigner};
 
 /// Longest encoding of a segment, in bytes. Only a segment with one long record comes close.
 pub const SEGMENT_LEN_MAX: usize = 63 * 1024;
@@ -39,7 +39,7 @@ impl SegmentId {
         &self.0
     }
 
-    fn of(head: &Signed<SegmentHead>) -> SegmentId {
+    fn from_head(head: &Signed<SegmentHead>) -> SegmentId {
         // The signature is left out, so that one head signed twice has one id.
         let encoded = head.encode();
         let (_, statement) = encoded.split_at(SIGNATURE_LEN.min(encoded.len()));
@@ -105,7 +105,7 @@ pub struct Segment {
 
 /// A record and its original position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry<'a> {
+pub struct SegmentEntry<'a> {
     /// Number of the segment. 0 for a checkpoint's own records.
     pub seq: u64,
     /// Position in the segment.
@@ -116,7 +116,7 @@ pub struct Entry<'a> {
 
 /// A segment's position in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct SegmentPosition {
     /// The cluster.
     pub cluster: ClusterId,
     /// Number of the segment.
@@ -130,43 +130,48 @@ pub struct Place {
 impl Segment {
     /// Signs new records, given in wire form, end to end.
     pub fn append(
-        signer: &impl Signer,
-        place: Place,
+        signer: &impl StatementSigner,
+        position: SegmentPosition,
         body: &[u8],
     ) -> Result<Segment, SegmentError> {
-        Segment::write(signer, place, SegmentKind::Append, body)
+        Segment::write(signer, position, SegmentKind::Append, body)
     }
 
     /// Signs a part of a checkpoint. `body` consists of entries from [`Segment::checkpoint_entry`].
     pub fn checkpoint(
-        signer: &impl Signer,
-        place: Place,
+        signer: &impl StatementSigner,
+        position: SegmentPosition,
         (part, parts): (u32, u32),
         body: &[u8],
     ) -> Result<Segment, SegmentError> {
-        Segment::write(signer, place, SegmentKind::Checkpoint { part, parts }, body)
+        Segment::write(
+            signer,
+            position,
+            SegmentKind::Checkpoint { part, parts },
+            body,
+        )
     }
 
     /// Encodes a record for a checkpoint, with its original `seq` and `index`.
-    pub fn restate(seq: u64, index: u16, record: &[u8]) -> Vec<u8> {
+    pub fn checkpoint_entry(seq: u64, index: u16, record: &[u8]) -> Vec<u8> {
         let mut out = postcard::to_stdvec(&(seq, index)).expect("plain data");
         out.extend_from_slice(record);
         out
     }
 
     fn write(
-        signer: &impl Signer,
-        place: Place,
+        signer: &impl StatementSigner,
+        position: SegmentPosition,
         kind: SegmentKind,
         body: &[u8],
     ) -> Result<Segment, SegmentError> {
         let head = SegmentHead {
             version: VERSION,
-            cluster: place.cluster,
+            cluster: position.cluster,
             node: signer.public(),
-            seq: place.seq,
-            prev: place.prev,
-            hlc: place.hlc,
+            seq: position.seq,
+            prev: position.prev,
+            hlc: position.hlc,
             kind,
             body: *blake3::hash(body).as_bytes(),
         };
@@ -194,7 +199,7 @@ impl Segment {
             return Err(SegmentError::Body);
         }
         let segment = Segment {
-            id: SegmentId::of(&head),
+            id: SegmentId::from_head(&head),
             body_at: bytes.len() - body.len(),
             head,
             bytes,
@@ -203,7 +208,7 @@ impl Segment {
         malformed.map_or(Ok(segment), |error| Err(SegmentError::Record(error)))
     }
 
-    pub(crate) fn verified(bytes: Bytes) -> Result<Segment, SegmentError> {
+    pub(crate) fn decode_verified(bytes: Bytes) -> Result<Segment, SegmentError> {
         let segment = Segment::decode(bytes)?;
         segment.verify().map(|()| segment)
     }
@@ -231,18 +236,18 @@ impl Segment {
     }
 
     /// Its records, in order.
-    pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
+    pub fn entries(&self) -> impl Iterator<Item = SegmentEntry<'_>> {
         // The form was checked when it was read, so no error is hidden here.
         self.checked_entries().map_while(Result::ok)
     }
 
-    pub(crate) fn record(&self, dot: &Dot) -> Option<RawRecord<'_>> {
+    pub(crate) fn record(&self, dot: &RecordId) -> Option<RawRecord<'_>> {
         self.entries()
             .find(|entry| (entry.seq, entry.index) == (dot.seq, dot.index))
             .map(|entry| entry.record)
     }
 
-    fn checked_entries(&self) -> impl Iterator<Item = Result<Entry<'_>, RecordError>> {
+    fn checked_entries(&self) -> impl Iterator<Item = Result<SegmentEntry<'_>, RecordError>> {
         let head = self.head();
         let mut rest = &self.bytes[self.body_at..];
         let mut indexes = 0..=u16::MAX;
@@ -257,9 +262,9 @@ impl Segment {
                     }
                     SegmentKind::Checkpoint { .. } => postcard::take_from_bytes(bytes)?,
                 };
-                let (record, after) = RawRecord::take(bytes)?;
+                let (record, after) = RawRecord::split_first(bytes)?;
                 rest = after;
-                Ok(Entry { seq, index, record })
+                Ok(SegmentEntry { seq, index, record })
             })
         })
     }
@@ -295,37 +300,37 @@ impl ForkProof {
     /// A fork proof, if the two segments conflict.
     pub fn between(one: &Segment, other: &Segment) -> Option<ForkProof> {
         let mut heads = [&one.head, &other.head];
-        heads.sort_by_key(|head| (head.value().seq, SegmentId::of(head)));
+        heads.sort_by_key(|head| (head.value().seq, SegmentId::from_head(head)));
         let [first, second] = heads.map(Signed::clone);
         let proof = ForkProof { first, second };
-        proof.contradicts().then_some(proof)
+        proof.is_contradictory().then_some(proof)
     }
 
     /// The node that forked its log, if the proof is valid in `cluster`.
     pub fn culprit(&self, cluster: &ClusterId) -> Option<NodeId> {
         let head = self.first.value();
-        let holds = head.cluster == *cluster
-            && self.contradicts()
+        let is_valid = head.cluster == *cluster
+            && self.is_contradictory()
             && self.first.verify(&head.node).is_ok()
             && self.second.verify(&head.node).is_ok();
-        holds.then_some(head.node)
+        is_valid.then_some(head.node)
     }
 
-    fn contradicts(&self) -> bool {
+    fn is_contradictory(&self) -> bool {
         let one = self.first.value();
         let two = self.second.value();
-        let first_id = SegmentId::of(&self.first);
+        let first_id = SegmentId::from_head(&self.first);
         let same_log = one.node == two.node && one.cluster == two.cluster;
-        let same_place = one.seq == two.seq && first_id != SegmentId::of(&self.second);
+        let is_same_position = one.seq == two.seq && first_id != SegmentId::from_head(&self.second);
         let adjacent = one.seq.checked_add(1) == Some(two.seq) && two.prev != first_id;
-        same_log && (same_place || adjacent)
+        same_log && (is_same_position || adjacent)
     }
 }
 
-impl Entry<'_> {
+impl SegmentEntry<'_> {
     /// The record's id, given that the segment is in the log of `node`.
-    pub fn dot(&self, node: NodeId) -> Dot {
-        Dot {
+    pub fn dot(&self, node: NodeId) -> RecordId {
+        RecordId {
             node,
             seq: self.seq,
             index: self.index,
@@ -375,8 +380,8 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 
-    fn place(seq: u64) -> Place {
-        Place {
+    fn position(seq: u64) -> SegmentPosition {
+        SegmentPosition {
             cluster: CLUSTER,
             seq,
             prev: SegmentId::before_first(&CLUSTER),
@@ -386,12 +391,12 @@ mod tests {
 
     fn hold(byte: u8) -> Vec<u8> {
         let tag = NarTag::from_bytes([byte; 8]);
-        Record::Hold(vec![tag]).encode().unwrap()
+        Record::Have(vec![tag]).encode().unwrap()
     }
 
     fn sample(seq: u64, byte: u8) -> Segment {
         let body = [hold(byte), hold(byte + 1)].concat();
-        Segment::append(&Identity::from_seed([1; 32]), place(seq), &body).unwrap()
+        Segment::append(&Identity::from_seed([1; 32]), position(seq), &body).unwrap()
     }
 
     #[test]
@@ -410,18 +415,18 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_keeps_the_first_places() {
+    fn a_checkpoint_keeps_the_original_positions() {
         let signer = Identity::from_seed([1; 32]);
         let body = [
-            Segment::restate(3, 7, &hold(1)),
-            Segment::restate(900, 0, &hold(2)),
+            Segment::checkpoint_entry(3, 7, &hold(1)),
+            Segment::checkpoint_entry(900, 0, &hold(2)),
         ]
         .concat();
-        let segment = Segment::checkpoint(&signer, place(1000), (0, 2), &body).unwrap();
-        let places: Vec<_> = segment.entries().map(|e| (e.seq, e.index)).collect();
-        assert_eq!(places, [(3, 7), (900, 0)]);
+        let segment = Segment::checkpoint(&signer, position(1000), (0, 2), &body).unwrap();
+        let positions: Vec<_> = segment.entries().map(|e| (e.seq, e.index)).collect();
+        assert_eq!(positions, [(3, 7), (900, 0)]);
         for parts in [(2, 2), (0, 0), (0, PARTS_MAX + 1)] {
-            let outcome = Segment::checkpoint(&signer, place(1000), parts, &body);
+            let outcome = Segment::checkpoint(&signer, position(1000), parts, &body);
             assert_eq!(outcome, Err(SegmentError::Part));
         }
     }
@@ -459,9 +464,9 @@ mod tests {
         let two = sample(5, 1);
         assert!(ForkProof::between(&two, &one).is_some());
         let signer = Identity::from_seed([1; 32]);
-        let next = Place {
+        let next = SegmentPosition {
             prev: one.id(),
-            ..place(5)
+            ..position(5)
         };
         let honest = Segment::append(&signer, next, &hold(1)).unwrap();
         assert_eq!(ForkProof::between(&one, &honest), None);

@@ -22,7 +22,7 @@ pub trait Statement: Serialize + DeserializeOwned {
 }
 
 /// A signing key: of a node, a cluster, an invitation or a cache's owner.
-pub trait Signer {
+pub trait StatementSigner {
     /// The public key that verifies.
     fn public(&self) -> NodeId;
     /// Signs these bytes as they are.
@@ -41,9 +41,9 @@ pub struct Signed<T> {
 
 impl<T: Statement> Signed<T> {
     /// Signs `value`.
-    pub fn new(value: T, signer: &impl Signer) -> Signed<T> {
+    pub fn new(value: T, signer: &impl StatementSigner) -> Signed<T> {
         let body = postcard::to_stdvec(&value).expect("statements are plain data");
-        let signature = signer.sign(&covered::<T>(&body));
+        let signature = signer.sign(&signed_bytes::<T>(&body));
         Signed {
             value,
             body: body.into(),
@@ -61,7 +61,7 @@ impl<T: Statement> Signed<T> {
         let key =
             VerifyingKey::from_bytes(signer.as_bytes()).map_err(|_| SignedError::Signature)?;
         let signature = Signature::from_bytes(&self.signature);
-        key.verify_strict(&covered::<T>(&self.body), &signature)
+        key.verify_strict(&signed_bytes::<T>(&self.body), &signature)
             .map_err(|_| SignedError::Signature)?;
         Ok(&self.value)
     }
@@ -107,7 +107,7 @@ impl<'de, T: Statement> Deserialize<'de> for Signed<T> {
 }
 
 /// The signed bytes: the length-prefixed domain, then the body.
-fn covered<T: Statement>(body: &[u8]) -> Vec<u8> {
+fn signed_bytes<T: Statement>(body: &[u8]) -> Vec<u8> {
     let domain = T::DOMAIN.as_bytes();
     let len = u8::try_from(domain.len()).expect("domains are short");
     [&[len], domain, body].concat()
@@ -133,17 +133,17 @@ mod tests {
     use crate::identity::Identity;
 
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    struct Promise(String);
+    struct TestStatement(String);
 
-    impl Statement for Promise {
+    impl Statement for TestStatement {
         const DOMAIN: &'static str = "test promise 1";
         const LEN_MAX: usize = 64;
     }
 
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    struct Threat(String);
+    struct OtherStatement(String);
 
-    impl Statement for Threat {
+    impl Statement for OtherStatement {
         const DOMAIN: &'static str = "test threat 1";
         const LEN_MAX: usize = 64;
     }
@@ -152,29 +152,32 @@ mod tests {
     fn a_statement_verifies_under_its_signer_alone() {
         let me = Identity::generate();
         let other = Identity::generate();
-        let promise = Signed::new(Promise("cake".into()), &me);
-        let read = Signed::<Promise>::decode(&promise.encode()).unwrap();
+        let promise = Signed::new(TestStatement("cake".into()), &me);
+        let read = Signed::<TestStatement>::decode(&promise.encode()).unwrap();
         assert_eq!(read, promise);
-        assert_eq!(read.verify(&me.node_id()), Ok(&Promise("cake".into())));
+        assert_eq!(
+            read.verify(&me.node_id()),
+            Ok(&TestStatement("cake".into()))
+        );
         assert_eq!(read.verify(&other.node_id()), Err(SignedError::Signature));
     }
 
     #[test]
     fn domains_separate_statement_kinds() {
         let me = Identity::generate();
-        let promise = Signed::new(Promise("cake".into()), &me);
-        let threat = Signed::<Threat>::decode(&promise.encode()).unwrap();
+        let promise = Signed::new(TestStatement("cake".into()), &me);
+        let threat = Signed::<OtherStatement>::decode(&promise.encode()).unwrap();
         assert_eq!(threat.verify(&me.node_id()), Err(SignedError::Signature));
     }
 
     #[test]
     fn every_flipped_bit_is_noticed() {
         let me = Identity::generate();
-        let bytes = Signed::new(Promise("cake".into()), &me).encode();
+        let bytes = Signed::new(TestStatement("cake".into()), &me).encode();
         for bit in 0..bytes.len() * 8 {
             let mut bent = bytes.clone();
             bent[bit / 8] ^= 1 << (bit % 8);
-            let outcome = Signed::<Promise>::decode(&bent)
+            let outcome = Signed::<TestStatement>::decode(&bent)
                 .and_then(|signed| signed.verify(&me.node_id()).cloned());
             assert!(outcome.is_err(), "bit {bit}");
         }
@@ -182,7 +185,7 @@ mod tests {
 
     #[test]
     fn lengths_are_bounded() {
-        let decode = |len| Signed::<Promise>::decode(&vec![0; len]);
+        let decode = |len| Signed::<TestStatement>::decode(&vec![0; len]);
         assert_eq!(decode(64 + 64 + 1), Err(SignedError::Length));
         assert_eq!(decode(63), Err(SignedError::Length));
         assert_eq!(decode(64), Err(SignedError::Malformed));
@@ -191,11 +194,11 @@ mod tests {
     #[test]
     fn fields_of_a_newer_version_survive() {
         let me = Identity::generate();
-        let mut body = postcard::to_stdvec(&Promise("cake".into())).unwrap();
+        let mut body = postcard::to_stdvec(&TestStatement("cake".into())).unwrap();
         body.push(7);
-        let signature = me.sign(&covered::<Promise>(&body));
+        let signature = me.sign(&signed_bytes::<TestStatement>(&body));
         let bytes = [&signature[..], &body].concat();
-        let read = Signed::<Promise>::decode(&bytes).unwrap();
+        let read = Signed::<TestStatement>::decode(&bytes).unwrap();
         assert!(read.verify(&me.node_id()).is_ok());
         assert_eq!(read.encode(), bytes);
     }

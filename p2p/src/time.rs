@@ -6,16 +6,16 @@ use std::time::Duration;
 ///
 /// **Units**: milliseconds since 1970. The caller must keep it monotonic while the program runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Millis(pub u64);
+pub struct UnixMillis(pub u64);
 
-impl Millis {
+impl UnixMillis {
     /// Adds `span`, saturating.
-    pub const fn plus(self, span: Duration) -> Millis {
-        Millis(self.0.saturating_add(span.as_millis() as u64))
+    pub const fn plus(self, span: Duration) -> UnixMillis {
+        UnixMillis(self.0.saturating_add(span.as_millis() as u64))
     }
 
     /// The time that has passed since `earlier`; zero if that is later.
-    pub const fn since(self, earlier: Millis) -> Duration {
+    pub const fn since(self, earlier: UnixMillis) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }

@@ -45,11 +45,12 @@ mod sections;
 mod tests;
 
 pub use credit::{CREDIT_WINDOW, CreditMeter};
-pub use decoder::Decoder;
-pub use encode::Encoded;
+pub use decoder::WireDecoder;
+pub use encode::EncodedFrame;
 pub use frame::{
-    BaseName, BaseRegions, ChunkRange, DELTA_MAX, ErrorCode, Frame, HEADER_LEN, Have, Hello,
-    MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX, Object, PAYLOAD_LEN_MAX,
-    PROTOCOL, Priority, RANGES_MAX, REGIONS_MAX, RequestNumber, WireError,
+    BaseRegions, ChunkRange, DELTA_MAX, DeltaBaseId, Frame, FrameDecodeError, HEADER_LEN, Have,
+    MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NarObject, OBJECTS_MAX, OTHERS_MAX, PAYLOAD_LEN_MAX,
+    PROTOCOL, RANGES_MAX, REGIONS_MAX, RequestErrorCode, RequestNumber, RequestPriority,
+    StreamHello,
 };
-pub use sections::{Layout, LayoutError, SECTION_LEN_MAX, SECTION_LEN_MIN, SectionSet};
+pub use sections::{LayoutError, NarLayout, SECTION_LEN_MAX, SECTION_LEN_MIN, SectionSet};

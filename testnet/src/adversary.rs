@@ -10,7 +10,7 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{Network, NetworkOptions, Topic};
+use attic_p2p::network::{GossipTopic, Network, NetworkOptions};
 use clap::Args;
 
 use self::admission::Admission;
@@ -54,7 +54,7 @@ pub async fn run(args: AdversaryArgs) -> Result<(), Box<dyn Error>> {
     let ticket: Ticket = args.ticket.trim().parse()?;
     let identity = identity(args.seed);
     let cluster = ticket.genesis().cluster_id();
-    let topic = Topic::new(format!("attic-node/{cluster}/log"));
+    let topic = GossipTopic::new(format!("attic-node/{cluster}/log"));
     let admission = Admission::new(&identity, &ticket);
     let addresses: Vec<libp2p::Multiaddr> = { ticket.addresses() }
         .iter()

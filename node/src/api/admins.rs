@@ -11,7 +11,7 @@
 //! POST   cluster/refound       RefoundRequest -> RefoundReply
 //! ```
 
-use attic_p2p::membership::backup::Backup;
+use attic_p2p::membership::backup::ClusterBackup;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +80,7 @@ pub struct BackupText {
 impl BackupText {
     /// The request that rebuilds this cluster from its bucket; `None` if the text is no backup.
     pub fn rebuild_request(&self) -> Option<RebuildRequest> {
-        let Backup { key, genesis, .. } = self.backup.parse().ok()?;
+        let ClusterBackup { key, genesis, .. } = self.backup.parse().ok()?;
         Some(RebuildRequest {
             cluster_key: key.to_text(),
             cluster: genesis.map(|genesis| genesis.cluster_id().to_string()),

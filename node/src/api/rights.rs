@@ -2,7 +2,7 @@
 
 use std::fmt::{Formatter, Result as FmtResult};
 
-use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::membership::scopes::CachePattern;
 use attic_store::CacheName;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -103,7 +103,7 @@ impl Rights {
 /// **Shape** in a token: an ordered map from pattern to [`Rights`]; at most
 /// [`CacheRights::LEN_MAX`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CacheRights(Vec<(Pattern, Rights)>);
+pub struct CacheRights(Vec<(CachePattern, Rights)>);
 
 impl CacheRights {
     /// Most entries.
@@ -111,13 +111,15 @@ impl CacheRights {
 
     /// Builds cumulative rights: each pattern also gets the rights of the patterns that contain it.
     /// `None` for too many entries.
-    pub fn cumulative(entries: impl IntoIterator<Item = (Pattern, Rights)>) -> Option<CacheRights> {
+    pub fn cumulative(
+        entries: impl IntoIterator<Item = (CachePattern, Rights)>,
+    ) -> Option<CacheRights> {
         let entries: Vec<_> = entries.into_iter().collect();
-        let total = |pattern: &Pattern| {
-            let wider = entries.iter().filter(|(wide, _)| pattern.within(wide));
+        let total = |pattern: &CachePattern| {
+            let wider = entries.iter().filter(|(wide, _)| pattern.is_within(wide));
             wider.fold(Rights::default(), |sum, (_, rights)| sum.or(*rights))
         };
-        let mut sorted: Vec<(Pattern, Rights)> = Vec::new();
+        let mut sorted: Vec<(CachePattern, Rights)> = Vec::new();
         for (pattern, _) in &entries {
             if sorted.iter().any(|(known, _)| known == pattern) {
                 continue;
@@ -125,7 +127,7 @@ impl CacheRights {
             // Narrower patterns go first, because the first match wins.
             let place = sorted
                 .iter()
-                .position(|(known, _)| pattern.within(known))
+                .position(|(known, _)| pattern.is_within(known))
                 .unwrap_or(sorted.len());
             sorted.insert(place, (pattern.clone(), total(pattern)));
         }
@@ -151,7 +153,7 @@ impl CacheRights {
     }
 
     /// The entries, in match order.
-    pub fn entries(&self) -> &[(Pattern, Rights)] {
+    pub fn entries(&self) -> &[(CachePattern, Rights)] {
         &self.0
     }
 }

@@ -6,7 +6,7 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 /// A cache's name in which `*` stands for anything.
-pub use attic_p2p::membership::scopes::Pattern as CachePattern;
+pub use attic_p2p::membership::scopes::CachePattern;
 
 pub use crate::api::rights::{CacheRights, Rights};
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::LocalCopy;
-use attic_p2p::wire::{ChunkRange, Have, Layout, Object, Priority, SectionSet};
+use attic_p2p::wire::{ChunkRange, Have, NarLayout, NarObject, RequestPriority, SectionSet};
 use attic_store::bucket::pack::BucketLocation;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
@@ -38,12 +38,12 @@ pub(crate) struct BucketChunks {
     memory: Arc<Semaphore>,
     /// Limits chunk requests in flight.
     reads: Semaphore,
-    located: Mutex<Recent<Object, Arc<Located>>>,
+    located: Mutex<Recent<NarObject, Arc<Located>>>,
 }
 
 /// A NAR with the locations of its chunks.
 struct Located {
-    object: Object,
+    object: NarObject,
     encoded: Bytes,
     manifest: Manifest,
     have: Have,
@@ -77,25 +77,29 @@ impl BucketChunks {
     }
 
     /// Describes which parts of a NAR the bucket has. Returns `None` if the manifest is missing or cannot be read.
-    pub(crate) async fn copy_of(&self, object: Object) -> Option<LocalCopy> {
+    pub(crate) async fn copy_of(&self, object: NarObject) -> Option<LocalCopy> {
         let located = self.locate(object).await.ok()??;
         Some(LocalCopy {
             is_remote: true,
-            layout: Arc::new(Layout::of(&located.manifest).ok()?),
+            layout: Arc::new(NarLayout::from_manifest(&located.manifest).ok()?),
             have: located.have.clone(),
             manifest: located.encoded.clone(),
         })
     }
 
     /// The frames of `chunks`, up to the first that cannot be read.
-    pub(crate) async fn frames(self: &Arc<Self>, object: Object, chunks: Range<u32>) -> Vec<Bytes> {
+    pub(crate) async fn frames(
+        self: &Arc<Self>,
+        object: NarObject,
+        chunks: Range<u32>,
+    ) -> Vec<Bytes> {
         let request = Request::Chunks {
             object,
             ranges: vec![ChunkRange {
                 first: chunks.start,
                 count: chunks.end - chunks.start,
             }],
-            priority: Priority::Client,
+            priority: RequestPriority::Client,
             deadline: Duration::MAX,
             base: None,
         };
@@ -206,7 +210,7 @@ impl BucketChunks {
     }
 
     /// Locates a NAR's chunks. `None` if its manifest is missing from the bucket.
-    async fn locate(&self, object: Object) -> Result<Option<Arc<Located>>, ReadError> {
+    async fn locate(&self, object: NarObject) -> Result<Option<Arc<Located>>, ReadError> {
         // Incomplete entries expire, as missing chunks may appear.
         if let Some(known) = self.located.lock().find(&object, Instant::now())
             && (known.have == Have::Complete || known.at.elapsed() < INCOMPLETE_FOR)
@@ -251,7 +255,7 @@ fn have(manifest: &Manifest, places: &[Option<BucketLocation>]) -> Option<Have> 
     if places.iter().all(Option::is_some) {
         return Some(Have::Complete);
     }
-    let layout = Layout::of(manifest).ok()?;
+    let layout = NarLayout::from_manifest(manifest).ok()?;
     let mut sections = SectionSet::empty(layout.sections());
     for section in 0..layout.sections() {
         let mut chunks = layout.chunks_of(section);

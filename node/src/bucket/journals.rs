@@ -2,7 +2,7 @@
 //! A journal only grows, so these searches avoid listing all of it.
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::journal::{before_entry, journal_prefix, read_entry_key};
+use attic_p2p::journal::{before_entry, journal_prefix, parse_entry_key};
 use attic_store::bucket::{Bucket, BucketError, ListPage, ListedObject};
 
 pub(crate) struct JournalEnd {
@@ -82,11 +82,11 @@ pub(super) async fn entries_after(
 }
 
 fn is_entry(object: &ListedObject) -> bool {
-    read_entry_key(&object.key).is_some()
+    parse_entry_key(&object.key).is_some()
 }
 
 pub(crate) fn number_of(key: &str) -> u64 {
-    read_entry_key(key).map_or(0, |(_, number)| number)
+    parse_entry_key(key).map_or(0, |(_, number)| number)
 }
 
 /// The search first skips one page of an S3 listing.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use attic_p2p::collector::ListedPack;
 use attic_p2p::ids::NodeId;
-use attic_p2p::journal::{Entry, before_entry, journal_prefix};
+use attic_p2p::journal::{JournalEntry, before_entry, journal_prefix};
 use attic_store::PackId;
 use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, ParsedPackEnd, read_pack_end};
 use attic_store::bucket::{BucketError, BucketOp, ListedObject, for_each_object};
@@ -266,7 +266,11 @@ impl SharedBucket {
     }
 
     /// Reads an entry of a keeper's journal. `None` if it is missing or damaged.
-    pub(crate) async fn entry(&self, of: &NodeId, key: &str) -> Result<Option<Entry>, BucketError> {
+    pub(crate) async fn entry(
+        &self,
+        of: &NodeId,
+        key: &str,
+    ) -> Result<Option<JournalEntry>, BucketError> {
         match read_entry(&*self.remote, &self.cluster, of, key).await {
             Err(error) if error.is_object_specific() => Ok(None),
             read => read,

@@ -55,7 +55,7 @@ struct OwnBuild {
 }
 
 pub(super) fn build_id(outputs: &[StorePath]) -> Option<BuildId> {
-    Some(BuildId::of(outputs.first()?.hash()))
+    Some(BuildId::from_output(outputs.first()?.hash()))
 }
 
 /// A worker that ends the claims of builds that are over. It also checks builds that are no longer reported,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 
 use crate::sys::clock::unix_now_millis;
 
@@ -20,12 +20,12 @@ impl Clock {
         }
     }
 
-    pub(super) fn now(&self) -> Millis {
-        Millis(self.start_millis + self.start.elapsed().as_millis() as u64)
+    pub(super) fn now(&self) -> UnixMillis {
+        UnixMillis(self.start_millis + self.start.elapsed().as_millis() as u64)
     }
 
     /// Converts a state machine's wake-up time into a deadline for a timer.
-    pub(super) fn instant(&self, at: Millis) -> Instant {
+    pub(super) fn instant(&self, at: UnixMillis) -> Instant {
         let at = at.0.min(self.now().0 + WAKE_MAX);
         let after = at.saturating_sub(self.start_millis);
         // The timer fires one millisecond late, because an early tick would find nothing due.
@@ -44,6 +44,6 @@ mod tests {
     async fn timers_still_wait_after_two_years() {
         let clock = Clock::new();
         tokio::time::advance(Duration::from_millis(2 * WAKE_MAX)).await;
-        assert!(clock.instant(Millis(clock.now().0 + 1000)) > Instant::now());
+        assert!(clock.instant(UnixMillis(clock.now().0 + 1000)) > Instant::now());
     }
 }

@@ -1,6 +1,6 @@
 //! The error that is returned when a node cannot start its cluster components.
 
-use attic_p2p::network::StartError;
+use attic_p2p::network::NetworkStartError;
 use thiserror::Error;
 
 use crate::cluster::files::ClusterFileError;
@@ -16,7 +16,7 @@ pub enum ClusterError {
     File(#[from] ClusterFileError),
     /// The network does not start.
     #[error(transparent)]
-    Network(#[from] StartError),
+    Network(#[from] NetworkStartError),
     /// The local index of the cluster's bucket cannot be opened.
     #[error("open the bucket index")]
     Bucket(#[from] attic_store::LocatorError),
@@ -25,7 +25,7 @@ pub enum ClusterError {
 impl ClusterError {
     /// Whether another program already listens on the port of `mesh.listen`.
     pub fn is_port_taken(&self) -> bool {
-        matches!(self, ClusterError::Network(StartError::Listen { source, .. })
+        matches!(self, ClusterError::Network(NetworkStartError::Listen { source, .. })
             if source.kind() == std::io::ErrorKind::AddrInUse)
     }
 }

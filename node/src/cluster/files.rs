@@ -34,11 +34,11 @@ use std::{fs, io};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::{CacheId, ClusterId, NodeId};
-use attic_p2p::membership::backup::Backup;
+use attic_p2p::membership::backup::ClusterBackup;
 use attic_p2p::membership::certificate::Certificate;
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::membership::invite::{Invites, Terms};
-use attic_p2p::private::{EpochKey, Escrowed};
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::membership::invite::{InviteTable, InviteTerms};
+use attic_p2p::private::{EpochKey, EscrowedKey};
 use attic_p2p::signed::Signed;
 use data_encoding::BASE64;
 use thiserror::Error;
@@ -64,7 +64,7 @@ pub(crate) struct ClusterFiles {
 /// A node's membership credentials.
 #[derive(Clone, Debug)]
 pub(crate) struct Credentials {
-    pub(crate) genesis: Genesis,
+    pub(crate) genesis: ClusterGenesis,
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) cluster_key: Option<ClusterKey>,
 }
@@ -95,7 +95,7 @@ impl ClusterFiles {
         let Some(certificate) = self.read(CERTIFICATE, read_file, certificate)? else {
             return Ok(None);
         };
-        let genesis = |text: &str| Genesis::decode(&decode(text)?).ok();
+        let genesis = |text: &str| ClusterGenesis::decode(&decode(text)?).ok();
         let genesis = self.read(GENESIS, read_file, genesis)?;
         Ok(Some(Credentials {
             genesis: genesis.ok_or_else(|| ClusterFileError::Damaged(self.path(GENESIS)))?,
@@ -174,9 +174,9 @@ impl ClusterFiles {
     }
 
     /// Writes a backup file next to the cluster key, with the saved addresses of the peers, unless it is up to date.
-    pub(crate) fn write_backup(&self, key: ClusterKey, genesis: Genesis) -> Result<()> {
+    pub(crate) fn write_backup(&self, key: ClusterKey, genesis: ClusterGenesis) -> Result<()> {
         let peers = self.list(PEERS);
-        let backup = Backup {
+        let backup = ClusterBackup {
             key,
             genesis: Some(genesis),
             addresses: peers.lines().filter_map(|line| line.parse().ok()).collect(),
@@ -215,7 +215,7 @@ impl ClusterFiles {
     }
 
     /// Saves the keys of caches that were in escrow, so that this node owns them. After an error it can be repeated.
-    pub(crate) fn take_over(&self, caches: &[Escrowed]) -> Result<()> {
+    pub(crate) fn take_over(&self, caches: &[EscrowedKey]) -> Result<()> {
         for escrowed in caches {
             self.write_owned(&escrowed.cache, &escrowed.owner_seed, escrowed.epoch_key())?;
         }
@@ -271,27 +271,27 @@ impl ClusterFiles {
     }
 
     /// Reads the counted tickets that this node has issued. A damaged file reads as empty: new tickets are easily made.
-    pub(crate) fn invites(&self) -> Result<Invites> {
+    pub(crate) fn invites(&self) -> Result<InviteTable> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
         let invites = self.read(INVITES, read_secret, parse);
         let warning = "damaged: tickets issued by this node are no longer valid";
         Ok(unless_damaged(invites, warning)?.unwrap_or_default())
     }
 
-    pub(crate) fn write_invites(&self, invites: &Invites) -> Result<()> {
+    pub(crate) fn write_invites(&self, invites: &InviteTable) -> Result<()> {
         let bytes = postcard::to_stdvec(invites).expect("plain data");
         self.write(INVITES, &bytes, Secrecy::Secret)
     }
 
     /// Reads the list of the open tickets that this node has printed. The tickets stay valid if the list is lost.
-    pub(crate) fn open_tickets(&self) -> Result<BTreeMap<NodeId, Terms>> {
+    pub(crate) fn open_tickets(&self) -> Result<BTreeMap<NodeId, InviteTerms>> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
         let tickets = self.read(OPEN_TICKETS, read_secret, parse);
         let warning = "damaged: `ticket list` lacks the open tickets that nobody has used";
         Ok(unless_damaged(tickets, warning)?.unwrap_or_default())
     }
 
-    pub(crate) fn write_open_tickets(&self, tickets: &BTreeMap<NodeId, Terms>) -> Result<()> {
+    pub(crate) fn write_open_tickets(&self, tickets: &BTreeMap<NodeId, InviteTerms>) -> Result<()> {
         let bytes = postcard::to_stdvec(tickets).expect("plain data");
         self.write(OPEN_TICKETS, &bytes, Secrecy::Secret)
     }
@@ -484,7 +484,7 @@ mod tests {
 
     use attic_p2p::identity::Identity;
     use attic_p2p::membership::Role;
-    use attic_p2p::membership::certificate::Issuer;
+    use attic_p2p::membership::certificate::CertIssuer;
     use attic_p2p::membership::scopes::Scopes;
 
     use super::*;
@@ -497,7 +497,7 @@ mod tests {
 
     fn credentials() -> Credentials {
         let key = ClusterKey::from_seed([1; 32]);
-        let genesis = key.found("office".parse().unwrap(), [2; 16]);
+        let genesis = key.create_genesis("office".parse().unwrap(), [2; 16]);
         crate::cluster::membership::members::founder(&Identity::from_seed([3; 32]), genesis, key)
     }
 
@@ -513,7 +513,7 @@ mod tests {
         assert!(read.cluster_key.is_some());
         assert_eq!(read.certificate.value().role, Role::Keeper);
         assert_eq!(read.certificate.value().scopes, Scopes::all());
-        assert_eq!(read.certificate.value().issuer, Issuer::Cluster);
+        assert_eq!(read.certificate.value().issuer, CertIssuer::Cluster);
         files.leave().unwrap();
         assert!(files.load().unwrap().is_none());
         files.leave().unwrap();

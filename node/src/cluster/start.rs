@@ -10,9 +10,9 @@ use attic_p2p::buffered_log::BufferedLog;
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
-use attic_p2p::network::{Inbox, Network, NetworkOptions, Topic};
+use attic_p2p::network::{GossipTopic, Network, NetworkInbox, NetworkOptions};
 use attic_p2p::private::Keyring;
-use attic_p2p::replica::{Replica, Setup};
+use attic_p2p::replica::{Replica, ReplicaSetup};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 
@@ -182,7 +182,7 @@ pub(crate) async fn start(
     let listen = blocking(move || choose(&choosing)).await?;
 
     let config = &local.config.cluster;
-    let topic = Topic::new(format!("attic-node/{cluster}/log"));
+    let topic = GossipTopic::new(format!("attic-node/{cluster}/log"));
     let is_temporary = keys.members.files.is_temporary();
     let mut options = network_options(config, &topic, is_temporary);
     options.listen = listen.map(listen_addresses).unwrap_or_default();
@@ -200,7 +200,7 @@ pub(crate) async fn start(
         inner: MemberGate::new(Admission(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
     });
-    let (network, Inbox { events, streams }) = Network::start(options, gate, identity)?;
+    let (network, NetworkInbox { events, streams }) = Network::start(options, gate, identity)?;
     tasks.start(CloneWatcher::new(&keys.members.clones, &network));
     let context = ClusterContext {
         me: keys.view.me,
@@ -248,7 +248,11 @@ pub(crate) async fn start(
     })
 }
 
-fn network_options(config: &ClusterConfig, topic: &Topic, is_temporary: bool) -> NetworkOptions {
+fn network_options(
+    config: &ClusterConfig,
+    topic: &GossipTopic,
+    is_temporary: bool,
+) -> NetworkOptions {
     NetworkOptions {
         peers: parse_all(&config.bootstrap),
         mdns: config.mdns,
@@ -277,7 +281,7 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
         keyring.insert(cache, key);
     }
     let keyring = Arc::new(keyring);
-    let replica = Replica::new(Setup {
+    let replica = Replica::new(ReplicaSetup {
         identity: identity.clone(),
         genesis: credentials.genesis.clone(),
         certificate: credentials.certificate.clone(),
@@ -296,7 +300,7 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
         files.note_absence(unix_now())?;
     }
     let keys = PrivateKeys {
-        opening_key: OpeningKey::of(identity),
+        opening_key: OpeningKey::from_identity(identity),
         view: view.clone(),
         members: Arc::clone(&members),
         keyring: RwLock::new(keyring),

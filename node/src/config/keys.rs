@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::record::CopyPolicy;
 use attic_p2p::transport::DEFAULT_CONGESTION_CONTROL;
 use attic_store::http_client::Proxies;
@@ -380,19 +380,19 @@ sections! {
         /// match. At least one, as anybody can get a token from a public provider.
         claims: Vec<(String, String)> = EmptyList => nonempty(value::claim, CLAIM_WANTED);
         /// Caches that may be read then; names may hold "*".
-        pull: Vec<Pattern> = EmptyList => list(value::cache_pattern);
+        pull: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
         /// Caches that may be pushed to; names may hold "*".
-        push: Vec<Pattern> = EmptyList => list(value::cache_pattern);
+        push: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
         /// Caches of which paths may be removed; names may hold "*".
-        delete: Vec<Pattern> = EmptyList => list(value::cache_pattern);
+        delete: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
         /// Caches that may be made; names may hold "*".
-        create_cache: Vec<Pattern> = EmptyList => list(value::cache_pattern);
+        create_cache: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
         /// Caches that may be configured; names may hold "*".
-        configure_cache: Vec<Pattern> = EmptyList => list(value::cache_pattern);
+        configure_cache: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
         /// Caches whose retention period may be set; names may hold "*".
-        configure_cache_retention: Vec<Pattern> = EmptyList => list(value::cache_pattern);
+        configure_cache_retention: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
         /// Caches that may be destroyed; names may hold "*".
-        destroy_cache: Vec<Pattern> = EmptyList => list(value::cache_pattern);
+        destroy_cache: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
     } derives caches: CacheRights;
 }
 

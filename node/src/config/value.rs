@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::network::is_node_address;
 use attic_p2p::record::CopyPolicy;
 use attic_store::{CacheName, PublicKey};
@@ -242,7 +242,7 @@ pub(crate) fn host_name(text: &str) -> Parsed<String> {
     require(name, fits, "a host name without a port")
 }
 
-pub(crate) fn cache_pattern(text: &str) -> Parsed<Pattern> {
+pub(crate) fn cache_pattern(text: &str) -> Parsed<CachePattern> {
     let wanted = |error| format!("the name of a cache: {error}");
     text.trim().parse().map_err(wanted)
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::peer_stats::Urgency;
+use attic_p2p::peer_stats::DownloadUrgency;
 use attic_p2p::wire::Have;
 use attic_store::{Lease, Store};
 use bytes::Bytes;
@@ -155,13 +155,13 @@ impl Download {
         self.state.borrow().first_needed() as u32
     }
 
-    pub(crate) fn urgency(&self) -> Urgency {
+    pub(crate) fn urgency(&self) -> DownloadUrgency {
         let handles = &self.state.borrow().handles;
         handles
             .iter()
             .map(|purpose| purpose.urgency())
             .min()
-            .unwrap_or(Urgency::Copy)
+            .unwrap_or(DownloadUrgency::Copy)
     }
 
     pub(crate) fn take_requesters(&self) -> Vec<NodeId> {

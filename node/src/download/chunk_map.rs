@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use attic_p2p::wire::Layout;
+use attic_p2p::wire::NarLayout;
 use attic_store::ChunkId;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
@@ -13,13 +13,13 @@ use bytes::Bytes;
 pub(crate) struct ChunkMap {
     pub(crate) manifest: Manifest,
     pub(crate) encoded: Bytes,
-    pub(crate) layout: Arc<Layout>,
+    pub(crate) layout: Arc<NarLayout>,
     /// Lists all positions of each chunk that occurs more than once. Such a chunk is fetched only once.
     pub(crate) duplicates: HashMap<ChunkId, Vec<u32>>,
 }
 
 impl ChunkMap {
-    pub(crate) fn new(manifest: Manifest, encoded: Bytes, layout: Layout) -> ChunkMap {
+    pub(crate) fn new(manifest: Manifest, encoded: Bytes, layout: NarLayout) -> ChunkMap {
         let mut duplicates: HashMap<ChunkId, Vec<u32>> = HashMap::new();
         for (chunk, entry) in (0..).zip(manifest.chunks()) {
             duplicates.entry(entry.id).or_default().push(chunk);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_p2p::directory::Standing;
+use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{NarTag, PathRecord};
 use attic_store::PathInfo;
 
@@ -101,7 +101,7 @@ fn add_replica(
         // The path is marked as expected before the check, so that a removal clears the mark whenever it arrives.
         planner.expected.add((id, *hash));
         let standing = view.standing((id, *hash), nar, record.pushed_at());
-        if !matches!(standing, Standing::Unrecorded | Standing::Expired) {
+        if !matches!(standing, PathStatus::Unrecorded | PathStatus::Expired) {
             planner.expected.remove((id, *hash));
         }
     }

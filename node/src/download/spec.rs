@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, ManifestId};
-use attic_p2p::peer_stats::Urgency;
-use attic_p2p::wire::Object;
+use attic_p2p::peer_stats::DownloadUrgency;
+use attic_p2p::wire::NarObject;
 use attic_store::{FileHash, NarHash, StorePathHash};
 
 use crate::metrics::Origin;
@@ -67,7 +67,7 @@ impl Key {
     }
 
     /// Returns the key for a NAR of the cluster's caches.
-    pub(crate) fn of_object(object: &Object) -> Key {
+    pub(crate) fn of_object(object: &NarObject) -> Key {
         Key {
             cache: object.cache,
             manifest: Some(object.manifest),
@@ -105,11 +105,11 @@ impl Purpose {
         matches!(self, Purpose::Client | Purpose::Ahead)
     }
 
-    pub(super) fn urgency(self) -> Urgency {
+    pub(super) fn urgency(self) -> DownloadUrgency {
         match self {
-            Purpose::Client | Purpose::Peer => Urgency::Client,
-            Purpose::Ahead => Urgency::Ahead,
-            Purpose::Copy => Urgency::Copy,
+            Purpose::Client | Purpose::Peer => DownloadUrgency::Client,
+            Purpose::Ahead => DownloadUrgency::Ahead,
+            Purpose::Copy => DownloadUrgency::Copy,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use attic_p2p::collector::Unreadable;
+use attic_p2p::collector::BadCondemnation;
 use attic_store::Backoff;
 use attic_store::bucket::BucketError;
 use attic_store::{LocatorError, StoreError};
@@ -196,7 +196,7 @@ pub(crate) enum WriteError {
     #[error("condemnations {0} cannot be read")]
     Condemnations(String),
     #[error(transparent)]
-    Unreadable(#[from] Unreadable),
+    Unreadable(#[from] BadCondemnation),
 }
 
 pub(crate) const RETRY: Backoff = Backoff {

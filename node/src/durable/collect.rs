@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::ids::Dot;
+use attic_p2p::ids::RecordId;
 use attic_store::bucket::BucketError;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -127,7 +127,7 @@ impl BucketCollector {
     async fn collect_once(
         self: &Arc<Self>,
         request: CollectRequest,
-        gone: HashSet<Dot>,
+        gone: HashSet<RecordId>,
     ) -> Result<CollectReply, Failure> {
         let started = Instant::now();
         let shared = &self.writer.bucket;

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use attic_p2p::copies::Knowledge;
+use attic_p2p::copies::LogSyncState;
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{ClusterId, Dot, NodeId};
-use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry_key};
+use attic_p2p::ids::{ClusterId, NodeId, RecordId};
+use attic_p2p::journal::{JournalEntry, PackReference, entry_key, journal_prefix, parse_entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::{BucketError, BucketOp};
 use tokio::time::{sleep, timeout};
@@ -135,7 +135,7 @@ impl Journal {
         if !has_genesis(&self.local, &self.members).await? {
             put_genesis(&self.local, &self.members).await?;
         }
-        let entries = listed.iter().filter_map(|key| read_entry_key(key)).count() as u64;
+        let entries = listed.iter().filter_map(|key| parse_entry_key(key)).count() as u64;
         if entries < self.entries {
             let lost = self.entries - entries;
             tracing::warn!(
@@ -154,7 +154,7 @@ impl Journal {
     pub(crate) async fn write(
         &mut self,
         shared: &SharedBucket,
-        mut references: Vec<Reference>,
+        mut references: Vec<PackReference>,
     ) -> Result<bool, WriteError> {
         let before = self.next;
         loop {
@@ -170,7 +170,7 @@ impl Journal {
             if batch.is_empty() && beyond.segments.is_empty() {
                 break;
             }
-            let entry = Entry {
+            let entry = JournalEntry {
                 cluster: shared.cluster,
                 keeper: self.view.me,
                 references: batch,
@@ -211,7 +211,7 @@ impl Journal {
 
 /// Announces the caches' newest escrow records as durable, if they lie within the `journaled` log positions. Blocks.
 fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<NodeId, u64>) {
-    let dots: Vec<Dot> = view.with_directory(|directory| {
+    let dots: Vec<RecordId> = view.with_directory(|directory| {
         directory
             .caches()
             .into_iter()
@@ -235,7 +235,7 @@ async fn may_fill(
         return is_same;
     }
     // The logs tell a new keeper whether the cluster has a bucket already.
-    while view.knowledge() == Knowledge::CatchingUp {
+    while view.knowledge() == LogSyncState::CatchingUp {
         sleep(RETRY.first).await;
     }
     if has_written {
@@ -288,7 +288,7 @@ async fn put_genesis(local: &Local, members: &Members) -> Result<(), BucketError
 }
 
 /// Takes as many references off the end as fit into one entry.
-fn take_some(references: &mut Vec<Reference>) -> Vec<Reference> {
+fn take_some(references: &mut Vec<PackReference>) -> Vec<PackReference> {
     let mut len = 0;
     let taken = references.iter().rev().take_while(|reference| {
         len += REFERENCE_LEN + NEED_LEN * reference.packs.len();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::journal::read_entry_key;
+use attic_p2p::journal::parse_entry_key;
 use attic_p2p::segment::Segment;
 use attic_store::bucket::BucketError;
 use tokio::time::{Instant, timeout_at};
@@ -39,7 +39,7 @@ impl NewsRoute {
             .count();
         // In a large cluster, few members are connected to a keeper, and those pass its records on.
         let hears_from_others =
-            context.network.dials_on_demand() && !context.network.peers().is_empty();
+            context.network.is_dialing_on_demand() && !context.network.peers().is_empty();
         if present == keepers.len() {
             NewsRoute::Members
         } else if context.am_keeper() {
@@ -75,7 +75,7 @@ impl JournalLogs {
             .files
             .list(POSITIONS)
             .lines()
-            .filter_map(|key| Some((read_entry_key(key)?.0, key.to_owned())))
+            .filter_map(|key| Some((parse_entry_key(key)?.0, key.to_owned())))
             .collect();
         JournalLogs {
             writer: Arc::clone(writer),

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::collector::Liveness;
-use attic_p2p::copies::Knowledge;
-use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::copies::LogSyncState;
+use attic_p2p::ids::{NodeId, RecordId};
 use tokio::time::Instant;
 
 use crate::durable::write_behind::WriteBehind;
@@ -26,7 +26,7 @@ pub(super) struct LostPaths {
 
 /// Durable records that the index must have after its next refresh.
 pub(super) struct Sample {
-    records: Vec<Dot>,
+    records: Vec<RecordId>,
     /// The number of vanished packs when it was taken.
     vanished: u64,
 }
@@ -95,7 +95,7 @@ impl LostPaths {
 
     /// Returns, for each keeper, a record that it has made durable since the last call. If the next refresh does not
     /// find that record, the keeper writes to another bucket, as during a move.
-    async fn sample_durable(&mut self, keepers: Vec<NodeId>) -> Vec<Dot> {
+    async fn sample_durable(&mut self, keepers: Vec<NodeId>) -> Vec<RecordId> {
         let mut sampled = std::mem::take(&mut self.sampled);
         let sample = move |writer: &WriteBehind| {
             let view = &writer.context.view;
@@ -115,7 +115,7 @@ impl LostPaths {
 }
 
 /// Scans all records, and returns some durable ones whose NAR is missing from the index.
-fn sample_missing(writer: &WriteBehind) -> Vec<Dot> {
+fn sample_missing(writer: &WriteBehind) -> Vec<RecordId> {
     let records = writer.context.view.live_records().into_iter();
     records
         .filter(|(dot, is_durable)| *is_durable && is_missing(writer, *dot))
@@ -125,9 +125,9 @@ fn sample_missing(writer: &WriteBehind) -> Vec<Dot> {
 }
 
 /// Returns whether the record is live and durable, but its NAR is missing from the index. Blocks.
-fn is_missing(writer: &WriteBehind, dot: Dot) -> bool {
+fn is_missing(writer: &WriteBehind, dot: RecordId) -> bool {
     let view = &writer.context.view;
-    view.knowledge() != Knowledge::CatchingUp
+    view.knowledge() != LogSyncState::CatchingUp
         && view.liveness(dot) == Liveness::Durable
         && view
             .path_of(dot)

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use attic_p2p::ids::Dot;
+use attic_p2p::ids::RecordId;
 use attic_store::bucket::BucketError;
 use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackBuilder, is_frame_of_chunk};
 use attic_store::manifest::{Manifest, ManifestEntry};
@@ -222,7 +222,7 @@ fn is_frame_of(entry: &ManifestEntry, frame: &[u8]) -> bool {
 /// A path that is ready for upload, with its manifest and the ids (`dots`) of the log records that become durable.
 pub(crate) struct PendingPath {
     pub(super) key: PathKey,
-    pub(super) dots: Vec<Dot>,
+    pub(super) dots: Vec<RecordId>,
     pub(crate) manifest: Manifest,
     pub(crate) encoded: Vec<u8>,
     /// The lease protects the chunks from local garbage collection.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_p2p::ids::Dot;
+use attic_p2p::ids::RecordId;
 use attic_p2p::record::PathRecord;
 use attic_store::PackId;
 use attic_store::manifest::Manifest;
@@ -74,7 +74,7 @@ impl WriteBehind {
         self: &Arc<Self>,
         key: PathKey,
         record: &PathRecord,
-        dots: Vec<Dot>,
+        dots: Vec<RecordId>,
     ) -> Option<PendingPath> {
         let announced = AnnouncedNar::of(record);
         let may_reuse = self.blocking(move |writer| writer.paths.provenance.may_reuse(&announced));

@@ -25,9 +25,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::collector::{Done, Writer};
-use attic_p2p::ids::{Dot, ManifestId, NodeId};
-use attic_p2p::journal::{CONDEMNATIONS, Condemnations, Reference};
+use attic_p2p::collector::{DurabilityResult, DurabilityWriter};
+use attic_p2p::ids::{ManifestId, NodeId, RecordId};
+use attic_p2p::journal::{CONDEMNATIONS, Condemnations, PackReference};
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_p2p::signed::Signed;
@@ -351,7 +351,7 @@ impl WriteBehind {
             let references = batch.iter().flat_map(|(item, needs)| {
                 item.dots.iter().map(|&dot| {
                     let packs = needs.clone().into_iter().collect();
-                    Reference { dot, packs }
+                    PackReference { dot, packs }
                 })
             });
             let references = references.collect();
@@ -383,37 +383,37 @@ impl WriteBehind {
     async fn conclude(
         self: &Arc<Self>,
         journal: &AsyncMutex<Journal>,
-        references: Vec<Reference>,
-    ) -> Result<Done, WriteError> {
+        references: Vec<PackReference>,
+    ) -> Result<DurabilityResult, WriteError> {
         let shared = &self.bucket;
-        let mut writer = Writer::new(references);
+        let mut writer = DurabilityWriter::new(references);
         loop {
             writer = match writer {
-                Writer::WriteReferences(refer) => {
+                DurabilityWriter::WriteReferences(refer) => {
                     let references = refer.references().to_vec();
                     journal.lock().await.write(shared, references).await?;
                     refer.written()
                 }
-                Writer::List(list) => {
+                DurabilityWriter::List(list) => {
                     let keys = keys(&*shared.remote, CONDEMNATIONS).await?;
                     list.listed(keys.iter().map(String::as_str))?
                 }
-                Writer::Read(read) => {
+                DurabilityWriter::Read(read) => {
                     let (keeper, key) = read.next();
                     let condemnations = condemnations(shared, keeper, key).await?;
                     read.read(&condemnations)
                 }
-                Writer::CheckPacks(seek) => {
+                DurabilityWriter::CheckPacks(seek) => {
                     let there = present(shared, seek.packs()).await?;
                     seek.checked(&there)
                 }
-                Writer::Done(done) => return Ok(done),
+                DurabilityWriter::Done(done) => return Ok(done),
             };
         }
     }
 
     /// Queues a path, with a delay if another keeper should go first.
-    pub(crate) fn enqueue(&self, key: PathKey, dots: &[Dot]) {
+    pub(crate) fn enqueue(&self, key: PathKey, dots: &[RecordId]) {
         let own = dots.iter().any(|dot| dot.node == self.context.me);
         let due = if own || self.is_first_keeper(&key, dots) {
             Instant::now()
@@ -425,7 +425,7 @@ impl WriteBehind {
 
     /// Returns whether this node ranks first among the connected keepers for a path that another member announced.
     /// Returns false if a connected keeper announced it, since keepers handle their own paths.
-    fn is_first_keeper(&self, key: &PathKey, dots: &[Dot]) -> bool {
+    fn is_first_keeper(&self, key: &PathKey, dots: &[RecordId]) -> bool {
         let keepers = self.context.connected_keepers();
         if dots.iter().any(|dot| keepers.contains(&dot.node)) {
             return false;
@@ -438,7 +438,11 @@ impl WriteBehind {
     }
 
     /// Loads a path's manifest and leases its chunks, in order to make the records `dots` durable. Blocks.
-    pub(super) fn prepare(&self, key: PathKey, mut dots: Vec<Dot>) -> Result<Prepared, StoreError> {
+    pub(super) fn prepare(
+        &self,
+        key: PathKey,
+        mut dots: Vec<RecordId>,
+    ) -> Result<Prepared, StoreError> {
         let (cache, hash) = key;
         if dots.is_empty() || self.context.local.caches.find_shared(&cache).is_none() {
             return Ok(Prepared::Nothing);
@@ -512,7 +516,7 @@ impl WriteBehind {
 pub(super) enum Prepared {
     Here(Box<PendingPath>),
     /// The NAR must be fetched first.
-    Elsewhere(Arc<PathRecord>, Vec<Dot>),
+    Elsewhere(Arc<PathRecord>, Vec<RecordId>),
     /// The path is durable, removed, or not this node's responsibility.
     Nothing,
 }

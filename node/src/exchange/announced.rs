@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::record::PathRecord;
-use attic_p2p::wire::Object;
+use attic_p2p::wire::NarObject;
 use attic_store::{FileHash, NarHash};
 
 /// A NAR as a signed record announces it.
@@ -28,8 +28,8 @@ impl AnnouncedNar {
         }
     }
 
-    pub(crate) fn object(&self) -> Object {
-        Object {
+    pub(crate) fn object(&self) -> NarObject {
+        NarObject {
             nar: self.nar,
             manifest: self.manifest,
             cache: Some(self.cache),

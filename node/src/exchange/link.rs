@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender};
 use attic_p2p::ids::{ClusterId, NodeId};
-use attic_p2p::link_speed::Answer;
+use attic_p2p::link_speed::TransferSample;
 use attic_p2p::network::Network;
 use attic_p2p::wire::{
-    BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, Encoded, Frame, Have, MANIFEST_LEN_MAX,
-    Object, Priority, RequestNumber,
+    BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, EncodedFrame, Frame, Have,
+    MANIFEST_LEN_MAX, NarObject, RequestNumber, RequestPriority,
 };
 use attic_store::frame::checksum;
 use attic_store::manifest::ManifestEntry;
@@ -36,15 +36,15 @@ use crate::exchange::traffic::Traffic;
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     /// Requests the sections that the peer has, with later updates.
-    Have(Object),
+    Have(NarObject),
     /// Requests the encoded manifest.
-    Manifest(Object),
+    Manifest(NarObject),
     /// Requests the manifest of a small NAR, followed by all its chunks.
-    Whole(Object),
+    Whole(NarObject),
     Chunks {
-        object: Object,
+        object: NarObject,
         ranges: Vec<ChunkRange>,
-        priority: Priority,
+        priority: RequestPriority,
         deadline: Duration,
         base: Option<BaseRegions>,
     },
@@ -194,7 +194,7 @@ pub(crate) type Listener = mpsc::Sender<Response>;
 pub(crate) struct Link {
     node: NodeId,
     parts: Arc<LinkParts>,
-    outbox: mpsc::Sender<Encoded>,
+    outbox: mpsc::Sender<EncodedFrame>,
     routes: Mutex<Routes>,
     consumed: Arc<Consumed>,
     /// The credit in bytes that the peer has got since the stream opened.
@@ -229,7 +229,10 @@ pub(crate) struct LinkParts {
 
 impl Link {
     /// Creates a link and the queue to pass to [`Link::run`].
-    pub(crate) fn new(node: NodeId, parts: Arc<LinkParts>) -> (Arc<Link>, mpsc::Receiver<Encoded>) {
+    pub(crate) fn new(
+        node: NodeId,
+        parts: Arc<LinkParts>,
+    ) -> (Arc<Link>, mpsc::Receiver<EncodedFrame>) {
         let (outbox, queue) = mpsc::channel(OUTBOX_MAX);
         let routes = Routes {
             open: BTreeMap::new(),
@@ -287,7 +290,7 @@ impl Link {
     /// Opens the stream and serves it until it ends, then notifies all waiting callers.
     ///
     /// **Cancellation**: callers are not notified. Only a shutdown of the exchange cancels this.
-    pub(crate) async fn run(&self, queue: mpsc::Receiver<Encoded>) -> Result<(), LinkError> {
+    pub(crate) async fn run(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), LinkError> {
         let outcome = tokio::select! {
             outcome = self.serve(queue) => outcome,
             () = self.idle() => Ok(()),
@@ -301,7 +304,7 @@ impl Link {
         outcome
     }
 
-    async fn serve(&self, queue: mpsc::Receiver<Encoded>) -> Result<(), LinkError> {
+    async fn serve(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), LinkError> {
         let network = &self.parts.network;
         let opening = network.open_bulk(self.node);
         let stream = network
@@ -319,7 +322,7 @@ impl Link {
     async fn write(
         &self,
         mut sender: BulkSender,
-        mut queue: mpsc::Receiver<Encoded>,
+        mut queue: mpsc::Receiver<EncodedFrame>,
     ) -> Result<(), LinkError> {
         send(&mut sender, greeting(self.parts.cluster).encode()).await?;
         let mut meter = CreditMeter::default();
@@ -329,7 +332,7 @@ impl Link {
                 () = self.consumed.changed.notified() => {
                     let bytes = self.consumed.bytes.swap(0, Ordering::Relaxed);
                     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-                    let Some(bytes) = meter.consumed(bytes) else { continue };
+                    let Some(bytes) = meter.record_consumed(bytes) else { continue };
                     // Count the credit before the peer can use it.
                     self.granted.fetch_add(bytes.into(), Ordering::Relaxed);
                     Frame::Credit { bytes }.encode()
@@ -370,10 +373,10 @@ impl Link {
                 continue;
             };
             if let ResponseBody::Chunk { bytes: frame, .. } = &mut answer {
-                let answer = Answer {
+                let answer = TransferSample {
                     len: frame.bytes.len() as u64,
                     is_delta: frame.is_delta,
-                    asked_at: caller.asked_at,
+                    requested_at: caller.asked_at,
                 };
                 parts.network.link(self.node).measure(answer);
                 let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;

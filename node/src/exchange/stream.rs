@@ -1,9 +1,11 @@
 //! Reads and writes the protocol frames of a bulk stream. Both the requesting and the serving side use this.
 
-use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, OpenError};
+use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, OpenStreamError};
 use attic_p2p::ids::ClusterId;
-use attic_p2p::link::Stalled;
-use attic_p2p::wire::{CREDIT_WINDOW, Decoder, Encoded, Frame, Hello, PROTOCOL, WireError};
+use attic_p2p::link::StallError;
+use attic_p2p::wire::{
+    CREDIT_WINDOW, EncodedFrame, Frame, FrameDecodeError, PROTOCOL, StreamHello, WireDecoder,
+};
 use thiserror::Error;
 
 /// Frames that are queued share one write of about this length, as each write costs a packet.
@@ -11,7 +13,7 @@ pub(crate) const BATCH_LEN_MAX: usize = 16 << 10;
 
 /// Returns the first frame that each side sends.
 pub(crate) fn greeting(cluster: ClusterId) -> Frame {
-    Frame::Hello(Hello {
+    Frame::Hello(StreamHello {
         protocol: PROTOCOL,
         capabilities: 0,
         window: CREDIT_WINDOW,
@@ -22,7 +24,7 @@ pub(crate) fn greeting(cluster: ClusterId) -> Frame {
 /// Reads the frames of a stream after its greeting, which must come first and only once.
 pub(crate) struct FrameReader {
     receiver: BulkReceiver,
-    decoder: Decoder,
+    decoder: WireDecoder,
     cluster: ClusterId,
     greeted: bool,
 }
@@ -31,7 +33,7 @@ impl FrameReader {
     pub(crate) fn new(receiver: BulkReceiver, cluster: ClusterId) -> FrameReader {
         FrameReader {
             receiver,
-            decoder: Decoder::new(),
+            decoder: WireDecoder::new(),
             cluster,
             greeted: false,
         }
@@ -75,7 +77,7 @@ impl FrameReader {
     }
 }
 
-pub(crate) async fn send(sender: &mut BulkSender, frame: Encoded) -> Result<(), LinkError> {
+pub(crate) async fn send(sender: &mut BulkSender, frame: EncodedFrame) -> Result<(), LinkError> {
     Ok(sender.send(&frame.head, &frame.body).await?)
 }
 
@@ -83,9 +85,9 @@ pub(crate) async fn send(sender: &mut BulkSender, frame: Encoded) -> Result<(), 
 #[derive(Debug, Error)]
 pub(crate) enum LinkError {
     #[error("open bulk stream")]
-    Open(#[from] OpenError),
+    Open(#[from] OpenStreamError),
     #[error(transparent)]
-    Stalled(#[from] Stalled),
+    Stalled(#[from] StallError),
     #[error(transparent)]
     Stream(#[from] BulkError),
     #[error("the peer is unresponsive")]
@@ -100,7 +102,7 @@ pub(crate) enum LinkError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum Violation {
     #[error(transparent)]
-    Wire(#[from] WireError),
+    Wire(#[from] FrameDecodeError),
     #[error("no greeting, or a second one")]
     Greeting,
     #[error("greeting of another cluster")]

@@ -120,7 +120,7 @@ async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Re
     server.services.store_downloads_of(paths).await;
     if let Some(id) = cache.settings.shared_as
         && let Some(cluster) = server.services.cluster.get()
-        && cluster.context.network.dials_on_demand()
+        && cluster.context.network.is_dialing_on_demand()
         && cluster.context.is_keyless_writer(id)
     {
         reach_signer(&cluster.context, id).await;

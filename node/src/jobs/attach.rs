@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::Depth;
+use attic_p2p::copies::SweepDepth;
 use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 use tokio::time::{Instant, sleep_until};
@@ -73,7 +73,11 @@ pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
 pub(crate) fn detach_evicted(jobs: &Jobs) -> Result<(), StoreError> {
     let store = &jobs.local.store;
     if let Some(cluster) = jobs.cluster.get() {
-        cluster.owners.promises.queue.request_sweep(Depth::Store);
+        cluster
+            .owners
+            .promises
+            .queue
+            .request_sweep(SweepDepth::Store);
     }
     let caches = jobs.local.caches.snapshot();
     for cache in caches

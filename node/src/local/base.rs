@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use attic_p2p::wire::BaseName;
+use attic_p2p::wire::DeltaBaseId;
 use attic_store::delta::{BaseRegion, chunk_regions};
 use attic_store::manifest::ManifestEntry;
 use attic_store::{ChunkId, NarReader, PathInfo, Store};
@@ -14,7 +14,7 @@ use crate::nix_store::{NixStore, SEARCHED_LEN_MAX};
 
 /// An open base NAR, in the node's store or in the machine's Nix store.
 pub(crate) struct Base {
-    pub(crate) name: BaseName,
+    pub(crate) name: DeltaBaseId,
     pub(crate) size: u64,
     place: BasePlace,
 }
@@ -61,7 +61,7 @@ impl Base {
 
     fn new(info: &PathInfo, place: BasePlace) -> Base {
         Base {
-            name: BaseName {
+            name: DeltaBaseId {
                 path: *info.path.hash(),
                 nar: info.nar_hash,
             },

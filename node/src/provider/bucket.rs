@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::Object;
+use attic_p2p::wire::NarObject;
 use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
@@ -27,7 +27,7 @@ pub(crate) struct BucketProvider {
     chunks: Arc<BucketChunks>,
     finder: Arc<Finder>,
     provenance: Arc<Provenance>,
-    offered: Mutex<Recent<Object, ()>>,
+    offered: Mutex<Recent<NarObject, ()>>,
 }
 
 impl BucketProvider {
@@ -66,7 +66,7 @@ impl BucketProvider {
     }
 
     /// Returns the reader for a NAR that is offered. Each use extends the offer.
-    pub(super) fn source_of(&self, object: Object) -> Option<Arc<BucketChunks>> {
+    pub(super) fn source_of(&self, object: NarObject) -> Option<Arc<BucketChunks>> {
         let now = Instant::now();
         let mut offered = self.offered.lock();
         offered.find(&object, now)?;
@@ -89,7 +89,7 @@ impl BucketProvider {
         if !view.may_read(peer, cache) || view.is_out_of_touch() {
             return None;
         }
-        let object = Object {
+        let object = NarObject {
             cache: Some(cache),
             nar,
             manifest,

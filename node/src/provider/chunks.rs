@@ -1,6 +1,6 @@
 //! Sends the chunks that peers request.
 //!
-//! One task owns the [`Provider`], which schedules the responses. Streams exchange frames with that
+//! One task owns the [`ProviderScheduler`], which schedules the responses. Streams exchange frames with that
 //! task; lookups and reads run on blocking threads. NARs of the store and the bucket are read ahead in
 //! large runs, and those that are being downloaded chunk by chunk.
 //!
@@ -15,8 +15,10 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::ids::{CacheId, ClusterId, NodeId};
-use attic_p2p::provider::{Action, DeltaOffer, Event, Provider, ProviderStats, TaskId};
-use attic_p2p::wire::{Frame, Object};
+use attic_p2p::provider::{
+    DeltaOffer, ProviderAction, ProviderEvent, ProviderScheduler, ProviderStats, ProviderTaskId,
+};
+use attic_p2p::wire::{Frame, NarObject};
 use attic_store::Store;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -50,7 +52,7 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) permission: Arc<dyn Permission>,
     pub(crate) deltas: Arc<DeltaEncoder>,
     /// Reports the start of each download of chunks, and the sections (runs of chunks) that it gains.
-    pub(crate) gained: mpsc::Receiver<Event>,
+    pub(crate) gained: mpsc::Receiver<ProviderEvent>,
     /// The streams that peers open. Each replaces any earlier stream of the same peer.
     pub(crate) streams: mpsc::Receiver<BulkStream>,
 }
@@ -70,7 +72,7 @@ impl ChunkProvider {
             inbox,
             report,
             epoch: Instant::now(),
-            provider: Provider::new(),
+            provider: ProviderScheduler::new(),
             clients: BTreeMap::new(),
             next_stream: 0,
             tasks: JoinSet::new(),
@@ -103,19 +105,19 @@ struct Server {
     inbox: mpsc::Sender<Incoming>,
     report: watch::Sender<ProviderStats>,
     epoch: Instant,
-    provider: Provider,
+    provider: ProviderScheduler,
     clients: BTreeMap<NodeId, Client>,
     next_stream: u64,
     tasks: JoinSet<Done>,
     /// Limits the tasks running on blocking threads.
     threads: Arc<Semaphore>,
     /// The recently opened NARs, each with the time of its last use.
-    open_nars: BTreeMap<Object, (OpenNar, Instant)>,
+    open_nars: BTreeMap<NarObject, (OpenNar, Instant)>,
     /// The results of reads that the provider has not been given yet.
-    ready: VecDeque<Event>,
+    ready: VecDeque<ProviderEvent>,
     ahead: ReadAhead,
     /// The reads whose chunk may be sent as a delta.
-    offers: BTreeMap<TaskId, (CacheId, DeltaOffer)>,
+    offers: BTreeMap<ProviderTaskId, (CacheId, DeltaOffer)>,
 }
 
 impl Server {
@@ -169,12 +171,12 @@ impl Server {
     /// Ends a peer's stream, if it has one.
     fn close(&mut self, peer: NodeId) {
         if self.clients.remove(&peer).is_some() {
-            self.step(Event::Gone { peer });
+            self.step(ProviderEvent::PeerGone { peer });
         }
     }
 
     fn tick(&mut self) {
-        self.step(Event::Tick);
+        self.step(ProviderEvent::Tick);
         self.open_nars.retain(|object, (_, used)| {
             used.elapsed() < KEPT_FOR || self.provider.is_sending(object)
         });
@@ -184,11 +186,11 @@ impl Server {
     }
 
     /// Passes an event to the provider and performs the resulting actions.
-    fn step(&mut self, event: Event) {
+    fn step(&mut self, event: ProviderEvent) {
         for action in self.provider.handle(self.epoch.elapsed(), event) {
             match action {
-                Action::LookUp { task, peer, object } => self.look_up(task, peer, object),
-                Action::Read {
+                ProviderAction::LookUp { task, peer, object } => self.look_up(task, peer, object),
+                ProviderAction::Read {
                     task,
                     object,
                     chunk,
@@ -201,7 +203,7 @@ impl Server {
                     }
                     self.read(task, object, chunk);
                 }
-                Action::Send { peer, frame } => self.send(peer, frame),
+                ProviderAction::Send { peer, frame } => self.send(peer, frame),
             }
         }
     }
@@ -214,7 +216,7 @@ impl Server {
         }
     }
 
-    fn look_up(&mut self, task: TaskId, peer: NodeId, object: Object) {
+    fn look_up(&mut self, task: ProviderTaskId, peer: NodeId, object: NarObject) {
         let known = self.open_nars.get(&object).map(|(nar, _)| nar.clone());
         let store = self.parts.store.clone();
         let downloads = Arc::clone(&self.parts.downloads);
@@ -246,7 +248,7 @@ impl Server {
     }
 
     /// Reads a chunk, unless it has been read ahead or is being read already.
-    fn read(&mut self, task: TaskId, object: Object, chunk: u32) {
+    fn read(&mut self, task: ProviderTaskId, object: NarObject, chunk: u32) {
         let Some((nar, used)) = self.open_nars.get_mut(&object) else {
             return self.finish_read(task, None);
         };
@@ -262,24 +264,24 @@ impl Server {
     }
 
     /// Completes a read with the chunk's frame, or with a delta if the peer accepts one.
-    fn finish_read(&mut self, task: TaskId, bytes: Option<Bytes>) {
+    fn finish_read(&mut self, task: ProviderTaskId, bytes: Option<Bytes>) {
         let offered = self.offers.remove(&task);
         let (Some((cache, offer)), Some(frame)) = (offered, bytes.clone()) else {
-            self.ready.push_back(Event::Read { task, bytes });
+            self.ready.push_back(ProviderEvent::Read { task, bytes });
             return;
         };
         let deltas = Arc::clone(&self.parts.deltas);
         self.tasks.spawn(async move {
             let delta = deltas.encode(cache, offer, frame.len(), move || plain_chunk(&frame));
             match delta.await {
-                Ok(Some(bytes)) => Done::Encoded(Event::Delta { task, bytes }),
-                Ok(None) | Err(_) => Done::Encoded(Event::Read { task, bytes }),
+                Ok(Some(bytes)) => Done::Encoded(ProviderEvent::Delta { task, bytes }),
+                Ok(None) | Err(_) => Done::Encoded(ProviderEvent::Read { task, bytes }),
             }
         });
     }
 
     /// Caches an open object for later reads. If too many are open, the idle ones are closed.
-    fn keep(&mut self, object: Object, nar: OpenNar) {
+    fn keep(&mut self, object: NarObject, nar: OpenNar) {
         if self
             .open_nars
             .insert(object, (nar, Instant::now()))
@@ -301,13 +303,13 @@ impl Server {
             Done::LookUp(task, object, Some(nar)) => {
                 let holding = nar.holding.clone();
                 self.keep(object, nar);
-                self.step(Event::Found {
+                self.step(ProviderEvent::Found {
                     task,
                     copy: holding,
                 });
             }
-            Done::LookUp(task, _, None) => self.step(Event::Absent { task }),
-            Done::Refused(task) => self.step(Event::Forbidden { task }),
+            Done::LookUp(task, _, None) => self.step(ProviderEvent::Absent { task }),
+            Done::Refused(task) => self.step(ProviderEvent::Forbidden { task }),
             Done::Run(run) => {
                 for (task, bytes) in self.ahead.finish(run) {
                     self.finish_read(task, bytes);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
-use attic_p2p::wire::BaseName;
+use attic_p2p::wire::DeltaBaseId;
 use attic_store::delta;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ pub(crate) struct DeltaEncoder {
     threads: Arc<Semaphore>,
 }
 
-type Grant = (NodeId, CacheId, BaseName);
+type Grant = (NodeId, CacheId, DeltaBaseId);
 
 impl DeltaEncoder {
     pub(crate) fn new(source: Arc<dyn BaseSource>) -> Arc<DeltaEncoder> {

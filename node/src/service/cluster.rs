@@ -270,7 +270,7 @@ impl Cluster {
 
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
         let met = self.names.label_of(&self.context.network, node);
-        if !self.context.network.dials_on_demand() || self.context.answers(&node) {
+        if !self.context.network.is_dialing_on_demand() || self.context.answers(&node) {
             return met;
         }
         match self.view.directory().contact(node) {
@@ -403,7 +403,7 @@ fn sources(
     tasks: &ClusterTasks,
 ) -> (
     Arc<ClusterSources>,
-    mpsc::Receiver<attic_p2p::provider::Event>,
+    mpsc::Receiver<attic_p2p::provider::ProviderEvent>,
 ) {
     let Started {
         owners,

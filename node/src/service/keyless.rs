@@ -84,7 +84,7 @@ fn older_granters(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     let mut granters: BTreeSet<NodeId> = view.admins().into_iter().collect();
     for (id, _, config) in view.caches() {
         if scopes.may_write(&config.genesis.name) {
-            granters.extend(view.directory().creators(id));
+            granters.extend(view.directory().config_authors(id));
         }
     }
     granters.retain(|node| view.directory().is_current(*node));

@@ -142,7 +142,7 @@ impl Fetch {
         // With `build-once`, a path may come from its builder's Nix store before any push.
         let claimed = || {
             let cluster = self.services.cluster.get()?;
-            let build = BuildId::of(info.path.hash());
+            let build = BuildId::from_output(info.path.hash());
             let builder = cluster
                 .builds
                 .exchange

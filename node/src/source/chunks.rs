@@ -48,7 +48,7 @@ impl ChunkFetcher {
         exchange: Exchange,
         bucket: Option<Arc<SharedBucket>>,
         holders: Arc<dyn Holders>,
-    ) -> (Arc<ChunkFetcher>, mpsc::Receiver<provider::Event>) {
+    ) -> (Arc<ChunkFetcher>, mpsc::Receiver<provider::ProviderEvent>) {
         let (progress, receiver) = mpsc::channel(PROGRESS_MAX);
         let bucket = bucket.map(|bucket| Arc::new(BucketChunks::new(bucket, exchange.memory())));
         let context = ChunkContext {

@@ -235,7 +235,7 @@ impl NixStores {
         if self.is_hidden(id, &info).await {
             return None;
         }
-        if nar.is_none() && self.context.network.dials_on_demand() {
+        if nar.is_none() && self.context.network.is_dialing_on_demand() {
             let owners = members.iter().map(|member| member.link.node).collect();
             self.offered_by.lock().keep(hash, owners, 1, Instant::now());
         }

@@ -63,7 +63,7 @@ impl Source for PeerSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
         Box::pin(async move {
             let id = cache.settings.shared_as?;
-            if self.finder.context.network.dials_on_demand() {
+            if self.finder.context.network.is_dialing_on_demand() {
                 let announced = || async {
                     let view = self.finder.context.view.clone();
                     let builds = blocking(move || view.builds(id, &hash)).await;
@@ -90,7 +90,7 @@ impl Source for PeerSource {
                 }
                 known => known?,
             };
-            if self.finder.context.network.dials_on_demand() {
+            if self.finder.context.network.is_dialing_on_demand() {
                 self.reach_holder(&query.cache, slice::from_ref(&record))
                     .await;
             }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use attic_p2p::identity::keeps_modes;
+use attic_p2p::identity::has_unix_permissions;
 use attic_store::atomic_file::{AtomicFile, sync_parent};
 use rustix::fs::StatVfsMountFlags;
 use thiserror::Error;
@@ -156,7 +156,7 @@ pub fn read_secret(path: &Path) -> Result<String, FileError> {
     let metadata = file.metadata().map_err(io)?;
     let mode = metadata.permissions().mode() & 0o7777;
     let is_ours = metadata.uid() == rustix::process::geteuid().as_raw() && mode & 0o222 != 0;
-    if mode & 0o077 != 0 && is_ours && !is_mounted_read_only(&file) && keeps_modes(path) {
+    if mode & 0o077 != 0 && is_ours && !is_mounted_read_only(&file) && has_unix_permissions(path) {
         let path = path.to_owned();
         return Err(FileError::Mode { path, mode });
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::fetch::NO_SOURCE_AFTER;
 use attic_p2p::provider::RETRY;
-use attic_p2p::wire::{Decoder, Frame, Have, Object};
+use attic_p2p::wire::{Frame, Have, NarObject, WireDecoder};
 use attic_store::Store;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -273,7 +273,7 @@ async fn serve(
     }
 }
 
-fn manifest(store: &Store, req: u32, object: &Object) -> Frame {
+fn manifest(store: &Store, req: u32, object: &NarObject) -> Frame {
     let manifest = store.manifest(&object.nar).unwrap().unwrap().encode();
     Frame::Manifest {
         req,
@@ -283,7 +283,7 @@ fn manifest(store: &Store, req: u32, object: &Object) -> Frame {
     }
 }
 
-fn frames(store: &Store, object: &Object) -> Vec<Bytes> {
+fn frames(store: &Store, object: &NarObject) -> Vec<Bytes> {
     let manifest = store.manifest(&object.nar).unwrap().unwrap();
     let frame = |id| store.frame(id).unwrap().unwrap();
     let entries = manifest.chunks().iter();
@@ -294,13 +294,13 @@ fn frames(store: &Store, object: &Object) -> Vec<Bytes> {
 struct Requester {
     sender: BulkSender,
     receiver: BulkReceiver,
-    decoder: Decoder,
+    decoder: WireDecoder,
 }
 
 impl Requester {
     async fn greet(stream: BulkStream) -> Requester {
         let (sender, receiver) = stream.split();
-        let decoder = Decoder::new();
+        let decoder = WireDecoder::new();
         let mut requester = Requester {
             sender,
             receiver,

@@ -5,9 +5,9 @@
 
 use std::thread;
 
-use attic_p2p::copies::Depth;
-use attic_p2p::ids::{CacheId, Dot};
-use attic_p2p::record::{Del, DelReason, Record};
+use attic_p2p::copies::SweepDepth;
+use attic_p2p::ids::{CacheId, RecordId};
+use attic_p2p::record::{Record, RemovalReason, RemovalRecord};
 use attic_store::record::PathRow;
 use attic_store::{SecretKey, StorePath, StorePathHash};
 use serde_json::json;
@@ -27,7 +27,7 @@ struct Pair {
     name: &'static str,
     id: CacheId,
     hash: StorePathHash,
-    first: Vec<Dot>,
+    first: Vec<RecordId>,
 }
 
 impl Pair {
@@ -72,7 +72,7 @@ impl Pair {
         pair
     }
 
-    fn dots(&self, at: &Member) -> Vec<Dot> {
+    fn dots(&self, at: &Member) -> Vec<RecordId> {
         at.cluster().view.dots(self.id, &self.hash)
     }
 
@@ -98,8 +98,8 @@ impl Pair {
     /// Removes only the first record on `two` and waits until both members have the removal.
     async fn remove_first_at_two(&self) {
         let dots = self.first.clone();
-        let reason = DelReason::Removed;
-        let removal = Record::Del(Del { dots, reason });
+        let reason = RemovalReason::Removed;
+        let removal = Record::Remove(RemovalRecord { dots, reason });
         self.two.append(vec![removal]).await;
         for member in [&self.one, &self.two] {
             let removals = || member.cluster().view.sizes().0.removals;
@@ -110,7 +110,7 @@ impl Pair {
     /// Waits until both members have only a new record by `author`, and checks that `author` stores
     /// the path.
     async fn check_stays(&self, author: &Member) {
-        let is_new = |dots: &[Dot]| match dots {
+        let is_new = |dots: &[RecordId]| match dots {
             [dot] => dot.node == author.cluster().context.me && !self.first.contains(dot),
             _ => false,
         };
@@ -335,7 +335,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         let planner = pair.one.cluster().owners.planner.clone();
         let look = move || {
             announcer.announce_noted(&announcer.backlog()).unwrap();
-            planner.sweep(Depth::Records).unwrap();
+            planner.sweep(SweepDepth::Records).unwrap();
             (announcer.unannounceable_paths(), announcer.noted())
         };
         until("the other path is announced", || {

@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use attic_p2p::directory::Change;
-use attic_p2p::ids::{CacheId, Dot};
+use attic_p2p::directory::ViewChange;
+use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::journal::{
-    Condemnations, Entry, JOURNALS, Reference, condemnations_key, read_entry_key,
+    Condemnations, JOURNALS, JournalEntry, PackReference, condemnations_key, parse_entry_key,
 };
-use attic_p2p::record::{Del, DelReason, Record};
+use attic_p2p::record::{Record, RemovalReason, RemovalRecord};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use attic_store::bucket::pack::PACKS;
@@ -196,8 +196,8 @@ impl Keeper {
     /// Announces the removal of a path.
     async fn remove(&self, path: &StorePathHash) {
         let dots = self.dots(path);
-        let reason = DelReason::Removed;
-        let removal = Record::Del(Del { dots, reason });
+        let reason = RemovalReason::Removed;
+        let removal = Record::Remove(RemovalRecord { dots, reason });
         self.member.append(vec![removal]).await;
         until("it is removed", || self.dots(path).is_empty()).await;
     }
@@ -244,7 +244,7 @@ impl Keeper {
         );
     }
 
-    fn dots(&self, path: &StorePathHash) -> Vec<Dot> {
+    fn dots(&self, path: &StorePathHash) -> Vec<RecordId> {
         self.member.cluster().view.dots(self.cache(), path)
     }
 
@@ -272,16 +272,17 @@ impl Keeper {
     }
 
     /// The last reference to each record, in the order of the journal.
-    fn references(&self) -> BTreeMap<Dot, BTreeSet<PackId>> {
+    fn references(&self) -> BTreeMap<RecordId, BTreeSet<PackId>> {
         let cluster = self.member.cluster().id;
         let mut references = BTreeMap::new();
         for (key, body) in self.objects() {
             if !key.starts_with(JOURNALS) {
                 continue;
             }
-            let (keeper, _) = read_entry_key(&key).unwrap();
-            let signed = Signed::<Entry>::decode(&body).unwrap();
-            for Reference { dot, packs } in &signed.check(&cluster, &keeper).unwrap().references {
+            let (keeper, _) = parse_entry_key(&key).unwrap();
+            let signed = Signed::<JournalEntry>::decode(&body).unwrap();
+            for PackReference { dot, packs } in &signed.check(&cluster, &keeper).unwrap().references
+            {
                 references.insert(*dot, packs.iter().map(|(pack, _)| *pack).collect());
             }
         }
@@ -555,7 +556,7 @@ async fn the_index_is_refreshed_when_everything_may_have_changed() {
     for number in 1..=3 {
         let (_, nar) = one.push_durable(number, vec![number; 1000]).await;
         let cluster = two.member.cluster();
-        spawn_blocking(move || apply_changes(&cluster, vec![Change::Everything]))
+        spawn_blocking(move || apply_changes(&cluster, vec![ViewChange::Everything]))
             .await
             .unwrap();
         until("the pack is indexed", || bucket.has(&nar.manifest)).await;

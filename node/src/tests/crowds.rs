@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use attic_p2p::fetch::WAIT_MAX;
-use attic_p2p::wire::{CREDIT_WINDOW, ChunkRange, Priority};
+use attic_p2p::wire::{CREDIT_WINDOW, ChunkRange, RequestPriority};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -60,7 +60,7 @@ async fn a_queued_request_is_served_after_hundreds_of_other_nars_were_opened() {
             first: 0,
             count: count as u32,
         }],
-        priority: Priority::Client,
+        priority: RequestPriority::Client,
         deadline: WAIT_MAX,
         base: None,
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
-use attic_p2p::wire::{BaseName, BaseRegions, ChunkRange, Priority};
+use attic_p2p::wire::{BaseRegions, ChunkRange, DeltaBaseId, RequestPriority};
 use attic_store::delta::BaseRegion;
 use attic_store::{CollectionOptions, StorePathHash};
 use bytes::Bytes;
@@ -78,8 +78,8 @@ impl Update {
     }
 }
 
-fn name(nar: &AnnouncedNar) -> BaseName {
-    BaseName {
+fn name(nar: &AnnouncedNar) -> DeltaBaseId {
+    DeltaBaseId {
         path: numbered_hash(1),
         nar: nar.nar,
     }
@@ -248,7 +248,7 @@ async fn a_sender_takes_its_base_from_the_same_cache_alone() {
             &reader,
             peer,
             &wanted,
-            BaseName {
+            DeltaBaseId {
                 path,
                 nar: base.nar,
             },
@@ -266,7 +266,7 @@ async fn a_sender_takes_its_base_from_the_same_cache_alone() {
             .open(
                 member,
                 cache,
-                BaseName {
+                DeltaBaseId {
                     path,
                     nar: base.nar,
                 },
@@ -283,7 +283,7 @@ pub(super) async fn first_chunk(
     member: &Member,
     peer: NodeId,
     wanted: &AnnouncedNar,
-    name: BaseName,
+    name: DeltaBaseId,
 ) -> (bool, Bytes) {
     let regions = vec![BaseRegion {
         offset: 0,
@@ -292,7 +292,7 @@ pub(super) async fn first_chunk(
     let request = Request::Chunks {
         object: wanted.object(),
         ranges: vec![ChunkRange { first: 0, count: 1 }],
-        priority: Priority::Client,
+        priority: RequestPriority::Client,
         deadline: Duration::from_secs(60),
         base: Some(BaseRegions { name, regions }),
     };

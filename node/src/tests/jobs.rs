@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_p2p::copies::Answer;
+use attic_p2p::copies::KeepReply;
 use attic_store::{NarHash, StorePathHash};
 use http_body_util::BodyExt;
 use hyper::Method;
@@ -130,7 +130,7 @@ async fn a_job_pushes_a_path_that_a_laptop_has_and_the_server_lacks() {
     until("the job knows the server and the holder", || {
         let members = cluster.owners.promises.copy_counter(wanted.cache).members;
         members.servers() == [server.id()]
-            && members.is_on(server.id())
+            && members.is_available(server.id())
             && !cluster.finder.holders(&wanted.nar).is_empty()
     })
     .await;
@@ -147,7 +147,10 @@ async fn a_job_frees_a_path_of_another_cache_once_a_member_keeps_it() {
     let (own, _) = job.publish("pr", 3, noise("app", 1000)).await;
     let (pulled, _) = job.publish("pr", 2, contents).await;
     for hash in [own, pulled] {
-        assert_eq!(office.final_answer(&job, pr, hash).await, Answer::Promised);
+        assert_eq!(
+            office.final_answer(&job, pr, hash).await,
+            KeepReply::Promised
+        );
     }
     let store = &job.services.local.store;
     until("the disk is free", || store.usage().pack_bytes < 1 << 20).await;
@@ -161,7 +164,10 @@ async fn a_pinned_path_of_another_cache_is_no_garbage_of_a_job() {
     let pr = office.cache_id("pr");
     job.until_signer(pr).await;
     let (hash, _) = job.publish("pr", 2, noise("library", 1000)).await;
-    assert_eq!(office.final_answer(&job, pr, hash).await, Answer::Promised);
+    assert_eq!(
+        office.final_answer(&job, pr, hash).await,
+        KeepReply::Promised
+    );
     let pin = json!({ "path": job.row("pr", &hash).unwrap().info.path });
     office
         .node
@@ -194,7 +200,7 @@ async fn a_member_takes_a_path_from_a_job_just_after_another_holder_has_failed()
     laptop.stop().await;
     assert_eq!(
         office.final_answer(&job, main, hash).await,
-        Answer::Declined
+        KeepReply::Declined
     );
 
     job.until_signer(main).await;
@@ -205,6 +211,6 @@ async fn a_member_takes_a_path_from_a_job_just_after_another_holder_has_failed()
     .await;
     assert_eq!(
         office.final_answer(&job, main, hash).await,
-        Answer::Promised
+        KeepReply::Promised
     );
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::Depth;
+use attic_p2p::copies::SweepDepth;
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
@@ -87,7 +87,7 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
         };
         let shared = SharedCache::of(&cache).unwrap();
         cluster.owners.retention.pin(&shared, &pin, None).unwrap();
-        cluster.owners.planner.sweep(Depth::Records).unwrap();
+        cluster.owners.planner.sweep(SweepDepth::Records).unwrap();
     })
     .await;
     assert!(two.is_here("main", &pinned) && !two.is_here("main", &unpinned));

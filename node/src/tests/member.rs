@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::Answer;
+use attic_p2p::copies::KeepReply;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::Record;
-use attic_p2p::request_queue::Slot;
+use attic_p2p::request_queue::SlotPolicy;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StorePathHash};
 use bytes::Bytes;
@@ -168,7 +168,7 @@ impl Member {
         asker: &Member,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Answer {
+    ) -> KeepReply {
         self.until_known(cache, &hash).await;
         let cluster = self.cluster();
         let request = KeepRequest {
@@ -180,7 +180,7 @@ impl Member {
         let asking = async {
             loop {
                 match cluster.promiser.answer(asker.id(), request.clone()).await[0] {
-                    Answer::Working => sleep(Duration::from_millis(20)).await,
+                    KeepReply::Working => sleep(Duration::from_millis(20)).await,
                     answer => return answer,
                 }
             }
@@ -283,7 +283,7 @@ impl Member {
     /// The bytes of the reply to any query, also one that no honest member sends.
     pub(super) async fn try_ask(&self, other: &Member, query: &Query) -> Option<Bytes> {
         let network = &self.cluster().context.network;
-        let reply = network.request(other.id(), Slot::Any, query.encode());
+        let reply = network.request(other.id(), SlotPolicy::Any, query.encode());
         reply.await.ok()
     }
 

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use attic_p2p::ids::CacheId;
-use attic_p2p::wire::BaseName;
+use attic_p2p::wire::DeltaBaseId;
 use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
@@ -70,7 +70,7 @@ fn query() -> impl Strategy<Value = Query> {
                 check: Check::Hash,
                 takes_any_region: true,
                 base: Some((
-                    BaseName { path: hash, nar },
+                    DeltaBaseId { path: hash, nar },
                     BaseRegion {
                         offset: number,
                         len: count as u32,
@@ -232,7 +232,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
     let old_bytes = postcard::to_stdvec(&released).unwrap();
     assert_eq!(postcard::from_bytes(&old_bytes), Ok(query(None)));
     let base = (
-        BaseName { path: hash, nar },
+        DeltaBaseId { path: hash, nar },
         BaseRegion { offset: 1, len: 2 },
     );
     let new_bytes = postcard::to_stdvec(&query(Some(base))).unwrap();

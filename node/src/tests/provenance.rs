@@ -1,6 +1,6 @@
 //! Tests that a member gains no access to a private NAR by announcing it in a cache that it may write.
 
-use attic_p2p::copies::Answer;
+use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, PathRecord, Record};
@@ -54,7 +54,7 @@ impl Member {
             seen_quarantine: None,
             pushers: Default::default(),
         });
-        let records = vec![Record::Hold(vec![NarTag::of(&nar.nar)]), path];
+        let records = vec![Record::Have(vec![NarTag::of(&nar.nar)]), path];
         self.append(records).await;
         hash
     }
@@ -89,7 +89,7 @@ impl Member {
         .await;
         assert_eq!(
             self.final_answer(pusher, cache, hash).await,
-            Answer::Promised
+            KeepReply::Promised
         );
         until("the path is kept", || self.has_path(cache, &hash)).await;
     }

@@ -1,7 +1,7 @@
 //! Tests that every writer of a cache enforces `--require-signed-by`. Uses full nodes on loopback.
 
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, CopyPolicy, Presence, Record};
+use attic_p2p::record::{Abilities, CopyPolicy, MemberPresence, Record};
 use attic_store::{SecretKey, StoreDir};
 use hyper::Method;
 use serde_json::json;
@@ -140,7 +140,7 @@ async fn setting_the_limit_names_the_writers_that_cannot_enforce_it() {
     };
     until("the writer is known", is_able).await;
     let id = writer.id();
-    let older = Presence {
+    let older = MemberPresence {
         at: UnixTime(unix_now() + 1),
         is_temporary: false,
         abilities: Abilities::ATTACHMENTS,

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use attic_p2p::builds::claims::Report;
+use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::NarTag;
-use attic_p2p::wire::BaseName;
+use attic_p2p::wire::DeltaBaseId;
 use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
@@ -82,8 +82,8 @@ impl Secret {
         }
     }
 
-    fn as_base(&self) -> BaseName {
-        BaseName {
+    fn as_base(&self) -> DeltaBaseId {
+        DeltaBaseId {
             path: self.path,
             nar: self.nar.nar,
         }
@@ -456,9 +456,9 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
         }),
         Query::PathToSign([0; 32]),
         Query::Private(hashes()),
-        Query::Claims(Report {
+        Query::Claims(ClaimReport {
             cache: Some(cache),
-            ..Report::default()
+            ..ClaimReport::default()
         }),
         Query::Store(StoreQuery::Changed),
         Query::Store(StoreQuery::Offer),
@@ -583,17 +583,17 @@ async fn a_private_base_is_answered_the_same_as_one_that_is_absent() {
     secret.add_to(&founder).await;
     let answer = |base| first_chunk(&outsider, peer, &guess, base);
 
-    let absent = BaseName {
+    let absent = DeltaBaseId {
         path: StorePathHash::from_bytes([9; 20]),
         nar: NarHash::of(b"absent"),
     };
     assert!(answer(secret.as_base()).await == answer(absent).await);
-    let through_a_public_path = BaseName {
+    let through_a_public_path = DeltaBaseId {
         path: hash,
         ..secret.as_base()
     };
     assert!(answer(through_a_public_path).await == answer(absent).await);
-    let public = BaseName {
+    let public = DeltaBaseId {
         path: hash,
         nar: guess.nar,
     };

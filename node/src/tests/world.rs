@@ -11,10 +11,10 @@ use attic_p2p::bulk::BulkStream;
 use attic_p2p::fetch::Tier;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
-use attic_p2p::link_speed::Answer;
+use attic_p2p::link_speed::TransferSample;
 use attic_p2p::network::{Network, NetworkOptions};
-use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
-use attic_p2p::wire::{BaseName, Object};
+use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
+use attic_p2p::wire::{DeltaBaseId, NarObject};
 pub(super) use attic_store::seed::noise;
 use attic_store::{Lease, NarHash, PathInfo, Store, StoreOptions, StorePath, StorePathHash};
 use futures::future::BoxFuture;
@@ -197,7 +197,7 @@ impl Fetcher {
         spool_dir: &Path,
         exchange: &Exchange,
         holders: Arc<dyn Holders>,
-    ) -> (Fetcher, mpsc::Receiver<attic_p2p::provider::Event>) {
+    ) -> (Fetcher, mpsc::Receiver<attic_p2p::provider::ProviderEvent>) {
         let (chunks, progress) = ChunkFetcher::new(exchange.clone(), None, holders);
         let downloads = Downloads::new(store.clone(), spool_dir.to_owned());
         (Fetcher { downloads, chunks }, progress)
@@ -311,7 +311,7 @@ async fn serve_by(handler: Handler, mut streams: mpsc::Receiver<BulkStream>, sto
 /// A gate that lets everybody in.
 struct AllIn;
 
-impl Gate for AllIn {
+impl AdmissionGate for AllIn {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         Vec::new()
     }
@@ -322,7 +322,7 @@ impl Gate for AllIn {
         Box::pin(async move { GateResponse { reply, admit } })
     }
 
-    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {
+    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), RefusalReason> {
         Ok(())
     }
 }
@@ -380,7 +380,7 @@ impl Holders for ListedHolders {
 
 /// Every stored NAR is a base for everybody.
 impl BaseSource for Store {
-    fn open(&self, _: NodeId, _: CacheId, name: BaseName) -> Result<Base, NoBase> {
+    fn open(&self, _: NodeId, _: CacheId, name: DeltaBaseId) -> Result<Base, NoBase> {
         let row = self.nar(&name.nar).unwrap().ok_or(NoBase::Unusable)?;
         Base::in_store(self, &path_info(name.path, name.nar, row.nar_size))
     }
@@ -388,12 +388,12 @@ impl BaseSource for Store {
 
 /// Has a node take the link to a peer for slow, as if it had measured that.
 pub(super) fn slow_down(exchange: &Exchange, peer: NodeId) {
-    let answer = Answer {
+    let answer = TransferSample {
         len: 1 << 20,
         is_delta: false,
-        asked_at: std::time::Instant::now() - Duration::from_secs(10),
+        requested_at: std::time::Instant::now() - Duration::from_secs(10),
     };
-    let link = exchange.links().to(peer);
+    let link = exchange.links().link_to(peer);
     // As for a new connection, this forgets the earlier samples.
     link.speed(std::time::Instant::now(), Duration::ZERO);
     link.measure(answer);
@@ -407,7 +407,7 @@ pub(super) struct Switch {
 }
 
 impl Permission for Switch {
-    fn access(&self, _: NodeId, _: &Object) -> Access {
+    fn access(&self, _: NodeId, _: &NarObject) -> Access {
         if self.closed.load(Ordering::Relaxed) {
             Access::Nothing
         } else {

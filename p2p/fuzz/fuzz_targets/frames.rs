@@ -5,7 +5,7 @@
 
 #![no_main]
 
-use attic_p2p::wire::{Decoder, Frame, WireError};
+use attic_p2p::wire::{Frame, FrameDecodeError, WireDecoder};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -21,8 +21,8 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// The frames up to the first error, and the error.
-fn decode(piece_len: usize, bytes: &[u8]) -> (Vec<Frame>, Option<WireError>) {
-    let mut decoder = Decoder::new();
+fn decode(piece_len: usize, bytes: &[u8]) -> (Vec<Frame>, Option<FrameDecodeError>) {
+    let mut decoder = WireDecoder::new();
     let mut frames = Vec::new();
     for piece in bytes.chunks(piece_len.max(1)) {
         decoder.feed(piece);

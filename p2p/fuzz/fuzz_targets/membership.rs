@@ -10,11 +10,13 @@ use std::str;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
-use attic_p2p::membership::certificate::{Certificate, Delegation, Holder, Issuer};
-use attic_p2p::membership::gate::{Decision, GateView, Membership, check_hello, check_reply};
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::membership::hello::{Hello, Reply};
-use attic_p2p::membership::revocation::{Revocation, Revocations};
+use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject, Delegation};
+use attic_p2p::membership::gate::{
+    GateDecision, GateSnapshot, LocalMembership, check_hello, check_reply,
+};
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::membership::hello::{Hello, HelloReply};
+use attic_p2p::membership::revocation::{Revocation, RevocationSet};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::Ticket;
@@ -26,8 +28,11 @@ fuzz_target!(|bytes: &[u8]| {
     signed::<Certificate>(bytes);
     signed::<Delegation>(bytes);
     signed::<Revocation>(bytes);
-    if let Ok(genesis) = Genesis::decode(bytes) {
-        assert_eq!(Genesis::decode(&genesis.encode()).as_ref(), Ok(&genesis));
+    if let Ok(genesis) = ClusterGenesis::decode(bytes) {
+        assert_eq!(
+            ClusterGenesis::decode(&genesis.encode()).as_ref(),
+            Ok(&genesis)
+        );
     }
     if let Ok(text) = str::from_utf8(bytes)
         && let Ok(ticket) = text.parse::<Ticket>()
@@ -42,17 +47,17 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!(Hello::decode(&hello.encode()).as_ref(), Ok(&hello));
         admits_nobody(&view, stranger, &hello);
     }
-    if let Ok(reply) = Reply::decode(bytes) {
-        assert_eq!(Reply::decode(&reply.encode()).as_ref(), Ok(&reply));
+    if let Ok(reply) = HelloReply::decode(bytes) {
+        assert_eq!(HelloReply::decode(&reply.encode()).as_ref(), Ok(&reply));
         assert!(check_reply(&view, NOW, stranger, reply).is_err());
     }
 });
 
-fn admits_nobody(view: &GateView, stranger: NodeId, hello: &Hello) {
+fn admits_nobody(view: &GateSnapshot, stranger: NodeId, hello: &Hello) {
     // `Redeem` is decided by the ticket table, which is empty here.
     let decision = check_hello(view, NOW, stranger, hello);
     assert!(
-        matches!(decision, Err(_) | Ok(Decision::Redeem(..))),
+        matches!(decision, Err(_) | Ok(GateDecision::Redeem(..))),
         "{decision:?}"
     );
 }
@@ -64,30 +69,30 @@ fn signed<T: Statement + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
 }
 
 /// The view of an issuer whose key the fuzzer does not have.
-fn view() -> GateView {
+fn view() -> GateSnapshot {
     let identity = Identity::from_seed([1; 32]);
     let key = ClusterKey::from_seed([2; 32]);
-    let genesis = key.found("office".parse().expect("the name is valid"), [3; 16]);
-    let holder = Holder {
+    let genesis = key.create_genesis("office".parse().expect("the name is valid"), [3; 16]);
+    let holder = CertificateSubject {
         node: identity.node_id(),
-        sealing_key: OpeningKey::of(&identity).sealing_key(),
+        sealing_key: OpeningKey::from_identity(&identity).sealing_key(),
         role: Role::Keeper,
         scopes: Scopes::all(),
     };
     let cluster = genesis.cluster_id();
-    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, NOW, [4; 16]);
-    GateView {
+    let certificate = Certificate::new(cluster, holder, CertIssuer::Cluster, NOW, [4; 16]);
+    GateSnapshot {
         node: identity.node_id(),
-        sealing_key: OpeningKey::of(&identity).sealing_key(),
+        sealing_key: OpeningKey::from_identity(&identity).sealing_key(),
         genesis,
-        membership: Membership::Member(Signed::new(certificate, &key)),
-        revocations: Revocations::default(),
-        issues: true,
+        membership: LocalMembership::Member(Signed::new(certificate, &key)),
+        revocations: RevocationSet::default(),
+        is_issuer: true,
         issuers: Vec::new(),
         rights: Default::default(),
         departed: Default::default(),
         tickets: Default::default(),
-        older_programs: Default::default(),
+        legacy_nodes: Default::default(),
     }
 }
 

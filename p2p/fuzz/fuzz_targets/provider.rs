@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::provider::{Action, Event, LocalCopy, Provider};
-use attic_p2p::wire::{Decoder, Frame, Have, Layout, Object};
+use attic_p2p::provider::{LocalCopy, ProviderAction, ProviderEvent, ProviderScheduler};
+use attic_p2p::wire::{Frame, Have, NarLayout, NarObject, WireDecoder};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
@@ -23,15 +23,15 @@ fuzz_target!(|input: &[u8]| {
             continue;
         };
         let peer = NodeId::from_bytes([first % 2; 32]);
-        let mut decoder = Decoder::new();
+        let mut decoder = WireDecoder::new();
         decoder.feed(bytes);
         while let Ok(Some(frame)) = decoder.next() {
-            harness.step(number, Event::Frame { peer, frame });
+            harness.step(number, ProviderEvent::Frame { peer, frame });
         }
         match first % 5 {
             0 => harness.work(number),
-            1 => harness.step(number, Event::Gone { peer }),
-            _ => harness.step(number, Event::Tick),
+            1 => harness.step(number, ProviderEvent::PeerGone { peer }),
+            _ => harness.step(number, ProviderEvent::Tick),
         }
     }
     harness.work(input.len());
@@ -39,27 +39,29 @@ fuzz_target!(|input: &[u8]| {
 
 /// A provider and its pending actions.
 struct Harness {
-    provider: Provider,
-    layout: Arc<Layout>,
-    waiting: Vec<Action>,
+    provider: ProviderScheduler,
+    layout: Arc<NarLayout>,
+    waiting: Vec<ProviderAction>,
 }
 
 impl Harness {
     fn new() -> Harness {
-        let layout = Layout::new([CHUNK_LEN; CHUNKS]).expect("the layout is valid");
+        let layout = NarLayout::new([CHUNK_LEN; CHUNKS]).expect("the layout is valid");
         Harness {
-            provider: Provider::new(),
+            provider: ProviderScheduler::new(),
             layout: Arc::new(layout),
             waiting: Vec::new(),
         }
     }
 
-    fn step(&mut self, seconds: usize, event: Event) {
+    fn step(&mut self, seconds: usize, event: ProviderEvent) {
         let now = Duration::from_secs(seconds as u64);
         for action in self.provider.handle(now, event) {
             match action {
-                Action::LookUp { .. } | Action::Read { .. } => self.waiting.push(action),
-                Action::Send { peer, frame } => self.sent(seconds, peer, &frame),
+                ProviderAction::LookUp { .. } | ProviderAction::Read { .. } => {
+                    self.waiting.push(action)
+                }
+                ProviderAction::Send { peer, frame } => self.sent(seconds, peer, &frame),
             }
         }
     }
@@ -74,7 +76,7 @@ impl Harness {
             _ => return,
         };
         let bytes = bytes as u64;
-        self.step(seconds, Event::Sent { peer, bytes });
+        self.step(seconds, ProviderEvent::Sent { peer, bytes });
     }
 
     /// Runs all pending actions.
@@ -84,31 +86,31 @@ impl Harness {
                 return;
             };
             let event = match action {
-                Action::LookUp { task, object, .. } => match self.local_copy(&object) {
-                    Some(copy) => Event::Found { task, copy },
-                    None => Event::Absent { task },
+                ProviderAction::LookUp { task, object, .. } => match self.local_copy(&object) {
+                    Some(copy) => ProviderEvent::Found { task, copy },
+                    None => ProviderEvent::Absent { task },
                 },
-                Action::Read {
+                ProviderAction::Read {
                     task,
                     offer: Some(offer),
                     ..
                 } if offer.region.offset % 2 == 0 => {
                     let bytes = Bytes::from_static(&[7; CHUNK_LEN as usize / 5]);
-                    Event::Delta { task, bytes }
+                    ProviderEvent::Delta { task, bytes }
                 }
-                Action::Read { task, chunk, .. } => {
+                ProviderAction::Read { task, chunk, .. } => {
                     assert!((chunk as usize) < CHUNKS);
                     let bytes = Some(Bytes::from_static(&[7; CHUNK_LEN as usize]));
-                    Event::Read { task, bytes }
+                    ProviderEvent::Read { task, bytes }
                 }
-                Action::Send { .. } => continue,
+                ProviderAction::Send { .. } => continue,
             };
             self.step(seconds, event);
         }
     }
 
     /// Half of all objects exist.
-    fn local_copy(&self, object: &Object) -> Option<LocalCopy> {
+    fn local_copy(&self, object: &NarObject) -> Option<LocalCopy> {
         let manifest = Bytes::from_static(&[1; 3000]);
         let is_there = object.nar.as_bytes()[0].is_multiple_of(2);
         is_there.then(|| LocalCopy {

@@ -12,21 +12,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::NoKeys;
+use attic_p2p::directory::KeylessUnsealer;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
-use attic_p2p::membership::certificate::{Certificate, Holder, Issuer};
+use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject};
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, Record};
-use attic_p2p::replica::{Action, Event, Replica, Setup};
-use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::replica::{Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
+use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
@@ -53,7 +53,7 @@ fn head(bytes: &[u8]) -> Option<(u8, usize, &[u8])> {
 /// A replica and its only peer, played by the fuzzer.
 struct World {
     replica: Replica<MemoryLog>,
-    now: Millis,
+    now: UnixMillis,
     adversary: Identity,
     /// The tip of the adversary's log.
     tip: (u64, SegmentId),
@@ -64,70 +64,70 @@ struct World {
 impl World {
     fn new() -> World {
         let key = ClusterKey::from_seed([2; 32]);
-        let genesis = key.found("office".parse().expect("the name is valid"), [3; 16]);
+        let genesis = key.create_genesis("office".parse().expect("the name is valid"), [3; 16]);
         let cluster = genesis.cluster_id();
         let certificate = |identity: &Identity| {
-            let holder = Holder {
+            let holder = CertificateSubject {
                 node: identity.node_id(),
-                sealing_key: OpeningKey::of(identity).sealing_key(),
+                sealing_key: OpeningKey::from_identity(identity).sealing_key(),
                 role: Role::Member,
                 scopes: Scopes::all(),
             };
             let at = UnixTime(1_800_000_000);
-            let certificate = Certificate::new(cluster, holder, Issuer::Cluster, at, [4; 16]);
+            let certificate = Certificate::new(cluster, holder, CertIssuer::Cluster, at, [4; 16]);
             Signed::new(certificate, &key)
         };
         let me = Identity::from_seed([1; 32]);
         let adversary = Identity::from_seed([9; 32]);
-        let replica = Replica::new(Setup {
+        let replica = Replica::new(ReplicaSetup {
             certificate: certificate(&me),
             identity: me,
             genesis,
-            unseal: Arc::new(NoKeys),
+            unseal: Arc::new(KeylessUnsealer),
             log: MemoryLog::default(),
             log_len_max: LOG_LEN_MAX,
             seed: 1,
         });
         let mut world = World {
             replica: replica.expect("a log in memory is readable"),
-            now: Millis(1_800_000_000_000),
+            now: UnixMillis(1_800_000_000_000),
             tip: (0, SegmentId::before_first(&cluster)),
             asked: BTreeMap::new(),
             adversary,
         };
-        world.handle(Event::PeerUp(world.adversary.node_id()));
+        world.handle(ReplicaEvent::PeerUp(world.adversary.node_id()));
         let introduction = Record::Member(certificate(&world.adversary));
         world.publish(&introduction.encode().expect("a certificate is short"));
         let tag = NarTag::from_bytes([7; 8]);
-        world.handle(Event::Local(vec![Record::Hold(vec![tag])]));
+        world.handle(ReplicaEvent::Local(vec![Record::Have(vec![tag])]));
         world
     }
 
     fn step(&mut self, kind: u8, bytes: Bytes) {
         let from = self.adversary.node_id();
         match kind % 6 {
-            0 => self.handle(Event::Gossip { from, bytes }),
-            1 => self.handle(Event::Request { from, id: 1, bytes }),
+            0 => self.handle(ReplicaEvent::Gossip { from, bytes }),
+            1 => self.handle(ReplicaEvent::Request { from, id: 1, bytes }),
             2 => {
                 let id = self.asked.keys().next_back().copied().unwrap_or(0);
                 let bytes = Some(bytes);
-                self.handle(Event::Response { from, id, bytes });
+                self.handle(ReplicaEvent::Response { from, id, bytes });
             }
             3 => self.publish(&bytes),
             4 => {
-                self.handle(Event::PeerDown(from));
-                self.handle(Event::PeerUp(from));
+                self.handle(ReplicaEvent::PeerDown(from));
+                self.handle(ReplicaEvent::PeerUp(from));
             }
             _ => {
                 self.now = self.now.plus(Duration::from_secs(20));
-                self.handle(Event::Tick);
+                self.handle(ReplicaEvent::Tick);
             }
         }
     }
 
     /// Appends a validly signed segment with `body` to the adversary's log.
     fn publish(&mut self, body: &[u8]) {
-        let place = Place {
+        let place = SegmentPosition {
             cluster: self.replica.directory().cluster(),
             seq: self.tip.0 + 1,
             prev: self.tip.1,
@@ -137,14 +137,14 @@ impl World {
             self.tip = (place.seq, segment.id());
             let from = self.adversary.node_id();
             let bytes = segment.bytes().clone();
-            self.handle(Event::Gossip { from, bytes });
+            self.handle(ReplicaEvent::Gossip { from, bytes });
         }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: ReplicaEvent) {
         self.now = self.now.plus(Duration::from_millis(10));
         for action in self.replica.handle(self.now, event) {
-            if let Action::Request { to, id, .. } = action {
+            if let ReplicaAction::Request { to, id, .. } = action {
                 self.asked.insert(id, to);
             }
         }

@@ -8,7 +8,7 @@
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::ClusterId;
 use attic_p2p::record::{RawRecord, Record};
-use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
@@ -23,7 +23,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     let signer = Identity::from_seed([1; 32]);
     let cluster = ClusterId::from_bytes([1; 16]);
-    let place = Place {
+    let place = SegmentPosition {
         cluster,
         seq: 1000,
         prev: SegmentId::before_first(&cluster),
@@ -40,7 +40,7 @@ fuzz_target!(|bytes: &[u8]| {
 fn look_at(segment: &Segment) {
     for entry in segment.entries() {
         let raw: RawRecord<'_> = entry.record;
-        let read = raw.read();
+        let read = raw.decode();
         assert_eq!(read.kind(), raw.kind);
         same_again(&read);
     }

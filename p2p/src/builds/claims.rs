@@ -14,33 +14,33 @@ use attic_store::Backoff;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{BuildId, CacheId, NodeId};
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
 /// A message that lists all build claims of its sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct ClaimReport {
     /// Rises with every change, also across restarts, since reports can overtake each other.
     pub version: u64,
     /// The cache whose readers get the results; `None` while the sender is idle.
     pub cache: Option<CacheId>,
     /// The sender's claims. The receiver ignores all but the first [`CLAIMS_MAX`].
-    pub claims: Vec<Claim>,
+    pub claims: Vec<BuildClaim>,
 }
 
 /// The claim to one build, in a [`ClaimReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct BuildClaim {
     /// The build.
     pub build: BuildId,
     /// The build's progress.
-    pub stage: Stage,
+    pub stage: ClaimStage,
     /// How long it has run, in milliseconds. Clocks are never compared.
     pub millis: u64,
 }
 
 /// How far a claimed build is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stage {
+pub enum ClaimStage {
     /// The member has proposed to build, and is waiting for objections.
     Proposed,
     /// The build is running, or its outputs are being published.
@@ -51,7 +51,7 @@ pub enum Stage {
 
 /// Another member that is running a build, or has finished it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Builder {
+pub struct RemoteBuilder {
     /// The member.
     pub node: NodeId,
     /// The cache that has the outputs, or will.
@@ -62,46 +62,46 @@ pub struct Builder {
 
 /// This node's claims, and the last report of each member.
 #[derive(Debug)]
-pub struct Claims {
+pub struct ClaimTable {
     me: NodeId,
     version: u64,
     cache: Option<CacheId>,
     /// The last time at which this node had a claim.
-    active_at: Millis,
-    own: BTreeMap<BuildId, Own>,
-    members: BTreeMap<NodeId, Member>,
+    active_at: UnixMillis,
+    own: BTreeMap<BuildId, OwnClaim>,
+    members: BTreeMap<NodeId, MemberClaims>,
     /// The finished builds of other members. They outlast their reports, as Nix may request one much later.
-    results: BTreeMap<BuildId, Builder>,
+    results: BTreeMap<BuildId, RemoteBuilder>,
     result_order: VecDeque<BuildId>,
 }
 
 #[derive(Debug)]
-struct Own {
-    stage: Stage,
+struct OwnClaim {
+    stage: ClaimStage,
     /// The build had run for `time` at this moment.
-    at: Millis,
+    at: UnixMillis,
     time: Duration,
 }
 
 #[derive(Debug, Default)]
-struct Member {
+struct MemberClaims {
     version: u64,
     cache: Option<CacheId>,
-    claims: BTreeMap<BuildId, Claim>,
-    heard_at: Option<Millis>,
+    claims: BTreeMap<BuildId, BuildClaim>,
+    last_report_at: Option<UnixMillis>,
     /// The version of this node's newest report that the member has replied to.
     acknowledged: u64,
-    sent_at: Millis,
+    sent_at: UnixMillis,
     /// The version of the report that awaits its reply.
     in_flight: Option<u64>,
     /// The number of consecutive reports that got no reply.
     failures: u32,
 }
 
-impl Claims {
+impl ClaimTable {
     /// Creates an empty table for the node `me`.
-    pub fn new(me: NodeId, now: Millis) -> Claims {
-        Claims {
+    pub fn new(me: NodeId, now: UnixMillis) -> ClaimTable {
+        ClaimTable {
             me,
             version: now.0,
             cache: None,
@@ -119,18 +119,18 @@ impl Claims {
     }
 
     /// Proposes a build, and drops any claims for another cache. Returns the version for [`Self::is_acknowledged`].
-    pub fn propose(&mut self, build: BuildId, cache: CacheId, now: Millis) -> u64 {
+    pub fn propose(&mut self, build: BuildId, cache: CacheId, now: UnixMillis) -> u64 {
         if self.cache.replace(cache) != Some(cache) {
             self.own.clear();
         }
         self.active_at = now;
-        self.set(build, Stage::Proposed, Duration::ZERO, now);
+        self.set_claim(build, ClaimStage::Proposed, Duration::ZERO, now);
         self.version
     }
 
     /// Whether every member of `audience` that could object to a proposal has replied to it.
     /// The caller waits for this no longer than [`OBJECTION_TIME`].
-    pub fn is_heard(&self, version: u64, audience: &[NodeId], now: Millis) -> bool {
+    pub fn is_acknowledged(&self, version: u64, audience: &[NodeId], now: UnixMillis) -> bool {
         audience.iter().all(|node| {
             self.members.get(node).is_some_and(|member| {
                 member.acknowledged >= version || member.is_silent(now) || member.is_idle(now)
@@ -139,18 +139,18 @@ impl Claims {
     }
 
     /// Marks a proposed build as running. It has already run for `time`.
-    pub fn confirm(&mut self, build: BuildId, time: Duration, now: Millis) {
+    pub fn confirm(&mut self, build: BuildId, time: Duration, now: UnixMillis) {
         if self.own.contains_key(&build) {
-            self.set(build, Stage::Running, time, now);
+            self.set_claim(build, ClaimStage::Running, time, now);
         }
     }
 
     /// Marks a build as finished after `time`. A build quicker than [`BUILD_TIME_MIN`] is released instead.
-    pub fn finish(&mut self, build: BuildId, time: Duration, now: Millis) {
+    pub fn finish(&mut self, build: BuildId, time: Duration, now: UnixMillis) {
         if time < BUILD_TIME_MIN {
             self.release(build);
         } else if self.own.contains_key(&build) {
-            self.set(build, Stage::Built, time, now);
+            self.set_claim(build, ClaimStage::Built, time, now);
         }
     }
 
@@ -159,16 +159,16 @@ impl Claims {
         self.version += u64::from(self.own.remove(&build).is_some());
     }
 
-    fn set(&mut self, build: BuildId, stage: Stage, time: Duration, at: Millis) {
-        self.own.insert(build, Own { stage, at, time });
+    fn set_claim(&mut self, build: BuildId, stage: ClaimStage, time: Duration, at: UnixMillis) {
+        self.own.insert(build, OwnClaim { stage, at, time });
         self.version += 1;
     }
 
     /// Returns the members of `audience` that must be sent the report now. Each needs a [`Self::record_reply`] later.
     /// Call this after each change, and every [`OBJECTION_TIME`] until the node is idle.
-    pub fn due(&mut self, audience: &[NodeId], now: Millis) -> Vec<NodeId> {
+    pub fn take_due_recipients(&mut self, audience: &[NodeId], now: UnixMillis) -> Vec<NodeId> {
         self.own
-            .retain(|_, own| own.stage != Stage::Built || now.since(own.at) < LEASE);
+            .retain(|_, own| own.stage != ClaimStage::Built || now.since(own.at) < LEASE);
         if !self.own.is_empty() {
             self.active_at = now;
         } else if now.since(self.active_at) >= LEASE {
@@ -179,8 +179,8 @@ impl Claims {
         due.retain(|node| {
             let member = self.members.entry(*node).or_default();
             let pause = now.since(member.sent_at);
-            let is_needed =
-                member.acknowledged < self.version || (!self.own.is_empty() && pause >= RENEWAL);
+            let is_needed = member.acknowledged < self.version
+                || (!self.own.is_empty() && pause >= RENEWAL_INTERVAL);
             let is_due = is_needed && member.in_flight.is_none() && pause >= member.pause_min(now);
             if is_due {
                 (member.sent_at, member.in_flight) = (now, Some(self.version));
@@ -191,22 +191,24 @@ impl Claims {
     }
 
     /// The report for a reader of [`Self::cache`]. Other members get the default report.
-    pub fn report(&self, now: Millis) -> Report {
-        let claim = |(build, own): (&BuildId, &Own)| {
+    pub fn report(&self, now: UnixMillis) -> ClaimReport {
+        let claim = |(build, own): (&BuildId, &OwnClaim)| {
             let time = match own.stage {
-                Stage::Built => own.time,
-                Stage::Proposed | Stage::Running => own.time.saturating_add(now.since(own.at)),
+                ClaimStage::Built => own.time,
+                ClaimStage::Proposed | ClaimStage::Running => {
+                    own.time.saturating_add(now.since(own.at))
+                }
             };
-            Claim {
+            BuildClaim {
                 build: *build,
                 stage: own.stage,
                 millis: time.as_millis() as u64,
             }
         };
         let mut claims: Vec<_> = self.own.iter().map(claim).collect();
-        claims.sort_by_key(|claim| claim.stage == Stage::Built);
+        claims.sort_by_key(|claim| claim.stage == ClaimStage::Built);
         claims.truncate(CLAIMS_MAX);
-        Report {
+        ClaimReport {
             version: self.version,
             cache: self.cache,
             claims,
@@ -214,7 +216,7 @@ impl Claims {
     }
 
     /// Ends the request to a member, and passes its reply, if there is one, to [`Self::receive`].
-    pub fn replied(&mut self, node: NodeId, reply: Option<Report>, now: Millis) {
+    pub fn record_reply(&mut self, node: NodeId, reply: Option<ClaimReport>, now: UnixMillis) {
         let member = self.members.entry(node).or_default();
         let version = member.in_flight.take().unwrap_or(0);
         match reply {
@@ -227,28 +229,29 @@ impl Claims {
     }
 
     /// Stores a member's report. The caller has checked that the member may write the report's cache.
-    pub fn receive(&mut self, node: NodeId, mut report: Report, now: Millis) {
+    pub fn receive(&mut self, node: NodeId, mut report: ClaimReport, now: UnixMillis) {
         let member = self.members.entry(node).or_default();
         member.failures = 0;
-        let is_default = report == Report::default();
-        if report.version < member.version && !is_default && member.is_heard_within(LEASE, now) {
+        let is_default = report == ClaimReport::default();
+        if report.version < member.version && !is_default && member.has_reported_within(LEASE, now)
+        {
             return;
         }
         report.claims.truncate(CLAIMS_MAX);
         let (built, open): (Vec<_>, _) = report
             .claims
             .into_iter()
-            .partition(|claim| claim.stage == Stage::Built);
+            .partition(|claim| claim.stage == ClaimStage::Built);
         member.claims = open.into_iter().map(|claim| (claim.build, claim)).collect();
         member.version = report.version;
         member.cache = report.cache;
-        member.heard_at = Some(now);
+        member.last_report_at = Some(now);
         let Some(cache) = report.cache else { return };
-        for Claim { build, millis, .. } in built {
+        for BuildClaim { build, millis, .. } in built {
             let time = Duration::from_millis(millis);
             if self
                 .results
-                .insert(build, Builder { node, cache, time })
+                .insert(build, RemoteBuilder { node, cache, time })
                 .is_none()
             {
                 self.result_order.push_back(build);
@@ -261,16 +264,16 @@ impl Claims {
     }
 
     /// The member that last said that it has finished this build.
-    pub fn result(&self, build: BuildId) -> Option<Builder> {
+    pub fn result(&self, build: BuildId) -> Option<RemoteBuilder> {
         self.results.get(&build).copied()
     }
 
     /// The members whose claims to a build take precedence over this node's, in the order of their ids.
-    pub fn rivals(&self, build: BuildId, now: Millis) -> impl Iterator<Item = Builder> {
+    pub fn rivals(&self, build: BuildId, now: UnixMillis) -> impl Iterator<Item = RemoteBuilder> {
         let has_proposed = self.own.contains_key(&build);
         self.members.iter().filter_map(move |(node, member)| {
             let claim = member.claims.get(&build)?;
-            let loses_tie = has_proposed && claim.stage == Stage::Proposed && *node > self.me;
+            let loses_tie = has_proposed && claim.stage == ClaimStage::Proposed && *node > self.me;
             if loses_tie {
                 return None;
             }
@@ -279,7 +282,7 @@ impl Claims {
     }
 
     /// The builds that other members run.
-    pub fn under_way(&self, now: Millis) -> impl Iterator<Item = (BuildId, Builder)> {
+    pub fn remote_builds(&self, now: UnixMillis) -> impl Iterator<Item = (BuildId, RemoteBuilder)> {
         self.members.iter().flat_map(move |(node, member)| {
             let claims = member.claims.values();
             claims.filter_map(move |claim| Some((claim.build, member.builder(*node, claim, now)?)))
@@ -287,37 +290,37 @@ impl Claims {
     }
 }
 
-impl Member {
+impl MemberClaims {
     /// Describes this member as the builder of `claim`. `None` once the claim has lapsed.
-    fn builder(&self, node: NodeId, claim: &Claim, now: Millis) -> Option<Builder> {
-        let age = Some(now.since(self.heard_at?)).filter(|age| *age < LEASE)?;
-        Some(Builder {
+    fn builder(&self, node: NodeId, claim: &BuildClaim, now: UnixMillis) -> Option<RemoteBuilder> {
+        let age = Some(now.since(self.last_report_at?)).filter(|age| *age < LEASE)?;
+        Some(RemoteBuilder {
             node,
             cache: self.cache?,
             time: Duration::from_millis(claim.millis) + age,
         })
     }
 
-    fn is_heard_within(&self, time: Duration, now: Millis) -> bool {
-        self.heard_at.is_some_and(|at| now.since(at) < time)
+    fn has_reported_within(&self, time: Duration, now: UnixMillis) -> bool {
+        self.last_report_at.is_some_and(|at| now.since(at) < time)
     }
 
     /// Two members never both consider each other idle, since a member stays active for a [`LEASE`] after proposing.
-    fn is_idle(&self, now: Millis) -> bool {
-        self.cache.is_none() && self.is_heard_within(2 * RENEWAL, now)
+    fn is_idle(&self, now: UnixMillis) -> bool {
+        self.cache.is_none() && self.has_reported_within(2 * RENEWAL_INTERVAL, now)
     }
 
     /// Whether the member does not reply in time: it is asleep, far away, or runs a version without claims.
-    fn is_silent(&self, now: Millis) -> bool {
+    fn is_silent(&self, now: UnixMillis) -> bool {
         self.failures > 0 || (self.in_flight.is_some() && now.since(self.sent_at) >= OBJECTION_TIME)
     }
 
-    fn pause_min(&self, now: Millis) -> Duration {
+    fn pause_min(&self, now: UnixMillis) -> Duration {
         match self.failures {
             0 if !self.is_idle(now) => Duration::ZERO,
             failures => Backoff {
-                first: PAUSE,
-                max: PAUSE * 32,
+                first: REPORT_PAUSE,
+                max: REPORT_PAUSE * 32,
             }
             .pause(failures),
         }
@@ -332,8 +335,8 @@ pub const LEASE: Duration = Duration::from_secs(10);
 pub const BUILD_TIME_MIN: Duration = Duration::from_millis(500);
 /// The most claims in a report, which then stays below 16 KiB. Further builds go unclaimed.
 pub const CLAIMS_MAX: usize = 512;
-const RENEWAL: Duration = Duration::from_secs(2);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause between two reports to an idle member. It doubles with each report that gets no reply.
-const PAUSE: Duration = Duration::from_millis(250);
+const REPORT_PAUSE: Duration = Duration::from_millis(250);
 /// The most finished builds that are remembered. The oldest is forgotten first.
 const RESULTS_MAX: usize = 8192;

@@ -6,75 +6,77 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::builds::claims::{Builder, Claims};
+use crate::builds::claims::{ClaimTable, RemoteBuilder};
 use crate::ids::{BuildId, CacheId, NodeId};
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
 /// What to do about a derivation that Nix is ready to build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Advice {
+pub enum BuildDecision {
     /// Build it locally, since no other member will deliver it.
     Build,
     /// Wait for this builder, and request advice again later.
-    Wait(Builder),
+    Wait(RemoteBuilder),
     /// Fetch the outputs, for at most this long.
-    Fetch(Builder, Duration),
+    Fetch(RemoteBuilder, Duration),
 }
 
 /// Tracks which remote builds one Nix command is waiting for, and which members have let it down.
 #[derive(Debug)]
-pub struct Waiter {
+pub struct BuildWaiter {
     limit: Duration,
-    waits: BTreeMap<BuildId, Wait>,
+    waits: BTreeMap<BuildId, ActiveWait>,
     /// Builds that are not waited for again, so that a failure shows on all machines at once.
     given_up: BTreeSet<BuildId>,
     /// Members whose claims are ignored.
     unreliable: BTreeSet<NodeId>,
     /// Members whose outputs did not arrive. Their finished builds are ignored too.
-    undelivering: BTreeSet<NodeId>,
+    failed_to_deliver: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Wait {
-    since: Millis,
+struct ActiveWait {
+    since: UnixMillis,
     builder: NodeId,
-    builder_since: Millis,
+    builder_since: UnixMillis,
 }
 
-impl Waiter {
+impl BuildWaiter {
     /// Creates a waiter. No wait for a build lasts longer than `limit`, even if its builder changes.
-    pub fn new(limit: Duration) -> Waiter {
-        Waiter {
+    pub fn new(limit: Duration) -> BuildWaiter {
+        BuildWaiter {
             limit,
             waits: BTreeMap::new(),
             given_up: BTreeSet::new(),
             unreliable: BTreeSet::new(),
-            undelivering: BTreeSet::new(),
+            failed_to_deliver: BTreeSet::new(),
         }
     }
 
     /// Decides what to do about `build`. `uses_cache` tells whether the command's Nix substitutes from a cache.
     pub fn advise(
         &mut self,
-        claims: &Claims,
+        claims: &ClaimTable,
         build: BuildId,
-        uses: impl Fn(CacheId) -> bool,
-        now: Millis,
-    ) -> Advice {
+        uses_cache: impl Fn(CacheId) -> bool,
+        now: UnixMillis,
+    ) -> BuildDecision {
         let wait = self.waits.remove(&build);
         let since = wait.map_or(now, |wait| wait.since);
-        let left = self.limit.saturating_sub(now.since(since));
-        let delivers =
-            |builder: &Builder| uses(builder.cache) && !self.undelivering.contains(&builder.node);
+        let time_left = self.limit.saturating_sub(now.since(since));
+        let delivers = |builder: &RemoteBuilder| {
+            uses_cache(builder.cache) && !self.failed_to_deliver.contains(&builder.node)
+        };
         if let Some(builder) = claims.result(build).filter(delivers) {
             // The fetch may have to queue, and the limit still counts from the first wait.
             self.waits.extend(wait.map(|wait| (build, wait)));
-            return Advice::Fetch(builder, left.max(FETCH_TIME_MIN));
+            return BuildDecision::Fetch(builder, time_left.max(FETCH_TIME_MIN));
         }
-        let is_awaited = |builder: &Builder| wait.is_some_and(|wait| wait.builder == builder.node);
+        let is_awaited =
+            |builder: &RemoteBuilder| wait.is_some_and(|wait| wait.builder == builder.node);
         let rivals = claims.rivals(build, now);
         let rival = rivals
-            .filter(|rival| uses(rival.cache) && !self.unreliable.contains(&rival.node))
+            .filter(|rival| uses_cache(rival.cache) && !self.unreliable.contains(&rival.node))
             .min_by_key(|rival| !is_awaited(rival));
         let kept = if rival.as_ref().is_some_and(is_awaited) {
             wait
@@ -82,36 +84,37 @@ impl Waiter {
             None
         };
         if let Some(wait) = wait
-            && (left.is_zero() || (kept.is_none() && now.since(wait.builder_since) >= IN_VAIN))
+            && (time_left.is_zero()
+                || (kept.is_none() && now.since(wait.builder_since) >= FUTILE_WAIT_MIN))
         {
             self.given_up.insert(build);
             self.unreliable.insert(wait.builder);
         }
         if self.given_up.contains(&build) {
-            return Advice::Build;
+            return BuildDecision::Build;
         }
         let Some(builder) = rival else {
-            return Advice::Build;
+            return BuildDecision::Build;
         };
-        let new = Wait {
+        let new = ActiveWait {
             since,
             builder: builder.node,
             builder_since: now,
         };
         self.waits.insert(build, kept.unwrap_or(new));
-        Advice::Wait(builder)
+        BuildDecision::Wait(builder)
     }
 
     /// Records that the outputs of a [`BuildDecision::Fetch`] did not arrive.
-    pub fn fetch_failed(&mut self, claims: &Claims, build: BuildId) {
+    pub fn fetch_failed(&mut self, claims: &ClaimTable, build: BuildId) {
         let builder = claims.result(build).map(|builder| builder.node);
         self.given_up.insert(build);
         self.unreliable.extend(builder);
-        self.undelivering.extend(builder);
+        self.failed_to_deliver.extend(builder);
     }
 }
 
 /// A claim that ends sooner without a result is excused: it lost a tie, found no build slot, or was a quick build.
-const IN_VAIN: Duration = Duration::from_secs(5);
+const FUTILE_WAIT_MIN: Duration = Duration::from_secs(5);
 /// The least time for a fetch, even if the result comes at the end of the wait.
 const FETCH_TIME_MIN: Duration = Duration::from_secs(10);

@@ -18,41 +18,46 @@ use libp2p::swarm::{
 use libp2p::{Multiaddr, PeerId, StreamProtocol};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::{BulkStream, OpenError, STREAMS_IN_MAX, STREAMS_OUT_MAX};
+use super::{BulkStream, OpenStreamError, STREAMS_IN_MAX, STREAMS_OUT_MAX};
 use crate::ids::NodeId;
-use crate::link::Link;
+use crate::link::PeerLink;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/bulk/1");
 
 /// A request to open a stream, with the channel on which its caller waits.
 #[derive(Debug)]
-pub(crate) struct Opener {
-    pub(crate) link: Link,
-    pub(crate) reply: oneshot::Sender<Result<BulkStream, OpenError>>,
+pub(crate) struct OpenStreamRequest {
+    pub(crate) link: PeerLink,
+    pub(crate) reply: oneshot::Sender<Result<BulkStream, OpenStreamError>>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum BulkEvent {
     /// A peer opened a stream.
     Opened(BulkStream),
     /// A peer exceeded its stream limit, and the stream was reset.
-    Surplus(NodeId),
+    LimitExceeded(NodeId),
 }
 
 #[derive(Default)]
-pub(crate) struct Behaviour {
-    events: VecDeque<ToSwarm<Event, Opener>>,
+pub(crate) struct BulkBehaviour {
+    events: VecDeque<ToSwarm<BulkEvent, OpenStreamRequest>>,
     /// The free slots of each connection, for both directions.
     slots: HashMap<ConnectionId, [Weak<Semaphore>; 2]>,
 }
 
-impl Behaviour {
+impl BulkBehaviour {
     /// Opens a stream on this connection.
-    pub(crate) fn open(&mut self, peer_id: PeerId, connection: ConnectionId, opener: Opener) {
+    pub(crate) fn open(
+        &mut self,
+        peer_id: PeerId,
+        connection: ConnectionId,
+        request: OpenStreamRequest,
+    ) {
         self.events.push_back(ToSwarm::NotifyHandler {
             peer_id,
             handler: NotifyHandler::One(connection),
-            event: opener,
+            event: request,
         });
     }
 
@@ -66,14 +71,14 @@ impl Behaviour {
         free < STREAMS_OUT_MAX + STREAMS_IN_MAX
     }
 
-    fn handler(
+    fn new_handler(
         &mut self,
         connection: ConnectionId,
         peer: PeerId,
-    ) -> Result<Handler, ConnectionDenied> {
+    ) -> Result<BulkConnectionHandler, ConnectionDenied> {
         // The transport already rejects other keys.
         let no_node = || ConnectionDenied::new("the peer's key is not a node key");
-        let handler = Handler {
+        let handler = BulkConnectionHandler {
             node: NodeId::from_peer_id(&peer).ok_or_else(no_node)?,
             outbound: Arc::new(Semaphore::new(STREAMS_OUT_MAX)),
             inbound: Arc::new(Semaphore::new(STREAMS_IN_MAX)),
@@ -89,9 +94,9 @@ impl Behaviour {
     }
 }
 
-impl NetworkBehaviour for Behaviour {
-    type ConnectionHandler = Handler;
-    type ToSwarm = Event;
+impl NetworkBehaviour for BulkBehaviour {
+    type ConnectionHandler = BulkConnectionHandler;
+    type ToSwarm = BulkEvent;
 
     fn handle_established_inbound_connection(
         &mut self,
@@ -99,8 +104,8 @@ impl NetworkBehaviour for Behaviour {
         peer: PeerId,
         _: &Multiaddr,
         _: &Multiaddr,
-    ) -> Result<Handler, ConnectionDenied> {
-        self.handler(connection, peer)
+    ) -> Result<BulkConnectionHandler, ConnectionDenied> {
+        self.new_handler(connection, peer)
     }
 
     fn handle_established_outbound_connection(
@@ -110,44 +115,44 @@ impl NetworkBehaviour for Behaviour {
         _: &Multiaddr,
         _: Endpoint,
         _: PortUse,
-    ) -> Result<Handler, ConnectionDenied> {
-        self.handler(connection, peer)
+    ) -> Result<BulkConnectionHandler, ConnectionDenied> {
+        self.new_handler(connection, peer)
     }
 
     fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}
 
-    fn on_connection_handler_event(&mut self, _: PeerId, _: ConnectionId, event: Event) {
+    fn on_connection_handler_event(&mut self, _: PeerId, _: ConnectionId, event: BulkEvent) {
         self.events.push_back(ToSwarm::GenerateEvent(event));
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Event, Opener>> {
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<BulkEvent, OpenStreamRequest>> {
         self.events.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
 /// The bulk streams of one connection. Keeps the connection alive, since only members can connect.
-pub(crate) struct Handler {
+pub(crate) struct BulkConnectionHandler {
     node: NodeId,
     outbound: Arc<Semaphore>,
     inbound: Arc<Semaphore>,
     /// At most one event per accepted or requested stream.
-    events: VecDeque<HandlerEvent>,
+    events: VecDeque<BulkHandlerEvent>,
 }
 
 /// A stream that is being negotiated, with the slot it takes.
-type Pending = (Opener, OwnedSemaphorePermit);
-type Upgrade = ReadyUpgrade<StreamProtocol>;
-type HandlerEvent = ConnectionHandlerEvent<Upgrade, Pending, Event>;
+type PendingStream = (OpenStreamRequest, OwnedSemaphorePermit);
+type BulkUpgrade = ReadyUpgrade<StreamProtocol>;
+type BulkHandlerEvent = ConnectionHandlerEvent<BulkUpgrade, PendingStream, BulkEvent>;
 
-impl ConnectionHandler for Handler {
-    type FromBehaviour = Opener;
-    type ToBehaviour = Event;
-    type InboundProtocol = Upgrade;
-    type OutboundProtocol = Upgrade;
+impl ConnectionHandler for BulkConnectionHandler {
+    type FromBehaviour = OpenStreamRequest;
+    type ToBehaviour = BulkEvent;
+    type InboundProtocol = BulkUpgrade;
+    type OutboundProtocol = BulkUpgrade;
     type InboundOpenInfo = ();
-    type OutboundOpenInfo = Pending;
+    type OutboundOpenInfo = PendingStream;
 
-    fn listen_protocol(&self) -> SubstreamProtocol<Upgrade> {
+    fn listen_protocol(&self) -> SubstreamProtocol<BulkUpgrade> {
         SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), ())
     }
 
@@ -155,42 +160,46 @@ impl ConnectionHandler for Handler {
         true
     }
 
-    fn on_behaviour_event(&mut self, opener: Opener) {
+    fn on_behaviour_event(&mut self, request: OpenStreamRequest) {
         let Ok(slot) = Arc::clone(&self.outbound).try_acquire_owned() else {
-            let _ = opener.reply.send(Err(OpenError::TooMany));
+            let _ = request.reply.send(Err(OpenStreamError::TooMany));
             return;
         };
-        let protocol = SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), (opener, slot));
+        let protocol = SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), (request, slot));
         self.events
-            .push_back(HandlerEvent::OutboundSubstreamRequest { protocol });
+            .push_back(BulkHandlerEvent::OutboundSubstreamRequest { protocol });
     }
 
-    fn on_connection_event(&mut self, event: ConnectionEvent<'_, Upgrade, Upgrade, (), Pending>) {
+    fn on_connection_event(
+        &mut self,
+        event: ConnectionEvent<'_, BulkUpgrade, BulkUpgrade, (), PendingStream>,
+    ) {
         match event {
             ConnectionEvent::FullyNegotiatedInbound(stream) => {
                 let event = match Arc::clone(&self.inbound).try_acquire_owned() {
                     Ok(slot) => {
-                        Event::Opened(BulkStream::new(self.node, stream.protocol, slot, None))
+                        BulkEvent::Opened(BulkStream::new(self.node, stream.protocol, slot, None))
                     }
-                    Err(_) => Event::Surplus(self.node),
+                    Err(_) => BulkEvent::LimitExceeded(self.node),
                 };
-                self.events.push_back(HandlerEvent::NotifyBehaviour(event));
+                self.events
+                    .push_back(BulkHandlerEvent::NotifyBehaviour(event));
             }
             ConnectionEvent::FullyNegotiatedOutbound(stream) => {
-                let (opener, slot) = stream.info;
-                let opened = BulkStream::new(self.node, stream.protocol, slot, Some(opener.link));
-                let _ = opener.reply.send(Ok(opened));
+                let (request, slot) = stream.info;
+                let opened = BulkStream::new(self.node, stream.protocol, slot, Some(request.link));
+                let _ = request.reply.send(Ok(opened));
             }
             ConnectionEvent::DialUpgradeError(error) => {
-                let (opener, _) = error.info;
-                let _ = opener.reply.send(Err(OpenError::Unsupported));
+                let (request, _) = error.info;
+                let _ = request.reply.send(Err(OpenStreamError::Unsupported));
             }
             // Addresses and protocols of the peer make no difference here.
             _ => {}
         }
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<HandlerEvent> {
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<BulkHandlerEvent> {
         self.events.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
 }

@@ -12,14 +12,14 @@ use attic_store::PackId;
 pub(super) struct PackDependencies {
     /// Condemned packs needed by records without an alternative.
     pub(super) saved: BTreeSet<PackId>,
-    open: Vec<Dependency>,
+    open: Vec<RecordDependency>,
     /// The packs that `unresolved` names, by their numbers.
     packs: BTreeMap<u32, PackId>,
 }
 
 /// One record's dependency on condemned packs. Packs are identified by number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Dependency {
+pub(super) struct RecordDependency {
     /// The condemned packs that the record's references name.
     pub(super) needs: Vec<u32>,
     /// The record's references that use no condemned pack. One intact reference is enough.
@@ -28,18 +28,21 @@ pub(super) struct Dependency {
 
 impl PackDependencies {
     /// `pack` maps pack numbers to ids.
-    pub(super) fn new(open: Vec<Dependency>, pack: impl Fn(u32) -> PackId) -> PackDependencies {
+    pub(super) fn new(
+        open: Vec<RecordDependency>,
+        pack: impl Fn(u32) -> PackId,
+    ) -> PackDependencies {
         let packs = open
             .iter()
-            .flat_map(Dependency::packs)
+            .flat_map(RecordDependency::packs)
             .map(|number| (number, pack(number)))
             .collect();
         let saved = BTreeSet::new();
-        PackDependencies { saved, open, packs }.settle()
+        PackDependencies { saved, open, packs }.resolve()
     }
 
     /// The packs of all alternatives.
-    pub(super) fn alternatives(&self) -> BTreeSet<PackId> {
+    pub(super) fn alternative_packs(&self) -> BTreeSet<PackId> {
         let dependencies = self.open.iter();
         let numbers = dependencies.flat_map(|dependency| dependency.alternatives.iter().flatten());
         numbers.map(|number| self.packs[number]).collect()
@@ -48,14 +51,14 @@ impl PackDependencies {
     /// Drops alternatives that rely on one of these packs.
     pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> PackDependencies {
         let is_reliable = |number: &u32| !unreliable.contains(&self.packs[number]);
-        for Dependency { alternatives, .. } in &mut self.open {
+        for RecordDependency { alternatives, .. } in &mut self.open {
             alternatives.retain(|packs| packs.iter().all(is_reliable));
         }
-        self.settle()
+        self.resolve()
     }
 
     /// Saves the packs of dependencies without an alternative, and drops the dependencies whose packs are all saved.
-    fn settle(mut self) -> PackDependencies {
+    fn resolve(mut self) -> PackDependencies {
         for dependency in &self.open {
             if dependency.alternatives.is_empty() {
                 let needs = dependency.needs.iter().map(|number| self.packs[number]);
@@ -65,13 +68,13 @@ impl PackDependencies {
         let is_saved = |number: &u32| self.saved.contains(&self.packs[number]);
         self.open
             .retain(|dependency| !dependency.needs.iter().all(is_saved));
-        let used: BTreeSet<u32> = self.open.iter().flat_map(Dependency::packs).collect();
+        let used: BTreeSet<u32> = self.open.iter().flat_map(RecordDependency::packs).collect();
         self.packs.retain(|number, _| used.contains(number));
         self
     }
 }
 
-impl Dependency {
+impl RecordDependency {
     fn packs(&self) -> impl Iterator<Item = u32> {
         let alternatives = self.alternatives.iter().flatten();
         self.needs.iter().chain(alternatives).copied()

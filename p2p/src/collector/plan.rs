@@ -8,25 +8,25 @@ use std::time::Duration;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::references::{Need, References};
+use crate::collector::references::{NeededPack, ReferenceIndex};
 use crate::directory::Liveness;
-use crate::ids::Dot;
+use crate::ids::RecordId;
 use crate::membership::time::UnixTime;
 
 /// The state of every pack in the bucket.
 ///
 /// A plan is an optimisation. Safety does not depend on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct CollectionPlan {
     /// All packs with their states, ascending.
     pub packs: Vec<(ListedPack, PackState)>,
     /// Live records without a complete reference, ascending. They are not in the bucket yet or, if
     /// they were declared durable, have lost data.
-    pub broken: Vec<Dot>,
+    pub broken: Vec<RecordId>,
     /// Reasons to collect nothing.
     pub abort_reasons: Vec<AbortReason>,
     /// The number and size of all packs, and of those to delete.
-    pub totals: Totals,
+    pub totals: PlanTotals,
 }
 
 /// The input of a plan.
@@ -35,7 +35,7 @@ pub struct PlanInput<'a> {
     /// The packs of the bucket, by a listing that began after the journals were read.
     pub listed: &'a [ListedPack],
     /// The references from all journals.
-    pub references: &'a References,
+    pub references: &'a ReferenceIndex,
     /// Keys of objects among the journals that could not be read as entries.
     pub damaged: &'a [String],
     /// Packs known to be damaged. Records that need them have lost data.
@@ -46,14 +46,14 @@ pub struct PlanInput<'a> {
     /// Packs that the operator exempted from [`SafetyLimits::share_max_percent`].
     pub allowed: &'a [PackId],
     /// The time by the server's clock, and by this machine's.
-    pub now: Clocks,
+    pub now: ClockReadings,
     /// Safety limits.
-    pub limits: Limits,
+    pub limits: SafetyLimits,
 }
 
 /// The current time on two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Clocks {
+pub struct ClockReadings {
     /// The server's clock, which dates objects.
     pub server: UnixTime,
     /// This machine's clock, which dates user actions.
@@ -73,7 +73,7 @@ pub struct ListedPack {
 
 /// Safety limits and delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct SafetyLimits {
     /// Maximum percentage of packs deleted at once; 100 if the operator overrides it.
     /// [Replaced](PackState::Replaced) packs do not count, since their data was seen in other packs.
     pub share_max_percent: u8,
@@ -83,9 +83,9 @@ pub struct Limits {
     pub clocks_apart_max: Duration,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
+impl Default for SafetyLimits {
+    fn default() -> SafetyLimits {
+        SafetyLimits {
             share_max_percent: 20,
             unreferenced_age: Duration::from_secs(48 * 60 * 60),
             clocks_apart_max: Duration::from_secs(60 * 60),
@@ -136,7 +136,7 @@ pub enum KeepReason {
 
 /// Why a pack is worth rewriting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repack {
+pub enum RepackReason {
     /// Less than half of the pack is needed.
     Sparse,
     /// The pack is small.
@@ -164,7 +164,7 @@ pub enum AbortReason {
     },
     /// The server's clock and this machine's are too far apart: one of them is wrong.
     #[error("the bucket's clock and this machine's are {} s apart", apart.as_secs())]
-    Clocks {
+    ClockSkew {
         /// The difference.
         apart: Duration,
     },
@@ -178,7 +178,7 @@ pub enum AbortReason {
 
 /// Sums over all packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct PlanTotals {
     /// Packs of the bucket.
     pub packs: usize,
     /// Their bytes.
@@ -189,32 +189,36 @@ pub struct Totals {
     pub freed: u64,
 }
 
-impl Plan {
+impl CollectionPlan {
     /// Builds a plan. Calls `liveness` once per referenced record.
-    pub fn new(input: PlanInput<'_>, mut liveness: impl FnMut(&Dot) -> Liveness) -> Plan {
+    pub fn new(
+        input: PlanInput<'_>,
+        mut liveness: impl FnMut(&RecordId) -> Liveness,
+    ) -> CollectionPlan {
         let mut listed = input.listed.to_vec();
         listed.sort_unstable_by_key(|listed| listed.pack);
         listed.dedup_by_key(|listed| listed.pack);
-        let place = |pack: &PackId| listed.binary_search_by_key(pack, |listed| listed.pack).ok();
-        let places = input.references.packs.values.iter().map(place).collect();
-        let listing = Listing { listed, places };
+        let index_of = |pack: &PackId| listed.binary_search_by_key(pack, |listed| listed.pack).ok();
+        let indexes = input.references.packs.values.iter().map(index_of).collect();
+        let listing = PackListing { listed, indexes };
 
         // The first pass counts all references, which shows the packs that are worth rewriting.
         let mut unreliable: HashSet<PackId> = input.damaged_packs.iter().copied().collect();
-        let mut usage = listing.tallies();
+        let mut usage = listing.empty_tallies();
         let mut livenesses = Vec::new();
         let mut broken = Vec::new();
         let mut lost = 0;
-        input.references.each_record(|dot, all| {
+        input.references.for_each_record(|dot, all| {
             let liveness = liveness(&dot);
             livenesses.push(liveness);
-            let is_whole = |needs: &&[Need]| listing.is_whole(needs, &unreliable);
-            if matches!(liveness, Liveness::Live | Liveness::Durable) && !all.iter().any(is_whole) {
+            let is_intact = |needs: &&[NeededPack]| listing.is_intact(needs, &unreliable);
+            if matches!(liveness, Liveness::Live | Liveness::Durable) && !all.iter().any(is_intact)
+            {
                 broken.push(dot);
                 lost += usize::from(liveness == Liveness::Durable);
             }
             if !liveness.is_dead() {
-                listing.count(&mut usage, all.concat(), liveness);
+                listing.add_needs(&mut usage, all.concat(), liveness);
             }
         });
         broken.sort_unstable();
@@ -222,22 +226,22 @@ impl Plan {
         // The second pass counts only the best intact reference of each record, if there is one. All of its packs are
         // kept, so two packs never replace each other.
         unreliable.extend(input.condemned);
-        let mut kept = listing.tallies();
+        let mut kept = listing.empty_tallies();
         let mut livenesses = livenesses.into_iter();
-        input.references.each_record(|_, all| {
+        input.references.for_each_record(|_, all| {
             let Some(liveness) = livenesses.next().filter(|liveness| !liveness.is_dead()) else {
                 return;
             };
             // An empty reference would imply that the record needs no packs.
-            let whole = all
+            let intact = all
                 .iter()
                 .filter(|needs| !needs.is_empty())
-                .filter(|needs| listing.is_whole(needs, &unreliable));
-            let best = whole.min_by_key(|needs| listing.rank(needs, &usage));
+                .filter(|needs| listing.is_intact(needs, &unreliable));
+            let best = intact.min_by_key(|needs| listing.rank(needs, &usage));
             let needs = best.map_or_else(|| all.concat(), |needs| needs.to_vec());
-            listing.count(&mut kept, needs, liveness);
-            for (_, place) in all.iter().flat_map(|needs| listing.find(needs)) {
-                kept[place].is_replaced = true;
+            listing.add_needs(&mut kept, needs, liveness);
+            for (_, index) in all.iter().flat_map(|needs| listing.find(needs)) {
+                kept[index].is_replaced = true;
             }
         });
 
@@ -245,9 +249,9 @@ impl Plan {
             .listed
             .iter()
             .zip(&kept)
-            .map(|(listed, tally)| (*listed, state(listed, tally, &input)));
+            .map(|(listed, tally)| (*listed, pack_state(listed, tally, &input)));
         let packs: Vec<(ListedPack, PackState)> = states.collect();
-        Plan {
+        CollectionPlan {
             abort_reasons: abort_reasons(&input, &packs, lost),
             totals: totals(&packs),
             packs,
@@ -268,32 +272,32 @@ impl Plan {
 
     /// The packs worth rewriting, ascending. All records that need them are known to be live and
     /// have no better reference.
-    pub fn repack(&self) -> impl Iterator<Item = (PackId, Repack)> {
+    pub fn repack(&self) -> impl Iterator<Item = (PackId, RepackReason)> {
         self.packs
             .iter()
             .filter_map(|(listed, state)| match *state {
                 PackState::Kept(KeepReason::Live { len_max, mixed }) if !mixed => {
-                    Some((listed.pack, Repack::of(listed, len_max)?))
+                    Some((listed.pack, RepackReason::for_pack(listed, len_max)?))
                 }
                 _ => None,
             })
     }
 }
 
-impl Repack {
+impl RepackReason {
     /// The reason to rewrite a pack with at most `live_len` needed bytes, if any.
-    fn of(listed: &ListedPack, live_len: u64) -> Option<Repack> {
+    fn for_pack(listed: &ListedPack, live_len: u64) -> Option<RepackReason> {
         // Exclude the framing, or a tiny pack would be rewritten forever.
         if live_len.saturating_mul(2) < listed.len.saturating_sub(FRAME_LEN) {
-            return Some(Repack::Sparse);
+            return Some(RepackReason::Sparse);
         }
-        (listed.len < SMALL_LEN).then_some(Repack::Small)
+        (listed.len < SMALL_LEN).then_some(RepackReason::Small)
     }
 }
 
 /// Usage of one pack.
 #[derive(Clone, Copy, Debug, Default)]
-struct Tally {
+struct PackTally {
     live_len: u64,
     is_referenced: bool,
     is_live: bool,
@@ -304,39 +308,39 @@ struct Tally {
 }
 
 /// The packs of the bucket, ascending.
-struct Listing {
+struct PackListing {
     listed: Vec<ListedPack>,
     /// The index into `listed` of each referenced pack, by its number.
-    places: Vec<Option<usize>>,
+    indexes: Vec<Option<usize>>,
 }
 
-impl Listing {
+impl PackListing {
     /// One entry per listed pack, with only `is_referenced` set.
-    fn tallies(&self) -> Vec<Tally> {
-        let mut tallies = vec![Tally::default(); self.listed.len()];
-        for place in self.places.iter().flatten() {
-            tallies[*place].is_referenced = true;
+    fn empty_tallies(&self) -> Vec<PackTally> {
+        let mut tallies = vec![PackTally::default(); self.listed.len()];
+        for index in self.indexes.iter().flatten() {
+            tallies[*index].is_referenced = true;
         }
         tallies
     }
 
     /// The needs whose packs exist, each with its index into `listed`.
-    fn find(&self, needs: &[Need]) -> impl Iterator<Item = (Need, usize)> {
-        let found = |need: &Need| Some((*need, self.places[need.pack as usize]?));
+    fn find(&self, needs: &[NeededPack]) -> impl Iterator<Item = (NeededPack, usize)> {
+        let found = |need: &NeededPack| Some((*need, self.indexes[need.pack as usize]?));
         needs.iter().filter_map(found)
     }
 
-    fn is_whole(&self, needs: &[Need], unreliable: &HashSet<PackId>) -> bool {
-        let packs = self.find(needs).map(|(_, place)| &self.listed[place].pack);
+    fn is_intact(&self, needs: &[NeededPack], unreliable: &HashSet<PackId>) -> bool {
+        let packs = self.find(needs).map(|(_, index)| &self.listed[index].pack);
         packs.filter(|pack| !unreliable.contains(pack)).count() == needs.len()
     }
 
     /// Adds the needs of one record. Each pack counts once, with its largest need.
-    fn count(&self, tallies: &mut [Tally], mut needs: Vec<Need>, liveness: Liveness) {
+    fn add_needs(&self, tallies: &mut [PackTally], mut needs: Vec<NeededPack>, liveness: Liveness) {
         needs.sort_unstable_by_key(|need| (need.pack, Reverse(need.len)));
         needs.dedup_by_key(|need| need.pack);
-        for (need, place) in self.find(&needs) {
-            let tally = &mut tallies[place];
+        for (need, index) in self.find(&needs) {
+            let tally = &mut tallies[index];
             match liveness {
                 Liveness::Live | Liveness::Durable => {
                     tally.is_live = true;
@@ -352,13 +356,13 @@ impl Listing {
     /// Orders references, best first: the fewest bytes in packs worth rewriting, then the newest pack, since the last
     /// write was meant to replace earlier writes. The order is independent of the keeper and of the order in which
     /// journals were read.
-    fn rank(&self, needs: &[Need], usage: &[Tally]) -> impl Ord + use<> {
+    fn rank(&self, needs: &[NeededPack], usage: &[PackTally]) -> impl Ord + use<> {
         let mut wasteful_len = 0;
         let mut newest = UnixTime(0);
         let mut packs = Vec::new();
-        for (need, place) in self.find(needs) {
-            let listed = &self.listed[place];
-            if Repack::of(listed, usage[place].live_len).is_some() {
+        for (need, index) in self.find(needs) {
+            let listed = &self.listed[index];
+            if RepackReason::for_pack(listed, usage[index].live_len).is_some() {
                 wasteful_len += u64::from(need.len);
             }
             newest = newest.max(listed.modified);
@@ -369,7 +373,7 @@ impl Listing {
     }
 }
 
-fn state(listed: &ListedPack, tally: &Tally, input: &PlanInput<'_>) -> PackState {
+fn pack_state(listed: &ListedPack, tally: &PackTally, input: &PlanInput<'_>) -> PackState {
     let age = input.now.server.since(listed.modified);
     match () {
         () if tally.is_live => PackState::Kept(KeepReason::Live {
@@ -388,8 +392,8 @@ fn state(listed: &ListedPack, tally: &Tally, input: &PlanInput<'_>) -> PackState
 /// Upper bound on the framing bytes of a pack with few entries.
 const FRAME_LEN: u64 = 4096;
 
-fn totals(packs: &[(ListedPack, PackState)]) -> Totals {
-    let mut totals = Totals::default();
+fn totals(packs: &[(ListedPack, PackState)]) -> PlanTotals {
+    let mut totals = PlanTotals::default();
     for (listed, state) in packs {
         totals.packs += 1;
         totals.bytes = totals.bytes.saturating_add(listed.len);
@@ -409,10 +413,10 @@ fn abort_reasons(
     let damaged = input.damaged.iter().cloned();
     let mut abort_reasons: Vec<AbortReason> =
         damaged.map(|key| AbortReason::Damaged { key }).collect();
-    let Clocks { server, own } = input.now;
+    let ClockReadings { server, own } = input.now;
     let apart = server.since(own).max(own.since(server));
     if apart > input.limits.clocks_apart_max {
-        abort_reasons.push(AbortReason::Clocks { apart });
+        abort_reasons.push(AbortReason::ClockSkew { apart });
     }
     if lost > 0 {
         abort_reasons.push(AbortReason::Lost { records: lost });

@@ -6,26 +6,26 @@ use std::hash::Hash;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::dependencies::{Dependency, PackDependencies};
+use crate::collector::dependencies::{PackDependencies, RecordDependency};
 use crate::directory::Liveness;
-use crate::ids::{Dot, NodeId};
-use crate::journal::{Condemnations, Reference};
+use crate::ids::{NodeId, RecordId};
+use crate::journal::{Condemnations, PackReference};
 
 /// The references of all journals. A reference is never withdrawn and counts while its record is
 /// live. It names all packs that the record needs, so any one reference is enough.
 ///
 /// **Memory**: 20 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
-pub struct References {
-    nodes: Numbered<NodeId, u32>,
-    pub(super) packs: Numbered<PackId, u32>,
-    rows: Vec<Row>,
-    needs: Vec<Need>,
+pub struct ReferenceIndex {
+    nodes: NumberedValues<NodeId, u32>,
+    pub(super) packs: NumberedValues<PackId, u32>,
+    rows: Vec<ReferenceRow>,
+    needs: Vec<NeededPack>,
 }
 
 /// A reference, without its packs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Row {
+struct ReferenceRow {
     node: u32,
     index: u16,
     seq: u32,
@@ -34,16 +34,16 @@ struct Row {
     count: u32,
 }
 
-impl Row {
+impl ReferenceRow {
     /// The record's id, with the node replaced by its number.
-    fn record(&self) -> (u32, u32, u16) {
+    fn record_key(&self) -> (u32, u32, u16) {
         (self.node, self.seq, self.index)
     }
 }
 
 /// A pack that a record needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Need {
+pub(super) struct NeededPack {
     /// Number of the pack.
     pub(super) pack: u32,
     /// Bytes needed from the pack.
@@ -53,27 +53,27 @@ pub(super) struct Need {
 /// Too many nodes, packs or references to number. The partial set must not be used for collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("more references than can be kept in memory")]
-pub struct ReferencesFull;
+pub struct ReferenceOverflow;
 
-impl References {
+impl ReferenceIndex {
     /// Adds a reference from a journal entry. The author is not checked: anyone who can forge a
     /// reference can write to the bucket, and could delete from it directly.
-    pub fn add(&mut self, reference: &Reference) -> Result<(), ReferencesFull> {
-        let Dot { node, seq, index } = reference.dot;
+    pub fn add(&mut self, reference: &PackReference) -> Result<(), ReferenceOverflow> {
+        let RecordId { node, seq, index } = reference.dot;
         // No record has a sequence number this large, but the packs still count as referenced.
         let Ok(seq) = u32::try_from(seq) else {
             let mut packs = reference.packs.iter();
-            return packs.try_for_each(|(pack, _)| self.packs.number(*pack).map(drop));
+            return packs.try_for_each(|(pack, _)| self.packs.intern(*pack).map(drop));
         };
-        let node = self.nodes.number(node)?;
-        let first = u32::try_from(self.needs.len()).map_err(|_| ReferencesFull)?;
+        let node = self.nodes.intern(node)?;
+        let first = u32::try_from(self.needs.len()).map_err(|_| ReferenceOverflow)?;
         for (pack, len) in &reference.packs {
-            let pack = self.packs.number(*pack)?;
-            self.needs.push(Need { pack, len: *len });
+            let pack = self.packs.intern(*pack)?;
+            self.needs.push(NeededPack { pack, len: *len });
         }
         let count = self.needs.len() - first as usize;
-        let count = u32::try_from(count).map_err(|_| ReferencesFull)?;
-        self.rows.push(Row {
+        let count = u32::try_from(count).map_err(|_| ReferenceOverflow)?;
+        self.rows.push(ReferenceRow {
             node,
             index,
             seq,
@@ -88,18 +88,18 @@ impl References {
     pub(super) fn dependencies(
         &self,
         sets: &Condemnations,
-        mut liveness: impl FnMut(&Dot) -> Liveness,
+        mut liveness: impl FnMut(&RecordId) -> Liveness,
     ) -> PackDependencies {
-        let condemned = self.numbers(&sets.condemned);
-        let doomed = self.numbers(&sets.doomed);
+        let condemned = self.pack_numbers(&sets.condemned);
+        let doomed = self.pack_numbers(&sets.doomed);
         let mut records: BTreeMap<_, Vec<Vec<u32>>> = BTreeMap::new();
         for row in self.rows_needing(&condemned) {
             if !liveness(&self.dot(row)).is_dead() {
-                records.entry(row.record()).or_default();
+                records.entry(row.record_key()).or_default();
             }
         }
         for row in &self.rows {
-            if let Some(all) = records.get_mut(&row.record()) {
+            if let Some(all) = records.get_mut(&row.record_key()) {
                 all.push(self.needs_of(row).iter().map(|need| need.pack).collect());
             }
         }
@@ -109,7 +109,7 @@ impl References {
             let needs = named.into_iter().filter(|pack| condemned.contains(pack));
             // An empty reference would imply that the record needs no packs.
             alternatives.retain(|packs| !packs.is_empty() && packs.iter().all(is_free));
-            Dependency {
+            RecordDependency {
                 needs: needs.collect(),
                 alternatives,
             }
@@ -120,45 +120,45 @@ impl References {
 
     /// The records, dead or live, that need any of `packs`. Once the packs are doomed (certain to be deleted), these
     /// records must not be trusted as durable: a removed record reappears if its remover loses authority.
-    pub fn records_of(&self, packs: &BTreeSet<PackId>) -> BTreeSet<Dot> {
-        let numbers = self.numbers(packs);
+    pub fn records_of(&self, packs: &BTreeSet<PackId>) -> BTreeSet<RecordId> {
+        let numbers = self.pack_numbers(packs);
         let rows = self.rows_needing(&numbers);
         rows.map(|row| self.dot(row)).collect()
     }
 
     /// Calls `visit` once for each record, with all of its references.
-    pub(super) fn each_record(&self, mut look: impl FnMut(Dot, &[&[Need]])) {
+    pub(super) fn for_each_record(&self, mut visit: impl FnMut(RecordId, &[&[NeededPack]])) {
         let mut order: Vec<u32> = (0..self.rows.len() as u32).collect();
-        let key = |row: &u32| self.rows[*row as usize].record();
+        let key = |row: &u32| self.rows[*row as usize].record_key();
         order.sort_unstable_by_key(key);
         let mut needs = Vec::new();
         for group in order.chunk_by(|one, next| key(one) == key(next)) {
             let rows = group.iter().map(|row| &self.rows[*row as usize]);
             needs.clear();
             needs.extend(rows.map(|row| self.needs_of(row)));
-            look(self.dot(&self.rows[group[0] as usize]), &needs);
+            visit(self.dot(&self.rows[group[0] as usize]), &needs);
         }
     }
 
-    fn rows_needing(&self, packs: &HashSet<u32>) -> impl Iterator<Item = &Row> {
-        let is_one = |need: &Need| packs.contains(&need.pack);
+    fn rows_needing(&self, packs: &HashSet<u32>) -> impl Iterator<Item = &ReferenceRow> {
+        let is_among_packs = |need: &NeededPack| packs.contains(&need.pack);
         let rows = self.rows.iter();
-        rows.filter(move |row| self.needs_of(row).iter().any(is_one))
+        rows.filter(move |row| self.needs_of(row).iter().any(is_among_packs))
     }
 
     /// The numbers of the referenced packs among `packs`.
-    fn numbers(&self, packs: &BTreeSet<PackId>) -> HashSet<u32> {
+    fn pack_numbers(&self, packs: &BTreeSet<PackId>) -> HashSet<u32> {
         let numbers = packs.iter().filter_map(|pack| self.packs.numbers.get(pack));
         numbers.copied().collect()
     }
 
-    fn needs_of(&self, row: &Row) -> &[Need] {
+    fn needs_of(&self, row: &ReferenceRow) -> &[NeededPack] {
         let first = row.first as usize;
         &self.needs[first..first + row.count as usize]
     }
 
-    fn dot(&self, row: &Row) -> Dot {
-        Dot {
+    fn dot(&self, row: &ReferenceRow) -> RecordId {
+        RecordId {
             node: self.nodes.values[row.node as usize],
             seq: u64::from(row.seq),
             index: row.index,
@@ -168,24 +168,24 @@ impl References {
 
 /// Values, numbered in first-seen order.
 #[derive(Debug)]
-pub(super) struct Numbered<T, N> {
+pub(super) struct NumberedValues<T, N> {
     pub(super) values: Vec<T>,
     numbers: HashMap<T, N>,
 }
 
-impl<T, N> Default for Numbered<T, N> {
+impl<T, N> Default for NumberedValues<T, N> {
     fn default() -> Self {
         let (values, numbers) = Default::default();
-        Numbered { values, numbers }
+        NumberedValues { values, numbers }
     }
 }
 
-impl<T: Copy + Eq + Hash, N: Copy + TryFrom<usize>> Numbered<T, N> {
-    fn number(&mut self, value: T) -> Result<N, ReferencesFull> {
+impl<T: Copy + Eq + Hash, N: Copy + TryFrom<usize>> NumberedValues<T, N> {
+    fn intern(&mut self, value: T) -> Result<N, ReferenceOverflow> {
         if let Some(number) = self.numbers.get(&value) {
             return Ok(*number);
         }
-        let number = N::try_from(self.values.len()).map_err(|_| ReferencesFull)?;
+        let number = N::try_from(self.values.len()).map_err(|_| ReferenceOverflow)?;
         self.values.push(value);
         self.numbers.insert(value, number);
         Ok(number)
@@ -198,16 +198,16 @@ mod tests {
 
     #[test]
     fn the_paths_of_more_than_65_536_nodes_are_numbered() {
-        let mut references = References::default();
+        let mut references = ReferenceIndex::default();
         for number in 0..66_000_u32 {
             let node = NodeId::from_bytes(blake3::hash(&number.to_le_bytes()).into());
-            let dot = Dot {
+            let dot = RecordId {
                 node,
                 seq: 1,
                 index: 0,
             };
             let packs = Vec::new();
-            assert_eq!(references.add(&Reference { dot, packs }), Ok(()));
+            assert_eq!(references.add(&PackReference { dot, packs }), Ok(()));
         }
     }
 }

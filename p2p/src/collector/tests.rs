@@ -6,8 +6,8 @@ use attic_store::PackId;
 
 use super::*;
 use crate::identity::Identity;
-use crate::ids::Dot;
-use crate::journal::{Reference, condemnations_key};
+use crate::ids::RecordId;
+use crate::journal::{PackReference, condemnations_key};
 
 fn pack(n: u8) -> PackId {
     PackId::from_bytes([n; 16])
@@ -39,7 +39,7 @@ fn written(collector: Collector) -> (u64, Condemnations, Collector) {
 }
 
 /// A restarted collector that has restated `own`.
-fn looking(own: &Condemnations) -> ReadJournals {
+fn looking(own: &Condemnations) -> ReadJournalsStep {
     match written(Collector::resume(1, [own])).2 {
         Collector::ReadJournals(look) => look,
         other => panic!("{other:?}"),
@@ -47,7 +47,7 @@ fn looking(own: &Condemnations) -> ReadJournals {
 }
 
 #[test]
-fn a_collection_condemns_looks_dooms_deletes_and_forgets() {
+fn a_collection_condemns_checks_dooms_and_deletes_packs() {
     let Collector::Idle(idle) = Collector::resume(6, []) else {
         panic!("there is something to go on with");
     };
@@ -87,8 +87,8 @@ fn referenced_packs_are_no_longer_condemned() {
     assert!(matches!(collector, Collector::Idle(_)));
 }
 
-fn journalled(all: &[Reference]) -> References {
-    let mut references = References::default();
+fn journalled(all: &[PackReference]) -> ReferenceIndex {
+    let mut references = ReferenceIndex::default();
     for reference in all {
         references.add(reference).unwrap();
     }
@@ -96,7 +96,7 @@ fn journalled(all: &[Reference]) -> References {
 }
 
 /// Only the first record may be live.
-fn one_lives(dot: &Dot) -> Liveness {
+fn one_lives(dot: &RecordId) -> Liveness {
     match dot.seq {
         1 => Liveness::Unknown,
         _ => Liveness::Dead,
@@ -106,7 +106,7 @@ fn one_lives(dot: &Dot) -> Liveness {
 /// Runs a collector. Returns the doomed packs and the numbers of listings, reads and checked packs.
 fn released(
     own: &Condemnations,
-    content: &[Reference],
+    content: &[PackReference],
     others: &[Condemnations],
     there: &BTreeSet<PackId>,
 ) -> (BTreeSet<PackId>, [usize; 3]) {
@@ -138,11 +138,11 @@ fn released(
 }
 
 #[test]
-fn record_with_another_whole_reference_saves_no_packs() {
+fn record_with_another_intact_reference_saves_no_packs() {
     let own = sets([1, 2], [3]);
     let two = [reference(1, [1, 5]), reference(1, [6, 7])];
     let all = packs([1, 2, 3, 5, 6, 7, 8]);
-    let check = |content: &[Reference], others: &[Condemnations], there: &BTreeSet<PackId>| {
+    let check = |content: &[PackReference], others: &[Condemnations], there: &BTreeSet<PackId>| {
         released(&own, content, others, there)
     };
     let saved = packs([2, 3]);
@@ -261,33 +261,33 @@ fn the_highest_version_and_the_one_before_are_not_outdated() {
         "gc/".to_owned(),
     ];
     let all: Vec<&str> = keys.iter().map(String::as_str).collect();
-    assert_eq!(outdated(&one, &all), [keys[0].as_str()]);
-    assert_eq!(outdated(&one, &all[1..]), Vec::<&str>::new());
-    assert_eq!(outdated(&two, &all), Vec::<&str>::new());
+    assert_eq!(outdated_keys(&one, &all), [keys[0].as_str()]);
+    assert_eq!(outdated_keys(&one, &all[1..]), Vec::<&str>::new());
+    assert_eq!(outdated_keys(&two, &all), Vec::<&str>::new());
 }
 
-fn dot(seq: u64) -> Dot {
-    Dot {
+fn dot(seq: u64) -> RecordId {
+    RecordId {
         node: keeper(3),
         seq,
         index: 0,
     }
 }
 
-fn reference<const N: usize>(seq: u64, packs: [u8; N]) -> Reference {
-    Reference {
+fn reference<const N: usize>(seq: u64, packs: [u8; N]) -> PackReference {
+    PackReference {
         dot: dot(seq),
         packs: packs.map(|n| (pack(n), 10)).into(),
     }
 }
 
 /// A writer that has written `references`.
-fn listing(references: Vec<Reference>) -> List {
-    let Writer::WriteReferences(refer) = Writer::new(references.clone()) else {
+fn listing(references: Vec<PackReference>) -> WriterListStep {
+    let DurabilityWriter::WriteReferences(refer) = DurabilityWriter::new(references.clone()) else {
         panic!("references come first");
     };
     assert_eq!(refer.references(), references);
-    let Writer::List(list) = refer.written() else {
+    let DurabilityWriter::List(list) = refer.written() else {
         panic!("then condemnations are listed");
     };
     list
@@ -314,7 +314,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
     let mut asked = Vec::new();
     let seek = loop {
         writer = match writer {
-            Writer::Read(read) => {
+            DurabilityWriter::Read(read) => {
                 let (keeper, key) = read.next();
                 asked.push((*keeper, key.to_owned()));
                 let sets = if key == keys[3] {
@@ -324,7 +324,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
                 };
                 read.read(&sets)
             }
-            Writer::CheckPacks(seek) => break seek,
+            DurabilityWriter::CheckPacks(seek) => break seek,
             other => panic!("{other:?}"),
         };
     };
@@ -337,7 +337,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
     asked.sort();
     assert_eq!(asked, newest, "all of the highest number");
     assert_eq!(seek.packs(), &packs([1, 2, 4, 5]), "3 is doomed");
-    let Writer::Done(done) = seek.checked(&packs([1, 2, 4])) else {
+    let DurabilityWriter::Done(done) = seek.checked(&packs([1, 2, 4])) else {
         panic!("nothing is left to do");
     };
     assert_eq!(done.durable, [dot(1), dot(3)]);
@@ -348,6 +348,6 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
 fn unreadable_condemnations_block_durability() {
     for odd in ["gc/other", "gc/v2/x-1", "gc/v2/0000000000000001-00000001"] {
         let list = listing(vec![reference(1, [1])]);
-        assert_eq!(list.listed([odd]), Err(Unreadable(odd.to_owned())));
+        assert_eq!(list.listed([odd]), Err(BadCondemnation(odd.to_owned())));
     }
 }

@@ -5,146 +5,146 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
-use crate::collector::reading::{Reading, Unreadable};
-use crate::ids::{Dot, NodeId};
-use crate::journal::{Condemnations, Reference};
+use crate::collector::condemnation_reader::{BadCondemnation, CondemnationReader};
+use crate::ids::{NodeId, RecordId};
+use crate::journal::{Condemnations, PackReference};
 
 /// The state of a keeper (a member that writes the bucket) between two requests, while it makes paths durable.
 ///
 /// After a failed request, drop the writer and start over, choosing packs again. Its references stay in the journal and
 /// may name packs that get deleted. That is harmless, since no record was declared durable through them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Writer {
+pub enum DurabilityWriter {
     /// Write the references.
-    WriteReferences(WriteReferences),
+    WriteReferences(WriteReferencesStep),
     /// List all condemnation keys.
-    List(List),
+    List(WriterListStep),
     /// Read the condemnations.
-    Read(Read),
+    Read(WriterReadStep),
     /// Check that the packs exist.
-    CheckPacks(CheckPacks),
+    CheckPacks(CheckPacksStep),
     /// Finished.
-    Done(Done),
+    Done(DurabilityResult),
 }
 
 /// The next step is writing the references.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WriteReferences {
-    references: Vec<Reference>,
+pub struct WriteReferencesStep {
+    references: Vec<PackReference>,
 }
 
 /// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct List {
-    references: Vec<Reference>,
+pub struct WriterListStep {
+    references: Vec<PackReference>,
 }
 
 /// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Read {
-    references: Vec<Reference>,
-    reading: Reading,
+pub struct WriterReadStep {
+    references: Vec<PackReference>,
+    reader: CondemnationReader,
 }
 
 /// The next step is checking that the packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct CheckPacks {
-    references: Vec<Reference>,
+pub struct CheckPacksStep {
+    references: Vec<PackReference>,
     packs: BTreeSet<PackId>,
     condemned: BTreeSet<PackId>,
 }
 
 /// The result of a writer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Done {
+pub struct DurabilityResult {
     /// The durable records.
-    pub durable: Vec<Dot>,
+    pub durable: Vec<RecordId>,
     /// Condemned or missing packs. Records that refer to them need other packs.
     pub unreliable: BTreeSet<PackId>,
 }
 
-impl Writer {
+impl DurabilityWriter {
     /// Starts with the records' references. The bucket must have acknowledged all new packs.
-    pub fn new(references: Vec<Reference>) -> Writer {
-        Writer::WriteReferences(WriteReferences { references })
+    pub fn new(references: Vec<PackReference>) -> DurabilityWriter {
+        DurabilityWriter::WriteReferences(WriteReferencesStep { references })
     }
 }
 
-impl WriteReferences {
+impl WriteReferencesStep {
     /// The references to write to the journal.
-    pub fn references(&self) -> &[Reference] {
+    pub fn references(&self) -> &[PackReference] {
         &self.references
     }
 
     /// Advances after the bucket acknowledged all references.
-    pub fn written(self) -> Writer {
-        Writer::List(List {
+    pub fn written(self) -> DurabilityWriter {
+        DurabilityWriter::List(WriterListStep {
             references: self.references,
         })
     }
 }
 
-impl List {
+impl WriterListStep {
     /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a
     /// listing started after the references were written.
-    pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Result<Writer, Unreadable> {
-        let reading = Reading::listed(keys.into_iter().collect())?;
-        Ok(read(self.references, reading))
+    pub fn listed<'a>(
+        self,
+        keys: impl IntoIterator<Item = &'a str>,
+    ) -> Result<DurabilityWriter, BadCondemnation> {
+        let reader = CondemnationReader::from_listing(keys.into_iter().collect())?;
+        Ok(next_step(self.references, reader))
     }
 }
 
-impl Read {
+impl WriterReadStep {
     /// The keeper and key of the next object to read.
     pub fn next(&self) -> (&NodeId, &str) {
-        self.reading.next()
+        self.reader.next()
     }
 
     /// Continues with the object's content. If it is missing, a newer version replaced it: drop the writer.
-    pub fn read(mut self, condemnations: &Condemnations) -> Writer {
-        self.reading.read(condemnations, packs(&self.references));
-        read(self.references, self.reading)
+    pub fn read(mut self, condemnations: &Condemnations) -> DurabilityWriter {
+        self.reader.read(condemnations, packs(&self.references));
+        next_step(self.references, self.reader)
     }
 }
 
-fn read(references: Vec<Reference>, reading: Reading) -> Writer {
-    if !reading.is_done() {
-        return Writer::Read(Read {
-            references,
-            reading,
-        });
+fn next_step(references: Vec<PackReference>, reader: CondemnationReader) -> DurabilityWriter {
+    if !reader.is_done() {
+        return DurabilityWriter::Read(WriterReadStep { references, reader });
     }
-    let condemned = reading.condemned;
+    let condemned = reader.condemned;
     let unchecked = packs(&references).filter(|pack| !condemned.contains(pack));
-    Writer::CheckPacks(CheckPacks {
+    DurabilityWriter::CheckPacks(CheckPacksStep {
         packs: unchecked.collect(),
         references,
         condemned,
     })
 }
 
-impl CheckPacks {
+impl CheckPacksStep {
     /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
     }
 
     /// Continues with the packs that exist. All checks must start after the condemnations were read.
-    pub fn checked(self, there: &BTreeSet<PackId>) -> Writer {
+    pub fn checked(self, existing: &BTreeSet<PackId>) -> DurabilityWriter {
         let mut unreliable = self.condemned;
-        unreliable.extend(self.packs.difference(there));
-        let holds = |reference: &&Reference| {
+        unreliable.extend(self.packs.difference(existing));
+        let is_intact = |reference: &&PackReference| {
             let mut packs = reference.packs.iter();
             packs.all(|(pack, _)| !unreliable.contains(pack))
         };
-        let durable = self.references.iter().filter(holds);
-        Writer::Done(Done {
+        let durable = self.references.iter().filter(is_intact);
+        DurabilityWriter::Done(DurabilityResult {
             durable: durable.map(|reference| reference.dot).collect(),
             unreliable,
         })
     }
 }
 
-fn packs(references: &[Reference]) -> impl Iterator<Item = PackId> {
+fn packs(references: &[PackReference]) -> impl Iterator<Item = PackId> {
     let packs = references.iter().flat_map(|reference| &reference.packs);
     packs.map(|(pack, _)| *pack)
 }

@@ -10,7 +10,7 @@ use crate::directory::Directory;
 use crate::fetch::Tier;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{Abilities, BuildTag, CopyPolicy, NarTag, Presence};
+use crate::record::{Abilities, CopyPolicy, MemberPresence, NarTag, VersionTag};
 
 /// A running member writes a heartbeat into its log this often.
 pub const PRESENCE_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -19,7 +19,7 @@ pub const LAPSE_AFTER: Duration = Duration::from_secs(8 * 24 * 60 * 60);
 
 /// The inputs for [`CacheMembers`] that are not in the directory: this node's settings, connections and clock.
 #[derive(Clone, Debug)]
-pub struct Viewpoint {
+pub struct LocalNodeState {
     /// The id of this node.
     pub me: NodeId,
     /// The members that this node is connected to.
@@ -46,7 +46,7 @@ pub struct CacheMembers {
     pub(super) replicas: usize,
     pub(super) may_read: bool,
     pub(super) may_write: bool,
-    pub(super) members: BTreeMap<NodeId, Member>,
+    pub(super) members: BTreeMap<NodeId, CacheMember>,
     servers: Vec<NodeId>,
     connected: Vec<NodeId>,
     tiers: BTreeMap<NodeId, Tier>,
@@ -56,15 +56,15 @@ pub struct CacheMembers {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Member {
+pub(super) struct CacheMember {
     has_lapsed: bool,
     may_write: bool,
-    presence: Option<Presence>,
+    presence: Option<MemberPresence>,
 }
 
 /// The members that have promised one version of a path.
 #[derive(Clone, Debug)]
-pub struct Copies {
+pub struct PromisedCopies {
     pub(super) hash: StorePathHash,
     pub(super) nar: NarTag,
     /// The members whose promise counts.
@@ -73,7 +73,7 @@ pub struct Copies {
 
 /// How safe a path is without this node, according to the promises of members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whereabouts {
+pub enum CopyStatus {
     /// No other member keeps it.
     OnlyHere,
     /// Another member keeps it, but none of the [servers](CacheMembers::servers) does.
@@ -84,20 +84,20 @@ pub enum Whereabouts {
 
 impl CacheMembers {
     /// Collects the members of a cache. The result is empty if the directory does not know the cache.
-    pub fn new(directory: &Directory, cache: CacheId, viewpoint: Viewpoint) -> CacheMembers {
+    pub fn new(directory: &Directory, cache: CacheId, local_state: LocalNodeState) -> CacheMembers {
         let mut cache_members = CacheMembers {
-            me: viewpoint.me,
+            me: local_state.me,
             cache,
-            replicas: viewpoint.replicas,
+            replicas: local_state.replicas,
             may_read: false,
             may_write: false,
             members: BTreeMap::new(),
             servers: Vec::new(),
-            connected: viewpoint.connected,
-            tiers: viewpoint.tiers,
-            now: viewpoint.now,
-            own_policy: viewpoint.policy,
-            has_bucket: viewpoint.has_bucket,
+            connected: local_state.connected,
+            tiers: local_state.tiers,
+            now: local_state.now,
+            own_policy: local_state.policy,
+            has_bucket: local_state.has_bucket,
         };
         let Some(config) = directory.cache(cache) else {
             return cache_members;
@@ -124,9 +124,9 @@ impl CacheMembers {
             }
             // `abs_diff` also catches a time far in the future, which comes from a wrong clock.
             let is_silent = presence.is_some_and(|presence| {
-                presence.at.0.abs_diff(viewpoint.now.0) > LAPSE_AFTER.as_secs()
+                presence.at.0.abs_diff(local_state.now.0) > LAPSE_AFTER.as_secs()
             });
-            let member = Member {
+            let member = CacheMember {
                 has_lapsed: is_silent && !cache_members.is_connected(node),
                 may_write,
                 presence,
@@ -148,19 +148,19 @@ impl CacheMembers {
     }
 
     /// How many copies a path should have.
-    pub fn wanted(&self) -> usize {
+    pub fn target_copies(&self) -> usize {
         self.replicas.min(self.members.len()).max(1)
     }
 
     /// Whether the promises of `node` count.
-    pub fn counts(&self, node: NodeId) -> bool {
+    pub fn is_counted(&self, node: NodeId) -> bool {
         self.members
             .get(&node)
             .is_some_and(|member| !member.has_lapsed)
     }
 
     /// Whether `node` is a *legacy* member, which runs an older release that writes no promises into its log.
-    pub fn is_older(&self, node: NodeId) -> bool {
+    pub fn is_legacy(&self, node: NodeId) -> bool {
         node != self.me
             && self
                 .members
@@ -169,7 +169,7 @@ impl CacheMembers {
     }
 
     /// Whether `node` keeps build logs and realisations with their paths.
-    pub fn keeps_attachments(&self, node: NodeId) -> bool {
+    pub fn supports_attachments(&self, node: NodeId) -> bool {
         self.presence(node)
             .is_some_and(|presence| presence.abilities.contains(Abilities::ATTACHMENTS))
     }
@@ -192,12 +192,12 @@ impl CacheMembers {
             .is_some_and(|presence| presence.is_paused)
     }
 
-    fn presence(&self, node: NodeId) -> Option<Presence> {
+    fn presence(&self, node: NodeId) -> Option<MemberPresence> {
         self.members.get(&node)?.presence
     }
 
     /// Whether `node` and this node may both write the cache.
-    pub fn both_write(&self, node: NodeId) -> bool {
+    pub fn may_both_write(&self, node: NodeId) -> bool {
         self.may_write
             && self
                 .members
@@ -211,13 +211,13 @@ impl CacheMembers {
         directory: &Directory,
         hash: &StorePathHash,
         nar: NarTag,
-        older: &[NodeId],
-    ) -> Copies {
-        let build = BuildTag::of(hash, nar);
-        let older = older.iter().copied().filter(|node| self.is_older(*node));
-        let all = directory.promisers(self.cache, build).chain(older);
-        let promised_by = all.filter(|node| self.counts(*node)).collect();
-        Copies {
+        legacy: &[NodeId],
+    ) -> PromisedCopies {
+        let version = VersionTag::new(hash, nar);
+        let legacy = legacy.iter().copied().filter(|node| self.is_legacy(*node));
+        let all = directory.promisers(self.cache, version).chain(legacy);
+        let promised_by = all.filter(|node| self.is_counted(*node)).collect();
+        PromisedCopies {
             hash: *hash,
             nar,
             promised_by,
@@ -226,10 +226,10 @@ impl CacheMembers {
 
     /// Whether another member has promised a version of a path. For a legacy member, announcing the NAR is enough.
     pub fn is_kept_by_another(&self, directory: &Directory, hash: StorePathHash) -> bool {
-        directory.builds(self.cache, hash).into_iter().any(|nar| {
+        directory.versions(self.cache, hash).into_iter().any(|nar| {
             let copies = self.copies(directory, &hash, nar, &[]);
             copies.promised_by.iter().any(|node| *node != self.me)
-                || self.older_holders(directory, nar) > 0
+                || self.count_legacy_holders(directory, nar) > 0
         })
     }
 
@@ -241,57 +241,57 @@ impl CacheMembers {
 
     /// Whether a member with `copies = "all"`, which may be this node, has promised a version of a path.
     pub fn is_kept_by_server(&self, directory: &Directory, hash: StorePathHash) -> bool {
-        directory.builds(self.cache, hash).into_iter().any(|nar| {
-            let mut promisers = directory.promisers(self.cache, BuildTag::of(&hash, nar));
-            promisers.any(|node| self.counts(node) && self.policy(node) == CopyPolicy::All)
+        directory.versions(self.cache, hash).into_iter().any(|nar| {
+            let mut promisers = directory.promisers(self.cache, VersionTag::new(&hash, nar));
+            promisers.any(|node| self.is_counted(node) && self.policy(node) == CopyPolicy::All)
         })
     }
 
     /// The status to report to users. No decision to copy, hand over or evict depends on it.
-    pub fn whereabouts(&self, directory: &Directory, hash: StorePathHash) -> Whereabouts {
+    pub fn copy_status(&self, directory: &Directory, hash: StorePathHash) -> CopyStatus {
         if !self.servers.is_empty() && self.is_kept_by_server(directory, hash) {
-            Whereabouts::WithTeam
+            CopyStatus::WithTeam
         } else if !self.is_kept_by_another(directory, hash) {
-            Whereabouts::OnlyHere
+            CopyStatus::OnlyHere
         } else if self.servers.is_empty() {
-            Whereabouts::WithTeam
+            CopyStatus::WithTeam
         } else {
-            Whereabouts::NotOnServer
+            CopyStatus::NotOnServer
         }
     }
 
     /// The other members that accept a copy of the paths pushed to this node, when they are online.
-    pub fn takers(&self) -> impl Iterator<Item = NodeId> {
-        let asks = self.wanted() > usize::from(self.counts(self.me));
+    pub fn copy_recipients(&self) -> impl Iterator<Item = NodeId> {
+        let needs_others = self.target_copies() > usize::from(self.is_counted(self.me));
         let others = self.members.keys().copied().filter(|node| *node != self.me);
         others.filter(move |node| match self.policy(*node) {
             CopyPolicy::All => true,
-            CopyPolicy::Some => asks,
+            CopyPolicy::Some => needs_others,
             CopyPolicy::Own => false,
         })
     }
 
     /// Whether one of the [`copy_recipients`](Self::copy_recipients) would accept a copy now.
-    pub fn has_taker_on(&self) -> bool {
-        self.takers().any(|node| self.is_on(node))
+    pub fn has_available_recipient(&self) -> bool {
+        self.copy_recipients().any(|node| self.is_available(node))
     }
 
     /// Whether a member is connected and not paused.
-    pub fn is_on(&self, node: NodeId) -> bool {
+    pub fn is_available(&self, node: NodeId) -> bool {
         self.is_connected(node) && !self.is_paused(node)
     }
 
     /// Whether a version has fewer copies than it should.
-    pub fn lacks(&self, copies: &Copies) -> bool {
-        copies.promised_by.len() < self.wanted()
+    pub fn needs_copy(&self, copies: &PromisedCopies) -> bool {
+        copies.promised_by.len() < self.target_copies()
     }
 
     /// Whether this node has to keep its copy: it has promised the version, or the version is live and no member has.
-    pub fn must_keep(&self, directory: &Directory, copies: &Copies) -> bool {
+    pub fn must_keep(&self, directory: &Directory, copies: &PromisedCopies) -> bool {
         copies.promised_by.contains(&self.me)
             || (copies.promised_by.is_empty()
                 && directory
-                    .builds(self.cache, copies.hash)
+                    .versions(self.cache, copies.hash)
                     .contains(&copies.nar))
     }
 
@@ -308,13 +308,13 @@ impl CacheMembers {
         hash: StorePathHash,
         nar: NarTag,
     ) -> bool {
-        let mut dots = directory.dots_of_build(self.cache, hash, nar).into_iter();
+        let mut dots = directory.dots_of_version(self.cache, hash, nar).into_iter();
         dots.any(|dot| directory.is_durable(dot))
     }
 
     /// The number of legacy members that have announced a NAR.
-    pub fn older_holders(&self, directory: &Directory, nar: NarTag) -> usize {
+    pub fn count_legacy_holders(&self, directory: &Directory, nar: NarTag) -> usize {
         let holders = directory.holders(nar).into_iter();
-        holders.filter(|node| self.is_older(*node)).count()
+        holders.filter(|node| self.is_legacy(*node)).count()
     }
 }

@@ -20,17 +20,17 @@
 
 use attic_store::PathInfo;
 
-use crate::copies::shortfall::Shortfall;
+use crate::copies::shortfall::CopyShortfall;
 use crate::copies::state::{
-    Difference, Knowledge, PathState, Rejoined, Replacement, StoredPath, Trigger,
+    IndexMismatch, LogSyncState, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
 };
-use crate::directory::Standing;
-use crate::ids::Dot;
+use crate::directory::PathStatus;
+use crate::ids::RecordId;
 use crate::record::{Attachment, NarTag};
 
 /// One thing that a node has to do about a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum PathAction {
     /// Store the signatures of the path's record.
     TakeSignatures(Box<PathInfo>),
     /// Promise the stored version and write its record again, with the time of its push.
@@ -38,16 +38,16 @@ pub enum Action {
     /// Promise the stored version.
     Promise,
     /// Show in `status` that the cluster is missing the record, and that this node may not write it.
-    Report,
+    ReportUnrecorded,
     /// Fetch and promise this winning version, which replaces the stored one when it is complete. The path waits
     /// if there is no capacity, or if the stored version is not bound and this node has `copies = "own"`.
     FetchRival(NarTag),
     /// Remove this record of a version that no member has, so that the stored version wins.
-    RemoveRival(Dot),
+    RemoveRival(RecordId),
     /// Delete the path with its attachments and withdraw the promise, if the path still has this status.
-    Delete(Standing),
+    Delete(PathStatus),
     /// Request copies from the connected members, including this node, until this version has enough.
-    AskForCopies(NarTag),
+    RequestCopies(NarTag),
     /// Request that other members keep this version. Once they have enough copies, and a writer has
     /// confirmed its promise, withdraw this node's promise and evict the path, unless it is pinned.
     HandOver(NarTag),
@@ -64,119 +64,131 @@ pub enum Action {
 }
 
 /// Returns the actions for a path. An empty list means that nothing has to change.
-pub fn plan(path: &PathState) -> Vec<Action> {
+pub fn plan(path: &PathState) -> Vec<PathAction> {
     // Without the cache's configuration its writers are unknown, so every path would look removed.
-    if !path.knows_cache {
+    if !path.is_cache_known {
         let has_data = path.stored.is_some() || path.has_attachments;
-        return if has_data { vec![Action::Wait] } else { vec![] };
+        return if has_data {
+            vec![PathAction::Wait]
+        } else {
+            vec![]
+        };
     }
     let mut actions = Vec::new();
     if let Some(stored) = &path.stored
-        && let Some(difference) = &stored.difference
+        && let Some(mismatch) = &stored.mismatch
     {
-        actions = follow_directory(path, stored, difference);
+        actions = resolve_mismatch(path, stored, mismatch);
     }
-    if !matches!(actions[..], [Action::Delete(_)]) {
-        actions.extend(copies(path));
-        actions.extend(attachments(path));
+    if !matches!(actions[..], [PathAction::Delete(_)]) {
+        actions.extend(plan_copies(path));
+        actions.extend(plan_attachments(path));
     }
     actions
 }
 
 /// The rules for a stored path that differs from the directory. The first matching arm decides.
-fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Difference) -> Vec<Action> {
-    let is_bound = stored.is_whole && (stored.is_promised || path.has_own_record);
-    match *difference {
-        Difference::Signatures(ref info) => vec![Action::TakeSignatures(info.clone())],
+fn resolve_mismatch(
+    path: &PathState,
+    stored: &StoredPath,
+    mismatch: &IndexMismatch,
+) -> Vec<PathAction> {
+    let is_bound = stored.is_intact && (stored.is_promised || path.has_own_record);
+    match *mismatch {
+        IndexMismatch::Signatures(ref info) => vec![PathAction::TakeSignatures(info.clone())],
         // The key or the certificate for its record may still arrive.
-        Difference::Unverified => vec![],
+        IndexMismatch::Unverified => vec![],
         // The path is planned again when its record arrives.
-        Difference::AwaitsRecord => vec![],
-        Difference::Rejoined { is_signed, .. } if path.may_write && is_signed => {
-            vec![Action::Announce]
+        IndexMismatch::AwaitsRecord => vec![],
+        IndexMismatch::Rejoined { is_signed, .. } if path.may_write && is_signed => {
+            vec![PathAction::Announce]
         }
-        Difference::Rejoined { arrival, .. } => {
-            if stored.is_promised || arrival == Rejoined::PushedWhileAway {
-                vec![Action::Promise, Action::Wait]
+        IndexMismatch::Rejoined { origin, .. } => {
+            if stored.is_promised || origin == RejoinOrigin::PushedWhileAway {
+                vec![PathAction::Promise, PathAction::Wait]
             } else {
                 vec![]
             }
         }
         // The next segment may bring a later push, which would overrule a removal.
-        _ if is_bound && path.knowledge == Knowledge::CatchingUp => vec![Action::Wait],
+        _ if is_bound && path.sync_state == LogSyncState::CatchingUp => vec![PathAction::Wait],
         // Neither a use nor a pin undoes `rm` or `quarantine`.
-        Difference::Removed => vec![Action::Delete(Standing::Removed)],
+        IndexMismatch::Removed => vec![PathAction::Delete(PathStatus::Removed)],
         // The member that let it expire had not seen this use or pin.
-        Difference::Expired { is_needed } if path.may_write && is_needed => vec![Action::Announce],
-        Difference::Expired { .. } => vec![Action::Delete(Standing::Expired)],
-        Difference::Unrecorded {
+        IndexMismatch::Expired { is_needed } if path.may_write && is_needed => {
+            vec![PathAction::Announce]
+        }
+        IndexMismatch::Expired { .. } => vec![PathAction::Delete(PathStatus::Expired)],
+        IndexMismatch::Unrecorded {
             is_used,
             is_pinned,
             is_doubtful,
-        } => without_record(path, is_pinned || (is_bound && is_used && !is_doubtful)),
-        Difference::Replaced(ref replacement) => vec![beside_rival(path, replacement, is_bound)],
+        } => plan_unrecorded(path, is_pinned || (is_bound && is_used && !is_doubtful)),
+        IndexMismatch::Replaced(ref replacement) => {
+            vec![plan_replaced(path, replacement, is_bound)]
+        }
     }
 }
 
 /// Plans a path that no log mentions. Either its record was lost, or it has expired and a checkpoint has dropped
 /// all traces of it. So the retention period decides again.
-fn without_record(path: &PathState, is_needed: bool) -> Vec<Action> {
-    if path.knowledge != Knowledge::CaughtUp {
-        vec![Action::Wait]
+fn plan_unrecorded(path: &PathState, is_needed: bool) -> Vec<PathAction> {
+    if path.sync_state != LogSyncState::CaughtUp {
+        vec![PathAction::Wait]
     } else if !is_needed {
-        vec![Action::Delete(Standing::Unrecorded)]
+        vec![PathAction::Delete(PathStatus::Unrecorded)]
     } else if path.may_write {
-        vec![Action::Announce]
+        vec![PathAction::Announce]
     } else {
-        vec![Action::Report, Action::Wait]
+        vec![PathAction::ReportUnrecorded, PathAction::Wait]
     }
 }
 
 /// Plans a path for which another version, the *rival*, has won. A bound copy is dropped only if the path loses no copy
 /// by that. A rival *is kept* if the bucket or any member has it, even an offline one.
-fn beside_rival(path: &PathState, replacement: &Replacement, is_bound: bool) -> Action {
-    let Replacement {
+fn plan_replaced(path: &PathState, replacement: &ReplacedVersion, is_bound: bool) -> PathAction {
+    let ReplacedVersion {
         dot, record, rival, ..
     } = replacement;
-    let may_overrule = is_bound && path.may_write && path.knowledge == Knowledge::CaughtUp;
+    let may_overrule = is_bound && path.may_write && path.sync_state == LogSyncState::CaughtUp;
     if !rival.is_kept && may_overrule {
         if replacement.is_announced {
-            Action::RemoveRival(*dot)
+            PathAction::RemoveRival(*dot)
         } else if replacement.is_signed {
-            Action::Announce
+            PathAction::Announce
         } else {
-            Action::Wait
+            PathAction::Wait
         }
     } else if !rival.is_in_reach {
-        Action::Wait
-    } else if rival.has_copies && (!is_bound || path.trigger == Trigger::NoRoom) {
-        Action::Delete(Standing::Replaced(*dot, record.clone()))
+        PathAction::Wait
+    } else if rival.has_enough_copies && (!is_bound || path.trigger == PlanTrigger::NoCapacity) {
+        PathAction::Delete(PathStatus::Replaced(*dot, record.clone()))
     } else {
-        Action::FetchRival(NarTag::of(&record.info.nar_hash))
+        PathAction::FetchRival(NarTag::of(&record.info.nar_hash))
     }
 }
 
-fn copies(path: &PathState) -> Vec<Action> {
-    let whole = path.stored.as_ref().filter(|stored| stored.is_whole);
+fn plan_copies(path: &PathState) -> Vec<PathAction> {
+    let intact = path.stored.as_ref().filter(|stored| stored.is_intact);
     let mut actions = Vec::new();
     for shortfall in &path.shortfalls {
-        let is_stored = whole.is_some_and(|stored| stored.nar == shortfall.nar);
+        let is_stored = intact.is_some_and(|stored| stored.nar == shortfall.nar);
         // Other holders leave the first copies to the pusher, which knows the members that are near it.
-        let is_its_turn =
-            path.has_own_record || shortfall.is_missed_here || path.trigger == Trigger::Sweep;
-        if is_its_turn && asks_for_copies(shortfall, is_stored) {
-            actions.push(Action::AskForCopies(shortfall.nar));
+        let is_responsible =
+            path.has_own_record || shortfall.is_missed_here || path.trigger == PlanTrigger::Sweep;
+        if is_responsible && should_request_copies(shortfall, is_stored) {
+            actions.push(PathAction::RequestCopies(shortfall.nar));
         }
     }
     // A path is unwanted if a member with `copies = "own"` has signed it for another.
-    if let Some(stored) = whole
+    if let Some(stored) = intact
         && stored.is_promised
         && stored.is_unwanted
     {
         actions.push(if stored.has_successors {
-            Action::HandOver(stored.nar)
+            PathAction::HandOver(stored.nar)
         } else {
-            Action::Wait
+            PathAction::Wait
         });
     }
     actions
@@ -186,28 +198,31 @@ fn copies(path: &PathState) -> Vec<Action> {
 ///
 /// Every member that stores the version is. Another member is if it can fetch the version, and either has
 /// `copies = "all"` or knows that only members of an older release have it.
-pub fn asks_for_copies(shortfall: &Shortfall, is_stored: bool) -> bool {
-    is_stored || (shortfall.is_in_reach && (shortfall.is_missed_here || shortfall.is_unattended))
+pub fn should_request_copies(shortfall: &CopyShortfall, is_stored: bool) -> bool {
+    is_stored
+        || (shortfall.is_in_reach && (shortfall.is_missed_here || shortfall.is_only_on_legacy))
 }
 
 /// Build logs and realisations are stored on the members that promise their path. A link to debug information
 /// consists only of its record, so every member has it for as long as its path lives.
-fn attachments(path: &PathState) -> Vec<Action> {
+fn plan_attachments(path: &PathState) -> Vec<PathAction> {
     let mut actions = Vec::new();
     if path.has_attachments && path.is_announced && path.may_write {
-        actions.push(Action::AnnounceAttachments);
+        actions.push(PathAction::AnnounceAttachments);
     }
     if let Some(stored) = &path.stored {
-        if stored.is_whole && stored.is_promised && !path.missing_attachments.is_empty() {
-            actions.push(Action::FetchAttachments(path.missing_attachments.clone()));
+        if stored.is_intact && stored.is_promised && !path.missing_attachments.is_empty() {
+            actions.push(PathAction::FetchAttachments(
+                path.missing_attachments.clone(),
+            ));
         }
     } else if path.has_attachments {
         actions.push(if path.is_announced {
-            Action::HandOverAttachments
-        } else if path.knowledge == Knowledge::CaughtUp {
-            Action::DeleteAttachments
+            PathAction::HandOverAttachments
+        } else if path.sync_state == LogSyncState::CaughtUp {
+            PathAction::DeleteAttachments
         } else {
-            Action::Wait
+            PathAction::Wait
         });
     }
     actions

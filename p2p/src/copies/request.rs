@@ -1,18 +1,18 @@
 //! Decides what a member does when it gets a request to keep a *version*, which is a path with one particular NAR.
 //! To accept, the member *promises* the version: it records in its log that it keeps a copy.
 
-use crate::copies::cache_members::{CacheMembers, Copies};
-use crate::copies::search::Answer;
+use crate::copies::cache_members::{CacheMembers, PromisedCopies};
+use crate::copies::search::KeepReply;
 use crate::directory::Directory;
 use crate::ids::NodeId;
-use crate::log::Log;
-use crate::record::{BuildTag, CopyPolicy, Frontier};
+use crate::log::LogStore;
+use crate::record::{CopyPolicy, LogFrontier, VersionTag};
 
 /// A request to keep one version, evaluated against the directory. `jobs/copies/responder.rs` in the node executes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct EvaluatedKeepRequest {
     /// Whether this node should keep the version, if it has the capacity.
-    pub is_due: bool,
+    pub should_keep: bool,
     /// Whether this node has already promised the version.
     pub is_promised: bool,
     /// Whether the requester is about to give up its copy.
@@ -23,7 +23,7 @@ pub struct Request {
 
 /// What a member has of the version that it is requested to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holding {
+pub enum LocalCopyState {
     /// The member is busy fetching or checking.
     Busy,
     /// The member stores the version, and has just verified its hash.
@@ -31,16 +31,16 @@ pub enum Holding {
     /// The member stores the version.
     Stored,
     /// The member has the version's record, and stores no version that wins over it.
-    Record,
+    Fetchable,
     /// The member cannot fetch the version.
-    Nothing,
+    Unavailable,
 }
 
 /// A member's next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum KeepStep {
     /// Send this reply.
-    Answer(Answer),
+    Reply(KeepReply),
     /// Put the logs and the promise on disk, and confirm.
     Promise,
     /// Verify the hash of the stored version, and then promise it.
@@ -49,23 +49,27 @@ pub enum Step {
     Fetch,
 }
 
-impl Request {
+impl EvaluatedKeepRequest {
     /// Decides the next step. `reserve_space` reserves the space for a new promise, or returns false if there is none.
-    pub fn step(&self, holding: Holding, take_room: impl FnOnce() -> bool) -> Step {
-        let step = match holding {
-            _ if !self.is_due => return Step::Answer(Answer::Declined),
-            Holding::Nothing => return Step::Answer(Answer::Declined),
-            Holding::Busy => return Step::Answer(Answer::Working),
-            Holding::Record => Step::Fetch,
-            Holding::Stored | Holding::Checked if self.is_behind => {
-                return Step::Answer(Answer::Working);
+    pub fn next_step(
+        &self,
+        copy_state: LocalCopyState,
+        reserve_space: impl FnOnce() -> bool,
+    ) -> KeepStep {
+        let step = match copy_state {
+            _ if !self.should_keep => return KeepStep::Reply(KeepReply::Declined),
+            LocalCopyState::Unavailable => return KeepStep::Reply(KeepReply::Declined),
+            LocalCopyState::Busy => return KeepStep::Reply(KeepReply::Working),
+            LocalCopyState::Fetchable => KeepStep::Fetch,
+            LocalCopyState::Stored | LocalCopyState::Checked if self.is_behind => {
+                return KeepStep::Reply(KeepReply::Working);
             }
-            Holding::Stored if self.is_handover || !self.is_promised => Step::Check,
-            Holding::Stored | Holding::Checked => Step::Promise,
+            LocalCopyState::Stored if self.is_handover || !self.is_promised => KeepStep::Check,
+            LocalCopyState::Stored | LocalCopyState::Checked => KeepStep::Promise,
         };
-        let needs_room = step == Step::Fetch || !self.is_promised;
-        if needs_room && !take_room() {
-            return Step::Answer(Answer::NoRoom);
+        let needs_space = step == KeepStep::Fetch || !self.is_promised;
+        if needs_space && !reserve_space() {
+            return KeepStep::Reply(KeepReply::NoCapacity);
         }
         step
     }
@@ -75,50 +79,58 @@ impl CacheMembers {
     /// Evaluates the request of `requester`. For a handover, `handover` lists the log positions that this node must
     /// have
     /// reached. `stored` is this node's version of the path.
-    pub fn request(
+    pub fn evaluate_request(
         &self,
         directory: &Directory,
-        log: &impl Log,
-        copies: &Copies,
-        asker: NodeId,
-        handover: Option<&[Frontier]>,
-        stored: Option<BuildTag>,
-    ) -> Request {
+        log: &impl LogStore,
+        copies: &PromisedCopies,
+        requester: NodeId,
+        handover: Option<&[LogFrontier]>,
+        stored: Option<VersionTag>,
+    ) -> EvaluatedKeepRequest {
         let is_promised = copies.promised_by.contains(&self.me);
         let has_own_record = directory
-            .dots(self.cache, copies.hash)
+            .live_dots(self.cache, copies.hash)
             .iter()
             .any(|dot| dot.node == self.me);
         let is_own = is_promised
             || (has_own_record && !self.is_unwanted(directory, log, copies.hash))
-            || stored.is_some_and(|build| directory.has_promised(self.me, self.cache, build));
+            || stored.is_some_and(|version| directory.has_promised(self.me, self.cache, version));
         let is_willing = is_own || self.policy(self.me) != CopyPolicy::Own;
-        Request {
-            is_due: is_willing && self.counts(self.me) && self.may_ask(directory, copies, asker),
+        EvaluatedKeepRequest {
+            should_keep: is_willing
+                && self.is_counted(self.me)
+                && self.may_request(directory, copies, requester),
             is_promised,
             is_handover: handover.is_some(),
             is_behind: handover.is_some_and(|frontiers| {
-                !directory.can_take_over((self.cache, copies.hash), copies.nar, frontiers)
+                !directory.may_take_over((self.cache, copies.hash), copies.nar, frontiers)
             }),
         }
     }
 
     /// Whether `requester` may request this copy. A writer always may. A reader may only if other members have too few
     /// copies of the version, or this node keeps all paths.
-    fn may_ask(&self, directory: &Directory, copies: &Copies, asker: NodeId) -> bool {
-        let (Some(scopes), Some(config)) = (directory.scopes(asker), directory.cache(self.cache))
+    fn may_request(
+        &self,
+        directory: &Directory,
+        copies: &PromisedCopies,
+        requester: NodeId,
+    ) -> bool {
+        let (Some(scopes), Some(config)) =
+            (directory.scopes(requester), directory.cache(self.cache))
         else {
             return false;
         };
         let name = &config.genesis.name;
-        if asker == self.me || scopes.may_write(name) {
+        if requester == self.me || scopes.may_write(name) {
             return true;
         }
         let others = copies
             .promised_by
             .iter()
-            .filter(|node| **node != asker && **node != self.me);
+            .filter(|node| **node != requester && **node != self.me);
         scopes.may_read(name)
-            && (self.policy(self.me) == CopyPolicy::All || others.count() < self.wanted())
+            && (self.policy(self.me) == CopyPolicy::All || others.count() < self.target_copies())
     }
 }

@@ -3,22 +3,22 @@
 
 use attic_store::StorePathHash;
 
-use crate::copies::cache_members::{CacheMembers, Copies};
+use crate::copies::cache_members::{CacheMembers, PromisedCopies};
 use crate::directory::Directory;
-use crate::log::Log;
+use crate::log::LogStore;
 use crate::record::{CopyPolicy, NarTag};
 
 /// The reasons why a version needs another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shortfall {
+pub struct CopyShortfall {
     /// The NAR of the version.
     pub nar: NarTag,
     /// Whether the version has fewer copies than it should.
-    pub lacks_copies: bool,
+    pub is_under_replicated: bool,
     /// Whether this node keeps all paths, but has not promised this one.
     pub is_missed_here: bool,
     /// Whether only members of an older release have the version. Those repair only their own pushes.
-    pub is_unattended: bool,
+    pub is_only_on_legacy: bool,
     /// Whether this node has the version, or can fetch it now.
     pub is_in_reach: bool,
 }
@@ -28,40 +28,40 @@ impl CacheMembers {
     pub fn shortfall(
         &self,
         directory: &Directory,
-        log: &impl Log,
-        copies: &Copies,
-    ) -> Option<Shortfall> {
-        let Copies { hash, nar, .. } = *copies;
-        let lacks_copies = self.lacks(copies);
+        log: &impl LogStore,
+        copies: &PromisedCopies,
+    ) -> Option<CopyShortfall> {
+        let PromisedCopies { hash, nar, .. } = *copies;
+        let is_under_replicated = self.needs_copy(copies);
         let is_missed_here = self.policy(self.me) == CopyPolicy::All
-            && self.counts(self.me)
+            && self.is_counted(self.me)
             && !copies.promised_by.contains(&self.me);
-        if !lacks_copies && !is_missed_here {
+        if !is_under_replicated && !is_missed_here {
             return None;
         }
-        if !self.may_read || self.build_to_copy(directory, log, hash, nar) != nar {
+        if !self.may_read || self.version_to_copy(directory, log, hash, nar) != nar {
             return None;
         }
-        Some(Shortfall {
+        Some(CopyShortfall {
             nar,
-            lacks_copies,
+            is_under_replicated,
             is_missed_here,
-            is_unattended: copies.promised_by.iter().all(|node| self.is_older(*node))
-                && (1..self.wanted()).contains(&self.older_holders(directory, nar)),
+            is_only_on_legacy: copies.promised_by.iter().all(|node| self.is_legacy(*node))
+                && (1..self.target_copies()).contains(&self.count_legacy_holders(directory, nar)),
             is_in_reach: self.is_in_reach(directory, hash, nar),
         })
     }
 
     /// The version of a path that should be copied instead of `nar`: the winning one, unless that cannot be fetched
     /// now.
-    pub fn build_to_copy(
+    pub fn version_to_copy(
         &self,
         directory: &Directory,
-        log: &impl Log,
+        log: &impl LogStore,
         hash: StorePathHash,
         nar: NarTag,
     ) -> NarTag {
-        if directory.builds(self.cache, hash) != [nar]
+        if directory.versions(self.cache, hash) != [nar]
             && let Ok(Some((_, record))) = directory.path(log, self.cache, hash)
             && let winner = NarTag::of(&record.info.nar_hash)
             && self.is_in_reach(directory, hash, winner)

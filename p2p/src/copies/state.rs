@@ -1,30 +1,30 @@
 //! Defines the inputs of [`plan`](crate::copies::plan()), and the queries that read them from the directory.
 //!
-//! A *version* is a path with one particular NAR. A *rival* is a version that wins over the stored one. A [`Dot`] is
+//! A *version* is a path with one particular NAR. A *rival* is a version that wins over the stored one. A [`RecordId`] is
 //! the position of a record in its author's log.
 
 use attic_store::pusher::PathPusher;
 use attic_store::{PathInfo, StorePathHash};
 
-use crate::copies::cache_members::{CacheMembers, Copies};
-use crate::copies::shortfall::Shortfall;
-use crate::directory::{Directory, Standing};
-use crate::ids::{Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::copies::cache_members::{CacheMembers, PromisedCopies};
+use crate::copies::shortfall::CopyShortfall;
+use crate::directory::{Directory, PathStatus};
+use crate::ids::{NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{Attachment, BuildTag, CopyPolicy, NarTag, PathOrigin, PathRecord, Record};
+use crate::record::{Attachment, CopyPolicy, NarTag, PathOrigin, PathRecord, Record, VersionTag};
 
 /// Everything that one node knows about one path. The node's `PathInspector` and the simulator fill it in.
 #[derive(Clone, Debug)]
 pub struct PathState {
     /// Whether the directory has the configuration of its cache.
-    pub knows_cache: bool,
+    pub is_cache_known: bool,
     /// Whether this node may write that cache.
     pub may_write: bool,
     /// How complete the directory is.
-    pub knowledge: Knowledge,
+    pub sync_state: LogSyncState,
     /// Why the path is planned now.
-    pub trigger: Trigger,
+    pub trigger: PlanTrigger,
     /// Whether the path has a live record.
     pub is_announced: bool,
     /// Whether this node has written a live record.
@@ -32,7 +32,7 @@ pub struct PathState {
     /// The version in this node's store.
     pub stored: Option<StoredPath>,
     /// The announced versions that need another copy.
-    pub shortfalls: Vec<Shortfall>,
+    pub shortfalls: Vec<CopyShortfall>,
     /// Whether this node stores a build log or a realisation of the path.
     pub has_attachments: bool,
     /// The announced attachments that this node does not store.
@@ -41,7 +41,7 @@ pub struct PathState {
 
 /// Why a path is planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trigger {
+pub enum PlanTrigger {
     /// The path may differ from its records.
     Change,
     /// The path is due in the queue.
@@ -49,17 +49,17 @@ pub enum Trigger {
     /// A sweep has found too few copies of the path.
     Sweep,
     /// This node has just found no capacity for the rival.
-    NoRoom,
+    NoCapacity,
     /// This node has joined again.
     Rejoin,
 }
 
-impl Trigger {
+impl PlanTrigger {
     /// How closely the stored path is compared with the directory.
-    pub fn depth(self) -> Depth {
+    pub fn depth(self) -> SweepDepth {
         match self {
-            Trigger::Change | Trigger::Rejoin => Depth::Records,
-            Trigger::Queue | Trigger::Sweep | Trigger::NoRoom => Depth::Store,
+            PlanTrigger::Change | PlanTrigger::Rejoin => SweepDepth::Records,
+            PlanTrigger::Queue | PlanTrigger::Sweep | PlanTrigger::NoCapacity => SweepDepth::Store,
         }
     }
 }
@@ -70,7 +70,7 @@ pub struct StoredPath {
     /// The NAR of the version.
     pub nar: NarTag,
     /// Whether the NAR is undamaged, as far as the node knows.
-    pub is_whole: bool,
+    pub is_intact: bool,
     /// Whether the node's promise is in its log, or on its way there.
     pub is_promised: bool,
     /// Whether this node has `copies = "own"`, and has only signed the path for another member.
@@ -78,14 +78,14 @@ pub struct StoredPath {
     /// Whether other members could keep all its copies, and one that could take over is connected.
     pub has_successors: bool,
     /// This is `None` if the path agrees with the directory, as nearly all paths do.
-    pub difference: Option<Difference>,
+    pub mismatch: Option<IndexMismatch>,
 }
 
 /// How a stored path differs from the directory.
 ///
 /// Some inputs are costly to compute, so each variant has only those that its rules use.
 #[derive(Clone, Debug)]
-pub enum Difference {
+pub enum IndexMismatch {
     /// Its record has other signatures.
     Signatures(Box<PathInfo>),
     /// Its record cannot be verified yet.
@@ -111,23 +111,23 @@ pub enum Difference {
     /// No log mentions it, and this node has just joined again after less than a year.
     Rejoined {
         /// How the path came to this node.
-        arrival: Rejoined,
+        origin: RejoinOrigin,
         /// Whether it has a valid signature of the cache, without which its record would not count.
         is_signed: bool,
     },
     /// Another version of the path has won.
-    Replaced(Replacement),
+    Replaced(ReplacedVersion),
 }
 
 /// The state of a stored version that has lost to a rival.
 #[derive(Clone, Debug)]
-pub struct Replacement {
+pub struct ReplacedVersion {
     /// The position of the rival's record.
-    pub dot: Dot,
+    pub dot: RecordId,
     /// The rival's record.
     pub record: Box<PathRecord>,
     /// The rival's copies.
-    pub rival: Rival,
+    pub rival: RivalAvailability,
     /// Whether the stored version still has a live record too.
     pub is_announced: bool,
     /// Whether the stored version has a valid signature of the cache.
@@ -136,7 +136,7 @@ pub struct Replacement {
 
 /// How a path came to a node that has left its cluster and joined again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rejoined {
+pub enum RejoinOrigin {
     /// The node had it when it left.
     StoredBefore,
     /// The path was pushed while the node was not a member.
@@ -145,7 +145,7 @@ pub enum Rejoined {
 
 /// How complete a node's directory is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Knowledge {
+pub enum LogSyncState {
     /// Segments are arriving, and the next may overrule the last.
     CatchingUp,
     /// The node has not compared its logs with another member's since its start.
@@ -156,18 +156,18 @@ pub enum Knowledge {
 
 /// How available the winning version of a path is, as seen by a node that stores another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rival {
+pub struct RivalAvailability {
     /// Whether the bucket or any member has it, even one that is offline.
     pub is_kept: bool,
     /// Whether it can be fetched now.
     pub is_in_reach: bool,
     /// Whether members have enough copies of it. A copy in the bucket does not count, because it was not checked.
-    pub has_copies: bool,
+    pub has_enough_copies: bool,
 }
 
 /// How thoroughly a sweep (a scan of all paths), or the plan of one path, compares the node with the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Depth {
+pub enum SweepDepth {
     /// Compare only the number of copies, which the directory has in memory.
     Copies,
     /// Compare the stored versions and attachments.
@@ -183,20 +183,20 @@ impl CacheMembers {
     pub fn compare(
         &self,
         directory: &Directory,
-        log: &impl Log,
+        log: &impl LogStore,
         (info, pushed_at): (&PathInfo, UnixTime),
-        depth: Depth,
-    ) -> Result<Option<Standing>, LogError> {
+        depth: SweepDepth,
+    ) -> Result<Option<PathStatus>, LogError> {
         let hash = *info.path.hash();
-        if self.is_only_build(directory, hash, NarTag::of(&info.nar_hash))
-            && (depth < Depth::Records || self.equals_record(directory, log, info)?)
+        if self.is_only_version(directory, hash, NarTag::of(&info.nar_hash))
+            && (depth < SweepDepth::Records || self.equals_record(directory, log, info)?)
         {
             return Ok(None);
         }
-        match directory.standing(log, (self.cache, hash), &info.nar_hash, pushed_at)? {
-            Standing::Alive(_) if depth < Depth::Records => Ok(None),
-            Standing::Alive(record) if record.info.signatures == info.signatures => Ok(None),
-            standing => Ok(Some(standing)),
+        match directory.status(log, (self.cache, hash), &info.nar_hash, pushed_at)? {
+            PathStatus::Alive(_) if depth < SweepDepth::Records => Ok(None),
+            PathStatus::Alive(record) if record.info.signatures == info.signatures => Ok(None),
+            status => Ok(Some(status)),
         }
     }
 
@@ -204,19 +204,19 @@ impl CacheMembers {
     ///
     /// Only a sweep of depth `Records` reports a fetched copy that no log mentions. Until then, the copy may
     /// come from a peer's reply whose record has not arrived yet.
-    pub fn is_out_of_order(
+    pub fn needs_planning(
         &self,
         directory: &Directory,
-        log: &impl Log,
+        log: &impl LogStore,
         (info, pushed_at): (&PathInfo, UnixTime),
-        depth: Depth,
+        depth: SweepDepth,
     ) -> bool {
         let hash = *info.path.hash();
-        let build = BuildTag::of(&hash, NarTag::of(&info.nar_hash));
-        let is_promised = directory.has_promised(self.me, self.cache, build);
+        let version = VersionTag::new(&hash, NarTag::of(&info.nar_hash));
+        let is_promised = directory.has_promised(self.me, self.cache, version);
         match self.compare(directory, log, (info, pushed_at), depth) {
             Ok(None) => is_promised && self.is_unwanted(directory, log, hash),
-            Ok(Some(Standing::Unrecorded)) => is_promised || depth == Depth::Records,
+            Ok(Some(PathStatus::Unrecorded)) => is_promised || depth == SweepDepth::Records,
             Ok(Some(_)) | Err(_) => true,
         }
     }
@@ -225,11 +225,16 @@ impl CacheMembers {
     ///
     /// A record names only the first two pushers. A later push counts as this node's own if both
     /// were persistent members that signed for themselves.
-    pub fn is_unwanted(&self, directory: &Directory, log: &impl Log, hash: StorePathHash) -> bool {
+    pub fn is_unwanted(
+        &self,
+        directory: &Directory,
+        log: &impl LogStore,
+        hash: StorePathHash,
+    ) -> bool {
         if self.policy(self.me) != CopyPolicy::Own {
             return false;
         }
-        let dots = directory.dots(self.cache, hash);
+        let dots = directory.live_dots(self.cache, hash);
         let own = dots.iter().find(|dot| dot.node == self.me);
         let Some(Ok(Some(Record::Path(record)))) = own.map(|dot| directory.record(log, *dot))
         else {
@@ -246,33 +251,39 @@ impl CacheMembers {
 
     /// Whether other members could keep all copies of a version, and one that could take over this
     /// node's promise is connected.
-    pub fn has_successors(&self, copies: &Copies) -> bool {
+    pub fn has_successors(&self, copies: &PromisedCopies) -> bool {
         let others = || self.members.keys().copied().filter(|node| *node != self.me);
         let may_take =
             |node: NodeId| self.is_connected(node) && self.policy(node) != CopyPolicy::Own;
-        let keepers = others().filter(|node| may_take(*node) || copies.promised_by.contains(node));
-        keepers.count() >= self.wanted()
-            && others().any(|node| may_take(node) && (!self.may_write || self.both_write(node)))
+        let possible_holders =
+            others().filter(|node| may_take(*node) || copies.promised_by.contains(node));
+        possible_holders.count() >= self.target_copies()
+            && others().any(|node| may_take(node) && (!self.may_write || self.may_both_write(node)))
     }
 
     /// The availability of the version `nar`, which wins over the one that this node stores.
-    pub fn rival(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> Rival {
+    pub fn rival(
+        &self,
+        directory: &Directory,
+        hash: StorePathHash,
+        nar: NarTag,
+    ) -> RivalAvailability {
         let promisers = self.copies(directory, &hash, nar, &[]).promised_by;
         let copies = promisers.iter().filter(|node| **node != self.me).count()
-            + self.older_holders(directory, nar);
+            + self.count_legacy_holders(directory, nar);
         let others = self.members.keys().filter(|node| **node != self.me).count();
         let is_durable = self.is_durable(directory, hash, nar);
         let is_in_reach = self.is_in_reach(directory, hash, nar);
-        Rival {
+        RivalAvailability {
             is_kept: copies > 0 || is_durable || is_in_reach,
             is_in_reach,
-            has_copies: copies >= self.replicas.min(others).max(1),
+            has_enough_copies: copies >= self.replicas.min(others).max(1),
         }
     }
 
     /// Whether the path has no other version, and was never removed on request.
-    fn is_only_build(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
-        directory.builds(self.cache, hash) == [nar]
+    fn is_only_version(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
+        directory.versions(self.cache, hash) == [nar]
             && directory
                 .removed_since(self.cache, hash, UnixTime(0))
                 .is_none()
@@ -282,14 +293,14 @@ impl CacheMembers {
     fn equals_record(
         &self,
         directory: &Directory,
-        log: &impl Log,
+        log: &impl LogStore,
         info: &PathInfo,
     ) -> Result<bool, LogError> {
         let hash = *info.path.hash();
         if directory.is_annotated(self.cache, hash) {
             return Ok(false);
         }
-        let dots = directory.dots_of_build(self.cache, hash, NarTag::of(&info.nar_hash));
+        let dots = directory.dots_of_version(self.cache, hash, NarTag::of(&info.nar_hash));
         match dots.iter().min() {
             // This node has written the record from the stored path.
             Some(dot) if dot.node == self.me && dots.len() == 1 => Ok(true),
@@ -303,6 +314,6 @@ impl CacheMembers {
 }
 
 /// Whether another member must have signed for this pusher: it was a CI job, or wrote none of the records `dots`.
-fn has_needed_signer(pusher: &PathPusher, dots: &[Dot]) -> bool {
+fn has_needed_signer(pusher: &PathPusher, dots: &[RecordId]) -> bool {
     pusher.is_job || dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::dialer::{DialState, Dialer, OUTBOUND_MAX, Origin, Target};
+use crate::dialer::{AddressSource, DialState, DialTarget, Dialer, OUTBOUND_MAX};
 use crate::ids::NodeId;
 
 impl Dialer {
@@ -18,11 +18,11 @@ impl Dialer {
     pub fn peer_down(&mut self, now: Instant, node: NodeId) {
         self.selection.peer_down(node);
         self.set_relayed(node, false);
-        self.disconnected(now, node);
+        self.on_disconnected(now, node);
     }
 
     /// How many more connections this node may open, if it has opened `outbound`.
-    pub fn room(&self, outbound: usize) -> usize {
+    pub fn capacity(&self, outbound: usize) -> usize {
         if self.list.is_large() {
             OUTBOUND_MAX.saturating_sub(outbound)
         } else {
@@ -35,12 +35,12 @@ impl Dialer {
 
     /// Requests a connection to any one of `nodes`, preferring the first, or keeps an existing one alive. Returns the
     /// members that are now due to be dialed.
-    pub fn need(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
-        let mut due = self.selection.need(now, nodes);
+    pub fn request_connection(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
+        let mut due = self.selection.request_connection(now, nodes);
         due.retain(|node| *node != self.me);
         for node in &due {
-            self.add_listed(now, *node);
-            if let Some(entry) = self.targets.get_mut(&Target::Node(*node))
+            self.add_member_addresses(now, *node);
+            if let Some(entry) = self.targets.get_mut(&DialTarget::Node(*node))
                 && let DialState::Waiting(at) = &mut entry.state
             {
                 *at = now;
@@ -55,58 +55,58 @@ impl Dialer {
     }
 
     /// Whether this node has a use for a connection to `node`.
-    pub(crate) fn wants(&self, now: Instant, node: &NodeId) -> bool {
-        self.selection.wants(now, node)
+    pub(crate) fn needs_connection(&self, now: Instant, node: &NodeId) -> bool {
+        self.selection.needs_connection(now, node)
     }
 
     /// Whether to request a relayed circuit to a member that nobody waits for, while `sought` other searches run. A
     /// relay cannot carry the persistent connections of all members.
-    pub(crate) fn is_worth_a_circuit(&self, node: &NodeId, sought: usize) -> bool {
-        let has_few_peers = self.selection.peer_count() + sought <= self.list.limits.standing / 4;
+    pub(crate) fn should_relay_to(&self, node: &NodeId, sought: usize) -> bool {
+        let has_few_peers = self.selection.peer_count() + sought <= self.list.limits.persistent / 4;
         self.selection.is_in_full_mesh(node)
-            || (has_few_peers && self.selection.standing.contains(node))
+            || (has_few_peers && self.selection.persistent.contains(node))
     }
 
     /// The members that this node stays connected to. `None` if the cluster fits into a full mesh.
-    pub(crate) fn standing(&self) -> Option<Arc<BTreeSet<NodeId>>> {
+    pub(crate) fn persistent_peers(&self) -> Option<Arc<BTreeSet<NodeId>>> {
         self.list
             .is_large()
-            .then(|| Arc::clone(&self.selection.standing))
+            .then(|| Arc::clone(&self.selection.persistent))
     }
 
     /// Returns the `dialed` peers to disconnect. Call it every second. Only the side that dialed closes a connection;
     /// if the other side still needs it, that side dials the next one.
-    pub fn surplus(
+    pub fn surplus_peers(
         &mut self,
         now: Instant,
         mut dialed: Vec<NodeId>,
         is_busy: impl Fn(&NodeId) -> bool,
     ) -> Vec<NodeId> {
-        self.select(now);
+        self.update_selection(now);
         for entry in self
             .targets
             .values()
-            .filter(|entry| entry.origin == Origin::Configured)
+            .filter(|entry| entry.origin == AddressSource::Configured)
         {
             dialed.retain(|node| entry.state != DialState::Connected(*node));
         }
-        self.selection.surplus(now, dialed, is_busy)
+        self.selection.surplus_peers(now, dialed, is_busy)
     }
 
-    pub(super) fn select(&mut self, now: Instant) {
+    pub(super) fn update_selection(&mut self, now: Instant) {
         for node in self
             .selection
-            .update(|node| self.targets.contains_key(&Target::Node(*node)))
+            .update(|node| self.targets.contains_key(&DialTarget::Node(*node)))
         {
-            self.add_listed(now, node);
+            self.add_member_addresses(now, node);
         }
     }
 
     /// Adds the addresses of `node` from the member list. Members become targets only when they are needed, so the
     /// limit on targets does not limit the cluster's size.
-    fn add_listed(&mut self, now: Instant, node: NodeId) {
+    fn add_member_addresses(&mut self, now: Instant, node: NodeId) {
         for address in Arc::clone(&self.list).addresses(&node) {
-            self.add_bare(now, Some(node), address.clone(), Origin::Remembered);
+            self.add_bare(now, Some(node), address.clone(), AddressSource::Remembered);
         }
     }
 }

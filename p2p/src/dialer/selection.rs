@@ -5,26 +5,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::dialer::standing::Group;
+use crate::dialer::persistent_peers::CandidateGroup;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
 
 /// How often a caller that waits for a member repeats its request. Each repetition dials more candidates.
-pub const NEED_STEP: Duration = Duration::from_millis(200);
+pub const ON_DEMAND_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a dial on demand is worth waiting for.
-pub const NEED_PATIENCE: Duration = Duration::from_secs(3);
+pub const ON_DEMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
-pub(super) struct Selection {
+pub(super) struct PeerSelection {
     list: Arc<MemberList>,
     /// The groups from which persistent peers are chosen. Empty if all members but CI jobs fit into a full mesh.
-    groups: Vec<Group>,
+    groups: Vec<CandidateGroup>,
     /// The members to stay connected to. Includes unreachable members that would be preferred.
-    pub(super) standing: Arc<BTreeSet<NodeId>>,
+    pub(super) persistent: Arc<BTreeSet<NodeId>>,
     /// Whether `persistent` has to be chosen again.
     pub(super) is_stale: bool,
     /// The unconnected members that were requested on demand.
-    needs: BTreeMap<NodeId, Need>,
+    requests: BTreeMap<NodeId, ConnectionRequest>,
     /// The connected peers, each with the time at which it was last needed.
     peers: BTreeMap<NodeId, Instant>,
     /// The members whose last dial has failed.
@@ -32,22 +32,22 @@ pub(super) struct Selection {
 }
 
 #[derive(Debug)]
-struct Need {
+struct ConnectionRequest {
     since: Instant,
     has_tried_hubs: bool,
 }
 
-impl Selection {
+impl PeerSelection {
     pub(super) fn set_members(&mut self, me: NodeId, list: Arc<MemberList>) {
         self.groups.clear();
         if list.lasting().count() > list.limits.full_mesh {
-            self.groups = Group::all(&list, me);
+            self.groups = CandidateGroup::all(&list, me);
         }
         // A member that has moved is worth a new attempt.
         let is_same = |node: &NodeId| {
             list.members.contains_key(node) && list.addresses(node) == self.list.addresses(node)
         };
-        self.needs.retain(|node, _| is_same(node));
+        self.requests.retain(|node, _| is_same(node));
         self.unreachable.retain(is_same);
         self.list = list;
         self.is_stale = true;
@@ -55,7 +55,7 @@ impl Selection {
 
     pub(super) fn peer_up(&mut self, now: Instant, node: NodeId) {
         self.peers.insert(node, now);
-        self.needs.remove(&node);
+        self.requests.remove(&node);
         self.unreachable.remove(&node);
         self.is_stale = true;
     }
@@ -64,7 +64,7 @@ impl Selection {
         self.is_stale |= self.peers.remove(&node).is_some();
     }
 
-    pub(super) fn failed(&mut self, node: NodeId) {
+    pub(super) fn on_dial_failed(&mut self, node: NodeId) {
         self.is_stale |= self.list.members.contains_key(&node) && self.unreachable.insert(node);
     }
 
@@ -73,7 +73,7 @@ impl Selection {
         if !self.list.is_large() || !std::mem::take(&mut self.is_stale) {
             return Vec::new();
         }
-        self.standing = Arc::new(if self.groups.is_empty() {
+        self.persistent = Arc::new(if self.groups.is_empty() {
             self.list.lasting().map(|(node, _)| node).collect()
         } else {
             self.groups
@@ -81,7 +81,7 @@ impl Selection {
                 .flat_map(|group| self.choose(group, &has_address))
                 .collect()
         });
-        self.standing
+        self.persistent
             .iter()
             .copied()
             .filter(|node| !self.peers.contains_key(node))
@@ -90,17 +90,17 @@ impl Selection {
 
     /// Takes a group's candidates in order, until enough of them are connected or untried. The unreachable ones among
     /// them are included, so that they are dialed again and a partition can heal.
-    fn choose(&self, group: &Group, has_address: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    fn choose(&self, group: &CandidateGroup, has_address: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let mut chosen = Vec::new();
-        let mut lacking = group.count;
+        let mut missing = group.count;
         for node in &group.candidates {
-            if lacking == 0 || chosen.len() == CANDIDATES_MAX {
+            if missing == 0 || chosen.len() == CANDIDATES_MAX {
                 break;
             }
             let is_peer = self.peers.contains_key(node);
             if is_peer || !self.list.addresses(node).is_empty() || has_address(node) {
                 chosen.push(*node);
-                lacking -= usize::from(is_peer || !self.unreachable.contains(node));
+                missing -= usize::from(is_peer || !self.unreachable.contains(node));
             }
         }
         chosen
@@ -111,9 +111,9 @@ impl Selection {
         !self.list.is_large() || (self.groups.is_empty() && !self.list.is_temporary(node))
     }
 
-    pub(super) fn wants(&self, now: Instant, node: &NodeId) -> bool {
+    pub(super) fn needs_connection(&self, now: Instant, node: &NodeId) -> bool {
         self.is_in_full_mesh(node)
-            || self.standing.contains(node)
+            || self.persistent.contains(node)
             || self.is_awaited(now, node)
             || self
                 .peers
@@ -122,9 +122,9 @@ impl Selection {
     }
 
     pub(super) fn is_awaited(&self, now: Instant, node: &NodeId) -> bool {
-        self.needs
+        self.requests
             .get(node)
-            .is_some_and(|need| now < need.since + NEED_PATIENCE)
+            .is_some_and(|request| now < request.since + ON_DEMAND_TIMEOUT)
     }
 
     pub(super) fn peer_count(&self) -> usize {
@@ -133,7 +133,7 @@ impl Selection {
 
     /// Returns the members to dial so that one of `nodes` gets connected: two at first, more with each call, and also
     /// the hubs of members that have not connected in time.
-    pub(super) fn need(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
+    pub(super) fn request_connection(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
         let connected: Vec<NodeId> = nodes
             .iter()
             .copied()
@@ -145,33 +145,34 @@ impl Selection {
                 .extend(connected.into_iter().map(|node| (node, now)));
             return Vec::new();
         }
-        self.needs.retain(|_, need| now < need.since + ABSENT_FOR);
+        self.requests
+            .retain(|_, request| now < request.since + ABSENT_FOR);
         let (tried, mut due): (Vec<NodeId>, Vec<NodeId>) = nodes
             .iter()
             .filter(|node| self.list.members.contains_key(node) && !self.is_in_full_mesh(node))
-            .partition(|node| self.needs.contains_key(node));
+            .partition(|node| self.requests.contains_key(node));
         if tried
             .iter()
-            .any(|node| now < self.needs[node].since + NEED_STEP)
+            .any(|node| now < self.requests[node].since + ON_DEMAND_INTERVAL)
         {
             return Vec::new();
         }
         due.sort_by_key(|node| self.unreachable.contains(node));
         due.truncate((tried.len() + FIRST_DIALS).min(STEP_DIALS_MAX));
         for node in tried {
-            if let Some(need) = self.needs.get_mut(&node)
-                && !std::mem::replace(&mut need.has_tried_hubs, true)
+            if let Some(request) = self.requests.get_mut(&node)
+                && !std::mem::replace(&mut request.has_tried_hubs, true)
             {
-                for group in Group::hubs_of(&self.list, node) {
+                for group in CandidateGroup::hubs_of(&self.list, node) {
                     due.extend(self.choose(&group, |_| false));
                 }
             }
         }
-        due.retain(|node| !self.peers.contains_key(node) && !self.needs.contains_key(node));
+        due.retain(|node| !self.peers.contains_key(node) && !self.requests.contains_key(node));
         for node in &due {
-            self.needs.insert(
+            self.requests.insert(
                 *node,
-                Need {
+                ConnectionRequest {
                     since: now,
                     has_tried_hubs: false,
                 },
@@ -182,18 +183,18 @@ impl Selection {
 
     /// Returns the unneeded `dialed` peers to disconnect. Up to [`LINGERING_MAX`] of them stay for a while. Beyond
     /// that, idle peers are closed first, starting with the least recently needed.
-    pub(super) fn surplus(
+    pub(super) fn surplus_peers(
         &mut self,
         now: Instant,
         mut dialed: Vec<NodeId>,
         is_busy: impl Fn(&NodeId) -> bool,
     ) -> Vec<NodeId> {
-        for (node, wanted_at) in &mut self.peers {
-            if self.standing.contains(node) {
-                *wanted_at = now;
+        for (node, needed_at) in &mut self.peers {
+            if self.persistent.contains(node) {
+                *needed_at = now;
             }
         }
-        dialed.retain(|node| self.peers.contains_key(node) && !self.wants(now, node));
+        dialed.retain(|node| self.peers.contains_key(node) && !self.needs_connection(now, node));
         dialed.sort_by_cached_key(|node| (is_busy(node), self.peers[node]));
         let lingering = dialed.split_off(dialed.len().saturating_sub(LINGERING_MAX));
         let limits = self.list.limits;
@@ -203,7 +204,7 @@ impl Selection {
                 .filter(|node| now >= self.peers[node] + limits.linger && !is_busy(node)),
         );
         // Any peer is better than none.
-        dialed.truncate(self.peers.len().saturating_sub(limits.standing));
+        dialed.truncate(self.peers.len().saturating_sub(limits.persistent));
         dialed
     }
 }

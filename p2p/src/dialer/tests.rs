@@ -4,7 +4,7 @@ use libp2p::multiaddr::Protocol;
 
 use super::*;
 use crate::identity::Identity;
-use crate::member_list::Member;
+use crate::member_list::ListedMember;
 use crate::multiaddr::ADDRESS_LEN_MAX;
 
 mod large;
@@ -26,7 +26,7 @@ fn dialer() -> (Dialer, Instant) {
 }
 
 /// A dialer with an address for each of the nodes 1 to `count`.
-fn knowing(count: u8, origin: Origin) -> (Dialer, Instant) {
+fn knowing(count: u8, origin: AddressSource) -> (Dialer, Instant) {
     let (mut dialer, now) = dialer();
     for seed in 1..=count {
         dialer.add(now, &named(1, node(seed)), origin);
@@ -35,10 +35,10 @@ fn knowing(count: u8, origin: Origin) -> (Dialer, Instant) {
 }
 
 fn having_lost(count: u8) -> (Dialer, Instant) {
-    let (mut dialer, now) = knowing(count, Origin::Remembered);
+    let (mut dialer, now) = knowing(count, AddressSource::Remembered);
     for seed in 1..=count {
-        dialer.connected(now, node(seed), None);
-        dialer.disconnected(now, node(seed));
+        dialer.on_connected(now, node(seed), None);
+        dialer.on_disconnected(now, node(seed));
     }
     (dialer, now)
 }
@@ -48,9 +48,9 @@ fn fail_for(dialer: &mut Dialer, start: Instant, time: Duration) -> usize {
     let mut count = 0;
     let mut wake = Some(start);
     while let Some(now) = wake.filter(|wake| *wake <= start + time) {
-        let dials = dialer.due(now, usize::MAX);
+        let dials = dialer.take_due_dials(now, usize::MAX);
         for dial in &dials {
-            dialer.failed(now, &dial.target);
+            dialer.on_dial_failed(now, &dial.target);
         }
         count += dials.len();
         if dials.is_empty() {
@@ -62,19 +62,19 @@ fn fail_for(dialer: &mut Dialer, start: Instant, time: Duration) -> usize {
 
 #[test]
 fn a_configured_address_is_dialed_at_once_and_not_twice() {
-    let (mut dialer, now) = knowing(1, Origin::Configured);
-    dialer.add(now, &named(2, node(1)), Origin::Configured);
-    let due = dialer.due(now, 10);
+    let (mut dialer, now) = knowing(1, AddressSource::Configured);
+    dialer.add(now, &named(2, node(1)), AddressSource::Configured);
+    let due = dialer.take_due_dials(now, 10);
     assert_eq!(due.len(), 1);
-    assert_eq!(due[0].target, Target::Node(node(1)));
+    assert_eq!(due[0].target, DialTarget::Node(node(1)));
     assert_eq!(due[0].addresses, [at(1), at(2)]);
-    assert_eq!(dialer.due(now, 10), []);
+    assert_eq!(dialer.take_due_dials(now, 10), []);
     assert_eq!(dialer.next_due_after(now), None);
 }
 
 #[test]
 fn pauses_grow_and_are_bounded() {
-    let (mut dialer, now) = knowing(1, Origin::Configured);
+    let (mut dialer, now) = knowing(1, AddressSource::Configured);
     let first_minute = fail_for(&mut dialer, now, Duration::from_secs(60));
     assert!((4..=8).contains(&first_minute), "{first_minute}");
     let day = Duration::from_secs(24 * 3600);
@@ -85,22 +85,22 @@ fn pauses_grow_and_are_bounded() {
 
 #[test]
 fn refused_dial_is_not_retried_within_half_a_minute() {
-    let (mut dialer, now) = knowing(1, Origin::Configured);
-    let due = dialer.due(now, 1);
-    dialer.refused(now, &due[0].target);
+    let (mut dialer, now) = knowing(1, AddressSource::Configured);
+    let due = dialer.take_due_dials(now, 1);
+    dialer.on_dial_refused(now, &due[0].target);
     assert!(dialer.next_due_after(now).unwrap() >= now + BACKOFF_REFUSED / 2);
-    dialer.add(now, &named(2, node(1)), Origin::Discovered);
+    dialer.add(now, &named(2, node(1)), AddressSource::Discovered);
     assert!(dialer.next_due_after(now).unwrap() >= now + BACKOFF_REFUSED / 2);
 }
 
 #[test]
 fn a_lost_peer_is_dialed_again_within_a_second() {
     let (mut dialer, now) = dialer();
-    dialer.add(now, &at(1), Origin::Configured);
-    let due = dialer.due(now, 1);
-    dialer.connected(now, node(1), Some(&due[0].target));
+    dialer.add(now, &at(1), AddressSource::Configured);
+    let due = dialer.take_due_dials(now, 1);
+    dialer.on_connected(now, node(1), Some(&due[0].target));
     assert_eq!(dialer.next_due_after(now), None);
-    dialer.disconnected(now, node(1));
+    dialer.on_disconnected(now, node(1));
     assert!(dialer.next_due_after(now).unwrap() <= now + Duration::from_secs(1));
 }
 
@@ -109,43 +109,43 @@ fn a_lost_peer_is_dialed_again_within_a_second() {
 fn lost_peers_are_found_soon_after_a_partition_heals() {
     let (mut dialer, now) = having_lost(4);
     // A node that was never connected.
-    dialer.add(now, &named(1, node(5)), Origin::Remembered);
+    dialer.add(now, &named(1, node(5)), AddressSource::Remembered);
     fail_for(&mut dialer, now, Duration::from_secs(600));
     let corrected = now + Duration::from_secs(600);
     for seed in 1..=4 {
-        let entry = &dialer.targets[&Target::Node(node(seed))];
+        let entry = &dialer.targets[&DialTarget::Node(node(seed))];
         assert!(entry.next_dial().unwrap() <= corrected + BACKOFF_LOST_MAX.mul_f64(1.5));
     }
-    dialer.connected(corrected, node(1), None);
-    assert_eq!(dialer.due(corrected + JITTER_MAX, 100).len(), 4);
+    dialer.on_connected(corrected, node(1), None);
+    assert_eq!(dialer.take_due_dials(corrected + JITTER_MAX, 100).len(), 4);
 }
 
 #[test]
 fn a_node_that_refuses_is_not_tried_again_because_another_one_is_back() {
     let (mut dialer, now) = having_lost(2);
     let second = now + Duration::from_secs(1);
-    let due = dialer.due(second, 10);
+    let due = dialer.take_due_dials(second, 10);
     assert_eq!(due.len(), 2);
-    dialer.refused(second, &Target::Node(node(2)));
-    dialer.failed(second, &Target::Node(node(1)));
+    dialer.on_dial_refused(second, &DialTarget::Node(node(2)));
+    dialer.on_dial_failed(second, &DialTarget::Node(node(1)));
     let mut at = second;
     for _ in 0..FAILURES_LOST {
         at += Duration::from_secs(10);
-        for dial in dialer.due(at, 10) {
-            dialer.failed(at, &dial.target);
+        for dial in dialer.take_due_dials(at, 10) {
+            dialer.on_dial_failed(at, &dial.target);
         }
     }
-    dialer.connected(at, node(1), None);
+    dialer.on_connected(at, node(1), None);
     assert!(dialer.next_due_after(now).unwrap() >= second + BACKOFF_REFUSED / 2);
 }
 
 #[test]
 fn a_changed_network_makes_everybody_due() {
-    let (mut dialer, now) = knowing(8, Origin::Configured);
+    let (mut dialer, now) = knowing(8, AddressSource::Configured);
     fail_for(&mut dialer, now, Duration::from_secs(3600));
     let later = now + Duration::from_secs(3600);
-    dialer.network_changed(later);
-    assert_eq!(dialer.due(later + JITTER_MAX, 100).len(), 8);
+    dialer.on_network_changed(later);
+    assert_eq!(dialer.take_due_dials(later + JITTER_MAX, 100).len(), 8);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn of_two_nodes_that_discover_each_other_one_waits() {
     let now = Instant::now();
     let first = |me: u8, other: u8| {
         let mut dialer = Dialer::new(node(me), 7);
-        dialer.add(now, &named(1, node(other)), Origin::Discovered);
+        dialer.add(now, &named(1, node(other)), AddressSource::Discovered);
         dialer.next_due_after(now).unwrap() - now
     };
     let one = first(1, 2);
@@ -176,52 +176,52 @@ fn invalid_addresses_are_ignored() {
         "/dns4/host",
         "/p2p/QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N",
     ] {
-        dialer.add(now, &text.parse().unwrap(), Origin::Configured);
+        dialer.add(now, &text.parse().unwrap(), AddressSource::Configured);
     }
-    dialer.add(now, &named(1, node(0)), Origin::Configured);
+    dialer.add(now, &named(1, node(0)), AddressSource::Configured);
     let long = format!("/dns4/{}/tcp/1", "a".repeat(ADDRESS_LEN_MAX));
-    dialer.add(now, &long.parse().unwrap(), Origin::Configured);
-    assert_eq!(dialer.known().count(), 0);
+    dialer.add(now, &long.parse().unwrap(), AddressSource::Configured);
+    assert_eq!(dialer.known_addresses().count(), 0);
 }
 
 #[test]
 fn discovery_does_not_evict_configured_or_new_targets() {
-    let (mut dialer, now) = knowing(1, Origin::Configured);
+    let (mut dialer, now) = knowing(1, AddressSource::Configured);
     for port in 1..=2 * u16::try_from(TARGETS_MAX).unwrap() {
-        dialer.add(now, &at(port), Origin::Discovered);
+        dialer.add(now, &at(port), AddressSource::Discovered);
     }
     assert_eq!(dialer.targets.len(), TARGETS_MAX);
-    assert!(dialer.targets.contains_key(&Target::Node(node(1))));
+    assert!(dialer.targets.contains_key(&DialTarget::Node(node(1))));
     for port in 1..=100 {
-        dialer.add(now, &named(port, node(1)), Origin::Remembered);
+        dialer.add(now, &named(port, node(1)), AddressSource::Remembered);
     }
     assert_eq!(
-        dialer.targets[&Target::Node(node(1))].addresses.len(),
+        dialer.targets[&DialTarget::Node(node(1))].addresses.len(),
         ADDRESSES_MAX
     );
 }
 
 #[test]
 fn known_addresses_round_trip() {
-    let (mut dialer, now) = knowing(1, Origin::Configured);
-    dialer.add(now, &named(2, node(2)), Origin::Remembered);
-    dialer.add(now, &at(3), Origin::Configured);
+    let (mut dialer, now) = knowing(1, AddressSource::Configured);
+    dialer.add(now, &named(2, node(2)), AddressSource::Remembered);
+    dialer.add(now, &at(3), AddressSource::Configured);
     let mut again = Dialer::new(node(0), 7);
-    for (address, origin) in dialer.known() {
+    for (address, origin) in dialer.known_addresses() {
         again.add(now, &address, origin);
     }
-    assert!(again.known().eq(dialer.known()));
+    assert!(again.known_addresses().eq(dialer.known_addresses()));
 }
 
 #[test]
 fn attempts_at_a_time_are_bounded() {
     let (mut dialer, now) = dialer();
     for port in 1..=100 {
-        dialer.add(now, &at(port), Origin::Configured);
+        dialer.add(now, &at(port), AddressSource::Configured);
     }
-    assert_eq!(dialer.due(now, 3).len(), 3);
-    assert_eq!(dialer.due(now, 100).len(), DIALS_MAX - 3);
-    assert_eq!(dialer.due(now, 100).len(), 0);
+    assert_eq!(dialer.take_due_dials(now, 3).len(), 3);
+    assert_eq!(dialer.take_due_dials(now, 100).len(), DIALS_MAX - 3);
+    assert_eq!(dialer.take_due_dials(now, 100).len(), 0);
 }
 
 /// Fake node announcements must not cause a flood of dials.
@@ -233,19 +233,19 @@ fn discovered_nodes_are_dialed_a_few_at_a_time() {
         seed[..4].copy_from_slice(&number.to_be_bytes());
         let peer = Identity::from_seed(seed).peer_id();
         let address = format!("/ip4/10.1.2.3/tcp/7746/p2p/{peer}");
-        dialer.add(now, &address.parse().unwrap(), Origin::Discovered);
+        dialer.add(now, &address.parse().unwrap(), AddressSource::Discovered);
     }
     let mut dialed = |after: u64| {
         let now = now + Duration::from_secs(after);
         let mut count = 0;
         loop {
-            let due = dialer.due(now, usize::MAX);
+            let due = dialer.take_due_dials(now, usize::MAX);
             count += due.len();
             if due.is_empty() {
                 return count;
             }
             for dial in &due {
-                dialer.refused(now, &dial.target);
+                dialer.on_dial_refused(now, &dial.target);
             }
         }
     };
@@ -267,19 +267,21 @@ fn made_up_nodes_delay_others_by_a_minute_at_most() {
 fn reported_address_evicts_no_other() {
     let (mut dialer, now) = dialer();
     for port in 1..=ADDRESSES_MAX as u16 {
-        dialer.add(now, &named(port, node(1)), Origin::Remembered);
+        dialer.add(now, &named(port, node(1)), AddressSource::Remembered);
     }
-    let known = dialer.targets[&Target::Node(node(1))].addresses.to_vec();
-    dialer.add(now, &named(99, node(1)), Origin::Reported);
-    assert_eq!(dialer.targets[&Target::Node(node(1))].addresses, known);
+    let known = dialer.targets[&DialTarget::Node(node(1))]
+        .addresses
+        .to_vec();
+    dialer.add(now, &named(99, node(1)), AddressSource::Reported);
+    assert_eq!(dialer.targets[&DialTarget::Node(node(1))].addresses, known);
 }
 
 #[test]
 fn reported_node_is_dialed() {
-    let (mut dialer, now) = knowing(1, Origin::Reported);
-    let due = dialer.due(now + TIE_BREAK_DELAY + JITTER_MAX, 10);
+    let (mut dialer, now) = knowing(1, AddressSource::Reported);
+    let due = dialer.take_due_dials(now + TIE_BREAK_DELAY + JITTER_MAX, 10);
     assert_eq!(due.len(), 1);
-    assert_eq!(due[0].target, Target::Node(node(1)));
+    assert_eq!(due[0].target, DialTarget::Node(node(1)));
     assert_eq!(due[0].addresses, [at(1)]);
 }
 
@@ -288,34 +290,34 @@ fn all_were_tried_once_each_is_connected_or_has_failed() {
     let (mut dialer, now) = dialer();
     assert!(dialer.has_tried_all(now), "there is nobody");
     for seed in 1..=3 {
-        dialer.add(now, &named(1, node(seed)), Origin::Configured);
+        dialer.add(now, &named(1, node(seed)), AddressSource::Configured);
     }
-    assert_eq!(dialer.due(now, 10).len(), 3);
-    dialer.connected(now, node(1), None);
-    dialer.failed(now, &Target::Node(node(2)));
+    assert_eq!(dialer.take_due_dials(now, 10).len(), 3);
+    dialer.on_connected(now, node(1), None);
+    dialer.on_dial_failed(now, &DialTarget::Node(node(2)));
     assert!(!dialer.has_tried_all(now));
-    dialer.refused(now, &Target::Node(node(3)));
+    dialer.on_dial_refused(now, &DialTarget::Node(node(3)));
     assert!(dialer.has_tried_all(now));
     // A network change does not reset `was_tried`.
-    dialer.network_changed(now);
+    dialer.on_network_changed(now);
     assert!(dialer.has_tried_all(now));
 }
 
 #[test]
-fn silent_private_addresses_leave_room_for_a_public_one() {
-    let (mut dialer, now) = knowing(40, Origin::Configured);
-    assert_eq!(dialer.due(now, 100).len(), DIALS_MAX);
+fn silent_private_addresses_do_not_block_a_public_one() {
+    let (mut dialer, now) = knowing(40, AddressSource::Configured);
+    assert_eq!(dialer.take_due_dials(now, 100).len(), DIALS_MAX);
     dialer.add(
         now,
         &"/ip4/192.0.2.1/tcp/1".parse().unwrap(),
-        Origin::Configured,
+        AddressSource::Configured,
     );
-    assert_eq!(dialer.due(now, 100).len(), 1);
+    assert_eq!(dialer.take_due_dials(now, 100).len(), 1);
 }
 
 #[test]
 fn a_relayed_peer_is_dialed_about_once_a_minute() {
-    let (mut dialer, now) = knowing(1, Origin::Remembered);
+    let (mut dialer, now) = knowing(1, AddressSource::Remembered);
     dialer.set_relayed(node(1), true);
     let dials = fail_for(&mut dialer, now, Duration::from_secs(3600));
     assert!((50..80).contains(&dials), "{dials}");
@@ -323,7 +325,7 @@ fn a_relayed_peer_is_dialed_about_once_a_minute() {
 
 /// Node 1, and these CI jobs.
 fn with_jobs(jobs: impl IntoIterator<Item = u8>) -> Arc<MemberList> {
-    let mut members = BTreeMap::from([(node(1), Member::default())]);
+    let mut members = BTreeMap::from([(node(1), ListedMember::default())]);
     for seed in jobs {
         members.entry(node(seed)).or_default().is_temporary = true;
     }
@@ -335,7 +337,7 @@ fn with_jobs(jobs: impl IntoIterator<Item = u8>) -> Arc<MemberList> {
 }
 
 fn known_nodes(dialer: &Dialer) -> Vec<NodeId> {
-    dialer.targets.keys().filter_map(Target::node).collect()
+    dialer.targets.keys().filter_map(DialTarget::node).collect()
 }
 
 #[test]
@@ -366,7 +368,7 @@ fn a_node_that_has_not_caught_up_gives_nobody_up() {
 
 #[test]
 fn a_configured_address_outlasts_its_member() {
-    let (mut dialer, now) = knowing(2, Origin::Configured);
+    let (mut dialer, now) = knowing(2, AddressSource::Configured);
     dialer.set_members(with_jobs([2]));
     dialer.set_members(with_jobs([]));
     fail_for(&mut dialer, now, Duration::from_secs(60));

@@ -3,16 +3,16 @@
 
 use attic_store::StorePathHash;
 
-use crate::directory::changes::Change;
-use crate::directory::position::Position;
+use crate::directory::changes::ViewChange;
+use crate::directory::position::RecordPos;
 use crate::directory::{AttachmentRow, Directory};
-use crate::ids::{CacheId, Dot};
-use crate::log::{Log, LogError};
+use crate::ids::{CacheId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::record::{Attachment, Record};
 
 impl Directory {
     /// The attachments that writers of the cache have announced for a path.
-    pub fn attachments<L: Log>(
+    pub fn attachments<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -34,7 +34,7 @@ impl Directory {
     }
 
     /// The attachments with this key, across all paths of the cache.
-    pub fn attachments_by_key<L: Log>(
+    pub fn attachments_by_key<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -71,11 +71,11 @@ impl Directory {
     pub(super) fn fold_attachment(
         &mut self,
         author: u32,
-        position: Position,
+        position: RecordPos,
         attachment: &Attachment,
     ) -> Option<()> {
         let row = AttachmentRow {
-            cache: self.cache_number(author, attachment.cache)?,
+            cache: self.intern_cache(author, attachment.cache)?,
             hash: *attachment.path.as_bytes(),
             key: key_tag(&attachment.key),
             author,
@@ -89,7 +89,7 @@ impl Directory {
         }
         self.attachments.insert(row);
         self.attached_keys.insert((row.key, row.hash, author));
-        self.changes.add(Change::Attachment {
+        self.changes.add(ViewChange::Attachment {
             cache: attachment.cache,
             hash: attachment.path,
         });
@@ -100,7 +100,7 @@ impl Directory {
     pub(super) fn is_live_attachment(
         &self,
         author: u32,
-        position: Position,
+        position: RecordPos,
         attachment: &Attachment,
     ) -> bool {
         let Some((number, _)) = self.live_cache(attachment.cache) else {
@@ -108,11 +108,11 @@ impl Directory {
         };
         let mut rows = self.attachment_rows(number, attachment.path);
         rows.any(|row| row.author == author && row.position == position)
-            && !self.dots(attachment.cache, attachment.path).is_empty()
+            && !self.live_dots(attachment.cache, attachment.path).is_empty()
     }
 
     /// The record of `author` for the path and the key of `attachment`.
-    pub(super) fn attachment_by(&self, author: u32, attachment: &Attachment) -> Option<Dot> {
+    pub(super) fn attachment_by(&self, author: u32, attachment: &Attachment) -> Option<RecordId> {
         let cache = self.cache_numbers.number(&attachment.cache)?;
         let key = key_tag(&attachment.key);
         let row = self

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::references::ReferrerIndex;
 
-use crate::directory::parts::Parts;
-use crate::directory::position::Position;
+use crate::directory::path_parts::PathPartIndex;
+use crate::directory::position::RecordPos;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{Contact, Del, Presence, Record, kind};
+use crate::record::{MemberContact, MemberPresence, Record, RemovalRecord, kind};
 use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
 
 /// The last folded segment of a log.
@@ -30,7 +30,7 @@ impl LogTip {
         LogTip { node, seq: 0, id }
     }
 
-    fn of(segment: &Segment) -> LogTip {
+    fn from_segment(segment: &Segment) -> LogTip {
         let &SegmentHead { node, seq, .. } = segment.head();
         let id = segment.id();
         LogTip { node, seq, id }
@@ -39,7 +39,7 @@ impl LogTip {
 
 /// A dependency on another log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Need {
+pub(crate) struct LogDependency {
     /// The log must be received up to here, because its records are named.
     pub(crate) received: u64,
     /// The log must be folded up to here, where its checkpoint has dropped some records. The dependent log has left out
@@ -54,14 +54,14 @@ pub(crate) struct CheckpointParts {
     pub(crate) start: u64,
     parts: u32,
     /// The first position of each received part. Positions ascend across all parts.
-    firsts: Vec<Position>,
-    last: Option<Position>,
+    firsts: Vec<RecordPos>,
+    last: Option<RecordPos>,
     /// The newest part.
     tip: Option<LogTip>,
     /// Whether this node never received the segments before the first part.
     jumped: bool,
     /// Dependencies on other logs.
-    pub(crate) needs: BTreeMap<NodeId, Need>,
+    pub(crate) needs: BTreeMap<NodeId, LogDependency>,
 }
 
 impl CheckpointParts {
@@ -76,29 +76,29 @@ impl CheckpointParts {
 
     /// Adds the next part. Returns false, which voids the run, if the segment does not fit.
     fn add(&mut self, segment: &Segment, part: u32, parts: u32) -> bool {
-        let Some(fit) = self.fit(segment, part, parts) else {
+        let Some(validated) = self.validate_part(segment, part, parts) else {
             return false;
         };
-        self.firsts.push(fit.first);
-        self.last = Some(fit.last);
-        self.tip = Some(LogTip::of(segment));
-        for (node, needed) in fit.needs {
-            let need = self.needs.entry(node).or_default();
-            need.received = need.received.max(needed.received);
-            need.folded = need.folded.max(needed.folded);
+        self.firsts.push(validated.first);
+        self.last = Some(validated.last);
+        self.tip = Some(LogTip::from_segment(segment));
+        for (node, needed) in validated.needs {
+            let dependency = self.needs.entry(node).or_default();
+            dependency.received = dependency.received.max(needed.received);
+            dependency.folded = dependency.folded.max(needed.folded);
         }
         true
     }
 
     /// The contribution of `segment`, if it is a valid next part.
-    fn fit(&self, segment: &Segment, part: u32, parts: u32) -> Option<Fit> {
+    fn validate_part(&self, segment: &Segment, part: u32, parts: u32) -> Option<ValidatedPart> {
         if part as usize != self.firsts.len() || parts != self.parts {
             return None;
         }
         let mut first = None;
         let mut last = self.last;
         for entry in segment.entries() {
-            let position = Position::of(&entry.dot(segment.head().node))?;
+            let position = RecordPos::of(&entry.dot(segment.head().node))?;
             if last >= Some(position) || entry.seq >= self.start {
                 return None;
             }
@@ -107,10 +107,10 @@ impl CheckpointParts {
         }
         let first = first?;
         let last = last?;
-        let needs = needs(segment);
+        let needs = log_dependencies(segment);
         let is_new = |node: &&NodeId| !self.needs.contains_key(*node);
         let count = self.needs.len() + needs.keys().filter(is_new).count();
-        (count <= NODES_MAX).then_some(Fit { first, last, needs })
+        (count <= NODES_MAX).then_some(ValidatedPart { first, last, needs })
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -123,22 +123,22 @@ impl CheckpointParts {
     }
 
     /// The segment that restates `position` if any does.
-    fn segment_of(&self, position: Position) -> Option<u64> {
+    fn segment_of(&self, position: RecordPos) -> Option<u64> {
         let part = self.firsts.partition_point(|first| *first <= position);
         Some(self.start + part.checked_sub(1)? as u64)
     }
 }
 
 /// A segment's contribution to a checkpoint.
-struct Fit {
-    first: Position,
-    last: Position,
-    needs: BTreeMap<NodeId, Need>,
+struct ValidatedPart {
+    first: RecordPos,
+    last: RecordPos,
+    needs: BTreeMap<NodeId, LogDependency>,
 }
 
 /// How far one node's log has been folded, and where its records are.
 #[derive(Clone, Debug)]
-pub(crate) struct Author {
+pub(crate) struct AuthorLog {
     /// The last folded segment.
     pub(crate) head: LogTip,
     /// The checkpoint in force.
@@ -149,51 +149,51 @@ pub(crate) struct Author {
     /// successor of a waiting checkpoint.
     ahead: Option<LogTip>,
     pub(crate) hlc: u64,
-    pub(crate) derived: Derived,
+    pub(crate) derived: DerivedState,
 }
 
 /// The state derived from an author's records. A checkpoint resets it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Derived {
+pub(crate) struct DerivedState {
     /// Counts the author's records that are kept in memory, such as certificates and pins.
-    pub(crate) statements: Quota,
-    pub(crate) grants: Quota,
+    pub(crate) statements: RecordQuota,
+    pub(crate) grants: RecordQuota,
     /// Counts the paths for which the author's last read time is kept.
-    pub(crate) touched: Quota,
+    pub(crate) touched: RecordQuota,
     /// Caches named in unsealed records and in no earlier sealed record.
     pub(crate) caches: BTreeSet<u16>,
     /// Caches with sealed records, decrypted or not.
     pub(crate) sealed_caches: BTreeSet<CacheId>,
     /// Whether the key for any sealed record is missing.
-    pub(crate) has_unopened: bool,
+    pub(crate) has_undecrypted: bool,
     /// Whether one of the author's removals names a record of a CI job whose log was dropped.
     pub(crate) names_dropped_log: bool,
     /// When the node left, unless it has published a certificate since.
-    pub(crate) left: Option<UnixTime>,
+    pub(crate) left_at: Option<UnixTime>,
     /// Boxed, since most authors have none.
-    pub(crate) contact: Option<Box<Contact>>,
+    pub(crate) contact: Option<Box<MemberContact>>,
     /// The author's latest heartbeat.
-    pub(crate) presence: Option<Presence>,
+    pub(crate) presence: Option<MemberPresence>,
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
-    pub(crate) parts: Parts,
+    pub(crate) parts: PathPartIndex,
     /// Indexes the references in the author's path records. A record's key is its cache's number and its position.
-    pub(crate) referrers: ReferrerIndex<(u16, Position)>,
+    pub(crate) referrers: ReferrerIndex<(u16, RecordPos)>,
     /// The number and total size of the author's path records, live or not.
     pub(crate) path_records: u64,
     pub(crate) path_bytes: u64,
 }
 
 /// The private cache that a record was sealed (encrypted) for. `None` for an unsealed record.
-pub(crate) type Seal = Option<CacheId>;
+pub(crate) type CacheSeal = Option<CacheId>;
 
 /// Counts open and sealed records separately, since not every node can read the sealed ones.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Quota([u32; 2]);
+pub(crate) struct RecordQuota([u32; 2]);
 
-impl Quota {
+impl RecordQuota {
     /// Counts a record. `None` if `max` is reached.
-    pub(crate) fn take(&mut self, seal: Seal, max: u32) -> Option<()> {
+    pub(crate) fn take(&mut self, seal: CacheSeal, max: u32) -> Option<()> {
         let used = &mut self.0[usize::from(seal.is_some())];
         (*used < max).then(|| *used += 1)
     }
@@ -201,24 +201,24 @@ impl Quota {
 
 /// What the directory must do after a log has advanced by one segment.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum FoldStep {
     /// Fold its records.
     Append,
     /// The segment is waiting or void.
-    Nothing,
+    Skip,
     /// A checkpoint is complete and takes effect once its dependencies are met.
-    Complete,
+    CheckpointComplete,
 }
 
-impl Author {
-    pub(crate) fn new(node: NodeId, cluster: &ClusterId) -> Author {
-        Author {
+impl AuthorLog {
+    pub(crate) fn new(node: NodeId, cluster: &ClusterId) -> AuthorLog {
+        AuthorLog {
             head: LogTip::before_first(node, cluster),
             base: None,
             run: None,
             ahead: None,
             hlc: 0,
-            derived: Derived::default(),
+            derived: DerivedState::default(),
         }
     }
 
@@ -230,16 +230,16 @@ impl Author {
 
     /// Whether only the next part of a checkpoint may follow.
     pub(crate) fn is_jumping(&self) -> bool {
-        self.ahead.is_some() && self.pending().is_none()
+        self.ahead.is_some() && self.pending_checkpoint().is_none()
     }
 
     /// The checkpoint that is complete but has not taken effect yet.
-    pub(crate) fn pending(&self) -> Option<&CheckpointParts> {
+    pub(crate) fn pending_checkpoint(&self) -> Option<&CheckpointParts> {
         self.run.as_ref().filter(|run| run.is_complete())
     }
 
     /// Applies the pending checkpoint. The caller must replay the segments received after it.
-    pub(crate) fn enact(&mut self) {
+    pub(crate) fn apply_checkpoint(&mut self) {
         let run = self.run.take_if(|run| run.is_complete());
         if let Some((mut run, tip)) = run.and_then(|run| run.tip.map(|tip| (run, tip))) {
             // Dependencies stay met.
@@ -251,22 +251,22 @@ impl Author {
     }
 
     /// Whether `segment` can start a jump or continue the current jump.
-    pub(crate) fn can_jump(&self, segment: &Segment) -> bool {
+    pub(crate) fn may_jump(&self, segment: &Segment) -> bool {
         match segment.head().kind {
             SegmentKind::Append => false,
             SegmentKind::Checkpoint { part: 0, parts } => {
                 let run = CheckpointParts::begin(segment.head().seq, parts, true);
-                run.fit(segment, 0, parts).is_some()
+                run.validate_part(segment, 0, parts).is_some()
             }
             SegmentKind::Checkpoint { part, parts } => {
                 let run = self.run.as_ref();
-                run.is_some_and(|run| run.fit(segment, part, parts).is_some())
+                run.is_some_and(|run| run.validate_part(segment, part, parts).is_some())
             }
         }
     }
 
     /// The segment that contains the record at `position`, if the record still counts.
-    pub(crate) fn segment_of(&self, position: Position) -> Option<u64> {
+    pub(crate) fn segment_of(&self, position: RecordPos) -> Option<u64> {
         let seq = u64::from(position.seq);
         match &self.base {
             Some(base) if seq < base.start => base.segment_of(position),
@@ -276,25 +276,25 @@ impl Author {
     }
 
     /// Advances to `segment`, whose position was already checked.
-    pub(crate) fn advance(&mut self, segment: &Segment) -> Step {
+    pub(crate) fn advance(&mut self, segment: &Segment) -> FoldStep {
         let head = segment.head();
         self.hlc = self.hlc.max(head.hlc);
         match head.kind {
-            SegmentKind::Append if self.pending().is_some() => {
-                self.ahead = Some(LogTip::of(segment));
-                Step::Nothing
+            SegmentKind::Append if self.pending_checkpoint().is_some() => {
+                self.ahead = Some(LogTip::from_segment(segment));
+                FoldStep::Skip
             }
             SegmentKind::Append => {
                 self.run = None;
                 self.ahead = None;
-                self.head = LogTip::of(segment);
-                Step::Append
+                self.head = LogTip::from_segment(segment);
+                FoldStep::Append
             }
             SegmentKind::Checkpoint { part, parts } => self.advance_run(segment, part, parts),
         }
     }
 
-    fn advance_run(&mut self, segment: &Segment, part: u32, parts: u32) -> Step {
+    fn advance_run(&mut self, segment: &Segment, part: u32, parts: u32) -> FoldStep {
         let seq = segment.head().seq;
         if part == 0 {
             let jumped = seq != self.head.seq + 1;
@@ -304,37 +304,39 @@ impl Author {
         let jumped = run.as_ref().is_some_and(|run| run.jumped);
         let add = |run: &mut CheckpointParts| run.add(segment, part, parts);
         self.run = run.take_if(add);
-        let complete = self.pending().is_some();
+        let complete = self.pending_checkpoint().is_some();
         if !jumped && !complete {
-            self.head = LogTip::of(segment);
+            self.head = LogTip::from_segment(segment);
         }
         let is_ahead = complete || (jumped && self.run.is_some());
-        self.ahead = is_ahead.then(|| LogTip::of(segment));
+        self.ahead = is_ahead.then(|| LogTip::from_segment(segment));
         if complete {
-            Step::Complete
+            FoldStep::CheckpointComplete
         } else {
-            Step::Nothing
+            FoldStep::Skip
         }
     }
 }
 
 /// The dependencies of `segment` on other logs.
-pub(crate) fn needs(segment: &Segment) -> BTreeMap<NodeId, Need> {
-    let mut needs: BTreeMap<NodeId, Need> = BTreeMap::new();
+pub(crate) fn log_dependencies(segment: &Segment) -> BTreeMap<NodeId, LogDependency> {
+    let mut needs: BTreeMap<NodeId, LogDependency> = BTreeMap::new();
     // Most records have no dependencies, so skip decoding them.
     let records = segment.entries().map(|entry| entry.record);
-    for raw in records.filter(|raw| matches!(raw.kind, kind::DEL | kind::UNPIN | kind::AFTER)) {
-        match raw.read() {
-            Record::Del(Del { dots, .. }) | Record::Unpin(dots) => {
+    for raw in
+        records.filter(|raw| matches!(raw.kind, kind::REMOVE | kind::UNPIN | kind::DEPENDS_ON))
+    {
+        match raw.decode() {
+            Record::Remove(RemovalRecord { dots, .. }) | Record::Unpin(dots) => {
                 for dot in dots {
-                    let need = needs.entry(dot.node).or_default();
-                    need.received = need.received.max(dot.seq);
+                    let dependency = needs.entry(dot.node).or_default();
+                    dependency.received = dependency.received.max(dot.seq);
                 }
             }
-            Record::After(logs) => {
+            Record::DependsOn(logs) => {
                 for log in logs {
-                    let need = needs.entry(log.node).or_default();
-                    need.folded = need.folded.max(log.seq);
+                    let dependency = needs.entry(log.node).or_default();
+                    dependency.folded = dependency.folded.max(log.seq);
                 }
             }
             _ => {}

@@ -7,7 +7,7 @@ use crate::record::NarTag;
 
 /// A possible change. Query the directory for the new state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum ViewChange {
     /// A path of a cache appeared, changed or was removed.
     Path {
         /// The path's cache.
@@ -31,7 +31,7 @@ pub enum Change {
     /// The set of members that store this NAR changed.
     Holders(NarTag),
     /// A member withdrew its promise to keep a path of this cache.
-    Withdrawn(CacheId),
+    PromiseWithdrawn(CacheId),
     /// The pins of this cache changed.
     Pins(CacheId),
     /// The named node declared records durable, that is, stored in the bucket.
@@ -42,46 +42,46 @@ pub enum Change {
 
 /// The result of folding a segment.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Folded {
+pub struct FoldResult {
     /// Possible changes, in no particular order.
-    pub changes: Vec<Change>,
+    pub changes: Vec<ViewChange>,
     /// For each node whose checkpoint took effect, the first segment that is still needed.
     pub obsolete_before: Vec<(NodeId, u64)>,
 }
 
 /// A list of changes that collapses to `Everything` when it gets long.
 #[derive(Default)]
-pub(super) struct Changes {
-    pub(super) list: Vec<Change>,
-    pub(super) everything: bool,
+pub(super) struct ChangeList {
+    pub(super) list: Vec<ViewChange>,
+    pub(super) is_everything: bool,
     /// Listed even after a collapse, because a caller's scan of its own paths would miss them.
-    pub(super) always: Vec<Change>,
+    pub(super) always_listed: Vec<ViewChange>,
 }
 
-impl Changes {
-    pub(super) fn add(&mut self, change: Change) {
+impl ChangeList {
+    pub(super) fn add(&mut self, change: ViewChange) {
         if self.list.len() >= CHANGES_MAX {
-            self.everything();
+            self.mark_everything();
         }
-        if !self.everything && self.list.last() != Some(&change) {
+        if !self.is_everything && self.list.last() != Some(&change) {
             self.list.push(change);
         }
     }
 
-    pub(super) fn add_always(&mut self, change: Change) {
-        if self.always.len() < ALWAYS_MAX {
-            self.always.push(change);
+    pub(super) fn add_always(&mut self, change: ViewChange) {
+        if self.always_listed.len() < ALWAYS_MAX {
+            self.always_listed.push(change);
         }
     }
 
-    pub(super) fn everything(&mut self) {
-        self.everything = true;
+    pub(super) fn mark_everything(&mut self) {
+        self.is_everything = true;
         self.list = Vec::new();
     }
 
-    pub(super) fn list(self) -> Vec<Change> {
-        if self.everything {
-            [vec![Change::Everything], self.always].concat()
+    pub(super) fn into_list(self) -> Vec<ViewChange> {
+        if self.is_everything {
+            [vec![ViewChange::Everything], self.always_listed].concat()
         } else {
             self.list
         }

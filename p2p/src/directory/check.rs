@@ -3,84 +3,84 @@
 use std::collections::BTreeMap;
 
 use crate::directory::Directory;
-use crate::directory::author::{Author, Need, needs};
-use crate::directory::refused::Refused;
+use crate::directory::author::{AuthorLog, LogDependency, log_dependencies};
+use crate::directory::rejection::Rejection;
 use crate::ids::NodeId;
-use crate::log::{Log, LogError};
-use crate::record::{Del, Frontier, Record, kind};
-use crate::segment::{Entry, ForkProof, Segment, SegmentKind};
+use crate::log::{LogError, LogStore};
+use crate::record::{LogFrontier, Record, RemovalRecord, kind};
+use crate::segment::{ForkProof, Segment, SegmentEntry, SegmentKind};
 
 impl Directory {
     /// Whether `segment`, whose signature was verified, can be folded now.
-    pub(crate) fn check(&self, segment: &Segment, log: &dyn Log) -> Result<(), Refused> {
+    pub(crate) fn check(&self, segment: &Segment, log: &dyn LogStore) -> Result<(), Rejection> {
         let head = segment.head();
         if head.cluster != self.cluster {
-            return Err(Refused::Cluster);
+            return Err(Rejection::WrongCluster);
         }
         if self.forks.contains(&head.node) {
-            return Err(Refused::ForkedEarlier);
+            return Err(Rejection::ForkedEarlier);
         }
         if self.cut(head.node).is_some_and(|cut| head.seq > cut) {
-            return Err(Refused::Revoked);
+            return Err(Rejection::Revoked);
         }
-        self.check_place(segment, log)?;
+        self.check_position(segment, log)?;
         // Only the first accepted segment of a log must contain its author's certificate.
-        if self.next_wanted(head.node) == 1 && !self.introduces(segment) {
-            return Err(Refused::NotMember);
+        if self.next_missing_seq(head.node) == 1 && !self.has_author_certificate(segment) {
+            return Err(Rejection::NotMember);
         }
         if self.nodes.is_full() && self.nodes.number(&head.node).is_none() {
-            return Err(Refused::Full);
+            return Err(Rejection::TooManyAuthors);
         }
-        self.check_context(segment)
+        self.check_dependencies(segment)
     }
 
     /// Whether `node` may write `record` now: all its dependencies are folded.
-    pub(crate) fn can_publish(&self, node: NodeId, record: &Record) -> bool {
+    pub(crate) fn may_publish(&self, node: NodeId, record: &Record) -> bool {
         let is_known = |other, seq| other == node || self.has_folded(other, seq);
         match record {
-            Record::Del(Del { dots, .. }) | Record::Unpin(dots) => {
+            Record::Remove(RemovalRecord { dots, .. }) | Record::Unpin(dots) => {
                 dots.iter().all(|dot| is_known(dot.node, dot.seq))
             }
-            Record::After(logs) => logs.iter().all(|log| is_known(log.node, log.seq)),
+            Record::DependsOn(logs) => logs.iter().all(|log| is_known(log.node, log.seq)),
             _ => true,
         }
     }
 
-    fn check_place(&self, segment: &Segment, log: &dyn Log) -> Result<(), Refused> {
+    fn check_position(&self, segment: &Segment, log: &dyn LogStore) -> Result<(), Rejection> {
         let head = segment.head();
-        let newcomer = Author::new(head.node, &self.cluster);
+        let newcomer = AuthorLog::new(head.node, &self.cluster);
         let author = self.author(head.node).unwrap_or(&newcomer);
         let received = author.received();
         if head.seq <= received.seq {
-            return Err(contradiction(segment, head.seq, log)?.unwrap_or(Refused::Known));
+            return Err(detect_fork(segment, head.seq, log)?.unwrap_or(Rejection::Duplicate));
         }
         let next = received.seq + 1;
         if head.seq > next && !head.kind.begins_checkpoint() {
-            return Err(Refused::Gap { next });
+            return Err(Rejection::Gap { next });
         }
         if head.seq == next && head.prev != received.id {
-            return Err(contradiction(segment, received.seq, log)?.unwrap_or(Refused::Misplaced));
+            return Err(detect_fork(segment, received.seq, log)?.unwrap_or(Rejection::Misplaced));
         }
         // The parts of a checkpoint without predecessors must be consecutive and all valid.
-        if (head.seq > next || author.is_jumping()) && !author.can_jump(segment) {
-            return Err(Refused::Misplaced);
+        if (head.seq > next || author.is_jumping()) && !author.may_jump(segment) {
+            return Err(Rejection::Misplaced);
         }
         Ok(())
     }
 
     /// Checks that the records named by `segment` have been written. A checkpoint is checked only
     /// when complete, because two checkpoints may depend on each other.
-    fn check_context(&self, segment: &Segment) -> Result<(), Refused> {
+    fn check_dependencies(&self, segment: &Segment) -> Result<(), Rejection> {
         if !matches!(segment.head().kind, SegmentKind::Append) {
             return Ok(());
         }
-        for (node, need) in needs(segment) {
-            let waiting = |seq| Err(Refused::Waiting(Frontier { node, seq }));
-            if !self.has_received(node, need.received) {
-                return waiting(need.received);
+        for (node, dependency) in log_dependencies(segment) {
+            let waiting = |seq| Err(Rejection::Waiting(LogFrontier { node, seq }));
+            if !self.has_received(node, dependency.received) {
+                return waiting(dependency.received);
             }
-            if !self.has_folded(node, need.folded) {
-                return waiting(need.folded);
+            if !self.has_folded(node, dependency.folded) {
+                return waiting(dependency.folded);
             }
         }
         Ok(())
@@ -89,53 +89,57 @@ impl Directory {
     /// Whether the author signed a segment with this or a higher number, even if earlier segments
     /// are missing. Prevents removing a record before it is written.
     pub(super) fn has_received(&self, node: NodeId, seq: u64) -> bool {
-        self.next_wanted(node) > seq || self.will_never_count(node, seq)
+        self.next_missing_seq(node) > seq || self.will_be_void(node, seq)
     }
 
     /// Whether the log is folded up to `seq` or will never count that far.
     pub(super) fn has_folded(&self, node: NodeId, seq: u64) -> bool {
-        self.seq(node) >= seq || self.will_never_count(node, seq)
+        self.seq(node) >= seq || self.will_be_void(node, seq)
     }
 
-    fn will_never_count(&self, node: NodeId, seq: u64) -> bool {
-        self.never_counts(node, seq) || self.forgotten.soon.contains(&node)
+    fn will_be_void(&self, node: NodeId, seq: u64) -> bool {
+        self.is_void(node, seq) || self.forgotten.announced.contains(&node)
     }
 
     /// For each of `segments` and each waiting checkpoint, the first log that it depends on and that is incomplete.
     pub(crate) fn awaited<'a>(&self, segments: impl Iterator<Item = &'a Segment>) -> Vec<NodeId> {
-        let first = |needs: &BTreeMap<NodeId, Need>| {
-            let lacking = needs
-                .iter()
-                .find(|(node, need)| !self.has_received(**node, need.received.max(need.folded)));
-            lacking.map(|(node, _)| *node)
+        let first = |needs: &BTreeMap<NodeId, LogDependency>| {
+            let missing = needs.iter().find(|(node, dependency)| {
+                !self.has_received(**node, dependency.received.max(dependency.folded))
+            });
+            missing.map(|(node, _)| *node)
         };
         let checkpoints = self
-            .pending
+            .pending_checkpoints
             .iter()
-            .filter_map(|number| first(&self.authors.get(number)?.pending()?.needs));
+            .filter_map(|number| first(&self.authors.get(number)?.pending_checkpoint()?.needs));
         segments
-            .filter_map(|segment| first(&needs(segment)))
+            .filter_map(|segment| first(&log_dependencies(segment)))
             .chain(checkpoints)
             .collect()
     }
 
     /// Whether the segment is void: its author has forked, was revoked before it, or is a CI job with a dropped log.
-    pub(super) fn never_counts(&self, node: NodeId, seq: u64) -> bool {
+    pub(super) fn is_void(&self, node: NodeId, seq: u64) -> bool {
         self.forks.contains(&node) || self.cut(node).is_some_and(|cut| cut < seq)
     }
 
-    fn introduces(&self, segment: &Segment) -> bool {
+    fn has_author_certificate(&self, segment: &Segment) -> bool {
         let node = segment.head().node;
-        segment.entries().any(|Entry { record, .. }| {
+        segment.entries().any(|SegmentEntry { record, .. }| {
             record.kind == kind::MEMBER
-                && matches!(record.read(), Record::Member(own) if self.is_certificate(node, &own))
+                && matches!(record.decode(), Record::Member(own) if self.is_certificate(node, &own))
         })
     }
 }
 
 /// A fork proof, if `segment` conflicts with its author's stored segment `seq`.
-fn contradiction(segment: &Segment, seq: u64, log: &dyn Log) -> Result<Option<Refused>, LogError> {
+fn detect_fork(
+    segment: &Segment,
+    seq: u64,
+    log: &dyn LogStore,
+) -> Result<Option<Rejection>, LogError> {
     let kept = log.segment(segment.head().node, seq)?;
     let proof = kept.and_then(|kept| ForkProof::between(&kept, segment));
-    Ok(proof.map(|proof| Refused::Fork(Box::new(proof))))
+    Ok(proof.map(|proof| Rejection::Fork(Box::new(proof))))
 }

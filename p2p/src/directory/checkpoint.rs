@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
 use crate::ids::NodeId;
-use crate::log::{Log, LogError};
+use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
-use crate::record::{Frontier, Record};
-use crate::segment::{Entry, Segment};
+use crate::record::{LogFrontier, Record};
+use crate::segment::{Segment, SegmentEntry};
 use crate::signed::Signed;
 
 /// A record that still counts, and that the next checkpoint *restates* (copies).
@@ -23,23 +23,23 @@ pub struct LiveRecord {
 
 /// The records of a log that still count. Their contents stay in the log, so each takes only 8 bytes here.
 #[derive(Clone, Debug)]
-pub struct Live {
+pub struct LiveRecords {
     author: NodeId,
     /// The records to restate, in log order.
-    records: Vec<Location>,
+    records: Vec<RecordLocation>,
     /// The new wire form of the records from which obsolete items were removed.
-    shortened: BTreeMap<Location, Vec<u8>>,
+    shortened: BTreeMap<RecordLocation, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,
     /// How far other logs must be folded first. Their checkpoints dropped the records whose removals are omitted here.
-    pub(super) after: BTreeMap<NodeId, u64>,
+    pub(super) dependencies: BTreeMap<NodeId, u64>,
     /// The author's certificates, which authorise the records, the newest first.
     pub(super) certificates: Vec<Signed<Certificate>>,
 }
 
 /// Where a live record is stored, which after a checkpoint is not its original position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Location {
+struct RecordLocation {
     segment: u32,
     /// The number of its entry in that segment.
     entry: u16,
@@ -49,19 +49,19 @@ struct Location {
 
 impl LiveRecord {
     /// The record as an entry of a checkpoint.
-    pub fn restated(&self) -> Vec<u8> {
-        Segment::restate(self.seq, self.index, &self.encoded)
+    pub fn to_checkpoint_entry(&self) -> Vec<u8> {
+        Segment::checkpoint_entry(self.seq, self.index, &self.encoded)
     }
 }
 
-impl Live {
-    pub(super) fn new(author: NodeId) -> Live {
-        Live {
+impl LiveRecords {
+    pub(super) fn new(author: NodeId) -> LiveRecords {
+        LiveRecords {
             author,
             records: Vec::new(),
             shortened: BTreeMap::new(),
             log_bytes: 0,
-            after: BTreeMap::new(),
+            dependencies: BTreeMap::new(),
             certificates: Vec::new(),
         }
     }
@@ -71,14 +71,14 @@ impl Live {
         &mut self,
         segment: &Segment,
         number: u16,
-        entry: &Entry<'_>,
+        entry: &SegmentEntry<'_>,
         encoded: Vec<u8>,
     ) {
         // A segment's number has 32 bits, and a record is at most 60 KiB long.
-        let location = Location {
+        let location = RecordLocation {
             segment: segment.head().seq as u32,
             entry: number,
-            len: Segment::restate(entry.seq, entry.index, &encoded).len() as u16,
+            len: Segment::checkpoint_entry(entry.seq, entry.index, &encoded).len() as u16,
         };
         self.records.push(location);
         if encoded != entry.record.encode() {
@@ -96,7 +96,7 @@ impl Live {
     /// **Errors**: a segment cannot be read any more.
     pub fn read(
         &self,
-        log: &impl Log,
+        log: &impl LogStore,
         range: impl RangeBounds<usize>,
     ) -> Result<Vec<LiveRecord>, LogError> {
         let range = (range.start_bound().cloned(), range.end_bound().cloned());
@@ -121,8 +121,8 @@ impl Live {
         Ok(records)
     }
 
-    pub(super) fn require(&mut self, node: NodeId, seq: u64) {
-        let required = self.after.entry(node).or_default();
+    pub(super) fn add_dependency(&mut self, node: NodeId, seq: u64) {
+        let required = self.dependencies.entry(node).or_default();
         *required = seq.max(*required);
     }
 
@@ -139,14 +139,14 @@ impl Live {
             }
         }
         let certificates = needed.into_iter().cloned().map(Record::Member);
-        let after: Vec<Frontier> = self
-            .after
+        let after: Vec<LogFrontier> = self
+            .dependencies
             .iter()
-            .map(|(&node, &seq)| Frontier { node, seq })
+            .map(|(&node, &seq)| LogFrontier { node, seq })
             .collect();
         let dependencies = after
             .chunks(AFTER_PER_RECORD)
-            .map(|chunk| Record::After(chunk.to_vec()));
+            .map(|chunk| Record::DependsOn(chunk.to_vec()));
         certificates.chain(dependencies).collect()
     }
 }

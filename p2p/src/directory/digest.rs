@@ -22,7 +22,7 @@ impl Directory {
         for shard in 0..=u8::MAX {
             hasher.update(&self.shard_digest(shard).to_le_bytes());
         }
-        hasher.update(&self.statements_sum().to_le_bytes());
+        hasher.update(&self.unsharded_sum().to_le_bytes());
         *hasher.finalize().as_bytes()
     }
 
@@ -35,7 +35,7 @@ impl Directory {
             first[0] = shard;
             let rows = self
                 .paths
-                .from(&PathRow::first_of(cache, first))
+                .range_from(&PathRow::lower_bound(cache, first))
                 .take_while(|row| row.cache == cache && row.hash[0] == shard);
             for row in rows.filter(|row| !self.is_sealed(row.author, name)) {
                 let dot = self.dot(row.author, row.position);
@@ -43,13 +43,13 @@ impl Directory {
             }
         }
         for (cache, promises) in &self.promises {
-            for (tag, numbers) in promises.beginning_with(shard) {
+            for (tag, numbers) in promises.with_first_byte(shard) {
                 for number in numbers.filter(|number| !self.is_sealed(*number, cache)) {
                     sum = sum.wrapping_add(of("promise", (cache, tag, self.nodes.name(number))));
                 }
             }
         }
-        for (tag, numbers) in self.holders.beginning_with(shard) {
+        for (tag, numbers) in self.holders.with_first_byte(shard) {
             for number in numbers {
                 let node = self.nodes.name(number);
                 sum = sum.wrapping_add(of("holder", (tag, node)));
@@ -64,7 +64,7 @@ impl Directory {
         author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
-    fn statements_sum(&self) -> u128 {
+    fn unsharded_sum(&self) -> u128 {
         let name = |number: &u32| self.nodes.name(*number);
         let mut sum = 0u128;
         let mut add = |hash: u128| sum = sum.wrapping_add(hash);

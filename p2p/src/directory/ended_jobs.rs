@@ -8,18 +8,19 @@ use std::time::Duration;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::directory::position::Position;
-use crate::directory::removals::seconds;
-use crate::directory::repeats::Repeats;
-use crate::ids::{CacheId, Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::directory::position::RecordPos;
+use crate::directory::removals::unix_seconds;
+use crate::directory::repeats::RecordsToRepeat;
+use crate::ids::{CacheId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::membership::Role;
-use crate::membership::certificate::Issuer;
+use crate::membership::certificate::CertIssuer;
 use crate::membership::gate::RENEWAL_GRACE;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    Abilities, Attachment, Del, DelReason, PathOrigin, PathRecord, Record, Tombstones, Touch,
+    Abilities, Attachment, PathOrigin, PathReads, PathRecord, Record, RemovalReason, RemovalRecord,
+    TombstoneRecord,
 };
 
 impl Directory {
@@ -28,11 +29,11 @@ impl Directory {
     /// **Errors**: returns a member whose older program would wait for ever for a dropped log.
     pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
         // The last segments of a killed job may have reached only a member that is offline.
-        let all_heard_at = self
+        let oldest_heartbeat = self
             .members_at(now)
             .filter_map(|member| self.presence(member.node))
             .filter(|presence| {
-                !presence.is_temporary && !Directory::is_too_long_ago(presence.at, now)
+                !presence.is_temporary && !Directory::is_past_tombstone_lifetime(presence.at, now)
             })
             .map(|presence| presence.at)
             .min();
@@ -40,17 +41,17 @@ impl Directory {
             .members()
             .filter(|job| {
                 let has_ended = self.is_temporary(job.node)
-                    && now > job.not_after.plus(MARGIN)
+                    && now > job.not_after.plus(LOG_GRACE_PERIOD)
                     && self.gone_since(job.node, now).is_some();
                 let is_complete =
-                    self.left_at(job.node).is_some() || all_heard_at > Some(job.not_after);
+                    self.left_at(job.node).is_some() || oldest_heartbeat > Some(job.not_after);
                 // A keeper's log stays, since its certificate is needed to accept its journal in the bucket.
                 let may_be_keeper = job.role == Role::Keeper || self.rights(job.node).is_some();
                 has_ended && is_complete && !may_be_keeper
             })
             .collect();
         if !jobs.is_empty()
-            && let Some(older) = self.older_node(now)
+            && let Some(older) = self.legacy_node(now)
         {
             return Err(older);
         }
@@ -59,13 +60,13 @@ impl Directory {
     }
 
     /// A member whose program cannot drop logs. A recent job counts too, since the next will run the same program.
-    fn older_node(&self, now: UnixTime) -> Option<NodeId> {
+    fn legacy_node(&self, now: UnixTime) -> Option<NodeId> {
         let older = self.members().find(|member| {
             let may_return = if self.is_temporary(member.node) {
                 now <= member.not_after
             } else {
                 self.is_current(member.node)
-                    && (member.issuer == Issuer::Cluster
+                    && (member.issuer == CertIssuer::Cluster
                         || now <= member.not_after.plus(RENEWAL_GRACE))
             };
             may_return && !self.has_ability(member.node, Abilities::FORGETS_JOBS)
@@ -75,27 +76,27 @@ impl Directory {
 
     /// Adds to `repeats` the live records of `job` that are missing from the log of `heir`. Returns true if none is
     /// missing, so that the job's log can be dropped. Reads the job's entire log.
-    pub fn collect_repeats<L: Log>(
+    pub fn collect_repeats<L: LogStore>(
         &self,
         log: &L,
         heir: NodeId,
         job: NodeId,
-        repeats: &mut Repeats,
+        repeats: &mut RecordsToRepeat,
     ) -> Result<bool, LogError> {
         let may_write_all = self
             .member(heir)
-            .is_some_and(|heir| Scopes::all().within(&heir.scopes));
+            .is_some_and(|heir| Scopes::all().is_within(&heir.scopes));
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
         // The job has a checkpoint. Others may depend on it for good, and older programs would wait for it.
-        if self.first_needed(job) > 1 {
+        if self.first_needed_seq(job) > 1 {
             return Ok(false);
         }
         let (Some(heir), Some(number)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
             return Ok(false);
         };
-        let mut review = Review {
+        let mut review = JobLogReview {
             directory: self,
             log,
             heir,
@@ -108,9 +109,9 @@ impl Directory {
                 .segment(job, seq)?
                 .ok_or_else(|| LogError::damaged(job, seq))?;
             for entry in segment.entries() {
-                let opened = self.open(number, &entry.record);
-                has_all &= match (opened.record, Position::of(&entry.dot(job))) {
-                    (Some(record), Some(position)) => review.can_go(position, record)?,
+                let opened = self.decode_record(number, &entry.record);
+                has_all &= match (opened.record, RecordPos::of(&entry.dot(job))) {
+                    (Some(record), Some(position)) => review.may_drop(position, record)?,
                     _ => opened.seal.is_some_and(|cache| self.is_ended(cache)),
                 };
             }
@@ -122,7 +123,7 @@ impl Directory {
     ///
     /// `None` if they differ, since a new author could change which one wins. `None` too if a push has
     /// outlived a concurrent removal, which would end the repeat.
-    pub fn repeat_of<L: Log>(
+    pub fn merged_path_record<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -134,14 +135,14 @@ impl Directory {
             return Ok(None);
         };
         let mut pushed_at = repeat.pushed_at();
-        for dot in self.dots(cache, hash) {
+        for dot in self.live_dots(cache, hash) {
             if !self.records_count(dot.node, &config.genesis.name) {
                 continue;
             }
             let Some(Record::Path(other)) = self.record(log, dot)? else {
                 return Ok(None);
             };
-            if !is_same_build(&repeat, &other) || self.stale_reason(log, dot, &other)?.is_some() {
+            if !is_same_version(&repeat, &other) || self.stale_reason(log, dot, &other)?.is_some() {
                 return Ok(None);
             }
             pushed_at = pushed_at.max(other.pushed_at());
@@ -153,23 +154,23 @@ impl Directory {
         }
         repeat.origin = PathOrigin::Repeat(pushed_at);
         repeat.renews.clear();
-        self.name_pushers(log, &mut repeat)?;
+        self.fill_in_pushers(log, &mut repeat)?;
         Ok(Some(repeat))
     }
 }
 
 /// Reviews the log of one CI job. Each `may_drop…` method returns whether a record may be dropped, and otherwise adds
 /// it to `repeats` if it can be repeated.
-struct Review<'a, L> {
+struct JobLogReview<'a, L> {
     directory: &'a Directory,
     log: &'a L,
     heir: u32,
     job: u32,
-    repeats: &'a mut Repeats,
+    repeats: &'a mut RecordsToRepeat,
 }
 
-impl<L: Log> Review<'_, L> {
-    fn can_go(&mut self, position: Position, record: Record) -> Result<bool, LogError> {
+impl<L: LogStore> JobLogReview<'_, L> {
+    fn may_drop(&mut self, position: RecordPos, record: Record) -> Result<bool, LogError> {
         let directory = self.directory;
         if let Some(cache) = written_cache(&record) {
             match self.counts_in(cache) {
@@ -181,10 +182,10 @@ impl<L: Log> Review<'_, L> {
         Ok(match record {
             Record::Path(path) => self.path(position, &path)?,
             Record::Attachment(attachment) => self.attachment(position, attachment)?,
-            Record::Touch(touch) => self.touch(touch),
-            Record::Tombstones(tombstones) => self.tombstones(tombstones),
-            Record::Del(Del { dots, reason }) => self.removals(dots, reason)?,
-            Record::Unpin(dots) => self.removals(dots, DelReason::Removed)?,
+            Record::Touch(touch) => self.may_drop_touch(touch),
+            Record::Tombstones(tombstones) => self.may_drop_tombstones(tombstones),
+            Record::Remove(RemovalRecord { dots, reason }) => self.removals(dots, reason)?,
+            Record::Unpin(dots) => self.removals(dots, RemovalReason::Removed)?,
             // A repeat would outlive a concurrent `unpin`.
             Record::Pin(pin) => {
                 let dot = directory.dot(self.job, position);
@@ -198,7 +199,7 @@ impl<L: Log> Review<'_, L> {
             | Record::Presence(_)
             | Record::Contact(_)
             | Record::Left(_)
-            | Record::Hold(_)
+            | Record::Have(_)
             | Record::Release(_)
             | Record::Promise(_)
             | Record::Withdraw(_)
@@ -210,7 +211,7 @@ impl<L: Log> Review<'_, L> {
             | Record::Grant(_)
             | Record::Rights(_)
             | Record::RevokedTokens(_)
-            | Record::After(_)
+            | Record::DependsOn(_)
             | Record::Sealed(_)
             | Record::Unknown { .. } => false,
         })
@@ -227,7 +228,7 @@ impl<L: Log> Review<'_, L> {
         )
     }
 
-    fn path(&mut self, position: Position, path: &PathRecord) -> Result<bool, LogError> {
+    fn path(&mut self, position: RecordPos, path: &PathRecord) -> Result<bool, LogError> {
         let directory = self.directory;
         let hash = *path.info.path.hash();
         let Some((cache, config)) = directory.live_cache(path.cache) else {
@@ -235,7 +236,7 @@ impl<L: Log> Review<'_, L> {
         };
         let row_of = |author| {
             directory
-                .rows_of(cache, hash)
+                .path_rows(cache, hash)
                 .find(|row| row.author == author)
                 .copied()
         };
@@ -247,14 +248,14 @@ impl<L: Log> Review<'_, L> {
             return Ok(true);
         }
         if directory
-            .rows_of(cache, hash)
+            .path_rows(cache, hash)
             .any(|other| other.tag != row.tag && directory.is_published(other, name))
         {
             return Ok(false);
         }
         let job = *directory.nodes.name(self.job).as_bytes();
         let pushers = directory.pushers(self.log, (path.cache, hash), &path.info.nar_hash)?;
-        let inherited = directory.first_trusted(
+        let inherited = directory.first_trusted_record(
             self.log,
             config,
             row_of(self.heir).into_iter().collect(),
@@ -273,7 +274,11 @@ impl<L: Log> Review<'_, L> {
         Ok(directory.is_durable(own) || !directory.is_durable(directory.dot(self.job, position)))
     }
 
-    fn attachment(&mut self, position: Position, attachment: Attachment) -> Result<bool, LogError> {
+    fn attachment(
+        &mut self,
+        position: RecordPos,
+        attachment: Attachment,
+    ) -> Result<bool, LogError> {
         let directory = self.directory;
         if !directory.is_live_attachment(self.job, position, &attachment) {
             return Ok(true);
@@ -283,52 +288,52 @@ impl<L: Log> Review<'_, L> {
             return Ok(directory.record(self.log, own)? == Some(Record::Attachment(attachment)));
         }
         self.repeats
-            .of_caches
+            .cache_records
             .push((attachment.cache, Record::Attachment(attachment)));
         Ok(false)
     }
 
-    fn touch(&mut self, mut touch: Touch) -> bool {
-        self.directory.retain_last_touches(self.heir, &mut touch);
-        if touch.paths.is_empty() {
+    fn may_drop_touch(&mut self, mut may_drop_touch: PathReads) -> bool {
+        self.directory
+            .retain_last_touches(self.heir, &mut may_drop_touch);
+        if may_drop_touch.paths.is_empty() {
             return true;
         }
         self.repeats
-            .of_caches
-            .push((touch.cache, Record::Touch(touch)));
+            .cache_records
+            .push((may_drop_touch.cache, Record::Touch(may_drop_touch)));
         false
     }
 
-    fn tombstones(&mut self, mut tombstones: Tombstones) -> bool {
-        let Tombstones {
+    fn may_drop_tombstones(&mut self, mut may_drop_tombstones: TombstoneRecord) -> bool {
+        let TombstoneRecord {
             cache, reason, at, ..
-        } = tombstones;
-        tombstones.retain(|hash| {
-            !self
-                .directory
-                .valid_tombstones(cache, *hash)
-                .any(|row| row.by == self.heir && row.reason == reason && row.at >= seconds(at))
+        } = may_drop_tombstones;
+        may_drop_tombstones.retain(|hash| {
+            !self.directory.valid_tombstones(cache, *hash).any(|row| {
+                row.by == self.heir && row.reason == reason && row.at >= unix_seconds(at)
+            })
         });
-        if tombstones.paths.is_empty() {
+        if may_drop_tombstones.paths.is_empty() {
             return true;
         }
         self.repeats
-            .of_caches
-            .push((cache, Record::Tombstones(tombstones)));
+            .cache_records
+            .push((cache, Record::Tombstones(may_drop_tombstones)));
         false
     }
 
-    fn removals(&mut self, dots: Vec<Dot>, reason: DelReason) -> Result<bool, LogError> {
+    fn removals(&mut self, dots: Vec<RecordId>, reason: RemovalReason) -> Result<bool, LogError> {
         let directory = self.directory;
-        let mut lacking = Vec::new();
+        let mut missing = Vec::new();
         for dot in dots {
-            let Some(place) = directory.place(&dot) else {
+            let Some(location) = directory.locate(&dot) else {
                 continue;
             };
             let is_inherited = directory
-                .all_removals(place)
+                .all_removals(location)
                 .any(|removal| removal.by == self.heir && removal.reason >= reason);
-            if is_inherited || place.0 == self.job || directory.never_counts(dot.node, dot.seq) {
+            if is_inherited || location.0 == self.job || directory.is_void(dot.node, dot.seq) {
                 continue;
             }
             let counts = match directory.open_dot(&dot, self.log)? {
@@ -342,16 +347,16 @@ impl<L: Log> Review<'_, L> {
                 None => None,
             };
             match counts {
-                Some(true) => lacking.push(dot),
+                Some(true) => missing.push(dot),
                 Some(false) => {}
                 None => return Ok(false),
             }
         }
-        if lacking.is_empty() {
+        if missing.is_empty() {
             return Ok(true);
         }
-        self.repeats.removals.push(Record::Del(Del {
-            dots: lacking,
+        self.repeats.removals.push(Record::Remove(RemovalRecord {
+            dots: missing,
             reason,
         }));
         Ok(false)
@@ -370,7 +375,7 @@ fn written_cache(record: &Record) -> Option<CacheId> {
     }
 }
 
-fn is_same_build(one: &PathRecord, other: &PathRecord) -> bool {
+fn is_same_version(one: &PathRecord, other: &PathRecord) -> bool {
     one.manifest == other.manifest
         && one.info.nar_hash == other.info.nar_hash
         && one.info.references == other.info.references
@@ -378,4 +383,4 @@ fn is_same_build(one: &PathRecord, other: &PathRecord) -> bool {
 
 /// How long a log outlasts its certificate. Clocks differ, and under a retention of 30 days the job's
 /// unused paths have expired by then.
-const MARGIN: Duration = Duration::from_secs(2 * 24 * 60 * 60);
+const LOG_GRACE_PERIOD: Duration = Duration::from_secs(2 * 24 * 60 * 60);

@@ -9,16 +9,18 @@ use std::sync::Arc;
 
 use attic_store::StorePathHash;
 
-use crate::directory::author::{Author, Derived, Seal, Step};
-use crate::directory::changes::{Change, Folded};
-use crate::directory::position::Position;
-use crate::directory::{Directory, Durable, PathRow, Refused, Removal, Unseal, reversed};
-use crate::ids::{CacheId, Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::directory::author::{AuthorLog, CacheSeal, DerivedState, FoldStep};
+use crate::directory::changes::{FoldResult, ViewChange};
+use crate::directory::position::RecordPos;
+use crate::directory::{
+    Directory, DurableRow, PathRow, RecordUnsealer, Rejection, RemovalRow, reversed,
+};
+use crate::ids::{CacheId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
-use crate::membership::revocation::{Revocation, Subject};
+use crate::membership::revocation::{Revocation, RevokeTarget};
 use crate::membership::time::UnixTime;
-use crate::record::{DelReason, Grant, NarTag, PathRecord, RawRecord, Record, SealedRecord};
+use crate::record::{KeyGrant, NarTag, PathRecord, RawRecord, Record, RemovalReason, SealedRecord};
 use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
@@ -29,39 +31,43 @@ impl Directory {
     /// Stores `segment`, whose signature was verified, in `log` and folds it.
     ///
     /// **Errors**: after [`Rejection::Log`] the directory may be stale and must be reloaded.
-    pub fn take<L: Log>(&mut self, segment: &Segment, log: &mut L) -> Result<Folded, Refused> {
-        self.check(segment, log)?;
-        self.take_checked(segment, log)
-    }
-
-    /// Like `add_segment`, for a segment that has just passed [`Directory::check`].
-    pub(crate) fn take_checked<L: Log>(
+    pub fn add_segment<L: LogStore>(
         &mut self,
         segment: &Segment,
         log: &mut L,
-    ) -> Result<Folded, Refused> {
+    ) -> Result<FoldResult, Rejection> {
+        self.check(segment, log)?;
+        self.add_checked_segment(segment, log)
+    }
+
+    /// Like `add_segment`, for a segment that has just passed [`Directory::check`].
+    pub(crate) fn add_checked_segment<L: LogStore>(
+        &mut self,
+        segment: &Segment,
+        log: &mut L,
+    ) -> Result<FoldResult, Rejection> {
         self.put(segment, log)?;
         let number = self
             .nodes
             .intern(segment.head().node)
-            .ok_or(Refused::Full)?;
+            .ok_or(Rejection::TooManyAuthors)?;
         self.advance(number, segment, log)?;
-        Ok(self.settle(log)?)
+        Ok(self.finish_fold(log)?)
     }
 
     /// Adds a locally detected fork proof. It must still be published in a log: see [`Self::uncarried_records`].
     pub fn add_fork_proof(
         &mut self,
         proof: ForkProof,
-        log: &mut dyn Log,
-    ) -> Result<Folded, LogError> {
+        log: &mut dyn LogStore,
+    ) -> Result<FoldResult, LogError> {
         self.fold_fork(proof, None);
-        self.settle(log)
+        self.finish_fold(log)
     }
 
     /// Fork proofs and revocations that must be published because no log carries them: they were
     /// detected locally, or their only log no longer counts.
-    pub fn uncarried(&self) -> Vec<Record> {
+    pub fn uncarried_records(&self) -> Vec<Record> {
         let forks = self.forks.uncarried().cloned().map(Record::Fork);
         let revocations = self.revocations.uncarried().cloned().map(Record::Revoke);
         let jobs = self.forgotten.uncarried().cloned().map(Record::Forget);
@@ -73,7 +79,11 @@ impl Directory {
     }
 
     /// Copies the uncarried proofs and revocations from `old`.
-    pub(super) fn inherit(&mut self, old: &Directory, log: &mut dyn Log) -> Result<(), LogError> {
+    pub(super) fn inherit(
+        &mut self,
+        old: &Directory,
+        log: &mut dyn LogStore,
+    ) -> Result<(), LogError> {
         for proof in old.forks.uncarried() {
             self.fold_fork(proof.clone(), None);
         }
@@ -83,7 +93,7 @@ impl Directory {
         for signed in old.revocations.uncarried() {
             self.add_revocation(signed.clone(), None);
         }
-        self.settle(log).map(drop)
+        self.finish_fold(log).map(drop)
     }
 
     /// Switches to new keys and decrypts the records that were unreadable before.
@@ -91,42 +101,44 @@ impl Directory {
     /// Only logs with undecrypted records are refolded.
     ///
     /// **Errors**: the log cannot be read; the directory must not be used then.
-    pub fn unseal_with<L: Log>(
+    pub fn set_unsealer<L: LogStore>(
         &mut self,
-        unseal: Arc<dyn Unseal>,
+        unseal: Arc<dyn RecordUnsealer>,
         log: &mut L,
-    ) -> Result<Vec<Change>, LogError> {
+    ) -> Result<Vec<ViewChange>, LogError> {
         self.unseal = unseal;
         let authors = self.authors.iter();
-        let unopened = authors.filter(|(_, author)| author.derived.has_unopened);
-        for number in unopened.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.clear(&BTreeSet::from([number]));
+        let undecrypted = authors.filter(|(_, author)| author.derived.has_undecrypted);
+        for number in undecrypted.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.clear_authors(&BTreeSet::from([number]));
             self.authors.remove(&number);
             self.resume(self.nodes.name(number), log)?;
         }
-        Ok(self.settle(log)?.changes)
+        Ok(self.finish_fold(log)?.changes)
     }
 
     /// Folds all of `log` into an empty directory.
-    pub(super) fn reload(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
+    pub(super) fn reload(&mut self, log: &mut dyn LogStore) -> Result<(), LogError> {
         let mut waiting = self.replay_all(log)?;
-        if self.look_ahead_in_stored(log)? {
+        if self.preview_stored_forgets(log)? {
             waiting = self.replay_all(log)?;
         }
         waiting.retain(|node| !self.is_forgotten(*node));
         for node in waiting {
             // These segments will never count.
-            if self.forks.contains(&node) || (self.cut(node).is_some() && !self.has_pending(node)) {
-                log.forget_after(node, self.next_wanted(node) - 1)?;
+            if self.forks.contains(&node)
+                || (self.cut(node).is_some() && !self.has_pending_checkpoint(node))
+            {
+                log.forget_after(node, self.next_missing_seq(node) - 1)?;
             } else {
                 self.unfolded.insert(node);
             }
         }
-        self.settle(log).map(drop)
+        self.finish_fold(log).map(drop)
     }
 
     /// Folds all logs as far as they go, and returns the nodes of those that have segments left.
-    fn replay_all(&mut self, log: &dyn Log) -> Result<Vec<NodeId>, LogError> {
+    fn replay_all(&mut self, log: &dyn LogStore) -> Result<Vec<NodeId>, LogError> {
         let mut waiting = log.nodes();
         // A log may have to wait for another's certificates or records; each round folds one more.
         while !waiting.is_empty() {
@@ -134,9 +146,9 @@ impl Directory {
             for node in &waiting {
                 self.replay(*node, log)?;
             }
-            self.enact_pending(log)?;
+            self.apply_pending(log)?;
             let after: u64 = waiting.iter().map(|node| self.seq(*node)).sum();
-            waiting.retain(|node| self.next_wanted(*node) <= log.last_seq(*node));
+            waiting.retain(|node| self.next_missing_seq(*node) <= log.last_seq(*node));
             if after == before {
                 break;
             }
@@ -145,9 +157,9 @@ impl Directory {
     }
 
     /// Replays the log of `node`, and marks it for another attempt if segments are left.
-    fn resume(&mut self, node: NodeId, log: &dyn Log) -> Result<(), LogError> {
+    fn resume(&mut self, node: NodeId, log: &dyn LogStore) -> Result<(), LogError> {
         self.replay(node, log)?;
-        if self.next_wanted(node) <= log.last_seq(node) {
+        if self.next_missing_seq(node) <= log.last_seq(node) {
             self.unfolded.insert(node);
         }
         Ok(())
@@ -155,7 +167,7 @@ impl Directory {
 
     /// Folds the stored, unfolded segments of `node` until one is refused, or would replace a pending checkpoint. The
     /// pending checkpoint may have been in force before a restart.
-    fn replay(&mut self, node: NodeId, log: &dyn Log) -> Result<(), LogError> {
+    fn replay(&mut self, node: NodeId, log: &dyn LogStore) -> Result<(), LogError> {
         self.replay_replacing(node, log, 0)
     }
 
@@ -163,12 +175,12 @@ impl Directory {
     fn replay_replacing(
         &mut self,
         node: NodeId,
-        log: &dyn Log,
+        log: &dyn LogStore,
         mut checkpoints: u32,
     ) -> Result<(), LogError> {
         // Skip gaps instead of iterating over them: the author controls their size.
-        let mut next = Some(self.next_wanted(node));
-        while let Some(seq) = next.and_then(|from| log.first_from(node, from)) {
+        let mut next = Some(self.next_missing_seq(node));
+        while let Some(seq) = next.and_then(|from| log.first_seq_from(node, from)) {
             next = seq.checked_add(1);
             let Some(bytes) = log.read(node, seq)? else {
                 continue;
@@ -176,7 +188,7 @@ impl Directory {
             let Ok(segment) = Segment::decode(bytes) else {
                 return Ok(());
             };
-            if segment.head().kind.begins_checkpoint() && self.has_pending(node) {
+            if segment.head().kind.begins_checkpoint() && self.has_pending_checkpoint(node) {
                 if checkpoints == 0 {
                     return Ok(());
                 }
@@ -184,7 +196,7 @@ impl Directory {
             }
             match self.check(&segment, log) {
                 Ok(()) => {}
-                Err(Refused::Log(error)) => return Err(error),
+                Err(Rejection::Log(error)) => return Err(error),
                 Err(_) => return Ok(()),
             }
             let Some(number) = self.nodes.intern(node) else {
@@ -196,7 +208,7 @@ impl Directory {
     }
 
     /// Appends `segment` to its log, or repairs the gap where it belongs.
-    fn put(&self, segment: &Segment, log: &mut dyn Log) -> Result<(), LogError> {
+    fn put(&self, segment: &Segment, log: &mut dyn LogStore) -> Result<(), LogError> {
         let node = segment.head().node;
         let seq = segment.head().seq;
         let head = self.seq(node);
@@ -208,58 +220,67 @@ impl Directory {
             };
         }
         // Remove the parts of a checkpoint that is overtaken by `segment`, or was void.
-        let is_ahead = self.next_wanted(node) > head + 1;
+        let is_ahead = self.next_missing_seq(node) > head + 1;
         if last > head && (segment.head().kind.begins_checkpoint() || last >= seq || !is_ahead) {
             log.forget_after(node, head)?;
         }
         log.append(node, seq, segment.bytes().clone())
     }
 
-    fn advance(&mut self, number: u32, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
+    fn advance(
+        &mut self,
+        number: u32,
+        segment: &Segment,
+        log: &dyn LogStore,
+    ) -> Result<(), LogError> {
         let author = self
             .authors
             .entry(number)
-            .or_insert_with(|| Author::new(segment.head().node, &self.cluster));
+            .or_insert_with(|| AuthorLog::new(segment.head().node, &self.cluster));
         match author.advance(segment) {
-            Step::Append => self.fold_segment(number, segment, log),
-            Step::Complete if self.can_enact(number, &[]) => self.enact(&[number], log)?,
+            FoldStep::Append => self.fold_segment(number, segment, log),
+            FoldStep::CheckpointComplete if self.may_apply_checkpoint(number, &[]) => {
+                self.enact(&[number], log)?
+            }
             // A blocked checkpoint is handled together with the other pending ones.
-            Step::Complete => _ = self.pending.insert(number),
-            Step::Nothing => {}
+            FoldStep::CheckpointComplete => _ = self.pending_checkpoints.insert(number),
+            FoldStep::Skip => {}
         }
         Ok(())
     }
 
-    fn fold_segment(&mut self, by: u32, segment: &Segment, log: &dyn Log) {
+    fn fold_segment(&mut self, by: u32, segment: &Segment, log: &dyn LogStore) {
         for entry in segment.entries() {
-            let Some(position) = Position::of(&entry.dot(segment.head().node)) else {
+            let Some(position) = RecordPos::of(&entry.dot(segment.head().node)) else {
                 continue;
             };
-            let opened = self.open(by, &entry.record);
-            let is_admitted = self.note_seal(by, &opened).is_some();
+            let opened = self.decode_record(by, &entry.record);
+            let is_admitted = self.track_sealed_cache(by, &opened).is_some();
             if let (Some(Record::Path(_)), Some(derived)) = (&opened.record, self.derived(by)) {
                 derived.path_records += 1;
                 derived.path_bytes += entry.record.body.len() as u64;
             }
             match opened.record.filter(|_| is_admitted) {
-                Some(Record::Del(del)) => self.fold_removals(by, del.reason, &del.dots, log),
-                Some(Record::Unpin(dots)) => self.fold_removals(by, DelReason::Removed, &dots, log),
+                Some(Record::Remove(del)) => self.fold_removals(by, del.reason, &del.dots, log),
+                Some(Record::Unpin(dots)) => {
+                    self.fold_removals(by, RemovalReason::Removed, &dots, log)
+                }
                 other => {
                     let folded =
                         other.and_then(|other| self.fold(by, position, opened.seal, other));
-                    self.ignored += u64::from(folded.is_none());
+                    self.ignored_records += u64::from(folded.is_none());
                 }
             }
         }
     }
 
     /// Records that `author` has a sealed record for its cache. `None` if `author` has too many caches.
-    fn note_seal(&mut self, author: u32, opened: &Opened) -> Option<()> {
+    fn track_sealed_cache(&mut self, author: u32, opened: &DecodedRecord) -> Option<()> {
         let Some(cache) = opened.seal else {
             return Some(());
         };
         let derived = self.derived(author)?;
-        derived.has_unopened |= opened.is_unopened;
+        derived.has_undecrypted |= opened.is_undecrypted;
         if derived.sealed_caches.len() < CACHES_PER_AUTHOR_MAX {
             derived.sealed_caches.insert(cache);
         }
@@ -267,21 +288,21 @@ impl Directory {
     }
 
     /// Decrypts a sealed record of `author`, if this node has the key.
-    pub(crate) fn unsealed(&self, author: NodeId, sealed: &SealedRecord) -> Option<Record> {
+    pub(crate) fn unseal_record(&self, author: NodeId, sealed: &SealedRecord) -> Option<Record> {
         Record::decode(&self.unseal.unseal(author, sealed)?).ok()
     }
 
     /// Decodes a record of `author`, decrypting it if possible.
-    pub(super) fn open(&self, author: u32, raw: &RawRecord<'_>) -> Opened {
-        let mut opened = Opened::default();
-        match raw.read() {
+    pub(super) fn decode_record(&self, author: u32, raw: &RawRecord<'_>) -> DecodedRecord {
+        let mut opened = DecodedRecord::default();
+        match raw.decode() {
             Record::Unknown { .. } => {}
             Record::Sealed(sealed) => {
                 let plain = self.unseal.unseal(self.nodes.name(author), &sealed);
                 opened.seal = Some(sealed.cache);
-                opened.is_unopened = plain.is_none();
+                opened.is_undecrypted = plain.is_none();
                 let record = plain.and_then(|plain| Record::decode(&plain).ok());
-                opened.record = record.filter(|record| fits_seal(record, sealed.cache));
+                opened.record = record.filter(|record| is_valid_when_sealed(record, sealed.cache));
             }
             record => opened.record = Some(record),
         }
@@ -289,17 +310,24 @@ impl Directory {
     }
 
     /// Folds a record other than a removal. `None` if it is invalid or over a limit.
-    fn fold(&mut self, author: u32, position: Position, seal: Seal, record: Record) -> Option<()> {
+    fn fold(
+        &mut self,
+        author: u32,
+        position: RecordPos,
+        seal: CacheSeal,
+        record: Record,
+    ) -> Option<()> {
         match record {
             Record::Path(path) => self.fold_path(author, position, &path)?,
             Record::PathPart(part) => self.derived(author)?.parts.add(position, &part)?,
-            Record::Hold(tags) => self.fold_holds(author, seal, tags, true),
-            Record::Release(tags) => self.fold_holds(author, seal, tags, false),
+            Record::Have(tags) => self.fold_holders(author, seal, tags, true),
+            Record::Release(tags) => self.fold_holders(author, seal, tags, false),
             Record::Promise(promises) => self.fold_promises(author, &promises, true)?,
             Record::Withdraw(promises) => self.fold_promises(author, &promises, false)?,
             Record::Contact(contact) => {
                 self.derived(author)?.contact = Some(Box::new(contact));
-                self.changes.add(Change::Member(self.nodes.name(author)));
+                self.changes
+                    .add(ViewChange::Member(self.nodes.name(author)));
             }
             Record::Presence(presence) => self.fold_presence(author, presence)?,
             Record::Tombstones(tombstones) => self.fold_tombstones(author, &tombstones)?,
@@ -318,17 +346,17 @@ impl Directory {
             }
             Record::Rights(signed) => {
                 let node = signed.check(&self.genesis)?.node;
-                self.take_room(author, None)?;
+                self.charge_quota(author, None)?;
                 self.rights.insert(node, signed.rank(), signed, author);
-                self.changes.add(Change::Member(node));
+                self.changes.add(ViewChange::Member(node));
             }
             Record::Cache(signed) => {
                 let config = signed.verify_owner().ok()?;
-                self.take_room(author, seal)?;
+                self.charge_quota(author, seal)?;
                 let cache = config.genesis.cache_id();
                 let rank = (config.version, hash(&signed.encode()));
                 self.caches.insert(cache, rank, signed, author);
-                self.changes.add(Change::Cache(cache));
+                self.changes.add(ViewChange::Cache(cache));
             }
             Record::Grant(signed) => self.fold_grant(author, position, signed)?,
             Record::Forget(signed) => {
@@ -336,41 +364,46 @@ impl Directory {
                 self.forgotten.insert(signed, Some((author, position)));
             }
             Record::Pin(pin) => {
-                self.take_room(author, seal)?;
-                self.changes.add(Change::Pins(pin.cache));
+                self.charge_quota(author, seal)?;
+                self.changes.add(ViewChange::Pins(pin.cache));
                 let named = self.pin_names.entry((pin.cache, pin.name.clone()));
                 named.or_default().insert((author, position));
                 self.pins.insert((author, position), pin);
             }
             Record::Fork(proof) => {
-                if self.take_room(author, None).is_some() {
+                if self.charge_quota(author, None).is_some() {
                     self.fold_fork(proof, Some(author));
                 }
             }
             // Only affects ordering.
-            Record::After(_) => {}
-            Record::Del(_) | Record::Unpin(_) | Record::Sealed(_) | Record::Unknown { .. } => {
+            Record::DependsOn(_) => {}
+            Record::Remove(_) | Record::Unpin(_) | Record::Sealed(_) | Record::Unknown { .. } => {
                 return None;
             }
         }
         Some(())
     }
 
-    fn fold_grant(&mut self, author: u32, position: Position, signed: Signed<Grant>) -> Option<()> {
+    fn fold_grant(
+        &mut self,
+        author: u32,
+        position: RecordPos,
+        signed: Signed<KeyGrant>,
+    ) -> Option<()> {
         self.derived(author)?.grants.take(None, GRANTS_MAX)?;
         let grant = signed.value();
         if !self.is_forgotten(grant.node) {
             let dot = self.dot(author, position);
             let subject = (grant.cache, grant.node, grant.right);
             let rank = (u64::from(grant.epoch), hash(&signed.encode()));
-            self.changes.add(Change::Grant(grant.node));
+            self.changes.add(ViewChange::Grant(grant.node));
             self.grants.insert(subject, rank, (signed, dot), author);
         }
         Some(())
     }
 
-    fn fold_path(&mut self, author: u32, position: Position, path: &PathRecord) -> Option<()> {
-        let cache = self.cache_number(author, path.cache)?;
+    fn fold_path(&mut self, author: u32, position: RecordPos, path: &PathRecord) -> Option<()> {
+        let cache = self.intern_cache(author, path.cache)?;
         let hash = *path.info.path.hash();
         let row = PathRow {
             cache,
@@ -380,7 +413,7 @@ impl Directory {
             tag: NarTag::of(&path.info.nar_hash),
         };
         let older = self
-            .rows_of(cache, hash)
+            .path_rows(cache, hash)
             .find(|row| row.author == author)
             .copied();
         let derived = self.derived(author)?;
@@ -389,23 +422,23 @@ impl Directory {
         derived.parts.add_path(position, path, replaced);
         if let Some(older) = older {
             self.paths.remove(&older);
-            self.unlink(&older);
+            self.unlink_nar(&older);
         }
         self.by_nar.insert(row.nar_row());
         self.paths.insert(row);
-        let is_removed = |dot: &Dot| {
-            let place = self.place(dot);
-            place.is_some_and(|place| self.all_removals(place).next().is_some())
+        let is_removed = |dot: &RecordId| {
+            let location = self.locate(dot);
+            location.is_some_and(|location| self.all_removals(location).next().is_some())
         };
         if !path.renews.is_empty() && path.renews.iter().all(is_removed) {
-            self.changes.add_always(change_of(path));
+            self.changes.add_always(path_change(path));
         }
-        self.changes.add(change_of(path));
+        self.changes.add(path_change(path));
         Some(())
     }
 
     /// All authors' rows of one path.
-    pub(super) fn rows_of(
+    pub(super) fn path_rows(
         &self,
         cache: u16,
         hash: StorePathHash,
@@ -415,8 +448,8 @@ impl Directory {
     }
 
     /// Removes the NAR row of a removed path, unless another path needs it.
-    fn unlink(&mut self, gone: &PathRow) {
-        let link = gone.nar_row();
+    fn unlink_nar(&mut self, removed: &PathRow) {
+        let link = removed.nar_row();
         if self.rows_linked_by(link).next().is_none() {
             self.by_nar.remove(&link);
         }
@@ -430,73 +463,79 @@ impl Directory {
             .filter(move |row| row.tag == link.tag)
     }
 
-    fn fold_holds(&mut self, author: u32, seal: Seal, tags: Vec<NarTag>, holds: bool) {
+    fn fold_holders(&mut self, author: u32, seal: CacheSeal, tags: Vec<NarTag>, is_stored: bool) {
         let holders = match seal {
             None => &mut self.holders,
             Some(cache) => self.sealed_holders.entry(cache).or_default(),
         };
         for tag in tags {
-            if holders.set(tag, author, holds) {
-                self.changes.add(Change::Holders(tag));
+            if holders.set(tag, author, is_stored) {
+                self.changes.add(ViewChange::Holders(tag));
             }
         }
     }
 
-    fn fold_removals(&mut self, by: u32, reason: DelReason, dots: &[Dot], log: &dyn Log) {
+    fn fold_removals(
+        &mut self,
+        by: u32,
+        reason: RemovalReason,
+        dots: &[RecordId],
+        log: &dyn LogStore,
+    ) {
         for dot in dots {
             if self.is_forgotten(dot.node) {
-                self.note_dropped_target(by);
+                self.mark_names_dropped_log(by);
                 continue;
             }
-            let place = match Position::of(dot) {
-                Some(position) if !self.never_counts(dot.node, dot.seq) => {
+            let location = match RecordPos::of(dot) {
+                Some(position) if !self.is_void(dot.node, dot.seq) => {
                     self.nodes.intern(dot.node).map(|author| (author, position))
                 }
                 _ => None,
             };
-            let Some((author, position)) = place else {
-                self.ignored += 1;
+            let Some((author, position)) = location else {
+                self.ignored_records += 1;
                 continue;
             };
-            self.removals.insert(Removal {
+            self.removals.insert(RemovalRow {
                 author,
                 position,
                 by,
                 reason,
             });
-            if self.changes.everything {
+            if self.changes.is_everything {
                 continue;
             }
             let Ok(opened) = self.open_dot(dot, log) else {
-                self.changes.everything();
+                self.changes.mark_everything();
                 continue;
             };
             match opened.and_then(|opened| opened.record) {
-                Some(Record::Path(path)) => self.changes.add(change_of(&path)),
-                Some(Record::Pin(pin)) => self.changes.add(Change::Pins(pin.cache)),
+                Some(Record::Path(path)) => self.changes.add(path_change(&path)),
+                Some(Record::Pin(pin)) => self.changes.add(ViewChange::Pins(pin.cache)),
                 Some(_) | None => {}
             }
         }
     }
 
     /// Authority is checked at query time. Records about a log that does not count are kept but have no effect.
-    fn fold_durable(&mut self, by: u32, dots: &[Dot]) {
+    fn fold_durable(&mut self, by: u32, dots: &[RecordId]) {
         for dot in dots {
             if self.is_forgotten(dot.node) {
                 continue;
             }
-            match (Position::of(dot), self.nodes.intern(dot.node)) {
+            match (RecordPos::of(dot), self.nodes.intern(dot.node)) {
                 (Some(position), Some(author)) => {
-                    _ = self.durable.insert(Durable {
+                    _ = self.durable.insert(DurableRow {
                         author,
                         position,
                         by,
                     })
                 }
-                _ => self.ignored += 1,
+                _ => self.ignored_records += 1,
             }
         }
-        self.changes.add(Change::Durable(self.nodes.name(by)));
+        self.changes.add(ViewChange::Durable(self.nodes.name(by)));
     }
 
     fn fold_member(&mut self, author: u32, signed: Signed<Certificate>) -> Option<()> {
@@ -505,10 +544,10 @@ impl Directory {
             return None;
         }
         self.set_left(author, None)?;
-        self.take_room(author, None)?;
+        self.charge_quota(author, None)?;
         let rank = (signed.value().issued_at.0, hash(&signed.encode()));
         self.members.insert(node, rank, signed, author);
-        self.changes.add(Change::Member(node));
+        self.changes.add(ViewChange::Member(node));
         Some(())
     }
 
@@ -518,8 +557,8 @@ impl Directory {
             Some(_) => self.staying.remove(&node),
             None => self.staying.insert(node),
         };
-        if std::mem::replace(&mut self.derived(author)?.left, left) != left {
-            self.changes.add(Change::Member(node));
+        if std::mem::replace(&mut self.derived(author)?.left_at, left) != left {
+            self.changes.add(ViewChange::Member(node));
         }
         Some(())
     }
@@ -530,32 +569,32 @@ impl Directory {
         if self.revocations.insert(key, signed, carrier) {
             self.has_new_cut = true;
             match subject {
-                Subject::Node(node) => self.changes.add(Change::Member(node)),
+                RevokeTarget::Node(node) => self.changes.add(ViewChange::Member(node)),
                 // Any node that joined with this ticket may have lost its rights.
-                Subject::Invite(_) => self.changes.everything(),
-                Subject::Cache(cache) => self.changes.add(Change::Cache(cache)),
+                RevokeTarget::Invite(_) => self.changes.mark_everything(),
+                RevokeTarget::Cache(cache) => self.changes.add(ViewChange::Cache(cache)),
             }
         }
     }
 
     fn fold_fork(&mut self, proof: ForkProof, carrier: Option<u32>) {
-        let has_room = self.forks.len() < FORKS_MAX;
-        match has_room.then(|| proof.culprit(&self.cluster)).flatten() {
+        let has_capacity = self.forks.len() < FORKS_MAX;
+        match has_capacity.then(|| proof.culprit(&self.cluster)).flatten() {
             Some(culprit) => self.has_new_cut |= self.forks.insert(culprit, proof, carrier),
-            None => self.ignored += 1,
+            None => self.ignored_records += 1,
         }
     }
 
-    pub(super) fn derived(&mut self, author: u32) -> Option<&mut Derived> {
+    pub(super) fn derived(&mut self, author: u32) -> Option<&mut DerivedState> {
         Some(&mut self.authors.get_mut(&author)?.derived)
     }
 
     /// Counts an in-memory record against its author's quota. `None` if the quota is used up.
-    fn take_room(&mut self, author: u32, seal: Seal) -> Option<()> {
+    fn charge_quota(&mut self, author: u32, seal: CacheSeal) -> Option<()> {
         self.derived(author)?.statements.take(seal, STATEMENTS_MAX)
     }
 
-    pub(super) fn cache_number(&mut self, author: u32, cache: CacheId) -> Option<u16> {
+    pub(super) fn intern_cache(&mut self, author: u32, cache: CacheId) -> Option<u16> {
         let author = &mut self.authors.get_mut(&author)?.derived;
         // Sealed caches were counted separately, since not every node can read their records.
         if author.sealed_caches.contains(&cache) {
@@ -575,17 +614,17 @@ impl Directory {
     }
 
     /// Removes the contributions of `authors`.
-    fn clear(&mut self, authors: &BTreeSet<u32>) {
-        let mut gone = Vec::new();
+    fn clear_authors(&mut self, authors: &BTreeSet<u32>) {
+        let mut removed = Vec::new();
         self.paths.retain(|row| {
             if authors.contains(&row.author) {
-                gone.push(*row);
+                removed.push(*row);
             }
             !authors.contains(&row.author)
         });
-        for row in gone {
-            self.unlink(&row);
-            self.changes.add(Change::Path {
+        for row in removed {
+            self.unlink_nar(&row);
+            self.changes.add(ViewChange::Path {
                 cache: self.cache_numbers.name(row.cache),
                 hash: row.store_path_hash(),
             });
@@ -593,17 +632,17 @@ impl Directory {
         let sealed = self.sealed_holders.values_mut();
         for holders in std::iter::once(&mut self.holders).chain(sealed) {
             let released = holders.remove_nodes(authors).into_iter();
-            released.for_each(|tag| self.changes.add(Change::Holders(tag)));
+            released.for_each(|tag| self.changes.add(ViewChange::Holders(tag)));
         }
         self.sealed_holders.retain(|_, holders| holders.len() > 0);
         for (cache, promises) in &mut self.promises {
             if !promises.remove_nodes(authors).is_empty() {
-                self.changes.add(Change::Withdrawn(*cache));
+                self.changes.add(ViewChange::PromiseWithdrawn(*cache));
             }
         }
         let stays = |author: u32| !authors.contains(&author);
         self.tombstones.retain(|row| stays(row.by));
-        self.quarantined_builds.retain(|row, _| stays(row.by));
+        self.quarantined_versions.retain(|row, _| stays(row.by));
         self.ended_keys.retain(|(_, by), _| stays(*by));
         self.notes.retain(|row| stays(row.author));
         self.attachments.retain(|row| stays(row.author));
@@ -615,21 +654,21 @@ impl Directory {
         self.removals.retain(|row| stays(row.by));
         if self.removals.len() < before {
             // The affected paths are not in memory.
-            self.changes.everything();
+            self.changes.mark_everything();
         }
         let rights = self.rights.remove_carriers(authors);
         for node in [self.members.remove_carriers(authors), rights].concat() {
-            self.changes.add(Change::Member(node));
+            self.changes.add(ViewChange::Member(node));
         }
         for cache in self.caches.remove_carriers(authors) {
-            self.changes.add(Change::Cache(cache));
+            self.changes.add(ViewChange::Cache(cache));
         }
         for (_, node, _) in self.grants.remove_carriers(authors) {
-            self.changes.add(Change::Grant(node));
+            self.changes.add(ViewChange::Grant(node));
         }
         self.pins.retain(|(by, _), pin| {
             if authors.contains(by) {
-                self.changes.add(Change::Pins(pin.cache));
+                self.changes.add(ViewChange::Pins(pin.cache));
             }
             !authors.contains(by)
         });
@@ -643,7 +682,7 @@ impl Directory {
         for &author in authors {
             self.staying.remove(&self.nodes.name(author));
             if let Some(derived) = self.derived(author) {
-                *derived = Derived::default();
+                *derived = DerivedState::default();
             }
         }
     }
@@ -651,14 +690,14 @@ impl Directory {
     /// Removes forked logs and truncates revoked logs.
     ///
     /// Removing a log cannot restore another, since proofs and revocations are never forgotten.
-    fn enforce(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
+    fn drop_void_logs(&mut self, log: &mut dyn LogStore) -> Result<(), LogError> {
         self.drop_forgotten(log)?;
         while std::mem::take(&mut self.has_new_cut) {
             self.drop_void_removals();
-            while let Some(number) = self.void_log() {
+            while let Some(number) = self.first_void_log() {
                 let node = self.nodes.name(number);
-                self.changes.add(Change::Member(node));
-                self.clear(&BTreeSet::from([number]));
+                self.changes.add(ViewChange::Member(node));
+                self.clear_authors(&BTreeSet::from([number]));
                 self.authors.remove(&number);
                 if !self.forks.contains(&node) {
                     log.forget_after(node, self.cut(node).unwrap_or(u64::MAX))?;
@@ -671,10 +710,10 @@ impl Directory {
     }
 
     /// The first author with a segment that no longer counts.
-    fn void_log(&self) -> Option<u32> {
+    fn first_void_log(&self) -> Option<u32> {
         self.authors.iter().find_map(|(number, author)| {
             let last = author.received();
-            self.never_counts(last.node, last.seq).then_some(*number)
+            self.is_void(last.node, last.seq).then_some(*number)
         })
     }
 
@@ -683,7 +722,7 @@ impl Directory {
         for author in authors {
             let node = self.nodes.name(author);
             if let Some(cut) = self.forks.contains(&node).then_some(0).or(self.cut(node)) {
-                let counts = |removal: &Removal| {
+                let counts = |removal: &RemovalRow| {
                     removal.author != author || u64::from(removal.position.seq) <= cut
                 };
                 self.removals.retain(counts);
@@ -694,22 +733,22 @@ impl Directory {
 
 /// A decoded record.
 #[derive(Default)]
-pub(super) struct Opened {
+pub(super) struct DecodedRecord {
     /// `None` if it is of a newer version, damaged, undecrypted, or not valid inside its seal.
     pub(super) record: Option<Record>,
-    pub(super) seal: Seal,
+    pub(super) seal: CacheSeal,
     /// Whether the key of the seal is missing.
-    is_unopened: bool,
+    is_undecrypted: bool,
 }
 
-fn change_of(path: &PathRecord) -> Change {
+fn path_change(path: &PathRecord) -> ViewChange {
     let cache = path.cache;
     let hash = *path.info.path.hash();
-    Change::Path { cache, hash }
+    ViewChange::Path { cache, hash }
 }
 
 /// A sealed record must concern its own cache and must not be of a kind that all nodes need to read.
-fn fits_seal(inside: &Record, cache: CacheId) -> bool {
+fn is_valid_when_sealed(inside: &Record, cache: CacheId) -> bool {
     match inside {
         Record::Cache(signed) => {
             let config = signed.value();
@@ -722,7 +761,7 @@ fn fits_seal(inside: &Record, cache: CacheId) -> bool {
         Record::Notes(notes) => notes.cache == cache,
         Record::Attachment(attachment) => attachment.cache == cache,
         Record::Promise(promises) | Record::Withdraw(promises) => promises.cache == cache,
-        Record::Hold(_) | Record::Release(_) | Record::PathPart(_) => true,
+        Record::Have(_) | Record::Release(_) | Record::PathPart(_) => true,
         _ => false,
     }
 }

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::directory::table::Table;
+use crate::directory::sorted_set::SortedSet;
 use crate::record::NarTag;
 
 /// Maps each NAR to the numbers of the nodes that store it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Holders {
-    rows: Table<HolderRow>,
-    sets: Sets,
+pub(crate) struct HolderIndex {
+    rows: SortedSet<HolderRow>,
+    sets: HolderSets,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,19 +21,19 @@ struct HolderRow {
     set: u32,
 }
 
-impl Holders {
+impl HolderIndex {
     /// Number of NARs with a holder.
     pub(crate) fn len(&self) -> usize {
         self.rows.len()
     }
 
     /// The holders of a NAR, ascending.
-    pub(crate) fn of(&self, tag: NarTag) -> impl Iterator<Item = u32> {
+    pub(crate) fn get(&self, tag: NarTag) -> impl Iterator<Item = u32> {
         decode(self.row(tag).map_or(&[], |row| self.sets.members(row.set)))
     }
 
     /// The NARs whose tags begin with this byte, with their holders, ascending.
-    pub(crate) fn beginning_with(
+    pub(crate) fn with_first_byte(
         &self,
         byte: u8,
     ) -> impl Iterator<Item = (NarTag, impl Iterator<Item = u32>)> {
@@ -42,11 +42,11 @@ impl Holders {
     }
 
     /// Adds or removes a holder. Returns whether that changed the set.
-    pub(crate) fn set(&mut self, tag: NarTag, node: u32, holds: bool) -> bool {
-        let mut members: Vec<u32> = self.of(tag).collect();
+    pub(crate) fn set(&mut self, tag: NarTag, node: u32, is_holder: bool) -> bool {
+        let mut members: Vec<u32> = self.get(tag).collect();
         match members.binary_search(&node) {
-            Err(at) if holds => members.insert(at, node),
-            Ok(at) if !holds => _ = members.remove(at),
+            Err(at) if is_holder => members.insert(at, node),
+            Ok(at) if !is_holder => _ = members.remove(at),
             Ok(_) | Err(_) => return false,
         }
         self.replace(tag, &members);
@@ -66,25 +66,29 @@ impl Holders {
 
     /// Removes `nodes` from all sets and returns the NARs that they stored.
     pub(crate) fn remove_nodes(&mut self, nodes: &BTreeSet<u32>) -> Vec<NarTag> {
-        let held = self.held_by_any(|holder| nodes.contains(&holder));
-        for tag in &held {
+        let stored = self.stored_by_any(|holder| nodes.contains(&holder));
+        for tag in &stored {
             let rest: Vec<u32> = self
-                .of(*tag)
+                .get(*tag)
                 .filter(|holder| !nodes.contains(holder))
                 .collect();
             self.replace(*tag, &rest);
         }
-        held
+        stored
     }
 
     /// The NARs that `node` stores, ascending.
-    pub(crate) fn held_by(&self, node: u32) -> Vec<NarTag> {
-        self.held_by_any(|holder| holder == node)
+    pub(crate) fn stored_by(&self, node: u32) -> Vec<NarTag> {
+        self.stored_by_any(|holder| holder == node)
     }
 
-    fn held_by_any(&self, is_wanted: impl Fn(u32) -> bool) -> Vec<NarTag> {
-        let holds = |row: &&HolderRow| decode(self.sets.members(row.set)).any(&is_wanted);
-        self.rows.iter().filter(holds).map(|row| row.tag).collect()
+    fn stored_by_any(&self, is_selected: impl Fn(u32) -> bool) -> Vec<NarTag> {
+        let is_holder = |row: &&HolderRow| decode(self.sets.members(row.set)).any(&is_selected);
+        self.rows
+            .iter()
+            .filter(is_holder)
+            .map(|row| row.tag)
+            .collect()
     }
 
     fn row(&self, tag: NarTag) -> Option<HolderRow> {
@@ -94,25 +98,25 @@ impl Holders {
 
 /// Interned, reference-counted sets.
 #[derive(Clone, Debug, Default)]
-struct Sets {
-    sets: Vec<Set>,
+struct HolderSets {
+    sets: Vec<HolderSet>,
     /// The [encoded](encode) members of all sets, end to end; freed ones leave holes.
     arena: Vec<u8>,
     holes: usize,
     free: Vec<u32>,
     /// `(hash of the members, id)`.
-    by_hash: Table<(u32, u32)>,
+    by_hash: SortedSet<(u32, u32)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Set {
+struct HolderSet {
     start: u32,
     len: u32,
     /// 0 when the id is free.
-    users: u32,
+    ref_count: u32,
 }
 
-impl Sets {
+impl HolderSets {
     fn members(&self, id: u32) -> &[u8] {
         let set = &self.sets[id as usize];
         &self.arena[set.start as usize..][..set.len as usize]
@@ -120,27 +124,27 @@ impl Sets {
 
     fn intern(&mut self, members: &[u8]) -> u32 {
         let hash = hash(members);
-        let same_hash = self.by_hash.from(&(hash, 0));
+        let same_hash = self.by_hash.range_from(&(hash, 0));
         let found = same_hash
             .take_while(|(other, _)| *other == hash)
             .map(|(_, id)| *id)
             .find(|id| self.members(*id) == members);
         let id = found.unwrap_or_else(|| self.add(members, hash));
-        self.sets[id as usize].users += 1;
+        self.sets[id as usize].ref_count += 1;
         id
     }
 
     fn add(&mut self, members: &[u8], hash: u32) -> u32 {
-        grow_gently(&mut self.arena, members.len());
-        let set = Set {
+        reserve_slowly(&mut self.arena, members.len());
+        let set = HolderSet {
             // Memory runs out long before the arena has 4 GiB.
             start: self.arena.len() as u32,
             len: members.len() as u32,
-            users: 0,
+            ref_count: 0,
         };
         self.arena.extend_from_slice(members);
         let id = self.free.pop().unwrap_or_else(|| {
-            grow_gently(&mut self.sets, 1);
+            reserve_slowly(&mut self.sets, 1);
             self.sets.push(set);
             (self.sets.len() - 1) as u32
         });
@@ -152,8 +156,8 @@ impl Sets {
     fn release(&mut self, id: u32) {
         let hash = hash(self.members(id));
         let set = &mut self.sets[id as usize];
-        set.users -= 1;
-        if set.users > 0 {
+        set.ref_count -= 1;
+        if set.ref_count > 0 {
             return;
         }
         self.holes += set.len as usize;
@@ -194,7 +198,7 @@ fn decode(mut bytes: &[u8]) -> impl Iterator<Item = u32> {
 }
 
 /// Reserves capacity for `more` elements, growing by a sixteenth instead of doubling.
-fn grow_gently<T>(vec: &mut Vec<T>, more: usize) {
+fn reserve_slowly<T>(vec: &mut Vec<T>, more: usize) {
     if vec.capacity() - vec.len() < more {
         vec.reserve_exact(more.max(vec.len() / 16).max(64));
     }
@@ -224,7 +228,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_map_of_sets(steps in proptest::collection::vec((any::<bool>(), 0u8..20, 0u32..8), 0..600)) {
-            let mut holders = Holders::default();
+            let mut holders = HolderIndex::default();
             let mut twin = BTreeMap::<NarTag, BTreeSet<u32>>::new();
             for (add, number, node) in steps {
                 let set = twin.entry(tag(number)).or_default();
@@ -237,16 +241,16 @@ mod tests {
             }
             for number in 0..20 {
                 let expected: Vec<u32> = twin.get(&tag(number)).into_iter().flatten().copied().collect();
-                prop_assert_eq!(holders.of(tag(number)).collect::<Vec<_>>(), expected);
+                prop_assert_eq!(holders.get(tag(number)).collect::<Vec<_>>(), expected);
             }
-            let users: u32 = holders.sets.sets.iter().map(|set| set.users).sum();
-            prop_assert_eq!(users as usize, holders.len());
+            let ref_count: u32 = holders.sets.sets.iter().map(|set| set.ref_count).sum();
+            prop_assert_eq!(ref_count as usize, holders.len());
         }
     }
 
     #[test]
     fn holes_are_closed() {
-        let mut holders = Holders::default();
+        let mut holders = HolderIndex::default();
         for round in 0..10u32 {
             for number in 0..5000u64 {
                 let tag = NarTag::from_bytes((number * 7919).to_be_bytes());

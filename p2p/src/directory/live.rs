@@ -4,29 +4,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::Directory;
-use crate::directory::checkpoint::Live;
-use crate::directory::position::Position;
+use crate::directory::checkpoint::LiveRecords;
+use crate::directory::position::RecordPos;
 use crate::directory::trust::is_unmerged;
-use crate::ids::{CacheId, Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::ids::{CacheId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::raw_record::RawRecord;
-use crate::record::{Del, NarTag, Promises, Record};
+use crate::record::{NarTag, PromiseRecord, Record, RemovalRecord};
 
 /// State of a scan through a log.
-struct Walk<'a> {
+struct LiveRecordScan<'a> {
     directory: &'a Directory,
-    log: &'a dyn Log,
+    log: &'a dyn LogStore,
     author: u32,
-    live: Live,
+    live: LiveRecords,
     /// The NARs that the author publicly announced as stored, and that are not restated yet.
-    held: BTreeSet<NarTag>,
-    sealed: BTreeMap<CacheId, TagSet>,
-    promised: BTreeMap<CacheId, TagSet>,
+    stored: BTreeSet<NarTag>,
+    sealed: BTreeMap<CacheId, LiveTagSet>,
+    promised: BTreeMap<CacheId, LiveTagSet>,
 }
 
 /// The stored or promised NARs of one cache, during a scan. A sealed record is restated unchanged or not at all.
 #[derive(Default)]
-struct TagSet {
+struct LiveTagSet {
     /// The present members of the set, ascending.
     all: Vec<NarTag>,
     /// Members that are not restated yet.
@@ -35,9 +35,9 @@ struct TagSet {
     restated: BTreeSet<NarTag>,
 }
 
-impl TagSet {
-    fn new(all: Vec<NarTag>) -> TagSet {
-        TagSet {
+impl LiveTagSet {
+    fn new(all: Vec<NarTag>) -> LiveTagSet {
+        LiveTagSet {
             missing: all.iter().copied().collect(),
             restated: BTreeSet::new(),
             all,
@@ -81,55 +81,59 @@ impl Directory {
     ///
     /// **Errors**: the log cannot be read or a segment is damaged. A checkpoint without that
     /// segment's records would retract them.
-    pub fn live_records<L: Log>(&self, node: NodeId, log: &L) -> Result<Live, LogError> {
+    pub fn live_records<L: LogStore>(
+        &self,
+        node: NodeId,
+        log: &L,
+    ) -> Result<LiveRecords, LogError> {
         let (Some(number), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
-            return Ok(Live::new(node));
+            return Ok(LiveRecords::new(node));
         };
-        let mut walk = Walk {
+        let mut scan = LiveRecordScan {
             directory: self,
             log,
             author: number,
-            live: Live::new(node),
-            held: self.held_by(node).into_iter().collect(),
+            live: LiveRecords::new(node),
+            stored: self.stored_by(node).into_iter().collect(),
             sealed: BTreeMap::new(),
             promised: BTreeMap::new(),
         };
-        walk.live.certificates = self.certificates(node).cloned().collect();
+        scan.live.certificates = self.certificates(node).cloned().collect();
         for cache in self.sealed_holders.keys() {
-            walk.sealed
-                .insert(*cache, TagSet::new(self.held_by_under(*cache, node)));
+            scan.sealed
+                .insert(*cache, LiveTagSet::new(self.stored_under(*cache, node)));
         }
         for (cache, promises) in &self.promises {
-            walk.promised
-                .insert(*cache, TagSet::new(promises.held_by(number)));
+            scan.promised
+                .insert(*cache, LiveTagSet::new(promises.stored_by(number)));
         }
-        for seq in self.first_needed(node)..=self.seq(node) {
+        for seq in self.first_needed_seq(node)..=self.seq(node) {
             let segment = log
                 .segment(node, seq)?
                 .ok_or_else(|| LogError::damaged(node, seq))?;
-            walk.live.log_bytes += segment.bytes().len();
+            scan.live.log_bytes += segment.bytes().len();
             for (number, entry) in (0..=u16::MAX).zip(segment.entries()) {
                 // Ignore parts of an unfinished checkpoint.
-                if let Some(position) = Position::of(&entry.dot(node))
+                if let Some(position) = RecordPos::of(&entry.dot(node))
                     && author.segment_of(position) == Some(seq)
-                    && let Some(encoded) = walk.restate(position, entry.record)?
+                    && let Some(encoded) = scan.restate(position, entry.record)?
                 {
-                    walk.live.add(&segment, number, &entry, encoded);
+                    scan.live.add(&segment, number, &entry, encoded);
                 }
             }
         }
-        Ok(walk.live)
+        Ok(scan.live)
     }
 
     /// Whether a record that cannot be shortened is live.
-    fn is_worth_keeping(&self, author: u32, position: Position, record: &Record) -> bool {
+    fn is_live_record(&self, author: u32, position: RecordPos, record: &Record) -> bool {
         let is_removed = |position, cache| {
             let config = self.cache(cache);
             config.is_some_and(|config| self.is_removed(author, position, &config.genesis.name))
         };
         match record {
             Record::Path(path) => self.cache_numbers.number(&path.cache).is_none_or(|cache| {
-                let mut rows = self.rows_of(cache, *path.info.path.hash());
+                let mut rows = self.path_rows(cache, *path.info.path.hash());
                 rows.any(|row| row.author == author && row.position == position)
                     && !is_removed(position, path.cache)
             }),
@@ -164,23 +168,23 @@ impl Directory {
     }
 }
 
-impl Walk<'_> {
+impl LiveRecordScan<'_> {
     /// The live part of a record, in wire form.
     fn restate(
         &mut self,
-        position: Position,
+        position: RecordPos,
         raw: RawRecord<'_>,
     ) -> Result<Option<Vec<u8>>, LogError> {
-        let mut record = raw.read();
-        let left = match &mut record {
-            Record::After(frontiers) => {
+        let mut record = raw.decode();
+        let items_left = match &mut record {
+            Record::DependsOn(frontiers) => {
                 // Dependencies are inherited: a node that starts from this checkpoint has not seen the last one.
                 for frontier in frontiers {
-                    self.live.require(frontier.node, frontier.seq);
+                    self.live.add_dependency(frontier.node, frontier.seq);
                 }
                 return Ok(None);
             }
-            Record::Del(Del { dots, .. }) | Record::Unpin(dots) => {
+            Record::Remove(RemovalRecord { dots, .. }) | Record::Unpin(dots) => {
                 *dots = self.needed_removals(dots)?;
                 dots.len()
             }
@@ -192,14 +196,16 @@ impl Walk<'_> {
                 }
                 dots.len()
             }
-            Record::Hold(tags) => {
-                tags.retain(|tag| self.held.remove(tag));
+            Record::Have(tags) => {
+                tags.retain(|tag| self.stored.remove(tag));
                 tags.len()
             }
             Record::Promise(promises) => {
                 let set = self.promised.entry(promises.cache).or_default();
-                promises.builds.retain(|build| set.missing.remove(&build.0));
-                promises.builds.len()
+                promises
+                    .versions
+                    .retain(|version| set.missing.remove(&version.0));
+                promises.versions.len()
             }
             Record::Tombstones(tombstones) => usize::from(
                 self.directory
@@ -216,32 +222,33 @@ impl Walk<'_> {
             }
             Record::Sealed(sealed) => {
                 // A record that cannot be read may come from a newer version.
-                let inside = self.directory.open(self.author, &raw).record;
+                let inside = self.directory.decode_record(self.author, &raw).record;
                 let is_live =
                     inside.is_none_or(|inside| self.is_live(sealed.cache, position, inside));
                 return Ok(is_live.then(|| raw.encode()));
             }
-            whole => {
+            indivisible => {
                 let is_live = self
                     .directory
-                    .is_worth_keeping(self.author, position, whole);
+                    .is_live_record(self.author, position, indivisible);
                 return Ok(is_live.then(|| raw.encode()));
             }
         };
-        if left == 0 {
+        if items_left == 0 {
             return Ok(None);
         }
         Ok(record.encode().ok())
     }
 
     /// Whether the content of a record sealed for `cache` is live.
-    fn is_live(&mut self, cache: CacheId, position: Position, inside: Record) -> bool {
-        let holds = self.sealed.entry(cache).or_default();
+    fn is_live(&mut self, cache: CacheId, position: RecordPos, inside: Record) -> bool {
+        let stored_tags = self.sealed.entry(cache).or_default();
         let promised = self.promised.entry(cache).or_default();
-        let tags = |promises: Promises| promises.builds.iter().map(|build| build.0).collect();
+        let tags =
+            |promises: PromiseRecord| promises.versions.iter().map(|version| version.0).collect();
         match inside {
-            Record::Hold(tags) => holds.add(tags),
-            Record::Release(tags) => holds.remove(tags),
+            Record::Have(tags) => stored_tags.add(tags),
+            Record::Release(tags) => stored_tags.remove(tags),
             Record::Promise(promises) => promised.add(tags(promises)),
             Record::Withdraw(promises) => promised.remove(tags(promises)),
             Record::Tombstones(mut tombstones) => self
@@ -251,30 +258,28 @@ impl Walk<'_> {
                 self.directory
                     .retain_live_notes(self.author, position, &mut notes)
             }
-            other => self
-                .directory
-                .is_worth_keeping(self.author, position, &other),
+            other => self.directory.is_live_record(self.author, position, &other),
         }
     }
 
     /// Whether the author's log still contains the record, even if it cannot be decrypted.
-    fn is_in_its_log(&self, dot: &Dot) -> Result<bool, LogError> {
+    fn is_in_its_log(&self, dot: &RecordId) -> Result<bool, LogError> {
         Ok(self.directory.open_dot(dot, self.log)?.is_some())
     }
 
     /// The removed records that are still in their authors' logs. The rest were dropped by checkpoints, which become
     /// dependencies instead of the removal.
-    fn needed_removals(&mut self, dots: &[Dot]) -> Result<Vec<Dot>, LogError> {
+    fn needed_removals(&mut self, dots: &[RecordId]) -> Result<Vec<RecordId>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();
         for dot in dots.iter().filter(|dot| !directory.has_forked(dot.node)) {
             let author = directory.author(dot.node);
             if let Some(end) = directory.checkpoint_that_forgets(dot.node, self.author) {
-                self.live.require(end.node, end.seq);
+                self.live.add_dependency(end.node, end.seq);
             } else if directory.seq(dot.node) < dot.seq || self.is_in_its_log(dot)? {
                 needed.push(*dot);
             } else if let Some(base) = author.and_then(|author| author.base.as_ref()) {
-                self.live.require(dot.node, base.end());
+                self.live.add_dependency(dot.node, base.end());
             }
         }
         Ok(needed)

@@ -1,21 +1,21 @@
 //! The position of a record in its author's log: a segment number, and an index within that segment.
 
-use crate::ids::Dot;
+use crate::ids::RecordId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 // Padding would add four bytes to the row of every path.
 #[repr(C, packed(2))]
-pub(crate) struct Position {
+pub(crate) struct RecordPos {
     /// The number of its segment. 0 for a record that a checkpoint adds, such as the certificate at its start.
     pub(crate) seq: u32,
     pub(crate) index: u16,
 }
 
-impl Position {
+impl RecordPos {
     /// The position in a record id (a *dot*). `None` if its segment number is too large to exist.
-    pub(crate) fn of(dot: &Dot) -> Option<Position> {
+    pub(crate) fn of(dot: &RecordId) -> Option<RecordPos> {
         let seq = u32::try_from(dot.seq).ok()?;
         let index = dot.index;
-        Some(Position { seq, index })
+        Some(RecordPos { seq, index })
     }
 }

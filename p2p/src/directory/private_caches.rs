@@ -7,8 +7,8 @@ use attic_store::{CacheName, StorePathHash};
 
 use crate::directory::{Directory, PathRow};
 use crate::ids::{CacheId, NodeId};
-use crate::membership::certificate::Issuer;
-use crate::membership::scopes::{Pattern, Scopes};
+use crate::membership::certificate::CertIssuer;
+use crate::membership::scopes::{CachePattern, Scopes};
 use crate::record::{CacheConfig, Right};
 
 impl Directory {
@@ -21,7 +21,7 @@ impl Directory {
     }
 
     /// The private caches whose records this node has no key for. Excludes caches ended by the cluster key.
-    pub fn unopened_caches(&self) -> BTreeSet<CacheId> {
+    pub fn undecrypted_caches(&self) -> BTreeSet<CacheId> {
         let authors = self.authors.values();
         let sealed = authors.flat_map(|author| &author.derived.sealed_caches);
         sealed
@@ -31,17 +31,17 @@ impl Directory {
     }
 
     /// Whether the logs still show that a writer has pushed the path to the cache, or removed it.
-    pub fn has_or_had(&self, cache: CacheId, hash: StorePathHash) -> bool {
+    pub fn has_ever_had(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let Some(number) = self.cache_numbers.number(&cache) else {
             return false;
         };
-        self.rows_of(number, hash)
+        self.path_rows(number, hash)
             .any(|row| self.is_by_writer(cache, row.author))
             || self.valid_tombstones(cache, hash).next().is_some()
     }
 
     /// The paths that a cache [has or had](Self::has_ever_had), some of them twice. Scans all paths.
-    pub fn paths_ever(&self, cache: CacheId) -> Vec<StorePathHash> {
+    pub fn all_known_paths(&self, cache: CacheId) -> Vec<StorePathHash> {
         let Some(number) = self.cache_numbers.number(&cache) else {
             return Vec::new();
         };
@@ -63,8 +63,8 @@ impl Directory {
     }
 
     /// Whether `scopes` may cover an [undecrypted](Self::undecrypted_caches) cache, whose name is unknown here.
-    pub fn may_cover_unopened(&self, scopes: &Scopes) -> bool {
-        if self.unopened_caches().is_empty() {
+    pub fn may_cover_undecrypted(&self, scopes: &Scopes) -> bool {
+        if self.undecrypted_caches().is_empty() {
             return false;
         }
         let known = self.caches();
@@ -80,7 +80,7 @@ impl Directory {
     pub fn is_known_to_admin(&self, node: NodeId) -> bool {
         let is_certified = self
             .member(node)
-            .is_some_and(|certificate| certificate.issuer == Issuer::Cluster);
+            .is_some_and(|certificate| certificate.issuer == CertIssuer::Cluster);
         is_certified
             || self.caches.subjects().any(|cache| {
                 self.epoch_from_admin(*cache, node, Right::Sign).is_some()
@@ -89,23 +89,23 @@ impl Directory {
     }
 
     /// Whether `other` may read each private cache that `scopes` allow, undecrypted ones included.
-    pub fn reads_private_caches_of(&self, other: NodeId, scopes: &Scopes) -> bool {
+    pub fn may_read_private_caches(&self, other: NodeId, scopes: &Scopes) -> bool {
         let Some(theirs) = self.scopes(other) else {
             return false;
         };
-        if patterns(scopes).all(|own| patterns(theirs).any(|wide| own.within(wide))) {
+        if patterns(scopes).all(|own| patterns(theirs).any(|wide| own.is_within(wide))) {
             return true;
         }
-        let reads_opened = self.private_caches().all(|(_, config)| {
+        let reads_decrypted = self.private_caches().all(|(_, config)| {
             let name = &config.genesis.name;
-            theirs.may_know(name) || !scopes.may_know(name)
+            theirs.may_decrypt(name) || !scopes.may_decrypt(name)
         });
         let has_newest_key = |cache: CacheId| {
             let granted = self.epoch_from_admin(cache, other, Right::Read);
             let newest = self.grantees(cache, Right::Read).first().copied();
             granted.is_some() && granted == newest.map(|(epoch, _)| epoch)
         };
-        reads_opened && self.unopened_caches().into_iter().all(has_newest_key)
+        reads_decrypted && self.undecrypted_caches().into_iter().all(has_newest_key)
     }
 
     /// The highest epoch that an administrator has granted. The signature of a grant cannot be checked while its cache
@@ -128,6 +128,6 @@ impl Directory {
     }
 }
 
-fn patterns(scopes: &Scopes) -> impl Iterator<Item = &Pattern> {
+fn patterns(scopes: &Scopes) -> impl Iterator<Item = &CachePattern> {
     scopes.read().iter().chain(scopes.write())
 }

@@ -6,36 +6,42 @@ use std::collections::BTreeMap;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::directory::changes::Change;
-use crate::ids::{CacheId, Dot, NodeId};
-use crate::record::{Abilities, BuildTag, Contact, Frontier, NarTag, Presence, Promises};
+use crate::directory::changes::ViewChange;
+use crate::ids::{CacheId, NodeId, RecordId};
+use crate::record::{
+    Abilities, LogFrontier, MemberContact, MemberPresence, NarTag, PromiseRecord, VersionTag,
+};
 
 impl Directory {
     /// Whether `node` is among the [`promisers`](Self::promisers) of a path version.
-    pub fn has_promised(&self, node: NodeId, cache: CacheId, build: BuildTag) -> bool {
-        self.promisers(cache, build).any(|other| other == node)
+    pub fn has_promised(&self, node: NodeId, cache: CacheId, version: VersionTag) -> bool {
+        self.promisers(cache, version).any(|other| other == node)
     }
 
     /// The nodes that promise to keep a path version, whether or not their promise still counts.
-    pub fn promisers(&self, cache: CacheId, build: BuildTag) -> impl Iterator<Item = NodeId> {
+    pub fn promisers(&self, cache: CacheId, version: VersionTag) -> impl Iterator<Item = NodeId> {
         let of_cache = self.promises.get(&cache);
         let numbers = of_cache
             .into_iter()
-            .flat_map(move |promises| promises.of(build.0));
+            .flat_map(move |promises| promises.get(version.0));
         numbers.map(|number| self.nodes.name(number))
     }
 
     /// The path versions that `node` promises to keep, ascending. Scans all promises of the cache.
-    pub fn promised_by(&self, node: NodeId, cache: CacheId) -> Vec<BuildTag> {
+    pub fn promised_by(&self, node: NodeId, cache: CacheId) -> Vec<VersionTag> {
         let (Some(number), Some(promises)) = (self.nodes.number(&node), self.promises.get(&cache))
         else {
             return Vec::new();
         };
-        promises.held_by(number).into_iter().map(BuildTag).collect()
+        promises
+            .stored_by(number)
+            .into_iter()
+            .map(VersionTag)
+            .collect()
     }
 
     /// The latest heartbeat of a member. `None` if it runs an older program without promises.
-    pub fn presence(&self, node: NodeId) -> Option<Presence> {
+    pub fn presence(&self, node: NodeId) -> Option<MemberPresence> {
         self.author(node)?.derived.presence
     }
 
@@ -46,17 +52,17 @@ impl Directory {
     }
 
     /// The addresses that a member has last published.
-    pub fn contact(&self, node: NodeId) -> Option<&Contact> {
+    pub fn contact(&self, node: NodeId) -> Option<&MemberContact> {
         self.author(node)?.derived.contact.as_deref()
     }
 
     /// The NARs of a path's published records. Signatures are not checked.
-    pub fn builds(&self, cache: CacheId, hash: StorePathHash) -> Vec<NarTag> {
+    pub fn versions(&self, cache: CacheId, hash: StorePathHash) -> Vec<NarTag> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
         let mut nars = Vec::new();
-        for row in self.rows_of(number, hash) {
+        for row in self.path_rows(number, hash) {
             if self.is_published(row, &config.genesis.name) && !nars.contains(&row.tag) {
                 nars.push(row.tag);
             }
@@ -65,11 +71,16 @@ impl Directory {
     }
 
     /// The published records of one version of a path.
-    pub fn dots_of_build(&self, cache: CacheId, hash: StorePathHash, nar: NarTag) -> Vec<Dot> {
+    pub fn dots_of_version(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+        nar: NarTag,
+    ) -> Vec<RecordId> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
-        self.rows_of(number, hash)
+        self.path_rows(number, hash)
             .filter(|row| row.tag == nar && self.is_published(row, &config.genesis.name))
             .map(|row| self.dot(row.author, row.position))
             .collect()
@@ -77,9 +88,9 @@ impl Directory {
 
     /// The log positions that cover the live records and tombstones of these paths. A member sends them when it
     /// requests that another take over its promise: see [`may_take_over`](Self::may_take_over).
-    pub fn frontiers(&self, cache: CacheId, hashes: &[StorePathHash]) -> Vec<Frontier> {
+    pub fn frontiers(&self, cache: CacheId, hashes: &[StorePathHash]) -> Vec<LogFrontier> {
         let mut ends = BTreeMap::new();
-        for dot in hashes.iter().flat_map(|hash| self.dots(cache, *hash)) {
+        for dot in hashes.iter().flat_map(|hash| self.live_dots(cache, *hash)) {
             let end = ends.entry(dot.node).or_insert(0);
             *end = dot.seq.max(*end);
         }
@@ -90,20 +101,20 @@ impl Directory {
             ends.insert(node, self.seq(node));
         }
         ends.into_iter()
-            .map(|(node, seq)| Frontier { node, seq })
+            .map(|(node, seq)| LogFrontier { node, seq })
             .collect()
     }
 
     /// Whether this node knows enough to confirm a handover by a member with these `frontiers`.
     ///
     /// A node that has not seen the latest push would evict the path as unknown, or delete it for an earlier removal.
-    pub fn can_take_over(
+    pub fn may_take_over(
         &self,
         (cache, hash): (CacheId, StorePathHash),
         nar: NarTag,
-        frontiers: &[Frontier],
+        frontiers: &[LogFrontier],
     ) -> bool {
-        self.builds(cache, hash).contains(&nar)
+        self.versions(cache, hash).contains(&nar)
             && frontiers
                 .iter()
                 .all(|frontier| self.has_folded(frontier.node, frontier.seq))
@@ -111,7 +122,7 @@ impl Directory {
 
     /// Visits about `limit` published records after the path `after`. Returns the cursor for the next call, or `None`
     /// at the end. Signatures are not checked.
-    pub fn scan(
+    pub fn scan_paths(
         &self,
         cache: CacheId,
         after: Option<StorePathHash>,
@@ -153,23 +164,25 @@ impl Directory {
     pub(super) fn fold_promises(
         &mut self,
         author: u32,
-        promises: &Promises,
-        keeps: bool,
+        promises: &PromiseRecord,
+        is_promised: bool,
     ) -> Option<()> {
-        self.cache_number(author, promises.cache)?;
+        self.intern_cache(author, promises.cache)?;
         let of_cache = self.promises.entry(promises.cache).or_default();
-        for build in &promises.builds {
-            if of_cache.set(build.0, author, keeps) && !keeps {
-                self.changes.add(Change::Withdrawn(promises.cache));
+        for version in &promises.versions {
+            if of_cache.set(version.0, author, is_promised) && !is_promised {
+                self.changes
+                    .add(ViewChange::PromiseWithdrawn(promises.cache));
             }
         }
         Some(())
     }
 
-    pub(super) fn fold_presence(&mut self, author: u32, presence: Presence) -> Option<()> {
+    pub(super) fn fold_presence(&mut self, author: u32, presence: MemberPresence) -> Option<()> {
         let last = self.derived(author)?.presence.replace(presence);
-        if !last.is_some_and(|last| last.agrees_with(&presence)) {
-            self.changes.add(Change::Member(self.nodes.name(author)));
+        if !last.is_some_and(|last| last.matches_except_time(&presence)) {
+            self.changes
+                .add(ViewChange::Member(self.nodes.name(author)));
         }
         Some(())
     }

@@ -7,14 +7,14 @@ use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::{NarHash, StorePathHash};
 
 use crate::directory::Directory;
-use crate::directory::views::Involvement;
+use crate::directory::views::PushInvolvement;
 use crate::ids::{CacheId, NodeId};
-use crate::log::{Log, LogError};
+use crate::log::{LogError, LogStore};
 use crate::record::{PathRecord, Record};
 
 impl Directory {
     /// The members that first pushed one version (one particular NAR) of a path.
-    pub fn pushers<L: Log>(
+    pub fn pushers<L: LogStore>(
         &self,
         log: &L,
         (cache, hash): (CacheId, StorePathHash),
@@ -31,26 +31,26 @@ impl Directory {
 
     /// How far `member` is responsible for a path, and the latest time at which it may have pushed it. If the path has
     /// several versions, the greatest involvement counts.
-    pub fn involvement<L: Log>(
+    pub fn involvement<L: LogStore>(
         &self,
         log: &L,
         (cache, hash): (CacheId, StorePathHash),
         member: NodeId,
-    ) -> Result<(Involvement, u64), LogError> {
+    ) -> Result<(PushInvolvement, u64), LogError> {
         let records = self.authored_records(log, cache, hash)?;
-        let mut greatest = (Involvement::None, 0);
-        for (_, build) in &records {
-            let of_build: Vec<_> = records
+        let mut greatest = (PushInvolvement::None, 0);
+        for (_, version) in &records {
+            let of_version: Vec<_> = records
                 .iter()
-                .filter(|(_, record)| record.info.nar_hash == build.info.nar_hash)
+                .filter(|(_, record)| record.info.nar_hash == version.info.nar_hash)
                 .collect();
-            greatest = greatest.max(involvement(&of_build, member));
+            greatest = greatest.max(involvement(&of_version, member));
         }
         Ok(greatest)
     }
 
     /// Writes all pushers of a path version into `record`, which will replace that version's other records.
-    pub(super) fn name_pushers<L: Log>(
+    pub(super) fn fill_in_pushers<L: LogStore>(
         &self,
         log: &L,
         record: &mut PathRecord,
@@ -63,7 +63,7 @@ impl Directory {
         Ok(())
     }
 
-    fn authored_records<L: Log>(
+    fn authored_records<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -73,7 +73,7 @@ impl Directory {
         let Some(config) = self.cache(cache) else {
             return Ok(records);
         };
-        for dot in self.dots(cache, hash) {
+        for dot in self.live_dots(cache, hash) {
             if self.records_count(dot.node, &config.genesis.name)
                 && let Some(Record::Path(record)) = self.record(log, dot)?
                 && self.stale_reason(log, dot, &record)?.is_none()
@@ -86,7 +86,7 @@ impl Directory {
 }
 
 /// Computes the involvement of `member` from the `records` of one path version, each with its author.
-fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (Involvement, u64) {
+fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushInvolvement, u64) {
     let id = member.as_bytes();
     let mut stated: Vec<PathPusher> = Vec::new();
     let mut latest = 0;
@@ -101,11 +101,11 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (Involvemen
     let has_pushed = stated.iter().any(|pusher| pusher.node == *id);
     let has_other = stated.iter().any(is_independent_of(id));
     let involvement = match (has_pushed, has_other) {
-        (true, true) => Involvement::Shared,
-        (false, true) => Involvement::None,
-        (true, false) if stated.iter().all(|pusher| pusher.node == *id) => Involvement::Sole,
-        (_, false) if stated.is_empty() => Involvement::Unknown,
-        (_, false) => Involvement::Hearsay,
+        (true, true) => PushInvolvement::Shared,
+        (false, true) => PushInvolvement::None,
+        (true, false) if stated.iter().all(|pusher| pusher.node == *id) => PushInvolvement::Sole,
+        (_, false) if stated.is_empty() => PushInvolvement::Unknown,
+        (_, false) => PushInvolvement::Unconfirmed,
     };
     (involvement, latest)
 }

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::{CacheName, NarHash, PublicKey, StorePathHash};
 
-use crate::directory::fold::Opened;
-use crate::directory::position::Position;
+use crate::directory::fold::DecodedRecord;
+use crate::directory::position::RecordPos;
 use crate::directory::views::{CacheView, Liveness, PinView, fallback_names};
 use crate::directory::{Directory, NarRow, PathRow};
-use crate::ids::{CacheId, Dot, NodeId};
-use crate::log::{Log, LogError};
-use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Record, Right};
+use crate::ids::{CacheId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
+use crate::record::{CacheConfig, KeyGrant, NarTag, PathRecord, Record, Right};
 use crate::signed::Signed;
 
 impl Directory {
@@ -46,47 +46,47 @@ impl Directory {
 
     /// Looks up a path by hash part. Its record must be published by a writer of the cache, signed
     /// with a key of the cache, in itself or in a note, and not removed. The lowest dot wins, so all nodes agree.
-    pub fn path<L: Log>(
+    pub fn path<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Result<Option<(Dot, PathRecord)>, LogError> {
+    ) -> Result<Option<(RecordId, PathRecord)>, LogError> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Ok(None);
         };
-        let rows: Vec<PathRow> = self.rows_of(number, hash).copied().collect();
-        self.first_trusted(log, config, rows, |_| true)
+        let rows: Vec<PathRow> = self.path_rows(number, hash).copied().collect();
+        self.first_trusted_record(log, config, rows, |_| true)
     }
 
     /// Looks up one version (one particular NAR) of a path, with the same checks as [`Directory::path`].
-    pub fn build<L: Log>(
+    pub fn version<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
         nar: NarTag,
-    ) -> Result<Option<(Dot, PathRecord)>, LogError> {
+    ) -> Result<Option<(RecordId, PathRecord)>, LogError> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Ok(None);
         };
-        let rows = self.rows_of(number, hash).filter(|row| row.tag == nar);
-        self.first_trusted(log, config, rows.copied().collect(), |_| true)
+        let rows = self.path_rows(number, hash).filter(|row| row.tag == nar);
+        self.first_trusted_record(log, config, rows.copied().collect(), |_| true)
     }
 
     /// Looks up a path by NAR, with the same checks as [`Directory::path`].
-    pub fn nar<L: Log>(
+    pub fn path_by_nar<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         nar: &NarHash,
-    ) -> Result<Option<(Dot, PathRecord)>, LogError> {
+    ) -> Result<Option<(RecordId, PathRecord)>, LogError> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Ok(None);
         };
-        let links = self.links(number, NarTag::of(nar));
+        let links = self.nar_rows(number, NarTag::of(nar));
         let rows = links.flat_map(|link| self.rows_linked_by(*link)).copied();
-        self.first_trusted(log, config, rows.collect(), |path| {
+        self.first_trusted_record(log, config, rows.collect(), |path| {
             path.info.nar_hash == *nar
         })
     }
@@ -94,10 +94,10 @@ impl Directory {
     /// Whether several paths of the cache have this NAR.
     pub fn is_shared_nar(&self, cache: CacheId, nar: NarTag) -> bool {
         let number = self.cache_numbers.number(&cache);
-        number.is_some_and(|number| self.links(number, nar).nth(1).is_some())
+        number.is_some_and(|number| self.nar_rows(number, nar).nth(1).is_some())
     }
 
-    fn links(&self, cache: u16, tag: NarTag) -> impl Iterator<Item = &NarRow> {
+    fn nar_rows(&self, cache: u16, tag: NarTag) -> impl Iterator<Item = &NarRow> {
         self.by_nar
             .with_prefix((tag, cache), |row| (row.tag, row.cache))
     }
@@ -138,7 +138,7 @@ impl Directory {
         after: Option<StorePathHash>,
     ) -> impl Iterator<Item = &PathRow> {
         let start = after.map_or([0; 20], |hash| super::reversed(hash.as_bytes()));
-        let from = self.paths.from(&PathRow::first_of(cache, start));
+        let from = self.paths.range_from(&PathRow::lower_bound(cache, start));
         let of_cache = from.take_while(move |row| row.cache == cache);
         of_cache.filter(move |row| Some(row.store_path_hash()) != after)
     }
@@ -146,62 +146,62 @@ impl Directory {
     /// The members that announced the complete NAR, in no particular order. Excludes revoked and departed members.
     pub fn holders(&self, tag: NarTag) -> Vec<NodeId> {
         let all = std::iter::once(&self.holders).chain(self.sealed_holders.values());
-        let named: BTreeSet<u32> = all.flat_map(|holders| holders.of(tag)).collect();
+        let named: BTreeSet<u32> = all.flat_map(|holders| holders.get(tag)).collect();
         let nodes = named.into_iter().map(|number| self.nodes.name(number));
         nodes.filter(|node| self.is_current(*node)).collect()
     }
 
     /// The NARs that `node` announced in unsealed records, ascending. Scans all NARs.
-    pub fn held_by(&self, node: NodeId) -> Vec<NarTag> {
+    pub fn stored_by(&self, node: NodeId) -> Vec<NarTag> {
         let number = self.nodes.number(&node);
-        number.map_or(Vec::new(), |number| self.holders.held_by(number))
+        number.map_or(Vec::new(), |number| self.holders.stored_by(number))
     }
 
     /// The NARs that `node` announced to the readers of a private cache, ascending. Scans all the cache's NARs.
-    pub fn held_by_under(&self, cache: CacheId, node: NodeId) -> Vec<NarTag> {
+    pub fn stored_under(&self, cache: CacheId, node: NodeId) -> Vec<NarTag> {
         if let Some(holders) = self.sealed_holders.get(&cache)
             && let Some(number) = self.nodes.number(&node)
         {
-            holders.held_by(number)
+            holders.stored_by(number)
         } else {
             Vec::new()
         }
     }
 
     /// The live dots of a path, trusted or not. A removal must name all of them.
-    pub fn dots(&self, cache: CacheId, hash: StorePathHash) -> Vec<Dot> {
+    pub fn live_dots(&self, cache: CacheId, hash: StorePathHash) -> Vec<RecordId> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
-        let rows = self.rows_of(number, hash);
+        let rows = self.path_rows(number, hash);
         let live =
             rows.filter(|row| !self.is_removed(row.author, row.position, &config.genesis.name));
         live.map(|row| self.dot(row.author, row.position)).collect()
     }
 
     /// Whether a keeper declared the record's data to be in the bucket.
-    pub fn is_durable(&self, dot: Dot) -> bool {
-        let place = self.place(&dot);
-        place.is_some_and(|(author, position)| self.is_durable_at(author, position))
+    pub fn is_durable(&self, dot: RecordId) -> bool {
+        let location = self.locate(&dot);
+        location.is_some_and(|(author, position)| self.is_durable_at(author, position))
     }
 
     /// Up to `limit` hash parts after `after`, in order, each with its live records that are not
     /// durable. Signatures are not checked.
-    pub fn not_durable(
+    pub fn non_durable_paths(
         &self,
         cache: CacheId,
         after: Option<StorePathHash>,
         limit: usize,
-    ) -> Vec<(StorePathHash, Vec<Dot>)> {
+    ) -> Vec<(StorePathHash, Vec<RecordId>)> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
         let name = &config.genesis.name;
-        let wanted = self.rows_after(number, after).filter(|row| {
+        let rows = self.rows_after(number, after).filter(|row| {
             !self.is_durable_at(row.author, row.position) && self.is_published(row, name)
         });
-        let mut found: Vec<(StorePathHash, Vec<Dot>)> = Vec::new();
-        for row in wanted {
+        let mut found: Vec<(StorePathHash, Vec<RecordId>)> = Vec::new();
+        for row in rows {
             let hash = row.store_path_hash();
             let dot = self.dot(row.author, row.position);
             let is_full = found.len() >= limit;
@@ -214,7 +214,7 @@ impl Directory {
         found
     }
 
-    fn is_durable_at(&self, author: u32, position: Position) -> bool {
+    fn is_durable_at(&self, author: u32, position: RecordPos) -> bool {
         self.durable
             .with_prefix((author, position), |row| (row.author, row.position))
             .any(|durable| self.is_keeper(self.nodes.name(durable.by)))
@@ -225,7 +225,7 @@ impl Directory {
     pub fn announced_at(&self, node: NodeId, cache: CacheId, hash: StorePathHash) -> Option<u64> {
         let author = self.nodes.number(&node)?;
         let cache = self.cache_numbers.number(&cache)?;
-        let mut rows = self.rows_of(cache, hash);
+        let mut rows = self.path_rows(cache, hash);
         let row = rows.find(|row| row.author == author)?;
         Some(u64::from(row.position.seq))
     }
@@ -248,7 +248,7 @@ impl Directory {
         &self,
         cache: CacheId,
         first: &str,
-    ) -> impl Iterator<Item = (&str, (u32, Position))> {
+    ) -> impl Iterator<Item = (&str, (u32, RecordPos))> {
         self.pin_names
             .range((cache, first.to_owned())..)
             .take_while(move |((other, _), _)| *other == cache)
@@ -258,7 +258,7 @@ impl Directory {
     fn valid_pins(
         &self,
         cache: CacheId,
-        keys: impl Iterator<Item = (u32, Position)>,
+        keys: impl Iterator<Item = (u32, RecordPos)>,
     ) -> Vec<PinView<'_>> {
         let Some(config) = self.cache(cache) else {
             return Vec::new();
@@ -276,14 +276,14 @@ impl Directory {
     }
 
     /// Grants of a right to `node` that the cache's owner signed, highest epoch first.
-    pub fn grants(&self, cache: CacheId, node: NodeId, right: Right) -> Vec<&Signed<Grant>> {
+    pub fn grants(&self, cache: CacheId, node: NodeId, right: Right) -> Vec<&Signed<KeyGrant>> {
         let found = self.signed_grants((cache, node, right));
         found.map(|(grant, _)| grant).collect()
     }
 
     /// The *escrows* of a cache: its owner's grants to the cluster key. Each comes with the last epoch (generation of
     /// the read key) that it makes readable, highest first.
-    pub fn escrows(&self, cache: CacheId) -> Vec<(Dot, u32)> {
+    pub fn escrows(&self, cache: CacheId) -> Vec<(RecordId, u32)> {
         let found = self.signed_grants((cache, self.genesis.cluster_key, Right::Own));
         found
             .map(|(grant, dot)| (*dot, grant.value().epoch))
@@ -294,7 +294,7 @@ impl Directory {
     fn signed_grants(
         &self,
         subject: (CacheId, NodeId, Right),
-    ) -> impl Iterator<Item = &(Signed<Grant>, Dot)> {
+    ) -> impl Iterator<Item = &(Signed<KeyGrant>, RecordId)> {
         let owner = self.cache(subject.0).map(|config| config.genesis.owner);
         let versions = self.grants.of(&subject).map(|carried| &carried.value);
         versions.filter(move |(grant, _)| owner.is_some_and(|owner| grant.verify(&owner).is_ok()))
@@ -319,19 +319,23 @@ impl Directory {
     ///
     /// [`open_read_grant`]: crate::private::open_read_grant
     /// [`open_escrow`]: crate::private::open_escrow
-    pub fn grants_to(&self, node: NodeId, wanted: Right) -> impl Iterator<Item = &Signed<Grant>> {
+    pub fn grants_to(
+        &self,
+        node: NodeId,
+        expected: Right,
+    ) -> impl Iterator<Item = &Signed<KeyGrant>> {
         let subjects = self.grants.subjects();
-        let of_node = subjects.filter(move |(_, to, right)| (*to, *right) == (node, wanted));
+        let of_node = subjects.filter(move |(_, to, right)| (*to, *right) == (node, expected));
         of_node.flat_map(|subject| self.grants.of(subject).map(|carried| &carried.value.0))
     }
 
     /// The liveness of a path record.
-    pub fn liveness<L: Log>(&self, log: &L, dot: Dot) -> Result<Liveness, LogError> {
+    pub fn liveness<L: LogStore>(&self, log: &L, dot: RecordId) -> Result<Liveness, LogError> {
         // A record never counts if it lies past the point where a revocation ends its log.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(Liveness::Dead);
         }
-        let (Some((author, position)), Some(known)) = (self.place(&dot), self.author(dot.node))
+        let (Some((author, position)), Some(known)) = (self.locate(&dot), self.author(dot.node))
         else {
             return Ok(Liveness::Unknown);
         };
@@ -350,7 +354,7 @@ impl Directory {
             return Ok(Liveness::Dead);
         };
         // An unreadable record may still be live.
-        let Some(Record::Path(path)) = self.open(author, &raw).record else {
+        let Some(Record::Path(path)) = self.decode_record(author, &raw).record else {
             return Ok(Liveness::Unknown);
         };
         if self.cache(path.cache).is_none() {
@@ -363,7 +367,7 @@ impl Directory {
             return Ok(Liveness::Unknown);
         }
         let hash = *path.info.path.hash();
-        let mut rows = self.rows_of(number, hash);
+        let mut rows = self.path_rows(number, hash);
         let row = rows.find(|row| (row.author, row.position) == (author, position));
         let is_published = row.is_some_and(|row| self.is_published(row, &config.genesis.name));
         Ok(match (is_published, self.is_durable_at(author, position)) {
@@ -375,18 +379,18 @@ impl Directory {
 
     /// Visits every live path record and whether it is durable. Faster than calling
     /// [`liveness`](Directory::liveness) for each.
-    pub fn each_live_path(&self, mut look: impl FnMut(Dot, bool)) {
+    pub fn for_each_live_path(&self, mut visit: impl FnMut(RecordId, bool)) {
         for view in self.caches() {
             for row in self.published(view.id, None) {
                 let is_durable = self.is_durable_at(row.author, row.position);
-                look(self.dot(row.author, row.position), is_durable);
+                visit(self.dot(row.author, row.position), is_durable);
             }
         }
     }
 
     /// The record at `dot`, removed or not, if it is still in its author's log. A long path is
     /// complete unless its author has superseded it.
-    pub fn record<L: Log>(&self, log: &L, dot: Dot) -> Result<Option<Record>, LogError> {
+    pub fn record<L: LogStore>(&self, log: &L, dot: RecordId) -> Result<Option<Record>, LogError> {
         match self.open_dot(&dot, log)?.and_then(|opened| opened.record) {
             Some(Record::Path(path)) => Ok(self.with_parts(log, dot, path)?.map(Record::Path)),
             other => Ok(other),
@@ -401,13 +405,13 @@ impl Directory {
         (!config.destroyed && !self.is_ended(cache)).then_some((number, config))
     }
 
-    pub(super) fn first_trusted<L: Log>(
+    pub(super) fn first_trusted_record<L: LogStore>(
         &self,
         log: &L,
         config: &CacheConfig,
         mut rows: Vec<PathRow>,
-        wanted: impl Fn(&PathRecord) -> bool,
-    ) -> Result<Option<(Dot, PathRecord)>, LogError> {
+        accepts: impl Fn(&PathRecord) -> bool,
+    ) -> Result<Option<(RecordId, PathRecord)>, LogError> {
         rows.retain(|row| self.is_published(row, &config.genesis.name));
         rows.sort_by_key(|row| self.dot(row.author, row.position));
         for row in rows {
@@ -415,7 +419,7 @@ impl Directory {
             let Some(Record::Path(mut path)) = self.record(log, dot)? else {
                 continue;
             };
-            if !wanted(&path) || self.stale_reason(log, dot, &path)?.is_some() {
+            if !accepts(&path) || self.stale_reason(log, dot, &path)?.is_some() {
                 continue;
             }
             self.apply_notes(log, config, &mut path)?;
@@ -433,26 +437,30 @@ impl Directory {
     }
 
     /// Whether the record was removed by its author or by a writer of the cache `name`.
-    pub(super) fn is_removed(&self, author: u32, position: Position, name: &CacheName) -> bool {
+    pub(super) fn is_removed(&self, author: u32, position: RecordPos, name: &CacheName) -> bool {
         self.removals_of(author, position, name).next().is_some()
     }
 
     /// The record at `dot`. `None` if it is no longer in its author's log, or is damaged.
-    pub(super) fn open_dot(&self, dot: &Dot, log: &dyn Log) -> Result<Option<Opened>, LogError> {
+    pub(super) fn open_dot(
+        &self,
+        dot: &RecordId,
+        log: &dyn LogStore,
+    ) -> Result<Option<DecodedRecord>, LogError> {
         let locate =
             |(author, position)| Some((author, self.authors.get(&author)?.segment_of(position)?));
-        let Some((author, seq)) = self.place(dot).and_then(locate) else {
+        let Some((author, seq)) = self.locate(dot).and_then(locate) else {
             return Ok(None);
         };
         let segment = log.segment(dot.node, seq)?;
-        Ok(segment.and_then(|segment| Some(self.open(author, &segment.record(dot)?))))
+        Ok(segment.and_then(|segment| Some(self.decode_record(author, &segment.record(dot)?))))
     }
 
     /// Completes the path record at `dot` from its parts, if it has any. `None` if a part is damaged.
     fn with_parts(
         &self,
-        log: &dyn Log,
-        dot: Dot,
+        log: &dyn LogStore,
+        dot: RecordId,
         path: PathRecord,
     ) -> Result<Option<PathRecord>, LogError> {
         let locate = |(author, position)| {
@@ -460,7 +468,7 @@ impl Directory {
             let (_, parts) = derived.parts.by_head.get(&position)?;
             Some(parts.iter().map(move |part| self.dot(author, *part)))
         };
-        let Some(parts) = self.place(&dot).and_then(locate) else {
+        let Some(parts) = self.locate(&dot).and_then(locate) else {
             return Ok(Some(path));
         };
         let mut bytes = Vec::new();
@@ -470,6 +478,6 @@ impl Directory {
                 Some(_) | None => return Ok(None),
             }
         }
-        Ok(Some(path.joined(&bytes).unwrap_or(path)))
+        Ok(Some(path.join_parts(&bytes).unwrap_or(path)))
     }
 }

@@ -17,17 +17,19 @@ use std::time::Duration;
 
 use attic_store::{CacheName, NarHash, StorePathHash};
 
-use crate::directory::changes::Change;
-use crate::directory::views::{StaleRenewal, Standing};
+use crate::directory::changes::ViewChange;
+use crate::directory::views::{PathStatus, StaleRenewal};
 use crate::directory::{Directory, Tombstone};
-use crate::ids::{CacheId, Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::ids::{CacheId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{BuildTag, DelReason, NarTag, PathOrigin, PathRecord, Record, Tombstones};
+use crate::record::{
+    NarTag, PathOrigin, PathRecord, Record, RemovalReason, TombstoneRecord, VersionTag,
+};
 
 impl Directory {
     /// How long a tombstone outlasts checkpoints: 400 days.
-    pub const REMOVALS_LAST: Duration = Duration::from_secs(400 * 24 * 60 * 60);
+    pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(400 * 24 * 60 * 60);
 
     /// Why a path was removed, if that was no earlier than this push.
     pub fn removed_since(
@@ -35,7 +37,7 @@ impl Directory {
         cache: CacheId,
         hash: StorePathHash,
         pushed_at: UnixTime,
-    ) -> Option<DelReason> {
+    ) -> Option<RemovalReason> {
         let tombstone = self.tombstone(cache, hash)?;
         (u64::from(tombstone.at) >= pushed_at.0).then_some(tombstone.reason)
     }
@@ -51,7 +53,7 @@ impl Directory {
     /// The time of the path's latest quarantine, even if a push has lifted it.
     pub fn quarantined_at(&self, cache: CacheId, hash: StorePathHash) -> Option<UnixTime> {
         self.valid_tombstones(cache, hash)
-            .filter(|tombstone| tombstone.reason == DelReason::Quarantine)
+            .filter(|tombstone| tombstone.reason == RemovalReason::Quarantine)
             .map(|tombstone| UnixTime(tombstone.at.into()))
             .max()
     }
@@ -63,51 +65,55 @@ impl Directory {
         number
             .into_iter()
             .flat_map(|number| self.tombstones.with_prefix(number, |row| row.cache))
-            .filter(|row| row.reason == DelReason::Quarantine)
+            .filter(|row| row.reason == RemovalReason::Quarantine)
             .map(|row| (StorePathHash::from_bytes(row.hash), UnixTime(row.at.into())))
     }
 
     /// The time of the quarantine that a push of this path version would lift. The push of another version does not
     /// lift it for this one, which may be the very contents that were quarantined.
-    pub fn quarantine_of_build(
+    pub fn quarantine_of_version(
         &self,
         cache: CacheId,
         hash: StorePathHash,
         nar: NarTag,
     ) -> Option<UnixTime> {
         let at = self.quarantined_at(cache, hash)?;
-        (!self.builds(cache, hash).contains(&nar)).then_some(at)
+        (!self.versions(cache, hash).contains(&nar)).then_some(at)
     }
 
     /// The versions of a path that are known to have been quarantined, each with the time.
-    pub fn quarantined_builds(
+    pub fn quarantined_versions(
         &self,
         cache: CacheId,
         hash: StorePathHash,
     ) -> Vec<(UnixTime, NarTag)> {
-        let mut builds = Vec::new();
+        let mut versions = Vec::new();
         for tombstone in self.valid_tombstones(cache, hash) {
-            let nars = self.quarantined_builds.get(tombstone).into_iter().flatten();
-            builds.extend(nars.map(|nar| (UnixTime(tombstone.at.into()), *nar)));
+            let nars = self
+                .quarantined_versions
+                .get(tombstone)
+                .into_iter()
+                .flatten();
+            versions.extend(nars.map(|nar| (UnixTime(tombstone.at.into()), *nar)));
         }
-        builds
+        versions
     }
 
     /// The versions that a new quarantine of a path must name: the live ones, or else the removed or expired ones. A
     /// checkpoint drops its author's earlier quarantine, so the versions of earlier quarantines are included too.
-    pub fn builds_to_quarantine<L: Log>(
+    pub fn versions_to_quarantine<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
     ) -> Result<BTreeSet<NarTag>, LogError> {
-        let mut nars = BTreeSet::from_iter(self.builds(cache, hash));
+        let mut nars = BTreeSet::from_iter(self.versions(cache, hash));
         if nars.is_empty() {
             for record in self.logged_records(log, cache, hash)? {
                 nars.insert(NarTag::of(&record.info.nar_hash));
             }
         }
-        let earlier = self.quarantined_builds(cache, hash);
+        let earlier = self.quarantined_versions(cache, hash);
         nars.extend(earlier.into_iter().map(|(_, nar)| nar));
         Ok(nars)
     }
@@ -118,21 +124,21 @@ impl Directory {
     }
 
     /// Determines the status of a locally stored path, given its NAR and the time of its push.
-    pub fn standing<L: Log>(
+    pub fn status<L: LogStore>(
         &self,
         log: &L,
         (cache, hash): (CacheId, StorePathHash),
         nar: &NarHash,
         pushed_at: UnixTime,
-    ) -> Result<Standing, LogError> {
+    ) -> Result<PathStatus, LogError> {
         let winner = match self.path(log, cache, hash)? {
             Some((_, record)) if record.info.nar_hash == *nar => {
-                return Ok(Standing::Alive(Box::new(record)));
+                return Ok(PathStatus::Alive(Box::new(record)));
             }
             other => other,
         };
-        if self.is_build_quarantined(log, cache, hash, nar)? {
-            return Ok(Standing::Removed);
+        if self.is_version_quarantined(log, cache, hash, nar)? {
+            return Ok(PathStatus::Removed);
         }
         // The path may have been stored before a removal, and pushed again since.
         let last_push = pushed_at.max(self.last_push(log, cache, hash)?);
@@ -140,34 +146,34 @@ impl Directory {
         if let Some((dot, record)) = winner {
             // If nobody promises to keep the winning version, its holders may have dropped it for this one, which must
             // then stay.
-            let rival = BuildTag::of(&hash, NarTag::of(&record.info.nar_hash));
+            let rival = VersionTag::new(&hash, NarTag::of(&record.info.nar_hash));
             let is_needless = is_removed || self.promisers(cache, rival).next().is_some();
             if is_needless
                 && self.removed_since(cache, hash, pushed_at).is_some()
-                && self.build(log, cache, hash, NarTag::of(nar))?.is_none()
+                && self.version(log, cache, hash, NarTag::of(nar))?.is_none()
             {
-                return Ok(Standing::Removed);
+                return Ok(PathStatus::Removed);
             }
-            return Ok(Standing::Replaced(dot, Box::new(record)));
+            return Ok(PathStatus::Replaced(dot, Box::new(record)));
         }
         // A live record is left that nobody has removed, but it does not pass the checks for serving.
-        if self.dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
-            return Ok(Standing::Unverified);
+        if self.live_dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
+            return Ok(PathStatus::Unverified);
         }
         if is_removed {
-            return Ok(Standing::Removed);
+            return Ok(PathStatus::Removed);
         }
-        Ok(match self.reason_of_records(cache, hash) {
-            Some(DelReason::Expired) => Standing::Expired,
+        Ok(match self.record_removal_reason(cache, hash) {
+            Some(RemovalReason::Expired) => PathStatus::Expired,
             // Without a tombstone, there is no time by which this push could be the later one.
-            Some(_) if self.tombstone(cache, hash).is_none() => Standing::Removed,
-            _ if self.quarantined_at(cache, hash).is_some() => Standing::Removed,
-            Some(_) | None => Standing::Unrecorded,
+            Some(_) if self.tombstone(cache, hash).is_none() => PathStatus::Removed,
+            _ if self.quarantined_at(cache, hash).is_some() => PathStatus::Removed,
+            Some(_) | None => PathStatus::Unrecorded,
         })
     }
 
     /// Whether the path has a quarantine that no record of this version lifts.
-    fn is_build_quarantined<L: Log>(
+    fn is_version_quarantined<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -177,21 +183,21 @@ impl Directory {
         let Some(at) = self.quarantined_at(cache, hash) else {
             return Ok(false);
         };
-        let is_published = self.builds(cache, hash).contains(&NarTag::of(nar));
+        let is_published = self.versions(cache, hash).contains(&NarTag::of(nar));
         let mut records = self.logged_records(log, cache, hash)?;
         records.retain(|record| record.info.nar_hash == *nar);
-        Ok(records
-            .iter()
-            .all(|record| record.yields_to(at) || (!is_published && record.pushed_at() <= at)))
+        Ok(records.iter().all(|record| {
+            record.is_ended_by_quarantine(at) || (!is_published && record.pushed_at() <= at)
+        }))
     }
 
     fn is_under_quarantine(&self, record: &PathRecord) -> bool {
         let quarantine = self.quarantined_at(record.cache, *record.info.path.hash());
-        quarantine.is_some_and(|at| record.yields_to(at))
+        quarantine.is_some_and(|at| record.is_ended_by_quarantine(at))
     }
 
     /// Whether a record that a peer has sent may be served before the directory has it.
-    pub fn accepts_answer(&self, record: &PathRecord) -> bool {
+    pub fn may_serve_peer_record(&self, record: &PathRecord) -> bool {
         let hash = *record.info.path.hash();
         if self.is_under_quarantine(record) {
             return false;
@@ -202,7 +208,7 @@ impl Directory {
             return false;
         }
         // The path was never removed, or has only expired.
-        if self.removal_reason(record.cache, hash) <= Some(DelReason::Expired) {
+        if self.removal_reason(record.cache, hash) <= Some(RemovalReason::Expired) {
             return true;
         }
         // Without both times, gossip has to show that the path was pushed again.
@@ -219,35 +225,35 @@ impl Directory {
             .members_at(now)
             .map(|member| member.node)
             .filter(|node| *node != me);
-        let heard_at = others.map(|node| UnixTime(self.hlc(node) / 1000)).max();
-        heard_at.is_some_and(|at| Directory::is_too_long_ago(at, now))
+        let last_contact = others.map(|node| UnixTime(self.hlc(node) / 1000)).max();
+        last_contact.is_some_and(|at| Directory::is_past_tombstone_lifetime(at, now))
     }
 
     /// Whether a member that was last in contact at `then` may have missed a removal whose tombstone has expired.
-    pub fn is_too_long_ago(then: UnixTime, now: UnixTime) -> bool {
-        now.since(then) > Directory::REMOVALS_LAST - CLOCK_MARGIN
+    pub fn is_past_tombstone_lifetime(then: UnixTime, now: UnixTime) -> bool {
+        now.since(then) > Directory::TOMBSTONE_LIFETIME - CLOCK_MARGIN
     }
 
     /// Why a path is no longer in a cache. `None` if it is there, or nothing is known of it.
-    pub fn removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
-        if !self.builds(cache, hash).is_empty() {
+    pub fn removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<RemovalReason> {
+        if !self.versions(cache, hash).is_empty() {
             return None;
         }
         match self.tombstone(cache, hash) {
             Some(tombstone) => Some(tombstone.reason),
-            None => self.reason_of_records(cache, hash),
+            None => self.record_removal_reason(cache, hash),
         }
     }
 
     /// The pushes behind a path's live records, for a renewal to name. Empty if there are too many.
-    pub fn renewed<L: Log>(
+    pub fn renewed_pushes<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Result<Vec<Dot>, LogError> {
+    ) -> Result<Vec<RecordId>, LogError> {
         let mut pushes = BTreeSet::new();
-        for dot in self.dots(cache, hash) {
+        for dot in self.live_dots(cache, hash) {
             match self.record(log, dot)? {
                 Some(Record::Path(path)) if !path.renews.is_empty() => pushes.extend(path.renews),
                 Some(_) | None => _ = pushes.insert(dot),
@@ -261,7 +267,7 @@ impl Directory {
 
     /// Builds a record that republishes a live path with the signatures of its notes, for members that cannot read
     /// notes. `None` if the path is not live.
-    pub fn renewal<L: Log>(
+    pub fn renewal_record<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -276,8 +282,8 @@ impl Directory {
         record.seen_quarantine = record
             .seen_quarantine
             .max(Some(self.seen_quarantine(cache, hash)));
-        record.renews = self.renewed(log, cache, hash)?;
-        self.name_pushers(log, &mut record)?;
+        record.renews = self.renewed_pushes(log, cache, hash)?;
+        self.fill_in_pushers(log, &mut record)?;
         Ok(Some(record))
     }
 
@@ -285,18 +291,18 @@ impl Directory {
     ///
     /// They include the pushes that live records renew, which another node may be renewing too,
     /// and records that are removed already, since that removal may reach another node later.
-    pub fn to_remove<L: Log>(
+    pub fn removal_targets<L: LogStore>(
         &self,
         log: &L,
         (cache, hash): (CacheId, StorePathHash),
         now: UnixTime,
-    ) -> Result<(BTreeSet<Dot>, UnixTime), LogError> {
+    ) -> Result<(BTreeSet<RecordId>, UnixTime), LogError> {
         let mut dots = BTreeSet::new();
         if let Some((number, _)) = self.live_cache(cache) {
-            let rows = self.rows_of(number, hash);
+            let rows = self.path_rows(number, hash);
             dots.extend(rows.map(|row| self.dot(row.author, row.position)));
         }
-        for dot in self.renewed(log, cache, hash)? {
+        for dot in self.renewed_pushes(log, cache, hash)? {
             // `renews` is untrusted and may name any record.
             if !dots.contains(&dot)
                 && let Some(Record::Path(path)) = self.record(log, dot)?
@@ -310,24 +316,24 @@ impl Directory {
     }
 
     /// The tombstone for a path that an older version has removed without leaving one.
-    pub fn missing_tombstone<L: Log>(
+    pub fn missing_tombstone<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Result<Option<Tombstones>, LogError> {
+    ) -> Result<Option<TombstoneRecord>, LogError> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Ok(None);
         };
-        let Some(reason) = self.reason_of_records(cache, hash) else {
+        let Some(reason) = self.record_removal_reason(cache, hash) else {
             return Ok(None);
         };
-        if reason == DelReason::Expired {
+        if reason == RemovalReason::Expired {
             return Ok(None);
         }
         // Uses the remover's clock, not this node's: a push that is not known here yet may be older than now.
         let mut at = None;
-        for row in self.rows_of(number, hash) {
+        for row in self.path_rows(number, hash) {
             for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
                 let remover = self.nodes.name(removal.by);
                 // A member without a presence record runs an older version.
@@ -344,13 +350,13 @@ impl Directory {
             return Ok(None);
         }
         let at = at.max(pushed_at);
-        Ok(Some(Tombstones {
+        Ok(Some(TombstoneRecord {
             cache,
             // The time is only an estimate. In a quarantine, it could wrongly end a later push.
-            reason: DelReason::Removed,
+            reason: RemovalReason::Removed,
             at,
             paths: vec![hash],
-            builds: Vec::new(),
+            versions: Vec::new(),
         }))
     }
 
@@ -377,7 +383,7 @@ impl Directory {
 
     /// A path's live records that only repeat a removed push, or are under quarantine. They are not
     /// served, and should be removed for the sake of older versions.
-    pub fn stale_renewals<L: Log>(
+    pub fn stale_renewals<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -387,7 +393,7 @@ impl Directory {
         if self.removals.len() + self.tombstones.len() == 0 {
             return Ok(stale);
         }
-        for dot in self.dots(cache, hash) {
+        for dot in self.live_dots(cache, hash) {
             if let Some(Record::Path(path)) = self.record(log, dot)?
                 && let Some(reason) = self.stale_reason(log, dot, &path)?
             {
@@ -398,15 +404,15 @@ impl Directory {
     }
 
     /// Why a record has ended although no removal names it.
-    pub(super) fn stale_reason<L: Log>(
+    pub(super) fn stale_reason<L: LogStore>(
         &self,
         log: &L,
-        dot: Dot,
+        dot: RecordId,
         path: &PathRecord,
-    ) -> Result<Option<DelReason>, LogError> {
+    ) -> Result<Option<RemovalReason>, LogError> {
         let hash = *path.info.path.hash();
         if let Some(config) = self.cache(path.cache)
-            && let Some(reason) = self.reason_of_all(&path.renews, &config.genesis.name)
+            && let Some(reason) = self.common_removal_reason(&path.renews, &config.genesis.name)
         {
             return Ok(Some(reason));
         }
@@ -414,7 +420,7 @@ impl Directory {
             return Ok(None);
         };
         if self.is_under_quarantine(path) {
-            return Ok(Some(DelReason::Quarantine));
+            return Ok(Some(RemovalReason::Quarantine));
         }
         let removed_since = self.removed_since(path.cache, hash, path.pushed_at());
         Ok(match path.origin {
@@ -429,8 +435,8 @@ impl Directory {
             }
             PathOrigin::Unstated => {
                 // A renewal replaces its author's own push. The pushes of others would still be here.
-                let live = self.dots(path.cache, hash);
-                let is_live = |push: &Dot| {
+                let live = self.live_dots(path.cache, hash);
+                let is_live = |push: &RecordId| {
                     live.iter()
                         .any(|other| other.node == push.node && *other != dot)
                 };
@@ -446,9 +452,9 @@ impl Directory {
     }
 
     /// The mildest reason for which `dots` were removed; `None` unless they all were.
-    fn reason_of_all(&self, dots: &[Dot], name: &CacheName) -> Option<DelReason> {
-        let most_severe = |dot: &Dot| {
-            let (author, position) = self.place(dot)?;
+    fn common_removal_reason(&self, dots: &[RecordId], name: &CacheName) -> Option<RemovalReason> {
+        let most_severe = |dot: &RecordId| {
+            let (author, position) = self.locate(dot)?;
             self.removals_of(author, position, name)
                 .map(|removal| removal.reason)
                 .max()
@@ -460,23 +466,23 @@ impl Directory {
     ///
     /// Across records the mildest reason counts, since the author of a more severe removal did not
     /// mean or know the other record.
-    fn reason_of_records(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
+    fn record_removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<RemovalReason> {
         let (number, config) = self.live_cache(cache)?;
         let name = &config.genesis.name;
-        let mut why = None;
-        for row in self.rows_of(number, hash) {
+        let mut mildest = None;
+        for row in self.path_rows(number, hash) {
             if self.is_published(row, name) {
                 return None;
             }
             let removals = self.removals_of(row.author, row.position, name);
             let most_severe = removals.map(|removal| removal.reason).max();
-            why = why.into_iter().chain(most_severe).min();
+            mildest = mildest.into_iter().chain(most_severe).min();
         }
-        why
+        mildest
     }
 
     /// The latest push among the records of a path that the logs have, removed ones included.
-    pub fn last_push<L: Log>(
+    pub fn last_push<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -490,7 +496,7 @@ impl Directory {
     }
 
     /// The writers' records of a path, removed ones included.
-    fn logged_records<L: Log>(
+    fn logged_records<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -500,7 +506,7 @@ impl Directory {
         let Some((number, config)) = self.live_cache(cache) else {
             return Ok(records);
         };
-        for row in self.rows_of(number, hash) {
+        for row in self.path_rows(number, hash) {
             let dot = self.dot(row.author, row.position);
             if self.records_count(dot.node, &config.genesis.name)
                 && let Some(Record::Path(path)) = self.record(log, dot)?
@@ -525,7 +531,7 @@ impl Directory {
         let number = self.cache_numbers.number(&cache);
         let all = number
             .into_iter()
-            .flat_map(move |number| self.tombstones_of(number, hash));
+            .flat_map(move |number| self.tombstone_rows(number, hash));
         all.filter(move |tombstone| {
             let by = self.nodes.name(tombstone.by);
             self.cache(cache)
@@ -533,28 +539,28 @@ impl Directory {
         })
     }
 
-    fn tombstones_of(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &Tombstone> {
+    fn tombstone_rows(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &Tombstone> {
         let path = (cache, *hash.as_bytes());
         self.tombstones
             .with_prefix(path, |row| (row.cache, row.hash))
     }
 
-    pub(super) fn fold_tombstones(&mut self, by: u32, tombstones: &Tombstones) -> Option<()> {
-        let cache = self.cache_number(by, tombstones.cache)?;
-        let at = seconds(tombstones.at);
-        let mut builds: BTreeMap<StorePathHash, Vec<NarTag>> = BTreeMap::new();
-        for (hash, nar) in &tombstones.builds {
-            builds.entry(*hash).or_default().push(*nar);
+    pub(super) fn fold_tombstones(&mut self, by: u32, tombstones: &TombstoneRecord) -> Option<()> {
+        let cache = self.intern_cache(by, tombstones.cache)?;
+        let at = unix_seconds(tombstones.at);
+        let mut versions: BTreeMap<StorePathHash, Vec<NarTag>> = BTreeMap::new();
+        for (hash, nar) in &tombstones.versions {
+            versions.entry(*hash).or_default().push(*nar);
         }
         for hash in &tombstones.paths {
             let older = self
-                .tombstones_of(cache, *hash)
+                .tombstone_rows(cache, *hash)
                 .find(|row| row.by == by && row.reason == tombstones.reason);
             match older.copied() {
                 Some(older) if older.at > at => continue,
                 Some(older) => {
                     self.tombstones.remove(&older);
-                    self.quarantined_builds.remove(&older);
+                    self.quarantined_versions.remove(&older);
                 }
                 None => {}
             }
@@ -567,11 +573,11 @@ impl Directory {
                 reason,
             };
             self.tombstones.insert(tombstone);
-            if let Some(builds) = builds.remove(hash) {
-                self.quarantined_builds.insert(tombstone, builds);
+            if let Some(versions) = versions.remove(hash) {
+                self.quarantined_versions.insert(tombstone, versions);
             }
             // The change is reported even without a record, since the path may be stored from a peer's reply.
-            self.changes.add(Change::Path {
+            self.changes.add(ViewChange::Path {
                 cache: tombstones.cache,
                 hash: *hash,
             });
@@ -580,18 +586,18 @@ impl Directory {
     }
 
     /// Drops the tombstones that a checkpoint need not restate. Returns whether any is left.
-    pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut Tombstones) -> bool {
+    pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut TombstoneRecord) -> bool {
         // Unlike the log's clock, the time of a heartbeat recovers from a jump into the future.
         let presence = self.presence(self.nodes.name(by));
-        if presence
-            .is_some_and(|presence| presence.at.since(tombstones.at) > Directory::REMOVALS_LAST)
-        {
+        if presence.is_some_and(|presence| {
+            presence.at.since(tombstones.at) > Directory::TOMBSTONE_LIFETIME
+        }) {
             return false;
         }
-        let at = seconds(tombstones.at);
+        let at = unix_seconds(tombstones.at);
         if let Some(cache) = self.cache_numbers.number(&tombstones.cache) {
             tombstones.retain(|hash| {
-                self.tombstones_of(cache, *hash)
+                self.tombstone_rows(cache, *hash)
                     .any(|row| row.by == by && row.at == at)
             });
         }
@@ -601,9 +607,9 @@ impl Directory {
 
 /// Whether an older program wrote the record although no client had just pushed the path, as it does for all its paths
 /// when it joins again. Returns false once a checkpoint has replaced the record's segment.
-fn is_announced_long_after_use<L: Log>(
+fn is_announced_long_after_use<L: LogStore>(
     log: &L,
-    dot: Dot,
+    dot: RecordId,
     path: &PathRecord,
 ) -> Result<bool, LogError> {
     let Some(segment) = log.segment(dot.node, dot.seq)? else {
@@ -613,7 +619,7 @@ fn is_announced_long_after_use<L: Log>(
     Ok(path.used_at != UnixTime(0) && written_at.since(path.used_at) > ANNOUNCED_WITHIN)
 }
 
-pub(super) fn seconds(time: UnixTime) -> u32 {
+pub(super) fn unix_seconds(time: UnixTime) -> u32 {
     u32::try_from(time.0).unwrap_or(u32::MAX)
 }
 

@@ -9,11 +9,11 @@ use crate::record::Record;
 
 /// The live records of ended CI jobs that are missing from the administrator's log.
 #[derive(Debug, Default)]
-pub struct Repeats {
+pub struct RecordsToRepeat {
     /// The paths to publish again. One record replaces all pushes of a path.
     pub paths: BTreeSet<(CacheId, StorePathHash)>,
     /// Other records, each with the cache whose readers must get it.
-    pub of_caches: Vec<(CacheId, Record)>,
+    pub cache_records: Vec<(CacheId, Record)>,
     /// Removals, for all members.
     pub removals: Vec<Record>,
 }

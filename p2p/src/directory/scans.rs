@@ -6,15 +6,19 @@ use std::collections::BTreeSet;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::directory::position::Position;
-use crate::ids::{CacheId, Dot, NodeId};
-use crate::log::{Log, LogError};
+use crate::directory::position::RecordPos;
+use crate::ids::{CacheId, NodeId, RecordId};
+use crate::log::{LogError, LogStore};
 use crate::record::Record;
 
 impl Directory {
     /// The ids of the published records that may refer to one of `paths`, in log order. The result can include
     /// superseded records and false positives.
-    pub fn referrer_candidates(&self, cache: CacheId, paths: &BTreeSet<StorePathHash>) -> Vec<Dot> {
+    pub fn referrer_candidates(
+        &self,
+        cache: CacheId,
+        paths: &BTreeSet<StorePathHash>,
+    ) -> Vec<RecordId> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
@@ -28,7 +32,7 @@ impl Directory {
                 .derived
                 .referrers
                 .candidates(paths)
-                .filter(|(of, _)| *of == number)
+                .filter(|(record_cache, _)| *record_cache == number)
                 .map(|(_, position)| *position)
                 .chain(author.derived.parts.heads(cache))
                 .filter(|position| !self.is_removed(by, *position, name));
@@ -40,7 +44,7 @@ impl Directory {
     /// Removes from `paths` those that a published path outside of `ignored` refers to.
     ///
     /// **Errors**: the log cannot be read.
-    pub fn retain_unreferenced<L: Log>(
+    pub fn retain_unreferenced<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -55,15 +59,15 @@ impl Directory {
         for (&by, author) in
             writers.filter(|(by, _)| self.records_count(self.nodes.name(**by), name))
         {
-            let look_up = |&(of, position): &(u16, Position)| {
-                if of != number || self.is_removed(by, position, name) {
+            let look_up = |&(record_cache, position): &(u16, RecordPos)| {
+                if record_cache != number || self.is_removed(by, position, name) {
                     return Ok(None);
                 }
                 let Some(Record::Path(path)) = self.record(log, self.dot(by, position))? else {
                     return Ok(None);
                 };
                 let hash = *path.info.path.hash();
-                let mut rows = self.rows_of(number, hash);
+                let mut rows = self.path_rows(number, hash);
                 let is_newest = rows.any(|row| (row.author, row.position) == (by, position));
                 Ok((is_newest && !ignored.contains(&hash)).then_some(path.info))
             };

@@ -7,32 +7,32 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// A statement exists as long as any log carries it.
 #[derive(Clone, Debug)]
-pub(crate) struct Versions<K, T>(BTreeMap<(K, Rank), Carried<T>>);
+pub(crate) struct VersionedStatements<K, T>(BTreeMap<(K, StatementRank), CarriedRecord<T>>);
 
 /// A statement's version and then its hash, so that no two statements have equal rank.
-pub(crate) type Rank = (u64, [u8; 32]);
+pub(crate) type StatementRank = (u64, [u8; 32]);
 
 /// A statement and the logs that carry it.
 #[derive(Clone, Debug)]
-pub(crate) struct Carried<T> {
+pub(crate) struct CarriedRecord<T> {
     pub(crate) value: T,
     /// Numbers of the logs' authors.
     pub(crate) carriers: BTreeSet<u32>,
 }
 
-impl<K, T> Default for Versions<K, T> {
-    fn default() -> Versions<K, T> {
-        Versions(BTreeMap::new())
+impl<K, T> Default for VersionedStatements<K, T> {
+    fn default() -> VersionedStatements<K, T> {
+        VersionedStatements(BTreeMap::new())
     }
 }
 
-impl<K: Copy + Ord, T> Versions<K, T> {
-    pub(crate) fn insert(&mut self, subject: K, rank: Rank, value: T, carrier: u32) {
+impl<K: Copy + Ord, T> VersionedStatements<K, T> {
+    pub(crate) fn insert(&mut self, subject: K, rank: StatementRank, value: T, carrier: u32) {
         let carriers = BTreeSet::new();
         let carried = self
             .0
             .entry((subject, rank))
-            .or_insert(Carried { value, carriers });
+            .or_insert(CarriedRecord { value, carriers });
         carried.carriers.insert(carrier);
     }
 
@@ -57,13 +57,16 @@ impl<K: Copy + Ord, T> Versions<K, T> {
     }
 
     /// The statements about `subject`, highest rank first.
-    pub(crate) fn of(&self, subject: &K) -> impl Iterator<Item = &Carried<T>> + use<'_, K, T> {
+    pub(crate) fn of(
+        &self,
+        subject: &K,
+    ) -> impl Iterator<Item = &CarriedRecord<T>> + use<'_, K, T> {
         let ranks = (*subject, (0, [0; 32]))..=(*subject, (u64::MAX, [u8::MAX; 32]));
         self.0.range(ranks).rev().map(|(_, carried)| carried)
     }
 
     /// All statements, by subject and rising rank.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &Rank, &Carried<T>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &StatementRank, &CarriedRecord<T>)> {
         self.0
             .iter()
             .map(|((subject, rank), carried)| (subject, rank, carried))
@@ -79,20 +82,23 @@ impl<K: Copy + Ord, T> Versions<K, T> {
 
 /// Statements that are never dropped, because forgetting them would be unsafe.
 #[derive(Clone, Debug)]
-pub(crate) struct Permanent<K, T>(BTreeMap<K, Carried<T>>);
+pub(crate) struct PermanentStatements<K, T>(BTreeMap<K, CarriedRecord<T>>);
 
-impl<K, T> Default for Permanent<K, T> {
-    fn default() -> Permanent<K, T> {
-        Permanent(BTreeMap::new())
+impl<K, T> Default for PermanentStatements<K, T> {
+    fn default() -> PermanentStatements<K, T> {
+        PermanentStatements(BTreeMap::new())
     }
 }
 
-impl<K: Copy + Ord, T> Permanent<K, T> {
+impl<K: Copy + Ord, T> PermanentStatements<K, T> {
     /// Adds a statement, without a `carrier` if it was detected locally. Returns whether it is new.
     pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u32>) -> bool {
         let is_new = !self.contains(&key);
         let carriers = BTreeSet::new();
-        let carried = self.0.entry(key).or_insert(Carried { value, carriers });
+        let carried = self
+            .0
+            .entry(key)
+            .or_insert(CarriedRecord { value, carriers });
         carried.carriers.extend(carrier);
         is_new
     }
@@ -118,7 +124,7 @@ impl<K: Copy + Ord, T> Permanent<K, T> {
     }
 
     /// Entries from `start` on, ascending.
-    pub(crate) fn from(&self, start: K) -> impl Iterator<Item = (&K, &T)> {
+    pub(crate) fn range_from(&self, start: K) -> impl Iterator<Item = (&K, &T)> {
         let entries = self.0.range(start..);
         entries.map(|(key, carried)| (key, &carried.value))
     }

@@ -23,7 +23,7 @@ impl Directory {
             let key = (token.mark, author);
             let known = self.revoked_tokens.get(&key);
             if known.is_none() && of_author.revoked_tokens == REVOKED_PER_AUTHOR_MAX {
-                self.ignored += 1;
+                self.ignored_records += 1;
                 continue;
             }
             of_author.revoked_tokens += usize::from(known.is_none());

@@ -7,11 +7,11 @@ use std::time::Duration;
 use attic_store::CacheName;
 
 use crate::directory::Directory;
-use crate::directory::statements::Carried;
+use crate::directory::statements::CarriedRecord;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::Role;
-use crate::membership::certificate::{Certificate, Issuer};
-use crate::membership::revocation::{Revocation, Subject};
+use crate::membership::certificate::{CertIssuer, Certificate};
+use crate::membership::revocation::{Revocation, RevokeTarget};
 use crate::membership::rights::MemberRights;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
@@ -62,12 +62,12 @@ impl Directory {
 
     /// Whether the cluster key revoked `node`.
     pub fn is_revoked(&self, node: NodeId) -> bool {
-        self.is_subject_revoked(Subject::Node(node))
+        self.is_subject_revoked(RevokeTarget::Node(node))
     }
 
     /// When `node` announced that it left. `None` if it never left or has rejoined.
     pub fn left_at(&self, node: NodeId) -> Option<UnixTime> {
-        self.author(node)?.derived.left
+        self.author(node)?.derived.left_at
     }
 
     /// Whether `node` forked its log.
@@ -95,7 +95,7 @@ impl Directory {
     }
 
     /// Whether `node` must get no signing keys. Only new rights lift this restriction; another ticket does not.
-    pub fn is_keyless_in_logs(&self, node: NodeId) -> bool {
+    pub fn is_keyless_member(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().scopes.is_keyless(),
             None => self
@@ -106,7 +106,7 @@ impl Directory {
     }
 
     /// A member's certificate, with its current rights applied.
-    pub fn in_force(&self, certificate: &Certificate) -> Certificate {
+    pub fn effective_certificate(&self, certificate: &Certificate) -> Certificate {
         match self.rights(certificate.node) {
             Some(rights) => rights.value().apply(certificate),
             None => certificate.clone(),
@@ -134,7 +134,7 @@ impl Directory {
     }
 
     /// Whether `node` is a keeper under its current rights.
-    pub fn acts_as_keeper(&self, node: NodeId) -> bool {
+    pub fn is_active_keeper(&self, node: NodeId) -> bool {
         !self.is_revoked(node)
             && self
                 .member(node)
@@ -157,7 +157,7 @@ impl Directory {
         certificate.is_ok_and(|certificate| certificate.node == author)
     }
 
-    fn is_subject_revoked(&self, subject: Subject) -> bool {
+    fn is_subject_revoked(&self, subject: RevokeTarget) -> bool {
         self.revocations_of(subject).next().is_some()
     }
 
@@ -166,19 +166,22 @@ impl Directory {
         self.revocations.iter().map(|(_, revocation)| revocation)
     }
 
-    pub(crate) fn revocations_of(&self, subject: Subject) -> impl Iterator<Item = &Revocation> {
-        let from = self.revocations.from((subject, [0; 32]));
+    pub(crate) fn revocations_of(
+        &self,
+        subject: RevokeTarget,
+    ) -> impl Iterator<Item = &Revocation> {
+        let from = self.revocations.range_from((subject, [0; 32]));
         let of_subject = from.take_while(move |((other, _), _)| *other == subject);
         of_subject.map(|(_, revocation)| revocation.value())
     }
 
     fn has_revoked_issuer(&self, certificate: &Certificate) -> bool {
         match &certificate.issuer {
-            Issuer::Cluster => false,
-            Issuer::Delegate(delegation) => {
+            CertIssuer::Cluster => false,
+            CertIssuer::Delegate(delegation) => {
                 let key = delegation.value().key;
-                self.is_subject_revoked(Subject::Node(key))
-                    || self.is_subject_revoked(Subject::Invite(key))
+                self.is_subject_revoked(RevokeTarget::Node(key))
+                    || self.is_subject_revoked(RevokeTarget::Invite(key))
             }
         }
     }
@@ -219,7 +222,7 @@ impl Directory {
     }
 
     /// The nodes that published the newest configuration of a cache.
-    pub fn last_changers(&self, cache: CacheId) -> Vec<NodeId> {
+    pub fn last_config_authors(&self, cache: CacheId) -> Vec<NodeId> {
         let carriers = self
             .configs(cache)
             .take(1)
@@ -228,24 +231,24 @@ impl Directory {
     }
 
     /// The configurations that count, highest rank first.
-    fn configs(&self, cache: CacheId) -> impl Iterator<Item = &Carried<Signed<CacheConfig>>> {
+    fn configs(&self, cache: CacheId) -> impl Iterator<Item = &CarriedRecord<Signed<CacheConfig>>> {
         self.caches.of(&cache).filter(|carried| {
             let name = &carried.value.value().genesis.name;
-            let may = |number: &u32| {
+            let may_sign = |number: &u32| {
                 self.certificates(self.nodes.name(*number))
                     .any(|signed| signed.value().scopes.may_sign(name))
             };
-            carried.carriers.iter().any(may)
+            carried.carriers.iter().any(may_sign)
         })
     }
 
     /// Whether the cluster key ended a cache, which permanently removes its paths.
     pub fn is_ended(&self, cache: CacheId) -> bool {
-        self.is_subject_revoked(Subject::Cache(cache))
+        self.is_subject_revoked(RevokeTarget::Cache(cache))
     }
 
     /// The nodes that published a cache's configuration, and so have or had its owner key.
-    pub fn creators(&self, cache: CacheId) -> BTreeSet<NodeId> {
+    pub fn config_authors(&self, cache: CacheId) -> BTreeSet<NodeId> {
         let carriers = self.caches.of(&cache).flat_map(|carried| &carried.carriers);
         carriers.map(|number| self.nodes.name(*number)).collect()
     }

@@ -2,13 +2,13 @@
 
 use attic_store::{CacheName, StorePathHash};
 
-use crate::ids::{CacheId, Dot};
+use crate::ids::{CacheId, RecordId};
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, DelReason, PathRecord, Pin};
+use crate::record::{CacheConfig, PathRecord, Pin, RemovalReason};
 
 /// How far one member is responsible for having pushed a path, from the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Involvement {
+pub enum PushInvolvement {
     /// Only other members have pushed the path.
     None,
     /// The member has pushed it, and another has pushed the same NAR.
@@ -16,7 +16,7 @@ pub enum Involvement {
     /// No record names a pusher.
     Unknown,
     /// Only the member itself claims that another has pushed the path.
-    Hearsay,
+    Unconfirmed,
     /// The member has pushed a NAR that nobody else has.
     Sole,
 }
@@ -59,18 +59,18 @@ pub struct CacheView<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PinView<'a> {
     /// The pin's record, needed to remove it.
-    pub dot: Dot,
+    pub dot: RecordId,
     /// The pin.
     pub pin: &'a Pin,
 }
 
 /// A path of a cache and the data that determines its retention.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PathUse {
+pub struct PathUsage {
     /// Its hash part.
     pub hash: StorePathHash,
     /// The path's live records, trusted or not. A removal must name all of them.
-    pub dots: Vec<Dot>,
+    pub dots: Vec<RecordId>,
     /// The latest reported push or read.
     pub used_at: UnixTime,
     /// The references from all of these records.
@@ -81,20 +81,20 @@ pub struct PathUse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StaleRenewal {
     /// The renewing record.
-    pub dot: Dot,
+    pub dot: RecordId,
     /// Why the push was removed.
-    pub reason: DelReason,
+    pub reason: RemovalReason,
 }
 
 /// The cluster's status of a path that a member stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum PathStatus {
     /// The cache has the path with the stored NAR, published by this record.
     Alive(Box<PathRecord>),
     /// The path has a record whose key or certificate may not have arrived yet.
     Unverified,
     /// The cache has another version of the path, with a different NAR.
-    Replaced(Dot, Box<PathRecord>),
+    Replaced(RecordId, Box<PathRecord>),
     /// The path was removed on request since its push.
     Removed,
     /// The path has expired, as far as one member knew.
@@ -108,7 +108,7 @@ pub enum Standing {
 pub fn fallback_names(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheName> + use<> {
     let name = name.clone();
     let digits = id.to_string();
-    DIGITS.into_iter().filter_map(move |count| {
+    SUFFIX_LENS.into_iter().filter_map(move |count| {
         let kept = CacheName::LEN_MAX - count - 1;
         let stem = &name.as_str()[..name.as_str().len().min(kept)];
         format!("{stem}-{}", &digits[..count]).parse().ok()
@@ -116,4 +116,4 @@ pub fn fallback_names(name: &CacheName, id: CacheId) -> impl Iterator<Item = Cac
 }
 
 /// Lengths of the id suffix in fallback names.
-const DIGITS: [usize; 3] = [8, 16, 32];
+const SUFFIX_LENS: [usize; 3] = [8, 16, 32];

@@ -2,81 +2,81 @@
 
 use std::sync::Arc;
 
-use crate::wire::{ChunkRange, Layout, RANGES_MAX, SectionSet};
+use crate::wire::{ChunkRange, NarLayout, RANGES_MAX, SectionSet};
 
 /// The download state of every chunk of one NAR.
 #[derive(Debug)]
-pub(super) struct ChunkMap {
-    layout: Arc<Layout>,
+pub(super) struct ChunkStates {
+    layout: Arc<NarLayout>,
     /// The number of requests for each chunk, or [`STORED`].
-    requested: Vec<u8>,
+    request_counts: Vec<u8>,
     /// For each section, the number of chunks that are not stored.
     missing: Vec<u32>,
     /// For each section, the number of open chunks.
     open: Vec<u32>,
-    pub(super) held: SectionSet,
+    pub(super) stored: SectionSet,
 }
 
-impl ChunkMap {
-    pub(super) fn new(layout: Arc<Layout>) -> ChunkMap {
+impl ChunkStates {
+    pub(super) fn new(layout: Arc<NarLayout>) -> ChunkStates {
         let counts: Vec<u32> = (0..layout.sections())
             .map(|section| layout.chunks_of(section).len() as u32)
             .collect();
-        ChunkMap {
-            requested: vec![0; layout.chunks() as usize],
+        ChunkStates {
+            request_counts: vec![0; layout.chunk_count() as usize],
             missing: counts.clone(),
             open: counts,
-            held: SectionSet::empty(layout.sections()),
+            stored: SectionSet::empty(layout.sections()),
             layout,
         }
     }
 
-    pub(super) fn is_held(&self, chunk: u32) -> bool {
-        self.requested[chunk as usize] == HELD
+    pub(super) fn is_stored(&self, chunk: u32) -> bool {
+        self.request_counts[chunk as usize] == STORED
     }
 
     pub(super) fn request_count(&self, chunk: u32) -> u8 {
-        match self.requested[chunk as usize] {
-            HELD => 0,
+        match self.request_counts[chunk as usize] {
+            STORED => 0,
             request_count => request_count,
         }
     }
 
-    pub(super) fn open_in(&self, section: u32) -> u32 {
+    pub(super) fn open_chunk_count(&self, section: u32) -> u32 {
         self.open[section as usize]
     }
 
     /// Whether any chunk of a section is stored or requested.
     pub(super) fn is_started(&self, section: u32) -> bool {
-        (self.open_in(section) as usize) < self.layout.chunks_of(section).len()
+        (self.open_chunk_count(section) as usize) < self.layout.chunks_of(section).len()
     }
 
     /// Marks a chunk as stored, unless it is out of range. Returns the section that this completes.
-    pub(super) fn hold(&mut self, chunk: u32) -> Option<u32> {
-        let request_count = std::mem::replace(self.requested.get_mut(chunk as usize)?, HELD);
-        if request_count == HELD {
+    pub(super) fn mark_stored(&mut self, chunk: u32) -> Option<u32> {
+        let request_count = std::mem::replace(self.request_counts.get_mut(chunk as usize)?, STORED);
+        if request_count == STORED {
             return None;
         }
         let section = self.layout.section_of(chunk);
         self.open[section as usize] -= u32::from(request_count == 0);
         self.missing[section as usize] -= 1;
-        (self.missing[section as usize] == 0 && self.held.insert(section)).then_some(section)
+        (self.missing[section as usize] == 0 && self.stored.insert(section)).then_some(section)
     }
 
     /// Adds a request for the chunk, which must not be stored.
     pub(super) fn add_request(&mut self, chunk: u32) {
-        let requested = &mut self.requested[chunk as usize];
+        let requested = &mut self.request_counts[chunk as usize];
         if *requested == 0 {
             self.open[self.layout.section_of(chunk) as usize] -= 1;
         }
-        *requested = (*requested + 1).min(HELD - 1);
+        *requested = (*requested + 1).min(STORED - 1);
     }
 
     /// Removes a request for the chunk. Does nothing if the chunk is stored.
-    pub(super) fn release(&mut self, chunk: u32) {
-        let requested = &mut self.requested[chunk as usize];
+    pub(super) fn remove_request(&mut self, chunk: u32) {
+        let requested = &mut self.request_counts[chunk as usize];
         match *requested {
-            0 | HELD => {}
+            0 | STORED => {}
             1 => {
                 *requested = 0;
                 self.open[self.layout.section_of(chunk) as usize] += 1;
@@ -87,12 +87,12 @@ impl ChunkMap {
 
     /// The first open chunks of a section, as many as fit into `bytes` but at least one, in at most
     /// [`RANGES_MAX`] runs.
-    pub(super) fn block(&self, section: u32, bytes: u64) -> Vec<u32> {
+    pub(super) fn next_block(&self, section: u32, bytes: u64) -> Vec<u32> {
         let mut block: Vec<u32> = Vec::new();
         let mut len = 0;
         let mut runs = 0;
         for chunk in self.layout.chunks_of(section) {
-            if self.requested[chunk as usize] != 0 {
+            if self.request_counts[chunk as usize] != 0 {
                 continue;
             }
             runs += usize::from(block.last().is_none_or(|last| last + 1 != chunk));
@@ -107,7 +107,7 @@ impl ChunkMap {
 }
 
 /// Merges ascending chunk indexes into ranges.
-pub(super) fn ranges(chunks: &[u32]) -> Vec<ChunkRange> {
+pub(super) fn to_ranges(chunks: &[u32]) -> Vec<ChunkRange> {
     let mut ranges: Vec<ChunkRange> = Vec::new();
     for &first in chunks {
         match ranges.last_mut() {
@@ -118,4 +118,4 @@ pub(super) fn ranges(chunks: &[u32]) -> Vec<ChunkRange> {
     ranges
 }
 
-const HELD: u8 = u8::MAX;
+const STORED: u8 = u8::MAX;

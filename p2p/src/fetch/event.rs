@@ -5,7 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::ids::NodeId;
-use crate::peer_stats::Urgency;
+use crate::peer_stats::DownloadUrgency;
 use crate::wire::{ChunkRange, Have};
 
 /// Network distance of a source. Nearer sources are preferred.
@@ -57,11 +57,11 @@ impl RequestId {
 
 /// An input to a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum FetchEvent {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still
     /// fetching sends [`Have::Partial`], even if empty. A bitmap of the wrong length disqualifies
     /// the peer.
-    Source {
+    SourceAnnounced {
         /// The source.
         node: NodeId,
         /// Its distance.
@@ -70,7 +70,7 @@ pub enum Event {
         have: Have,
     },
     /// A source gained sections.
-    Gained {
+    SectionsGained {
         /// The source.
         node: NodeId,
         /// The new sections. Out-of-range sections are ignored.
@@ -84,14 +84,14 @@ pub enum Event {
         sections: Vec<u32>,
     },
     /// The connection to a source ended.
-    Gone {
+    SourceGone {
         /// The source.
         node: NodeId,
     },
     /// A holder may soon be a source: its stream broke, or its reply is queued on a link that is alive.
     Resuming,
     /// A chunk arrived and was verified; it counts even if the request is over.
-    Arrived {
+    ChunkArrived {
         /// The source.
         node: NodeId,
         /// The request for the chunk.
@@ -102,12 +102,12 @@ pub enum Event {
         delta_len: Option<u32>,
     },
     /// A chunk was stored by other means.
-    Present {
+    ChunkStored {
         /// The chunk's index.
         chunk: u32,
     },
     /// A source sent bytes that failed verification.
-    Bad {
+    BadChunk {
         /// The source.
         node: NodeId,
     },
@@ -137,19 +137,19 @@ pub enum Event {
         request: RequestId,
     },
     /// The reader needs this chunk next.
-    Reader {
+    ReaderMoved {
         /// The chunk's index, or the chunk count when the reader is done.
         chunk: u32,
     },
     /// The download's urgency has changed: a client waits for it, it is fetched ahead, or it is a copy.
-    Urgency(Urgency),
+    Urgency(DownloadUrgency),
     /// Time passed.
     Tick,
 }
 
 /// An output of a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum FetchAction {
     /// Request chunks from a source.
     Request {
         /// The source.
@@ -178,7 +178,7 @@ pub enum Action {
         why: BanReason,
     },
     /// A section is complete. Announce it to interested peers.
-    Complete {
+    SectionComplete {
         /// The section's index.
         section: u32,
     },

@@ -4,48 +4,48 @@
 
 use std::time::Duration;
 
-use crate::fetch::Fetch;
-use crate::fetch::sources::Source;
+use crate::fetch::FetchScheduler;
+use crate::fetch::sources::ChunkSource;
 use crate::peer_stats::PeerTable;
 
-impl Fetch {
+impl FetchScheduler {
     /// Sets `rank_max`: this node requests from complete sources only sections in which it has at most that rank. The
     /// limit rises while no scarce section reaches the crowd, and `None` lifts it. Runs before every scheduling pass.
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
         self.rendezvous.rank_max = None;
-        self.rendezvous.has_own = false;
+        self.rendezvous.has_own_section = false;
         if !self.sources.is_crowded() {
             return;
         }
-        if self.rendezvous.version != self.sources.version {
-            self.rendezvous.version = self.sources.version;
+        if self.rendezvous.sources_version != self.sources.version {
+            self.rendezvous.sources_version = self.sources.version;
             self.rendezvous.ranks = self.sources.ranks(&self.me);
             self.rendezvous.shares_line = self.sources.shares_line();
         }
-        let (takeover_after, left_out_after) = self.patience(now, peers);
-        let idle = now.saturating_sub(self.rendezvous.moved);
-        if self.scarce(now).next().is_none() {
+        let (takeover_after, left_out_after) = self.crowd_timeouts(now, peers);
+        let idle = now.saturating_sub(self.rendezvous.progressed_at);
+        if self.scarce_sections(now).next().is_none() {
             return;
         }
         // A node finishes its own sections before it takes over those of others.
-        let has_own = self
-            .scarce(now)
+        let has_own_section = self
+            .scarce_sections(now)
             .any(|section| self.rendezvous.ranks[section as usize] == 0);
-        let rank_max = if has_own {
+        let rank_max = if has_own_section {
             0
         } else {
             idle.as_millis() / takeover_after.as_millis()
         };
-        self.rendezvous.has_own = has_own;
+        self.rendezvous.has_own_section = has_own_section;
         // A node that has received nothing for this long stops relying on its crowd.
-        let is_left_out = now.saturating_sub(self.progressed) >= left_out_after;
+        let is_left_out = now.saturating_sub(self.progressed_at) >= left_out_after;
         if !is_left_out {
             self.rendezvous.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
         }
     }
 
     /// Returns two timeouts: until the next in rank takes over, and until a node stops waiting for the crowd.
-    fn patience(&self, now: Duration, peers: &PeerTable) -> (Duration, Duration) {
+    fn crowd_timeouts(&self, now: Duration, peers: &PeerTable) -> (Duration, Duration) {
         if self.rendezvous.shares_line {
             return (NO_INTENT_TAKEOVER_AFTER, NO_INTENT_LEFT_OUT_AFTER);
         }
@@ -56,18 +56,18 @@ impl Fetch {
 
     /// The time that a section takes from the fastest complete source; zero until it is measured.
     fn section_time(&self, now: Duration, peers: &PeerTable) -> Duration {
-        let complete = self.sources.iter().filter(|(_, source)| source.complete);
+        let complete = self.sources.iter().filter(|(_, source)| source.is_complete);
         let goodput = complete
             .map(|(node, _)| peers.snapshot(now, node).goodput)
             .max();
-        let len = self.layout.bytes() / u64::from(self.layout.sections());
+        let len = self.layout.total_bytes() / u64::from(self.layout.sections());
         let millis = goodput.and_then(|goodput| (len * 1000).checked_div(goodput));
         Duration::from_millis(millis.unwrap_or(0)).min(SECTION_TIME_MAX)
     }
 
     /// Whether this node's rank lets it request `section` from `source`.
-    pub(super) fn rendezvous_allows(&self, source: &Source, section: u32) -> bool {
-        let is_shared = source.complete || (self.rendezvous.shares_line && source.tier.is_far());
+    pub(super) fn is_allowed_by_rank(&self, source: &ChunkSource, section: u32) -> bool {
+        let is_shared = source.is_complete || (self.rendezvous.shares_line && source.tier.is_far());
         if !is_shared || self.intents.is_own(section) {
             return true;
         }
@@ -77,10 +77,10 @@ impl Fetch {
     }
 
     /// The missing sections that only complete sources have, and that no neighbour intends to fetch.
-    fn scarce(&self, now: Duration) -> impl Iterator<Item = u32> + '_ {
-        let missing = (0..self.layout.sections()).filter(|s| !self.held().contains(*s));
+    fn scarce_sections(&self, now: Duration) -> impl Iterator<Item = u32> + '_ {
+        let missing = (0..self.layout.sections()).filter(|s| !self.stored().contains(*s));
         missing.filter(move |section| {
-            self.sources.is_scarce(*section) && !self.intents.is_taken(now, *section)
+            self.sources.is_scarce(*section) && !self.intents.is_left_to_neighbour(now, *section)
         })
     }
 }

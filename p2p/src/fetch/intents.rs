@@ -11,24 +11,24 @@ use crate::ids::NodeId;
 use crate::wire::DELTA_MAX;
 
 /// How long an intent is valid unless it is repeated. The repetition may be queued behind chunks.
-pub const INTENT_LASTS: Duration = Duration::from_secs(3);
+pub const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
-pub(super) struct Intents {
+pub(super) struct IntentTable {
     own: BTreeSet<u32>,
     renew_at: Duration,
-    neighbours: BTreeMap<NodeId, Intent>,
+    neighbours: BTreeMap<NodeId, NeighbourIntent>,
 }
 
 #[derive(Debug, Default)]
-struct Intent {
+struct NeighbourIntent {
     sections: BTreeSet<u32>,
     renewed_at: Duration,
     /// When the neighbour sent its first intent after its last chunk.
-    owed_since: Option<Duration>,
+    undelivered_since: Option<Duration>,
 }
 
-impl Intents {
+impl IntentTable {
     pub(super) fn add_own(&mut self, section: u32) {
         if self.own.insert(section) {
             self.renew_at = Duration::ZERO;
@@ -52,16 +52,16 @@ impl Intents {
         Some(self.own.iter().copied().take(DELTA_MAX).collect())
     }
 
-    pub(super) fn set(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
+    pub(super) fn set_neighbour(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
         let intent = self.neighbours.entry(node).or_default();
         intent.sections = sections.into_iter().collect();
         intent.renewed_at = now;
-        intent.owed_since.get_or_insert(now);
+        intent.undelivered_since.get_or_insert(now);
     }
 
-    pub(super) fn delivered(&mut self, node: &NodeId) {
+    pub(super) fn record_delivery(&mut self, node: &NodeId) {
         if let Some(intent) = self.neighbours.get_mut(node) {
-            intent.owed_since = None;
+            intent.undelivered_since = None;
         }
     }
 
@@ -69,22 +69,24 @@ impl Intents {
         self.neighbours.remove(node);
     }
 
-    pub(super) fn is_taken(&self, now: Duration, section: u32) -> bool {
+    pub(super) fn is_left_to_neighbour(&self, now: Duration, section: u32) -> bool {
         !self.is_own(section)
             && self
                 .neighbours
                 .values()
-                .any(|intent| intent.holds(now) && intent.sections.contains(&section))
+                .any(|intent| intent.is_active(now) && intent.sections.contains(&section))
     }
 }
 
-impl Intent {
-    fn holds(&self, now: Duration) -> bool {
-        now < self.renewed_at + INTENT_LASTS
-            && self.owed_since.is_none_or(|since| now < since + OWED_MAX)
+impl NeighbourIntent {
+    fn is_active(&self, now: Duration) -> bool {
+        now < self.renewed_at + INTENT_LIFETIME
+            && self
+                .undelivered_since
+                .is_none_or(|since| now < since + UNDELIVERED_MAX)
     }
 }
 
 const RENEW_EVERY: Duration = Duration::from_millis(500);
 /// A neighbour's intent is ignored once it has repeated it for this long without sending a chunk.
-pub(super) const OWED_MAX: Duration = Duration::from_secs(60);
+pub(super) const UNDELIVERED_MAX: Duration = Duration::from_secs(60);

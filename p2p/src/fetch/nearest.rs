@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use super::requests::Request;
-use super::sources::Source;
-use super::{Action, Fetch, STALLED_AFTER, Tier};
+use super::requests::SentRequest;
+use super::sources::ChunkSource;
+use super::{FetchAction, FetchScheduler, STALLED_AFTER, Tier};
 use crate::ids::NodeId;
 use crate::link_speed::OUTRUN_FACTOR;
-use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
+use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
 
-impl Fetch {
+impl FetchScheduler {
     /// The nearer sources that take priority over `node`. It gets no request for a section that one of them has.
-    pub(super) fn preferred_to(
+    pub(super) fn sources_preferred_to(
         &self,
         now: Duration,
         node: &NodeId,
@@ -21,15 +21,15 @@ impl Fetch {
         let tier = self.sources.tier(node).unwrap_or(Tier::Lan);
         let goodput = self.expected_goodput(now, node, peers);
         let is_fast_enough = |near: &NodeId| !is_much_slower(&peers.snapshot(now, near), goodput);
-        let is_preferred = |near: &NodeId, source: &Source| match tier {
+        let is_preferred = |near: &NodeId, source: &ChunkSource| match tier {
             Tier::Lan | Tier::Origin => source.is_ready(now),
             Tier::Crowded | Tier::Site | Tier::Wan => {
                 source.is_worth_waiting_for(now, BUSY_BEFORE_FAR) && is_fast_enough(near)
             }
             Tier::Wireless => {
-                source.is_worth_waiting_for(now, BUSY_BEFORE_SPARED) && is_fast_enough(near)
+                source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT) && is_fast_enough(near)
             }
-            Tier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_SPARED),
+            Tier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT),
         };
         self.sources
             .iter()
@@ -55,10 +55,10 @@ impl Fetch {
 
     /// Whether a late request may move to a source of `tier`. For a farther member, it must have stalled or waited
     /// long. The same applies while a holder is crowded, because every reply is then queued and would arrive twice.
-    pub(super) fn may_move(
+    pub(super) fn may_move_request(
         &self,
         now: Duration,
-        request: &Request,
+        request: &SentRequest,
         tier: Tier,
         peers: &PeerTable,
     ) -> bool {
@@ -67,12 +67,12 @@ impl Fetch {
             return true;
         }
         // On a full access point all requests take seconds, and would take longer from a laptop.
-        let patience = if matches!(tier, Tier::Wireless | Tier::Paused) {
-            BUSY_BEFORE_SPARED
+        let delay = if matches!(tier, Tier::Wireless | Tier::Paused) {
+            BUSY_BEFORE_LAST_RESORT
         } else {
             BUSY_BEFORE_FAR
         };
-        is_stalled(now, request, peers) || now >= request.issued + patience
+        is_stalled(now, request, peers) || now >= request.issued_at + delay
     }
 
     /// Whether a wired neighbour that now has `tier` is no longer local, and a nearer source has the complete NAR.
@@ -83,12 +83,12 @@ impl Fetch {
             && self
                 .sources
                 .iter()
-                .any(|(other, source)| other != node && source.complete && source.tier < tier)
+                .any(|(other, source)| other != node && source.is_complete && source.tier < tier)
     }
 
     /// Announces an intent for the sections that were requested from a source before it turned out to be far.
     pub(super) fn announce_requests_to(&mut self, node: NodeId) {
-        for request in self.requests.live.values() {
+        for request in self.requests.in_flight.values() {
             if request.node == node {
                 self.intents.add_own(request.section);
             }
@@ -103,10 +103,10 @@ impl Fetch {
         if node < self.me {
             self.intents.retain_own(|own| !sections.contains(own));
         }
-        self.intents.set(now, node, sections);
+        self.intents.set_neighbour(now, node, sections);
         if self
             .needed()
-            .any(|section| self.intents.is_taken(now, section))
+            .any(|section| self.intents.is_left_to_neighbour(now, section))
         {
             self.deferred_at = now;
         }
@@ -115,34 +115,34 @@ impl Fetch {
     /// Repeats this node's intent when it is due, but only for sections that are still arriving.
     pub(super) fn renew_intent(&mut self, now: Duration, peers: &PeerTable) {
         self.intents
-            .retain_own(|own| !self.chunks.held.contains(*own));
+            .retain_own(|own| !self.chunks.stored.contains(*own));
         let Some(mut sections) = self.intents.take_due(now) else {
             return;
         };
-        sections.retain(|section| self.is_on_its_way(now, *section, peers));
+        sections.retain(|section| self.is_section_arriving(now, *section, peers));
         self.intents.retain_own(|own| sections.contains(own));
         if !sections.is_empty() {
-            self.actions.push(Action::Intent { sections });
+            self.actions.push(FetchAction::Intent { sections });
         }
     }
 
-    fn is_on_its_way(&self, now: Duration, section: u32, peers: &PeerTable) -> bool {
+    fn is_section_arriving(&self, now: Duration, section: u32, peers: &PeerTable) -> bool {
         match self
             .requests
-            .live
+            .in_flight
             .values()
             .find(|request| request.section == section)
         {
             Some(request) => !is_stalled(now, request, peers),
             // A copy yields to all other downloads, so its next request may be far off.
-            None => self.urgency != Urgency::Copy && self.sources.offer(section),
+            None => self.urgency != DownloadUrgency::Copy && self.sources.has_source_for(section),
         }
     }
 }
 
-fn is_stalled(now: Duration, request: &Request, peers: &PeerTable) -> bool {
+fn is_stalled(now: Duration, request: &SentRequest, peers: &PeerTable) -> bool {
     let link = peers.snapshot(now, &request.node).link;
-    link.silence(now, request.issued) >= STALLED_AFTER
+    link.silence(now, request.issued_at) >= STALLED_AFTER
 }
 
 /// Whether a near source has a queue of over half a second, and a far one may be four times as fast.
@@ -154,4 +154,4 @@ fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
 /// How long a nearer source may be busy before a farther one is used.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
 /// The same delay for a wireless or paused source. It is longer than one requester's turn at a busy member.
-const BUSY_BEFORE_SPARED: Duration = Duration::from_secs(20);
+const BUSY_BEFORE_LAST_RESORT: Duration = Duration::from_secs(20);

@@ -5,30 +5,30 @@ use std::time::Duration;
 
 /// The result of rendezvous hashing over the sources that are still fetching.
 #[derive(Debug)]
-pub(super) struct Rendezvous {
+pub(super) struct CrowdRanking {
     /// When a member of the crowd last got a scarce section, or a source was added or changed.
-    pub(super) moved: Duration,
+    pub(super) progressed_at: Duration,
     /// The sources' count of changes at the time that `ranks` was computed.
-    pub(super) version: u64,
+    pub(super) sources_version: u64,
     /// How many fetching nodes come before this one for each section.
     pub(super) ranks: Vec<u16>,
     /// Limits requests at complete sources to scarce sections of at most this rank. `None` if there
     /// is no crowd, no section is scarce, or this node has received nothing for too long.
     pub(super) rank_max: Option<u16>,
     /// Whether this node comes first for some scarce section, so that the crowd waits for it.
-    pub(super) has_own: bool,
+    pub(super) has_own_section: bool,
     /// Whether the crowd shares one line to the complete sources. The limit then applies to all far sources.
     pub(super) shares_line: bool,
 }
 
-impl Rendezvous {
-    pub(super) fn new(now: Duration) -> Rendezvous {
-        Rendezvous {
-            moved: now,
-            version: u64::MAX,
+impl CrowdRanking {
+    pub(super) fn new(now: Duration) -> CrowdRanking {
+        CrowdRanking {
+            progressed_at: now,
+            sources_version: u64::MAX,
             ranks: Vec::new(),
             rank_max: None,
-            has_own: false,
+            has_own_section: false,
             shares_line: false,
         }
     }

@@ -7,12 +7,12 @@ use super::{RequestId, Tier};
 use crate::ids::NodeId;
 
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct SentRequest {
     pub(super) node: NodeId,
     pub(super) section: u32,
     /// Outstanding chunks, ascending.
     pub(super) chunks: Vec<u32>,
-    pub(super) issued: Duration,
+    pub(super) issued_at: Duration,
     /// Another request covers the same chunks.
     pub(super) hedged: bool,
     /// Usable as a round-trip sample: the source was idle when it was sent, and no chunk has
@@ -20,90 +20,103 @@ pub(super) struct Request {
     pub(super) measures_rtt: bool,
 }
 
-impl Request {
-    pub(super) fn waits_for(&self, chunk: u32) -> bool {
+impl SentRequest {
+    pub(super) fn is_waiting_for(&self, chunk: u32) -> bool {
         self.chunks.binary_search(&chunk).is_ok()
     }
 }
 
 /// The state of a request after the reply for one of its chunks.
-pub(super) enum Settled {
-    Chunk,
+pub(super) enum RequestProgress {
+    Partial,
     /// The chunk was the request's last.
-    Request {
-        issued: Duration,
+    Finished {
+        issued_at: Duration,
     },
 }
 
 /// All requests of one download, by number.
 #[derive(Debug, Default)]
-pub(super) struct Requests {
-    pub(super) live: BTreeMap<RequestId, Request>,
-    next: u32,
-    times: [Times; Tier::Paused as usize + 1],
+pub(super) struct RequestTable {
+    pub(super) in_flight: BTreeMap<RequestId, SentRequest>,
+    next_id: u32,
+    latencies: [LatencyWindow; Tier::Paused as usize + 1],
 }
 
-impl Requests {
+impl RequestTable {
     pub(super) fn is_empty(&self) -> bool {
-        self.live.is_empty()
+        self.in_flight.is_empty()
     }
 
-    pub(super) fn insert(&mut self, request: Request) -> RequestId {
-        let id = RequestId(self.next);
-        self.next = self.next.wrapping_add(1);
-        self.live.insert(id, request);
+    pub(super) fn insert(&mut self, request: SentRequest) -> RequestId {
+        let id = RequestId(self.next_id);
+        self.next_id = self.next_id.wrapping_add(1);
+        self.in_flight.insert(id, request);
         id
     }
 
-    pub(super) fn get_mut(&mut self, id: RequestId, node: NodeId) -> Option<&mut Request> {
-        self.live.get_mut(&id).filter(|found| found.node == node)
+    pub(super) fn get_mut(&mut self, id: RequestId, node: NodeId) -> Option<&mut SentRequest> {
+        self.in_flight
+            .get_mut(&id)
+            .filter(|found| found.node == node)
     }
 
-    pub(super) fn matching(&self, wanted: impl Fn(&Request) -> bool) -> Vec<(RequestId, NodeId)> {
-        let found = self.live.iter().filter(|(_, request)| wanted(request));
+    pub(super) fn matching(
+        &self,
+        predicate: impl Fn(&SentRequest) -> bool,
+    ) -> Vec<(RequestId, NodeId)> {
+        let found = self
+            .in_flight
+            .iter()
+            .filter(|(_, request)| predicate(request));
         found.map(|(id, request)| (*id, request.node)).collect()
     }
 
     /// Removes a chunk from a request. `None` if the request was not waiting for it.
-    pub(super) fn settle(&mut self, id: RequestId, node: NodeId, chunk: u32) -> Option<Settled> {
+    pub(super) fn settle(
+        &mut self,
+        id: RequestId,
+        node: NodeId,
+        chunk: u32,
+    ) -> Option<RequestProgress> {
         let chunks = &mut self.get_mut(id, node)?.chunks;
         chunks.remove(chunks.binary_search(&chunk).ok()?);
         if !chunks.is_empty() {
-            return Some(Settled::Chunk);
+            return Some(RequestProgress::Partial);
         }
-        let issued = self.live.remove(&id)?.issued;
-        Some(Settled::Request { issued })
+        let issued_at = self.in_flight.remove(&id)?.issued_at;
+        Some(RequestProgress::Finished { issued_at })
     }
 
     /// Removes a request and returns its outstanding chunks.
     pub(super) fn take(&mut self, id: RequestId, node: NodeId) -> Option<Vec<u32>> {
         self.get_mut(id, node)?;
-        self.live.remove(&id).map(|request| request.chunks)
+        self.in_flight.remove(&id).map(|request| request.chunks)
     }
 
     /// Records the latency of a finished request.
-    pub(super) fn took(&mut self, tier: Tier, time: Duration) {
-        let times = &mut self.times[tier as usize];
-        if times.last.len() == TIMES_KEPT {
-            times.last.pop_front();
+    pub(super) fn record_latency(&mut self, tier: Tier, time: Duration) {
+        let latencies = &mut self.latencies[tier as usize];
+        if latencies.samples.len() == LATENCY_SAMPLES {
+            latencies.samples.pop_front();
         }
-        times.last.push_back(time);
-        let mut sorted = Vec::from(times.last.clone());
+        latencies.samples.push_back(time);
+        let mut sorted = Vec::from(latencies.samples.clone());
         sorted.sort_unstable();
-        times.percentile_90 = sorted[sorted.len() * 9 / 10];
+        latencies.percentile_90 = sorted[sorted.len() * 9 / 10];
     }
 
     /// The 90th percentile of a tier's request latency.
     pub(super) fn usual(&self, tier: Tier) -> Duration {
-        self.times[tier as usize].percentile_90
+        self.latencies[tier as usize].percentile_90
     }
 }
 
 /// The latencies of the most recent requests to sources of one tier.
 #[derive(Debug, Default)]
-struct Times {
-    last: VecDeque<Duration>,
+struct LatencyWindow {
+    samples: VecDeque<Duration>,
     percentile_90: Duration,
 }
 
-const TIMES_KEPT: usize = 32;
+const LATENCY_SAMPLES: usize = 32;

@@ -3,53 +3,53 @@
 
 use std::time::Duration;
 
-use super::chunks::ranges;
-use super::requests::Request;
-use super::sources::Source;
-use super::{ACTIVE_MAX, Action, Fetch, Tier, WAIT_MAX, WINDOW};
+use super::chunks::to_ranges;
+use super::requests::SentRequest;
+use super::sources::ChunkSource;
+use super::{ACTIVE_SOURCES_MAX, FetchAction, FetchScheduler, Tier, WAIT_MAX, WINDOW_SECTIONS};
 use crate::ids::NodeId;
-use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
+use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
 
 /// A source that can take another request.
-struct Candidate {
+struct CandidateSource {
     node: NodeId,
     score: u64,
-    block: u64,
+    block_len: u64,
     /// Nearer sources. This source gets no request for a section that one of them has.
     preferred: Vec<NodeId>,
 }
 
-impl Fetch {
+impl FetchScheduler {
     /// Sends requests until the sources are saturated.
     pub(super) fn schedule(&mut self, now: Duration, peers: &mut PeerTable) {
         self.update_rendezvous(now, peers);
         loop {
-            let open = self.open_sources(now, peers);
-            if open.is_empty() {
+            let candidates = self.available_sources(now, peers);
+            if candidates.is_empty() {
                 return;
             }
-            let Some(section) = self.next_section(now, &open) else {
+            let Some(section) = self.next_section(now, &candidates) else {
                 return;
             };
-            let Some(chosen) = self.choose(now, section, &open) else {
+            let Some(chosen) = self.choose_source(now, section, &candidates) else {
                 return;
             };
-            let chunks = self.chunks.block(section, chosen.block);
+            let chunks = self.chunks.next_block(section, chosen.block_len);
             if self.sources.tier(&chosen.node).is_some_and(Tier::is_far) {
                 self.intents.add_own(section);
             }
-            self.request(now, chosen.node, chunks, false, peers);
+            self.send_request(now, chosen.node, chunks, false, peers);
         }
     }
 
     /// Incomplete sections within the read-ahead limit.
     pub(super) fn needed(&self) -> impl Iterator<Item = u32> + '_ {
-        let missing = (0..self.layout.sections()).filter(|s| !self.held().contains(*s));
-        missing.filter(|section| self.within_reach(*section))
+        let missing = (0..self.layout.sections()).filter(|s| !self.stored().contains(*s));
+        missing.filter(|section| self.is_within_read_ahead(*section))
     }
 
     /// Sends one request for chunks of one section: *open* ones (not requested yet), or requested ones as a `hedge`.
-    pub(super) fn request(
+    pub(super) fn send_request(
         &mut self,
         now: Duration,
         node: NodeId,
@@ -65,65 +65,65 @@ impl Fetch {
             self.chunks.add_request(*chunk);
         }
         let measures_rtt = peers.snapshot(now, &node).outstanding == 0;
-        peers.requested(now, node, bytes);
+        peers.record_request(now, node, bytes);
         self.sources.add_in_flight(now, node, bytes);
-        let ranges = ranges(&chunks);
-        let request = self.requests.insert(Request {
+        let ranges = to_ranges(&chunks);
+        let request = self.requests.insert(SentRequest {
             node,
             section: self.layout.section_of(first),
             chunks,
-            issued: now,
+            issued_at: now,
             hedged: hedge,
             measures_rtt,
         });
-        self.actions.push(Action::Request {
+        self.actions.push(FetchAction::Request {
             node,
             request,
             ranges,
-            deadline: self.deadline(&node),
+            deadline: self.request_timeout(&node),
         });
     }
 
     /// The reader's section, or the last section if the reader is done.
     pub(super) fn reader_section(&self) -> u32 {
-        let last = self.layout.chunks() - 1;
-        self.layout.section_of(self.reader.min(last))
+        let last = self.layout.chunk_count() - 1;
+        self.layout.section_of(self.reader_chunk.min(last))
     }
 
-    fn within_reach(&self, section: u32) -> bool {
+    fn is_within_read_ahead(&self, section: u32) -> bool {
         let begin = self.layout.offset(self.layout.chunks_of(section).start);
-        let reader = self.layout.offset(self.reader);
+        let reader = self.layout.offset(self.reader_chunk);
         begin < reader.saturating_add(self.read_ahead) || section == self.reader_section()
     }
 
     /// Sources that can take a request. At the limit of active sources, no idle source is added;
     /// silent sources do not count. One slot is reserved for a complete source while a crowd relies
     /// on this node to fetch from one.
-    fn open_sources(&self, now: Duration, peers: &PeerTable) -> Vec<Candidate> {
-        let reserved = usize::from(self.rendezvous.has_own);
-        let at_work =
-            |source: &&Source| source.in_flight > 0 && now < source.active_at + SILENT_AFTER;
+    fn available_sources(&self, now: Duration, peers: &PeerTable) -> Vec<CandidateSource> {
+        let reserved = usize::from(self.rendezvous.has_own_section);
+        let is_active =
+            |source: &&ChunkSource| source.in_flight > 0 && now < source.active_at + SILENT_AFTER;
         let active = |complete: bool| {
             let sources = self.sources.iter().map(|(_, source)| source);
-            let of_kind = sources.filter(|source| source.complete == complete);
-            of_kind.filter(at_work).count()
+            let of_kind = sources.filter(|source| source.is_complete == complete);
+            of_kind.filter(is_active).count()
         };
         let complete = active(true);
         let fetching = active(false);
         let candidates = self.sources.iter().filter(|(_, source)| {
-            let place = source.complete && complete < reserved
-                || complete.max(reserved) + fetching < ACTIVE_MAX;
-            source.retry_at <= now && (source.in_flight > 0 || place)
+            let has_slot = source.is_complete && complete < reserved
+                || complete.max(reserved) + fetching < ACTIVE_SOURCES_MAX;
+            source.retry_at <= now && (source.in_flight > 0 || has_slot)
         });
         let snapshots = candidates.map(|(node, _)| (*node, peers.snapshot(now, node)));
         let open = snapshots.filter(|(node, peer)| {
             !peer.banned && self.has_turn(peer) && !peers.is_outranked(self.urgency, node)
         });
-        open.map(|(node, snapshot)| Candidate {
+        open.map(|(node, snapshot)| CandidateSource {
             node,
             score: snapshot.score,
-            block: block(&snapshot),
-            preferred: self.preferred_to(now, &node, peers),
+            block_len: block_len(&snapshot),
+            preferred: self.sources_preferred_to(now, &node, peers),
         })
         .collect()
     }
@@ -132,42 +132,42 @@ impl Fetch {
     /// large download would keep the peer to itself.
     fn has_turn(&self, peer: &PeerSnapshot) -> bool {
         let may_begin = match self.urgency {
-            Urgency::Client => true,
-            Urgency::Ahead => peer.goodput > 0 && peer.outstanding < peer.in_flight_max,
-            Urgency::Copy => false,
+            DownloadUrgency::Client => true,
+            DownloadUrgency::Ahead => peer.goodput > 0 && peer.outstanding < peer.in_flight_max,
+            DownloadUrgency::Copy => false,
         };
-        has_room(peer) || (may_begin && self.requests.is_empty())
+        has_capacity(peer) || (may_begin && self.requests.is_empty())
     }
 
     /// Queues this download at the peers whose capacity it waits for, so that less urgent downloads yield to it.
     pub(super) fn requeue(&mut self, now: Duration, peers: &mut PeerTable) {
         self.leave_queues(peers);
-        if self.over {
+        if self.is_finished {
             return;
         }
         for (node, source) in self.sources.iter() {
-            let is_wanted = |section| {
-                self.chunks.open_in(section) > 0
+            let is_requestable = |section| {
+                self.chunks.open_chunk_count(section) > 0
                     && source.have.contains(section)
-                    && !self.intents.is_taken(now, section)
+                    && !self.intents.is_left_to_neighbour(now, section)
             };
             let must_wait =
-                !has_room(&peers.snapshot(now, node)) || peers.is_outranked(self.urgency, node);
-            if must_wait && source.is_ready(now) && self.needed().any(is_wanted) {
+                !has_capacity(&peers.snapshot(now, node)) || peers.is_outranked(self.urgency, node);
+            if must_wait && source.is_ready(now) && self.needed().any(is_requestable) {
                 peers.enqueue(self.urgency, *node);
-                self.queued_at.push((self.urgency, *node));
+                self.queue_entries.push((self.urgency, *node));
             }
         }
     }
 
     pub(super) fn leave_queues(&mut self, peers: &mut PeerTable) {
-        for (urgency, node) in self.queued_at.drain(..) {
+        for (urgency, node) in self.queue_entries.drain(..) {
             peers.dequeue(urgency, node);
         }
     }
 
     /// The time after which a request is lost. For a peer this is a last resort, as its link shows a failure sooner.
-    pub(super) fn deadline(&self, node: &NodeId) -> Duration {
+    pub(super) fn request_timeout(&self, node: &NodeId) -> Duration {
         match self.sources.get(node) {
             Some(source) if source.tier == Tier::Origin => ORIGIN_DEADLINE,
             _ => WAIT_MAX,
@@ -175,13 +175,17 @@ impl Fetch {
     }
 
     /// The most urgent section with open chunks that one of the `candidates` can serve.
-    fn next_section(&self, now: Duration, open: &[Candidate]) -> Option<u32> {
+    fn next_section(&self, now: Duration, candidates: &[CandidateSource]) -> Option<u32> {
         let head = self.reader_section();
-        let window = head..head.saturating_add(WINDOW).min(self.layout.sections());
+        let window = head..head
+            .saturating_add(WINDOW_SECTIONS)
+            .min(self.layout.sections());
         let requestable = |&section: &u32| {
-            self.chunks.open_in(section) > 0
-                && self.within_reach(section)
-                && open.iter().any(|open| self.may_request(now, open, section))
+            self.chunks.open_chunk_count(section) > 0
+                && self.is_within_read_ahead(section)
+                && candidates
+                    .iter()
+                    .any(|candidate| self.may_request(now, candidate, section))
         };
         window.clone().find(requestable).or_else(|| {
             let others = (0..window.start).chain(window.end..self.layout.sections());
@@ -193,37 +197,37 @@ impl Fetch {
     /// complete ones can be shared; then the rarest, with random tie-breaking.
     fn rank(&self, section: u32) -> (bool, u16, u64) {
         let untouched = !self.chunks.is_started(section);
-        let holders = self.sources.usable_holders(section);
+        let holders = self.sources.usable_source_count(section);
         (untouched, holders, self.random.tie_breaker(section))
     }
 
     /// The better of two randomly chosen sources.
-    fn choose<'a>(
+    fn choose_source<'a>(
         &mut self,
         now: Duration,
         section: u32,
-        open: &'a [Candidate],
-    ) -> Option<&'a Candidate> {
-        let fit = open
+        candidates: &'a [CandidateSource],
+    ) -> Option<&'a CandidateSource> {
+        let fit = candidates
             .iter()
-            .filter(|open| self.may_request(now, open, section));
-        let mut fit: Vec<&Candidate> = fit.collect();
+            .filter(|candidate| self.may_request(now, candidate, section));
+        let mut fit: Vec<&CandidateSource> = fit.collect();
         let mut draw = || (!fit.is_empty()).then(|| fit.swap_remove(self.random.index(fit.len())));
         let one = draw()?;
         draw().filter(|other| other.score > one.score).or(Some(one))
     }
 
     /// Whether a source may get a request for a section: not if a nearer one has it, or another node fetches it first.
-    fn may_request(&self, now: Duration, open: &Candidate, section: u32) -> bool {
-        let Some(source) = self.sources.get(&open.node) else {
+    fn may_request(&self, now: Duration, candidate: &CandidateSource, section: u32) -> bool {
+        let Some(source) = self.sources.get(&candidate.node) else {
             return false;
         };
-        let usable = !source.demoted || self.sources.usable_holders(section) == 0;
+        let usable = !source.demoted || self.sources.usable_source_count(section) == 0;
         usable
             && source.have.contains(section)
-            && self.rendezvous_allows(source, section)
-            && !(source.tier.is_far() && self.intents.is_taken(now, section))
-            && !open
+            && self.is_allowed_by_rank(source, section)
+            && !(source.tier.is_far() && self.intents.is_left_to_neighbour(now, section))
+            && !candidate
                 .preferred
                 .iter()
                 .filter_map(|near| self.sources.get(near))
@@ -233,14 +237,14 @@ impl Fetch {
 
 /// Whether a peer can take another request. An unproven peer gets one at a time, so that requests
 /// lost to unresponsive peers fit in the hedge budget.
-pub(super) fn has_room(snapshot: &PeerSnapshot) -> bool {
+pub(super) fn has_capacity(snapshot: &PeerSnapshot) -> bool {
     let in_flight = snapshot.outstanding;
     in_flight == 0
-        || (snapshot.goodput > 0 && in_flight + block(snapshot) <= snapshot.in_flight_max)
+        || (snapshot.goodput > 0 && in_flight + block_len(snapshot) <= snapshot.in_flight_max)
 }
 
 /// Bytes per request, sized so that two requests fill the pipe.
-fn block(snapshot: &PeerSnapshot) -> u64 {
+fn block_len(snapshot: &PeerSnapshot) -> u64 {
     match snapshot.goodput {
         0 => BLOCK_MIN,
         _ if snapshot.outstanding >= snapshot.in_flight_max => BLOCK_MIN,

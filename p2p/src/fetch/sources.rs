@@ -17,11 +17,11 @@ pub const SOURCES_MAX: usize = 64;
 
 /// A peer or the bucket, as a source that has or will have some of the NAR.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct ChunkSource {
     pub(super) tier: Tier,
     pub(super) have: SectionSet,
     /// Whether the source has the complete NAR, and so is not fetching it.
-    pub(super) complete: bool,
+    pub(super) is_complete: bool,
     /// Bytes that this download has in flight from the source.
     pub(super) in_flight: u64,
     /// When the source last sent a chunk, or got a request while idle.
@@ -36,18 +36,18 @@ pub(super) struct Source {
     busy_since: Option<Duration>,
     errors: u32,
     /// A hash of the NAR and the node. Mixed with a section's number, it ranks the node in the crowd.
-    key: u64,
+    rank_key: u64,
 }
 
-impl Source {
+impl ChunkSource {
     pub(super) fn is_ready(&self, now: Duration) -> bool {
         !self.demoted && self.retry_at <= now
     }
 
     /// Whether the source works, and has not been refusing requests for longer than `timeout`.
-    pub(super) fn is_worth_waiting_for(&self, now: Duration, patience: Duration) -> bool {
+    pub(super) fn is_worth_waiting_for(&self, now: Duration, timeout: Duration) -> bool {
         match self.busy_since {
-            Some(since) => !self.demoted && now < since + patience,
+            Some(since) => !self.demoted && now < since + timeout,
             None => self.is_ready(now),
         }
     }
@@ -60,24 +60,24 @@ impl Source {
 
 /// All sources of one NAR, at most [`SOURCES_MAX`].
 #[derive(Debug)]
-pub(super) struct Sources {
+pub(super) struct SourceTable {
     nar: NarHash,
-    map: BTreeMap<NodeId, Source>,
+    map: BTreeMap<NodeId, ChunkSource>,
     /// For each section, the number of sources that have it, not counting demoted ones.
-    holders: Vec<u16>,
+    source_counts: Vec<u16>,
     /// For each section, how many of those sources are in the crowd.
-    fetching: Vec<u16>,
+    fetching_counts: Vec<u16>,
     /// Incremented whenever the set of sources changes.
     pub(super) version: u64,
 }
 
-impl Sources {
-    pub(super) fn new(nar: NarHash, sections: u32) -> Sources {
-        Sources {
+impl SourceTable {
+    pub(super) fn new(nar: NarHash, sections: u32) -> SourceTable {
+        SourceTable {
             nar,
             map: BTreeMap::new(),
-            holders: vec![0; sections as usize],
-            fetching: vec![0; sections as usize],
+            source_counts: vec![0; sections as usize],
+            fetching_counts: vec![0; sections as usize],
             version: 0,
         }
     }
@@ -86,11 +86,11 @@ impl Sources {
         if self.map.len() >= SOURCES_MAX && !self.map.contains_key(&node) {
             return;
         }
-        let complete = have.is_full();
-        let source = self.map.entry(node).or_insert_with(|| Source {
+        let is_complete = have.is_full();
+        let source = self.map.entry(node).or_insert_with(|| ChunkSource {
             tier,
             have: SectionSet::empty(0),
-            complete,
+            is_complete,
             in_flight: 0,
             active_at: Duration::ZERO,
             retry_at: Duration::ZERO,
@@ -98,30 +98,30 @@ impl Sources {
             slow_since: None,
             busy_since: None,
             errors: 0,
-            key: placement::weight(self.nar.as_bytes(), &node),
+            rank_key: placement::weight(self.nar.as_bytes(), &node),
         });
         source.tier = tier;
         source.have = have;
-        source.complete = complete;
+        source.is_complete = is_complete;
         self.recount();
     }
 
-    pub(super) fn gain(&mut self, node: NodeId, section: u32) {
+    pub(super) fn add_section(&mut self, node: NodeId, section: u32) {
         let Some(source) = self.map.get_mut(&node) else {
             return;
         };
         if source.have.insert(section) && !source.demoted {
-            self.holders[section as usize] += 1;
-            self.fetching[section as usize] += u16::from(!source.complete);
+            self.source_counts[section as usize] += 1;
+            self.fetching_counts[section as usize] += u16::from(!source.is_complete);
         }
-        if source.have.is_full() && !source.complete {
+        if source.have.is_full() && !source.is_complete {
             // The source has finished fetching, so it leaves the crowd.
-            source.complete = true;
+            source.is_complete = true;
             self.recount();
         }
     }
 
-    pub(super) fn lose(&mut self, node: NodeId, section: u32) {
+    pub(super) fn remove_section(&mut self, node: NodeId, section: u32) {
         if let Some(source) = self.map.get_mut(&node)
             && source.have.remove(section)
         {
@@ -135,19 +135,19 @@ impl Sources {
         }
     }
 
-    pub(super) fn refresh(&mut self, demoted: impl Fn(&NodeId) -> bool) {
+    pub(super) fn update_demoted(&mut self, demoted: impl Fn(&NodeId) -> bool) {
         let mut changed = false;
         for (node, source) in &mut self.map {
-            let now = demoted(node);
-            changed |= now != source.demoted;
-            source.demoted = now;
+            let is_demoted = demoted(node);
+            changed |= is_demoted != source.demoted;
+            source.demoted = is_demoted;
         }
         if changed {
             self.recount();
         }
     }
 
-    pub(super) fn get(&self, node: &NodeId) -> Option<&Source> {
+    pub(super) fn get(&self, node: &NodeId) -> Option<&ChunkSource> {
         self.map.get(node)
     }
 
@@ -155,11 +155,11 @@ impl Sources {
         Some(self.map.get(node)?.tier)
     }
 
-    pub(super) fn get_mut(&mut self, node: &NodeId) -> Option<&mut Source> {
+    pub(super) fn get_mut(&mut self, node: &NodeId) -> Option<&mut ChunkSource> {
         self.map.get_mut(node)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&NodeId, &Source)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&NodeId, &ChunkSource)> {
         self.map.iter()
     }
 
@@ -168,7 +168,7 @@ impl Sources {
     }
 
     /// Records a chunk from `node` and returns its tier.
-    pub(super) fn delivered(&mut self, now: Duration, node: NodeId) -> Option<Tier> {
+    pub(super) fn record_delivery(&mut self, now: Duration, node: NodeId) -> Option<Tier> {
         let source = self.map.get_mut(&node)?;
         source.active_at = now;
         source.errors = 0;
@@ -198,7 +198,7 @@ impl Sources {
         }
     }
 
-    pub(super) fn note_busy(&mut self, now: Duration, node: NodeId) {
+    pub(super) fn record_busy(&mut self, now: Duration, node: NodeId) {
         if let Some(source) = self.map.get_mut(&node) {
             source.busy_since.get_or_insert(now);
         }
@@ -213,23 +213,23 @@ impl Sources {
     }
 
     /// How many sources have a section, not counting demoted ones.
-    pub(super) fn usable_holders(&self, section: u32) -> u16 {
-        self.holders[section as usize]
+    pub(super) fn usable_source_count(&self, section: u32) -> u16 {
+        self.source_counts[section as usize]
     }
 
-    pub(super) fn offer(&self, section: u32) -> bool {
+    pub(super) fn has_source_for(&self, section: u32) -> bool {
         self.iter().any(|(_, source)| source.have.contains(section))
     }
 
     /// Whether no source in the crowd has the section yet.
     pub(super) fn is_scarce(&self, section: u32) -> bool {
-        self.fetching.get(section as usize) == Some(&0)
+        self.fetching_counts.get(section as usize) == Some(&0)
     }
 
     /// Whether the fetching nodes should divide the work: they are at least as many as the complete
     /// sources, or share a line to them.
     pub(super) fn is_crowded(&self) -> bool {
-        (1..=self.crowd().count()).contains(&self.complete().count()) || self.shares_line()
+        (1..=self.crowd().count()).contains(&self.complete_sources().count()) || self.shares_line()
     }
 
     pub(super) fn has_crowded_holder(&self) -> bool {
@@ -241,29 +241,29 @@ impl Sources {
         self.crowd_tier() == Tier::Lan && self.nearest_complete().is_some_and(Tier::is_far)
     }
 
-    fn complete(&self) -> impl Iterator<Item = &Source> {
+    fn complete_sources(&self) -> impl Iterator<Item = &ChunkSource> {
         // Demoted complete sources still get requests if there is no other, so they then count.
-        let has_usable = usable(&self.map).any(|source| source.complete);
+        let has_usable = usable(&self.map).any(|source| source.is_complete);
         self.map
             .values()
-            .filter(move |source| source.complete && !(source.demoted && has_usable))
+            .filter(move |source| source.is_complete && !(source.demoted && has_usable))
     }
 
     fn nearest_complete(&self) -> Option<Tier> {
-        self.complete().map(|source| source.tier).min()
+        self.complete_sources().map(|source| source.tier).min()
     }
 
     /// The fetching sources with which this node divides the work.
-    fn crowd(&self) -> impl Iterator<Item = &Source> {
+    fn crowd(&self) -> impl Iterator<Item = &ChunkSource> {
         let tier = self.crowd_tier();
-        usable(&self.map).filter(move |source| !source.complete && source.tier <= tier)
+        usable(&self.map).filter(move |source| !source.is_complete && source.tier <= tier)
     }
 
     /// The farthest tier in the crowd: that of the nearest complete source, or `Lan` if neighbours share a line to it.
     fn crowd_tier(&self) -> Tier {
         let nearest = self.nearest_complete().unwrap_or(Tier::Origin);
         if nearest.is_far()
-            && usable(&self.map).any(|source| !source.complete && source.tier == Tier::Lan)
+            && usable(&self.map).any(|source| !source.is_complete && source.tier == Tier::Lan)
         {
             return Tier::Lan;
         }
@@ -273,30 +273,30 @@ impl Sources {
     /// How many of the fetching sources come before `local_node` for each section.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
-        let keys: Vec<u64> = self.crowd().map(|source| source.key).collect();
+        let keys: Vec<u64> = self.crowd().map(|source| source.rank_key).collect();
         let rank = |section: u64| {
             let weight = |key: u64| mix(key ^ mix(section));
             let own = weight(mine);
             keys.iter().filter(|key| weight(**key) > own).count() as u16
         };
-        (0..self.holders.len() as u64).map(rank).collect()
+        (0..self.source_counts.len() as u64).map(rank).collect()
     }
 
     fn recount(&mut self) {
         self.version += 1;
-        self.holders.fill(0);
-        self.fetching.fill(0);
+        self.source_counts.fill(0);
+        self.fetching_counts.fill(0);
         let crowd_tier = self.crowd_tier();
         for source in usable(&self.map) {
-            let fetching = u16::from(!source.complete && source.tier <= crowd_tier);
+            let fetching = u16::from(!source.is_complete && source.tier <= crowd_tier);
             for section in source.have.iter() {
-                self.holders[section as usize] += 1;
-                self.fetching[section as usize] += fetching;
+                self.source_counts[section as usize] += 1;
+                self.fetching_counts[section as usize] += fetching;
             }
         }
     }
 }
 
-fn usable(sources: &BTreeMap<NodeId, Source>) -> impl Iterator<Item = &Source> {
+fn usable(sources: &BTreeMap<NodeId, ChunkSource>) -> impl Iterator<Item = &ChunkSource> {
     sources.values().filter(|source| !source.demoted)
 }

@@ -5,46 +5,48 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::requests::Request;
-use super::sources::Source;
-use super::{Action, Fetch, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, Tier, WINDOW};
+use super::requests::SentRequest;
+use super::sources::ChunkSource;
+use super::{
+    FetchAction, FetchScheduler, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, Tier, WINDOW_SECTIONS,
+};
 use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
 
-impl Fetch {
+impl FetchScheduler {
     /// Cancels the requests of stalled and suspect sources and those past their deadline, then hedges late ones.
     pub(super) fn check_stalls(&mut self, now: Duration, peers: &mut PeerTable) {
         self.sources
-            .refresh(|node| peers.snapshot(now, node).demoted);
-        for node in self.stalled(now, peers) {
-            if !self.is_worth_leaving(now, node, peers) {
+            .update_demoted(|node| peers.snapshot(now, node).demoted);
+        for node in self.find_stalled_sources(now, peers) {
+            if !self.is_worth_cancelling(now, node, peers) {
                 continue;
             }
             peers.demote(now, node);
-            self.withdraw(node, peers);
+            self.cancel_requests_to(node, peers);
         }
-        for node in self.suspects(now, peers) {
-            self.withdraw(node, peers);
+        for node in self.find_suspect_sources(now, peers) {
+            self.cancel_requests_to(node, peers);
             match self.sources.count_error(node) {
                 1 => self.sources.avoid(node, now + SUSPECTED_FOR),
                 _ => peers.demote(now, node),
             }
         }
-        let is_lost = |sent: &Request| sent.issued + self.deadline(&sent.node) <= now;
+        let is_lost = |sent: &SentRequest| sent.issued_at + self.request_timeout(&sent.node) <= now;
         for (id, node) in self.requests.matching(is_lost) {
-            self.actions.push(Action::Cancel { node, request: id });
+            self.actions.push(FetchAction::Cancel { node, request: id });
             self.drop_request(node, id, peers);
             self.count_error(now, node, peers);
         }
         self.sources
-            .refresh(|node| peers.snapshot(now, node).demoted);
-        for (id, node) in self.late(now) {
+            .update_demoted(|node| peers.snapshot(now, node).demoted);
+        for (id, node) in self.late_requests(now) {
             self.hedge(now, id, node, peers);
         }
     }
 
     /// The sources that have open requests and are silent, or have been far slower than comparable ones for a while.
-    fn stalled(&mut self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
+    fn find_stalled_sources(&mut self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let mut stalled = Vec::new();
         for node in self.sources.nodes() {
             let goodput = peers.snapshot(now, &node).goodput;
@@ -71,15 +73,15 @@ impl Fetch {
 
     /// Sources that are briefly silent while another delivers. They lose their requests before they count as stalled,
     /// since the budget for hedges would not cover several that fall silent at once.
-    fn suspects(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
-        let is_delivering = |(node, source): (&NodeId, &Source)| {
+    fn find_suspect_sources(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
+        let is_delivering = |(node, source): (&NodeId, &ChunkSource)| {
             is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
         };
         if !self.sources.iter().any(is_delivering) {
             return Vec::new();
         }
-        let silent = |(node, source): &(&NodeId, &Source)| {
-            let usual = self.requests.usual(source.tier) * LATE_THOUGH_BUSY;
+        let silent = |(node, source): &(&NodeId, &ChunkSource)| {
+            let usual = self.requests.usual(source.tier) * LATE_FACTOR;
             let chunk = chunk_time(peers.snapshot(now, node).goodput);
             // The bucket gets requests only for sections that no peer can send instead.
             source.tier != Tier::Origin
@@ -88,19 +90,19 @@ impl Fetch {
         let silent = self.sources.iter().filter(silent);
         silent
             .map(|(node, _)| *node)
-            .filter(|node| self.is_worth_leaving(now, *node, peers))
+            .filter(|node| self.is_worth_cancelling(now, *node, peers))
             .collect()
     }
 
     /// Whether to cancel the requests at `node`. A peer's stream loses nothing, so another source must be quicker. The
     /// bucket is always worth a new request, as each has a connection of its own.
-    fn is_worth_leaving(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
+    fn is_worth_cancelling(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
         if self.sources.tier(&node) == Some(Tier::Origin) {
             return true;
         }
         let mut requests = self
             .requests
-            .live
+            .in_flight
             .values()
             .filter(|request| request.node == node);
         // `may_move_request` allows a source that is no farther at once. For a farther member, or while a holder is
@@ -108,7 +110,7 @@ impl Fetch {
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
                 *other != node
-                    && self.may_move(now, request, source.tier, peers)
+                    && self.may_move_request(now, request, source.tier, peers)
                     && source.have.contains(request.section)
                     && self.is_outrun(now, request, other, peers)
             })
@@ -120,7 +122,7 @@ impl Fetch {
     fn is_outrun(
         &self,
         now: Duration,
-        request: &Request,
+        request: &SentRequest,
         other: &NodeId,
         peers: &PeerTable,
     ) -> bool {
@@ -128,11 +130,11 @@ impl Fetch {
         let Some(needed) = other.time_for(now, self.layout.len_of(&request.chunks)) else {
             return false;
         };
-        let age = now.saturating_sub(request.issued);
+        let age = now.saturating_sub(request.issued_at);
         let silence = peers
             .snapshot(now, &request.node)
             .link
-            .silence(now, request.issued);
+            .silence(now, request.issued_at);
         if other.goodput == 0 {
             return silence >= needed.max(HEDGE_AFTER_MIN) || age >= STALLED_AFTER_MAX;
         }
@@ -142,11 +144,11 @@ impl Fetch {
     /// Median goodput of the other working sources of the same tier; `None` for fewer than two.
     fn median_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> Option<u64> {
         let tier = self.sources.get(node)?.tier;
-        let like = |(other, source): &(&NodeId, &Source)| {
+        let is_comparable = |(other, source): &(&NodeId, &ChunkSource)| {
             *other != node && source.tier == tier && source.in_flight > 0 && !source.demoted
         };
-        let likes = self.sources.iter().filter(like);
-        let mut goodputs: Vec<u64> = likes
+        let comparable = self.sources.iter().filter(is_comparable);
+        let mut goodputs: Vec<u64> = comparable
             .map(|(other, _)| peers.snapshot(now, other).goodput)
             .filter(|goodput| *goodput > 0)
             .collect();
@@ -155,32 +157,32 @@ impl Fetch {
     }
 
     /// The requests that are not hedged yet, take longer than usual, and that the reader will need soon.
-    fn late(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
+    fn late_requests(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
         let head = self.reader_section();
         let is_all_requested = self.is_all_requested();
         self.requests.matching(|request| {
-            let soon = (head..head.saturating_add(WINDOW)).contains(&request.section);
+            let soon = (head..head.saturating_add(WINDOW_SECTIONS)).contains(&request.section);
             (soon || is_all_requested) && !request.hedged && self.is_late(now, request)
         })
     }
 
-    fn is_late(&self, now: Duration, request: &Request) -> bool {
+    fn is_late(&self, now: Duration, request: &SentRequest) -> bool {
         let Some(source) = self.sources.get(&request.node) else {
             return false;
         };
         let usual = self.requests.usual(source.tier).max(HEDGE_AFTER_MIN);
-        let age = now.saturating_sub(request.issued);
+        let age = now.saturating_sub(request.issued_at);
         let quiet = now.saturating_sub(source.active_at) >= HEDGE_AFTER_MIN;
-        age > usual * if quiet { 1 } else { LATE_THOUGH_BUSY }
+        age > usual * if quiet { 1 } else { LATE_FACTOR }
     }
 
     /// Requests the outstanding chunks of a request from a second source, as far as the hedging budget allows.
     fn hedge(&mut self, now: Duration, id: RequestId, first: NodeId, peers: &mut PeerTable) {
-        let request = &self.requests.live[&id];
+        let request = &self.requests.in_flight[&id];
         let mut bytes = 0;
         let affordable = |chunk: &u32| {
             bytes += self.layout.chunk_len(*chunk);
-            bytes <= self.hedge_left
+            bytes <= self.hedge_budget
         };
         let outstanding = request.chunks.iter().copied();
         let single = outstanding.filter(|chunk| self.chunks.request_count(*chunk) == 1);
@@ -192,25 +194,30 @@ impl Fetch {
         {
             request.hedged = true;
             let bytes = self.layout.len_of(&chunks);
-            self.hedge_left -= bytes;
+            self.hedge_budget -= bytes;
             self.stats.hedged += bytes;
-            self.request(now, second, chunks, true, peers);
+            self.send_request(now, second, chunks, true, peers);
         }
     }
 
     /// The best other source that is responsive. Within a tier, one that has already delivered is preferred.
-    fn second_source(&self, now: Duration, late: &Request, peers: &PeerTable) -> Option<NodeId> {
+    fn second_source(
+        &self,
+        now: Duration,
+        late: &SentRequest,
+        peers: &PeerTable,
+    ) -> Option<NodeId> {
         // `rank_max` is set while several nodes divide this NAR's sections. They all wait for the sources that have the
         // complete NAR, so those have no capacity for duplicate requests.
         let is_crowd = self.rendezvous.rank_max.is_some();
-        let fit = |(node, source): &(&NodeId, &Source)| {
+        let is_eligible = |(node, source): &(&NodeId, &ChunkSource)| {
             **node != late.node
-                && self.may_move(now, late, source.tier, peers)
-                && !(is_crowd && source.complete)
+                && self.may_move_request(now, late, source.tier, peers)
+                && !(is_crowd && source.is_complete)
                 && is_responsive(source, now)
                 && source.have.contains(late.section)
         };
-        let fit = self.sources.iter().filter(fit);
+        let fit = self.sources.iter().filter(is_eligible);
         let snapshots = fit
             .map(|(node, source)| (source.tier, peers.snapshot(now, node), *node))
             .filter(|(_, snapshot, _)| !snapshot.banned);
@@ -220,7 +227,7 @@ impl Fetch {
     }
 }
 
-fn is_responsive(source: &Source, now: Duration) -> bool {
+fn is_responsive(source: &ChunkSource, now: Duration) -> bool {
     source.is_ready(now) && !source.is_silent(now, HEDGE_AFTER_MIN)
 }
 
@@ -239,7 +246,7 @@ const SLOW_FRACTION: u64 = 10;
 /// A source that is slow for so long counts as stalled.
 const SLOW_FOR: Duration = Duration::from_secs(2);
 /// A request at a source that does send is late only after this many times the usual time.
-const LATE_THOUGH_BUSY: u32 = 4;
+const LATE_FACTOR: u32 = 4;
 /// A source that is silent for so long while another delivers is a suspect.
 const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
 /// A suspect gets no requests for this long. The second time in a row, it is demoted.

@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use super::{Action, Fetch, FetchError, NO_SOURCE_AFTER, WAIT_MAX};
-use crate::peer_stats::{PeerTable, Urgency};
+use super::{FetchAction, FetchError, FetchScheduler, NO_SOURCE_AFTER, WAIT_MAX};
+use crate::peer_stats::{DownloadUrgency, PeerTable};
 use crate::progress::RATE_SPAN;
 
-impl Fetch {
+impl FetchScheduler {
     /// Looks for more sources while no request is in flight. Returns an error if waiting is of no use.
-    pub(super) fn starved(&mut self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
+    pub(super) fn check_starvation(
+        &mut self,
+        now: Duration,
+        peers: &PeerTable,
+    ) -> Option<FetchError> {
         if !self.requests.is_empty() {
             self.starved_since = None;
             self.sourceless_since = None;
-            return self.no_progress(now, peers);
+            return self.check_progress(now, peers);
         }
         if self.checked_at != Some(now) {
             return None;
@@ -21,15 +25,17 @@ impl Fetch {
             // All sections within the read-ahead are here, so the download waits for its client.
             self.starved_since = None;
             self.sourceless_since = None;
-            self.progressed = now;
+            self.progressed_at = now;
             return None;
         }
-        let has_source = self.needed().any(|section| self.sources.offer(section));
+        let has_source = self
+            .needed()
+            .any(|section| self.sources.has_source_for(section));
         let since = *self.starved_since.get_or_insert(now);
-        let may_search = self.searched.is_none_or(|at| now >= at + SEARCH_EVERY);
+        let may_search = self.searched_at.is_none_or(|at| now >= at + SEARCH_EVERY);
         if may_search && (!has_source || now >= since + SEARCH_AFTER) {
-            self.searched = Some(now);
-            self.actions.push(Action::FindSources);
+            self.searched_at = Some(now);
+            self.actions.push(FetchAction::FindSources);
         }
         if !has_source {
             let since = *self.sourceless_since.get_or_insert(now);
@@ -40,16 +46,16 @@ impl Fetch {
         if nodes.any(|node| peers.is_outranked(self.urgency, node)) {
             self.deferred_at = now;
         }
-        self.no_progress(now, peers)
+        self.check_progress(now, peers)
     }
 
     /// Fails after 30 s (`RATE_SPAN`) without a chunk or a reason to wait (`deferred_at`), unless a source's link still
     /// delivers, to whichever download. A client's download always fails after 240 s without a chunk.
-    fn no_progress(&self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
-        if self.urgency == Urgency::Client && now >= self.progressed + WAIT_MAX {
+    fn check_progress(&self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
+        if self.urgency == DownloadUrgency::Client && now >= self.progressed_at + WAIT_MAX {
             return Some(FetchError::NoProgress);
         }
-        let since = self.progressed.max(self.deferred_at);
+        let since = self.progressed_at.max(self.deferred_at);
         if now < since + RATE_SPAN {
             return None;
         }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::peer_stats::BANNED_FOR;
-use crate::progress::{Progress, RATE_MIN, RATE_SPAN};
+use crate::progress::{LinkProgress, RATE_MIN, RATE_SPAN};
 
 const CHUNK_LEN: u32 = 100_000;
 
@@ -17,19 +17,19 @@ fn at(millis: u64) -> Duration {
 }
 
 /// A download of `chunks` chunks, and its peer table.
-fn fetch(chunks: usize, read_ahead: u64) -> (Fetch, PeerTable) {
+fn fetch(chunks: usize, read_ahead: u64) -> (FetchScheduler, PeerTable) {
     let options = FetchOptions {
         me: node(200),
         nar: NarHash::from_bytes([1; 32]),
-        layout: Arc::new(Layout::new(vec![CHUNK_LEN; chunks]).unwrap()),
+        layout: Arc::new(NarLayout::new(vec![CHUNK_LEN; chunks]).unwrap()),
         read_ahead,
         seed: 1,
     };
-    (Fetch::new(at(0), options), PeerTable::new())
+    (FetchScheduler::new(at(0), options), PeerTable::new())
 }
 
-fn source(number: u8, tier: Tier) -> Event {
-    Event::Source {
+fn source(number: u8, tier: Tier) -> FetchEvent {
+    FetchEvent::SourceAnnounced {
         node: node(number),
         tier,
         have: Have::Complete,
@@ -37,9 +37,9 @@ fn source(number: u8, tier: Tier) -> Event {
 }
 
 /// The peer, id and chunks of each request.
-fn requested(actions: &[Action]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
+fn requested(actions: &[FetchAction]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
     let requested = actions.iter().filter_map(|action| match action {
-        Action::Request {
+        FetchAction::Request {
             node,
             request,
             ranges,
@@ -56,21 +56,29 @@ fn requested(actions: &[Action]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
 }
 
 /// Answers every request at once until nothing is asked for; returns all chunks in order of asking.
-fn answer_all(fetch: &mut Fetch, peers: &mut PeerTable, mut actions: Vec<Action>) -> Vec<u32> {
+fn answer_all(
+    fetch: &mut FetchScheduler,
+    peers: &mut PeerTable,
+    mut actions: Vec<FetchAction>,
+) -> Vec<u32> {
     let order = answer(fetch, peers, &mut actions);
-    assert!(actions.contains(&Action::Done), "{actions:?}");
+    assert!(actions.contains(&FetchAction::Done), "{actions:?}");
     order
 }
 
 /// Like `answer_all`, for a download that need not complete. Appends the resulting actions.
-fn answer(fetch: &mut Fetch, peers: &mut PeerTable, actions: &mut Vec<Action>) -> Vec<u32> {
+fn answer(
+    fetch: &mut FetchScheduler,
+    peers: &mut PeerTable,
+    actions: &mut Vec<FetchAction>,
+) -> Vec<u32> {
     let mut order = Vec::new();
     let mut answered = 0;
     while let Some((node, request, chunks)) = requested(actions).into_iter().nth(answered) {
         answered += 1;
         for chunk in chunks {
             order.push(chunk);
-            let event = Event::Arrived {
+            let event = FetchEvent::ChunkArrived {
                 node,
                 request,
                 chunk,
@@ -90,40 +98,44 @@ fn one_source_delivers_everything_once_and_the_window_first() {
     assert_eq!(order[..20], (0..20).collect::<Vec<_>>());
     order.sort_unstable();
     assert_eq!(order, (0..200).collect::<Vec<_>>());
-    assert!(fetch.held().is_full());
+    assert!(fetch.stored().is_full());
     assert_eq!(peers.snapshot(at(0), &node(1)).outstanding, 0);
 }
 
 #[test]
 fn a_new_download_may_begin_while_another_keeps_the_peer_busy() {
     let (mut small, mut peers) = fetch(1, u64::MAX);
-    small.handle(at(0), Event::Urgency(Urgency::Ahead), &mut peers);
-    peers.requested(at(0), node(1), 100_000);
-    peers.arrived(at(1), node(1), 100_000);
+    small.handle(
+        at(0),
+        FetchEvent::Urgency(DownloadUrgency::Ahead),
+        &mut peers,
+    );
+    peers.record_request(at(0), node(1), 100_000);
+    peers.record_arrival(at(1), node(1), 100_000);
     let limit = peers.snapshot(at(1), &node(1)).in_flight_max;
-    peers.requested(at(1), node(1), limit);
+    peers.record_request(at(1), node(1), limit);
     assert!(requested(&small.handle(at(1), source(1, Tier::Lan), &mut peers)).is_empty());
-    peers.abandoned(node(1), 1);
-    let actions = small.handle(at(2), Event::Reader { chunk: 0 }, &mut peers);
+    peers.record_abandoned(node(1), 1);
+    let actions = small.handle(at(2), FetchEvent::ReaderMoved { chunk: 0 }, &mut peers);
     assert_eq!(requested(&actions).len(), 1);
 }
 
 #[test]
-fn nothing_beyond_the_read_ahead_is_asked_for() {
+fn nothing_beyond_the_read_ahead_is_requested() {
     let (mut fetch, mut peers) = fetch(200, 0);
     let mut actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let section = fetch.layout.chunks_of(0);
     let got = answer(&mut fetch, &mut peers, &mut actions);
     assert_eq!(got, section.clone().collect::<Vec<_>>());
-    let event = Event::Reader { chunk: section.end };
+    let event = FetchEvent::ReaderMoved { chunk: section.end };
     assert!(!requested(&fetch.handle(at(10), event, &mut peers)).is_empty());
 }
 
 #[test]
-fn the_nearest_source_is_asked() {
+fn the_nearest_source_is_used() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
     let have = Have::Partial(SectionSet::empty(fetch.layout.sections()));
-    let nothing_yet = Event::Source {
+    let nothing_yet = FetchEvent::SourceAnnounced {
         node: node(3),
         tier: Tier::Origin,
         have,
@@ -133,15 +145,15 @@ fn the_nearest_source_is_asked() {
     let later = fetch.handle(at(1), source(2, Tier::Wan), &mut peers);
     assert!(requested(&later).is_empty());
     // When the nearest source leaves, the next takes over.
-    let gone = fetch.handle(at(2), Event::Gone { node: node(1) }, &mut peers);
+    let gone = fetch.handle(at(2), FetchEvent::SourceGone { node: node(1) }, &mut peers);
     assert!(requested(&gone).iter().all(|(whom, ..)| *whom == node(2)));
     assert!(!requested(&gone).is_empty());
 }
 
 /// A download of one section, which a neighbour intends to fetch, and its far holder.
-fn behind_an_intent() -> (Fetch, PeerTable) {
+fn behind_an_intent() -> (FetchScheduler, PeerTable) {
     let (mut fetch, mut peers) = fetch(3, u64::MAX);
-    let neighbour = Event::Source {
+    let neighbour = FetchEvent::SourceAnnounced {
         node: node(1),
         tier: Tier::Lan,
         have: Have::Partial(SectionSet::empty(1)),
@@ -152,8 +164,8 @@ fn behind_an_intent() -> (Fetch, PeerTable) {
     (fetch, peers)
 }
 
-fn intent() -> Event {
-    Event::Intent {
+fn intent() -> FetchEvent {
+    FetchEvent::Intent {
         node: node(1),
         sections: vec![0],
     }
@@ -161,7 +173,10 @@ fn intent() -> Event {
 
 #[test]
 fn an_intent_is_waited_for_while_it_is_repeated_but_not_for_ever() {
-    for (event, end) in [(Event::Tick, INTENT_LASTS), (intent(), intents::OWED_MAX)] {
+    for (event, end) in [
+        (FetchEvent::Tick, INTENT_LIFETIME),
+        (intent(), intents::UNDELIVERED_MAX),
+    ] {
         let (mut fetch, mut peers) = behind_an_intent();
         let asked_at = (100..100_000)
             .step_by(100)
@@ -174,9 +189,9 @@ fn an_intent_is_waited_for_while_it_is_repeated_but_not_for_ever() {
 #[test]
 fn the_intent_of_a_neighbour_that_is_gone_is_taken_over_at_once() {
     let (mut fetch, mut peers) = behind_an_intent();
-    let actions = fetch.handle(at(1), Event::Gone { node: node(1) }, &mut peers);
+    let actions = fetch.handle(at(1), FetchEvent::SourceGone { node: node(1) }, &mut peers);
     assert_eq!(requested(&actions)[0].0, node(2));
-    assert!(actions.contains(&Action::Intent { sections: vec![0] }));
+    assert!(actions.contains(&FetchAction::Intent { sections: vec![0] }));
 }
 
 #[test]
@@ -184,10 +199,13 @@ fn an_intent_is_not_repeated_once_its_source_is_silent() {
     let (mut fetch, mut peers) = fetch(3, u64::MAX);
     fetch.handle(at(0), source(2, Tier::Site), &mut peers);
     assert_eq!(
-        fetch.handle(at(500), Event::Tick, &mut peers),
-        [Action::Intent { sections: vec![0] }]
+        fetch.handle(at(500), FetchEvent::Tick, &mut peers),
+        [FetchAction::Intent { sections: vec![0] }]
     );
-    assert_eq!(fetch.handle(STALLED_AFTER, Event::Tick, &mut peers), []);
+    assert_eq!(
+        fetch.handle(STALLED_AFTER, FetchEvent::Tick, &mut peers),
+        []
+    );
 }
 
 #[test]
@@ -199,18 +217,18 @@ fn a_request_becomes_an_intent_when_its_source_turns_out_to_be_crowded() {
     );
     assert_eq!(
         fetch.handle(at(1), source(2, Tier::Crowded), &mut peers),
-        [Action::Intent { sections: vec![0] }]
+        [FetchAction::Intent { sections: vec![0] }]
     );
 }
 
 #[test]
-fn a_paused_or_wireless_source_is_asked_when_the_other_has_stalled_and_not_when_it_is_late() {
+fn a_paused_or_wireless_source_is_used_when_the_other_has_stalled_and_not_when_it_is_late() {
     for (first, spared) in [(Tier::Wan, Tier::Paused), (Tier::Lan, Tier::Wireless)] {
         let (mut fetch, mut peers) = fetch(20, u64::MAX);
         fetch.handle(at(0), source(1, first), &mut peers);
         assert_eq!(fetch.handle(at(0), source(2, spared), &mut peers), []);
-        assert!(requested(&fetch.handle(at(900), Event::Tick, &mut peers)).is_empty());
-        let actions = fetch.handle(STALLED_AFTER, Event::Tick, &mut peers);
+        assert!(requested(&fetch.handle(at(900), FetchEvent::Tick, &mut peers)).is_empty());
+        let actions = fetch.handle(STALLED_AFTER, FetchEvent::Tick, &mut peers);
         assert_eq!(requested(&actions)[0].0, node(2));
     }
 }
@@ -227,8 +245,8 @@ fn a_source_that_falls_behind_another_loses_its_requests() {
 #[test]
 fn a_far_source_helps_a_near_one_that_is_slow() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
-    peers.requested(at(0), node(1), 100_000);
-    peers.arrived(at(1000), node(1), 100_000);
+    peers.record_request(at(0), node(1), 100_000);
+    peers.record_arrival(at(1000), node(1), 100_000);
     fetch.handle(at(1000), source(1, Tier::Lan), &mut peers);
     let actions = fetch.handle(at(1000), source(2, Tier::Site), &mut peers);
     assert_eq!(requested(&actions)[0].0, node(2));
@@ -238,9 +256,9 @@ fn a_far_source_helps_a_near_one_that_is_slow() {
 fn a_bad_source_is_banned_once_and_never_used_again() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
     fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-    let bad = || Event::Bad { node: node(1) };
+    let bad = || FetchEvent::BadChunk { node: node(1) };
     let why = BanReason::WrongBytes;
-    let ban = Action::Ban {
+    let ban = FetchAction::Ban {
         node: node(1),
         time: BANNED_FOR,
         why,
@@ -257,14 +275,14 @@ fn a_busy_source_is_retried_after_its_delay() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let (node, request, _) = requested(&actions).remove(0);
-    let busy = Event::Busy {
+    let busy = FetchEvent::Busy {
         node,
         request,
         retry: at(100),
     };
     assert!(requested(&fetch.handle(at(1), busy, &mut peers)).is_empty());
-    assert!(requested(&fetch.handle(at(60), Event::Tick, &mut peers)).is_empty());
-    assert!(!requested(&fetch.handle(at(102), Event::Tick, &mut peers)).is_empty());
+    assert!(requested(&fetch.handle(at(60), FetchEvent::Tick, &mut peers)).is_empty());
+    assert!(!requested(&fetch.handle(at(102), FetchEvent::Tick, &mut peers)).is_empty());
 }
 
 #[test]
@@ -272,9 +290,9 @@ fn without_sources_more_are_looked_for_and_then_it_fails() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     let mut searches = 0;
     for now in (0..10_000).step_by(100) {
-        let actions = fetch.handle(at(now), Event::Tick, &mut peers);
-        searches += usize::from(actions.contains(&Action::FindSources));
-        if actions.contains(&Action::Failed(FetchError::NoSource)) {
+        let actions = fetch.handle(at(now), FetchEvent::Tick, &mut peers);
+        searches += usize::from(actions.contains(&FetchAction::FindSources));
+        if actions.contains(&FetchAction::Failed(FetchError::NoSource)) {
             assert_eq!(at(now), NO_SOURCE_AFTER);
             assert!((3..=6).contains(&searches), "{searches}");
             return;
@@ -284,14 +302,14 @@ fn without_sources_more_are_looked_for_and_then_it_fails() {
 }
 
 #[test]
-fn the_only_source_is_asked_once_and_given_up_when_silent() {
+fn the_only_source_gets_one_request_and_is_given_up_when_silent() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let mut requests = 0;
     for now in (0..60_000).step_by(20) {
-        let actions = fetch.handle(at(now), Event::Tick, &mut peers);
+        let actions = fetch.handle(at(now), FetchEvent::Tick, &mut peers);
         requests += requested(&actions).len();
-        if actions.contains(&Action::Failed(FetchError::NoProgress)) {
+        if actions.contains(&FetchAction::Failed(FetchError::NoProgress)) {
             assert_eq!(at(now), RATE_SPAN);
             assert_eq!(requests, 0);
             assert_eq!(peers.snapshot(at(now), &node(1)).outstanding, 0);
@@ -307,15 +325,15 @@ fn a_queued_request_is_not_repeated_and_waits_while_its_link_keeps_the_lowest_ra
         let (mut fetch, mut peers) = fetch(20, u64::MAX);
         fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
         fetch.handle(at(0), source(2, Tier::Lan), &mut peers);
-        let mut link = Progress::default();
+        let mut link = LinkProgress::default();
         for now in (100..).step_by(100).map(at).take_while(|now| *now < end) {
-            link.answered(now, rate / 10 + 1);
+            link.record_reply_bytes(now, rate / 10 + 1);
             peers.observe_link(node(1), link);
             peers.observe_link(node(2), link);
-            assert_eq!(fetch.handle(now, Event::Tick, &mut peers), []);
+            assert_eq!(fetch.handle(now, FetchEvent::Tick, &mut peers), []);
         }
-        let last = fetch.handle(end, Event::Tick, &mut peers).pop();
-        assert_eq!(last, Some(Action::Failed(FetchError::NoProgress)));
+        let last = fetch.handle(end, FetchEvent::Tick, &mut peers).pop();
+        assert_eq!(last, Some(FetchAction::Failed(FetchError::NoProgress)));
     }
 }
 
@@ -325,31 +343,37 @@ fn a_slow_source_that_is_alive_is_left_for_a_fast_one() {
     fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let mut actions = fetch.handle(at(0), source(2, Tier::Lan), &mut peers);
     answer(&mut fetch, &mut peers, &mut actions);
-    let mut link = Progress::default();
-    link.answered(at(200), 10_000);
+    let mut link = LinkProgress::default();
+    link.record_reply_bytes(at(200), 10_000);
     peers.observe_link(node(1), link);
-    let actions = fetch.handle(at(200), Event::Tick, &mut peers);
+    let actions = fetch.handle(at(200), FetchEvent::Tick, &mut peers);
     let (second, _, chunks) = requested(&actions).remove(0);
     assert_eq!((second, chunks), (node(2), vec![0]));
 }
 
 #[test]
-fn room_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
+fn capacity_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
     let mut peers = PeerTable::new();
-    peers.requested(at(0), node(1), 4 << 20);
-    peers.arrived(at(10), node(1), 2 << 20);
+    peers.record_request(at(0), node(1), 4 << 20);
+    peers.record_arrival(at(10), node(1), 2 << 20);
     let mut fetches = Vec::from(
-        [Urgency::Copy, Urgency::Ahead, Urgency::Client].map(|urgency| {
+        [
+            DownloadUrgency::Copy,
+            DownloadUrgency::Ahead,
+            DownloadUrgency::Client,
+        ]
+        .map(|urgency| {
             let (mut fetch, _) = fetch(200, u64::MAX);
-            fetch.handle(at(10), Event::Urgency(urgency), &mut peers);
+            fetch.handle(at(10), FetchEvent::Urgency(urgency), &mut peers);
             fetch.handle(at(10), source(1, Tier::Lan), &mut peers);
             fetch
         }),
     );
-    peers.arrived(at(20), node(1), 2 << 20);
+    peers.record_arrival(at(20), node(1), 2 << 20);
     while let Some(mut first) = fetches.pop() {
-        let mut asks = |fetch: &mut Fetch| {
-            !requested(&fetch.handle(at(20), Event::Reader { chunk: 0 }, &mut peers)).is_empty()
+        let mut asks = |fetch: &mut FetchScheduler| {
+            !requested(&fetch.handle(at(20), FetchEvent::ReaderMoved { chunk: 0 }, &mut peers))
+                .is_empty()
         };
         assert!(!fetches.iter_mut().any(&mut asks));
         assert!(asks(&mut first), "{:?}", first.urgency());
@@ -358,18 +382,18 @@ fn room_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
 }
 
 #[test]
-fn held_chunks_are_not_requested() {
+fn stored_chunks_are_not_requested() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
-    fetch.hold(0..19);
+    fetch.mark_stored(0..19);
     let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     assert_eq!(requested(&actions)[0].2, [19]);
-    let actions = fetch.handle(at(1), Event::Present { chunk: 19 }, &mut peers);
-    let cancels = |action: &Action| matches!(action, Action::Cancel { .. });
+    let actions = fetch.handle(at(1), FetchEvent::ChunkStored { chunk: 19 }, &mut peers);
+    let cancels = |action: &FetchAction| matches!(action, FetchAction::Cancel { .. });
     assert!(actions.iter().any(cancels));
-    assert_eq!(actions.last(), Some(&Action::Done));
+    assert_eq!(actions.last(), Some(&FetchAction::Done));
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn event() -> impl Strategy<Value = FetchEvent> {
     let who = || (0u8..5).prop_map(node);
     let request = || (0u32..40).prop_map(RequestId);
     let chunk = || 0u32..210;
@@ -386,23 +410,23 @@ fn event() -> impl Strategy<Value = Event> {
         Just(Tier::Paused)
     ];
     prop_oneof![
-        2 => (who(), tier, have).prop_map(|(node, tier, have)| Event::Source { node, tier, have }),
+        2 => (who(), tier, have).prop_map(|(node, tier, have)| FetchEvent::SourceAnnounced { node, tier, have }),
         1 => (who(), prop::collection::vec(0u32..50, 0..9))
-            .prop_map(|(node, sections)| Event::Gained { node, sections }),
+            .prop_map(|(node, sections)| FetchEvent::SectionsGained { node, sections }),
         1 => (who(), prop::collection::vec(0u32..50, 0..9))
-            .prop_map(|(node, sections)| Event::Intent { node, sections }),
-        1 => who().prop_map(|node| Event::Gone { node }),
+            .prop_map(|(node, sections)| FetchEvent::Intent { node, sections }),
+        1 => who().prop_map(|node| FetchEvent::SourceGone { node }),
         9 => (who(), request(), chunk())
-            .prop_map(|(node, request, chunk)| Event::Arrived { node, request, chunk, delta_len: (chunk % 3 == 0).then_some(chunk) }),
-        1 => chunk().prop_map(|chunk| Event::Present { chunk }),
-        1 => who().prop_map(|node| Event::Bad { node }),
+            .prop_map(|(node, request, chunk)| FetchEvent::ChunkArrived { node, request, chunk, delta_len: (chunk % 3 == 0).then_some(chunk) }),
+        1 => chunk().prop_map(|chunk| FetchEvent::ChunkStored { chunk }),
+        1 => who().prop_map(|node| FetchEvent::BadChunk { node }),
         1 => (who(), request(), 0u64..9_000)
-            .prop_map(|(node, request, retry)| Event::Busy { node, request, retry: at(retry) }),
+            .prop_map(|(node, request, retry)| FetchEvent::Busy { node, request, retry: at(retry) }),
         1 => (who(), request(), prop::option::of(chunk()))
-            .prop_map(|(node, request, chunk)| Event::NotFound { node, request, chunk }),
-        1 => (who(), request()).prop_map(|(node, request)| Event::Error { node, request }),
-        1 => chunk().prop_map(|chunk| Event::Reader { chunk }),
-        3 => Just(Event::Tick),
+            .prop_map(|(node, request, chunk)| FetchEvent::NotFound { node, request, chunk }),
+        1 => (who(), request()).prop_map(|(node, request)| FetchEvent::Error { node, request }),
+        1 => chunk().prop_map(|chunk| FetchEvent::ReaderMoved { chunk }),
+        3 => Just(FetchEvent::Tick),
     ]
 }
 
@@ -410,7 +434,7 @@ proptest! {
     /// For any event sequence: no panic, no empty request, outstanding bytes add up, and an honest
     /// source still completes the download.
     #[test]
-    fn no_events_can_break_it(events in prop::collection::vec((event(), 0u64..400), 0..200)) {
+    fn no_sequence_of_events_breaks_the_scheduler(events in prop::collection::vec((event(), 0u64..400), 0..200)) {
         let (mut fetch, mut peers) = fetch(200, u64::MAX);
         let mut now = 0;
         for (event, later) in events {
@@ -420,7 +444,7 @@ proptest! {
                 prop_assert!(!chunks.is_empty());
             }
             let mut in_flight = std::collections::BTreeMap::new();
-            for request in fetch.requests.live.values() {
+            for request in fetch.requests.in_flight.values() {
                 let bytes = request.chunks.len() as u64 * u64::from(CHUNK_LEN);
                 *in_flight.entry(request.node).or_insert(0) += bytes;
             }
@@ -429,15 +453,15 @@ proptest! {
             }
             prop_assert!(in_flight.is_empty());
         }
-        if fetch.over {
+        if fetch.is_finished {
             return Ok(());
         }
         for other in 0..5 {
-            fetch.handle(at(now), Event::Gone { node: node(other) }, &mut peers);
+            fetch.handle(at(now), FetchEvent::SourceGone { node: node(other) }, &mut peers);
         }
         prop_assert!(fetch.requests.is_empty());
         let actions = fetch.handle(at(now), source(9, Tier::Lan), &mut peers);
-        if !fetch.over {
+        if !fetch.is_finished {
             answer_all(&mut fetch, &mut peers, actions);
         }
     }

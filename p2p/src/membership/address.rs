@@ -17,21 +17,22 @@ use crate::ids::NodeId;
 /// the node id is a separate field.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "RawAddress")]
-pub struct Address {
+pub struct NodeAddress {
     multiaddr: String,
     node: NodeId,
 }
 
-impl Address {
+impl NodeAddress {
     /// Longest multiaddr, in bytes.
     pub const LEN_MAX: usize = 128;
 
     /// The address `multiaddr` of `node`. Dialability is not checked.
-    pub fn new(multiaddr: &str, node: NodeId) -> Result<Address, AddressError> {
-        let plain = multiaddr.bytes().all(|byte| byte.is_ascii_graphic());
-        let fits = plain && multiaddr.len() <= Address::LEN_MAX && multiaddr.starts_with('/');
+    pub fn new(multiaddr: &str, node: NodeId) -> Result<NodeAddress, AddressError> {
+        let is_printable = multiaddr.bytes().all(|byte| byte.is_ascii_graphic());
+        let fits =
+            is_printable && multiaddr.len() <= NodeAddress::LEN_MAX && multiaddr.starts_with('/');
         let multiaddr = fits.then(|| multiaddr.to_owned()).ok_or(AddressError)?;
-        Ok(Address { multiaddr, node })
+        Ok(NodeAddress { multiaddr, node })
     }
 
     /// The text to dial.
@@ -45,23 +46,23 @@ impl Address {
     }
 }
 
-impl Display for Address {
+impl Display for NodeAddress {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         write!(f, "{}/p2p/{}", self.multiaddr, self.node)
     }
 }
 
 /// Reads what `Display` writes.
-impl FromStr for Address {
+impl FromStr for NodeAddress {
     type Err = AddressError;
 
-    fn from_str(text: &str) -> Result<Address, AddressError> {
+    fn from_str(text: &str) -> Result<NodeAddress, AddressError> {
         let (multiaddr, node) = text.rsplit_once("/p2p/").ok_or(AddressError)?;
-        Address::new(multiaddr, node.parse().map_err(|_| AddressError)?)
+        NodeAddress::new(multiaddr, node.parse().map_err(|_| AddressError)?)
     }
 }
 
-impl Debug for Address {
+impl Debug for NodeAddress {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         Display::fmt(self, f)
     }
@@ -73,17 +74,17 @@ struct RawAddress {
     node: NodeId,
 }
 
-impl TryFrom<RawAddress> for Address {
+impl TryFrom<RawAddress> for NodeAddress {
     type Error = AddressError;
 
-    fn try_from(raw: RawAddress) -> Result<Address, AddressError> {
-        Address::new(&raw.multiaddr, raw.node)
+    fn try_from(raw: RawAddress) -> Result<NodeAddress, AddressError> {
+        NodeAddress::new(&raw.multiaddr, raw.node)
     }
 }
 
 /// Text that cannot be an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("not a multiaddr of at most {max} characters", max = Address::LEN_MAX)]
+#[error("not a multiaddr of at most {max} characters", max = NodeAddress::LEN_MAX)]
 pub struct AddressError;
 
 #[cfg(test)]
@@ -93,7 +94,7 @@ mod tests {
     #[test]
     fn an_address_is_short_plain_text() {
         let node = NodeId::from_bytes([7; 32]);
-        let longest = format!("/{}", "x".repeat(Address::LEN_MAX - 1));
+        let longest = format!("/{}", "x".repeat(NodeAddress::LEN_MAX - 1));
         for (text, good) in [
             ("/ip4/192.0.2.1/tcp/4001", true),
             (&*longest, true),
@@ -104,9 +105,9 @@ mod tests {
             ("/dns/bücher", false),
             ("/ip4/192.0.2.1\n/x", false),
         ] {
-            assert_eq!(Address::new(text, node).is_ok(), good, "{text:?}");
+            assert_eq!(NodeAddress::new(text, node).is_ok(), good, "{text:?}");
             let wire = postcard::to_stdvec(&(text, node)).unwrap();
-            let read = postcard::from_bytes::<Address>(&wire);
+            let read = postcard::from_bytes::<NodeAddress>(&wire);
             assert_eq!(read.is_ok(), good, "{text:?}");
         }
     }

@@ -8,60 +8,60 @@ use std::str::FromStr;
 
 use data_encoding::{BASE64, BASE64_NOPAD};
 
-use super::address::Address;
-use super::genesis::{ClusterKey, Genesis, GenesisError, KEY_TEXT_PREFIX};
-use crate::signed::Signer;
+use super::address::NodeAddress;
+use super::genesis::{ClusterGenesis, ClusterKey, GenesisError, KEY_TEXT_PREFIX};
+use crate::signed::StatementSigner;
 
 /// Everything that a machine needs to become an administrator. `Debug` omits the key.
 #[derive(Clone, Debug)]
-pub struct Backup {
+pub struct ClusterBackup {
     /// The cluster key.
     pub key: ClusterKey,
     /// The cluster's founding record, with which a node that is no member can find the cluster.
-    pub genesis: Option<Genesis>,
+    pub genesis: Option<ClusterGenesis>,
     /// Where members were reachable.
-    pub addresses: Vec<Address>,
+    pub addresses: Vec<NodeAddress>,
 }
 
-impl Backup {
+impl ClusterBackup {
     /// The contents of the file: a secret.
     pub fn to_text(&self) -> String {
         let mut lines = vec![HEADER.to_owned(), self.key.to_text()];
-        let genesis = self.genesis.iter().map(Genesis::encode);
+        let genesis = self.genesis.iter().map(ClusterGenesis::encode);
         lines.extend(genesis.map(|bytes| format!("{GENESIS_PREFIX}{}", BASE64.encode(&bytes))));
-        lines.extend(self.addresses.iter().map(Address::to_string));
+        lines.extend(self.addresses.iter().map(NodeAddress::to_string));
         lines.join("\n") + "\n"
     }
 }
 
-impl FromStr for Backup {
+impl FromStr for ClusterBackup {
     type Err = GenesisError;
 
-    fn from_str(text: &str) -> Result<Backup, GenesisError> {
-        let mut text = unwrapped(text);
+    fn from_str(text: &str) -> Result<ClusterBackup, GenesisError> {
+        let mut text = strip_mail_formatting(text);
         let has_genesis = text.contains(GENESIS_PREFIX);
         let key = take_base64(&mut text, KEY_TEXT_PREFIX, |bytes| {
             Some(ClusterKey::from_seed(bytes.try_into().ok()?))
         });
         let key = key.ok_or(GenesisError::Key)?;
         let genesis = take_base64(&mut text, GENESIS_PREFIX, |bytes| {
-            Genesis::decode(bytes)
+            ClusterGenesis::decode(bytes)
                 .ok()
                 .filter(|genesis| genesis.cluster_key == key.public())
         });
         if has_genesis && genesis.is_none() {
             return Err(GenesisError::Malformed);
         }
-        Ok(Backup {
+        Ok(ClusterBackup {
             key,
             genesis,
-            addresses: addresses_in(&text),
+            addresses: find_addresses(&text),
         })
     }
 }
 
 /// Removes spaces, quotation marks and `=`, which raw mail uses as an escape and before a line break.
-fn unwrapped(text: &str) -> String {
+fn strip_mail_formatting(text: &str) -> String {
     let mut text = text.replace("=3D", "");
     text.retain(|character| character.is_ascii_graphic() && !"=>|\"'`".contains(character));
     text
@@ -85,7 +85,7 @@ fn take_base64<T>(
 }
 
 /// Finds the addresses in `text`. Each begins with a protocol, and ends with the id of a node that is no relay.
-fn addresses_in(text: &str) -> Vec<Address> {
+fn find_addresses(text: &str) -> Vec<NodeAddress> {
     let mut addresses = Vec::new();
     let mut start = None;
     for (at, _) in text.match_indices('/') {
@@ -101,7 +101,7 @@ fn addresses_in(text: &str) -> Vec<Address> {
                 text[start..].split_at_checked(at - start + PEER.len() + ID_LEN)
             && !after.starts_with(CIRCUIT)
         {
-            addresses.extend(address.parse::<Address>());
+            addresses.extend(address.parse::<NodeAddress>());
         }
     }
     addresses
@@ -125,11 +125,11 @@ mod tests {
 
     use super::*;
 
-    fn backup() -> Backup {
+    fn backup() -> ClusterBackup {
         let key = ClusterKey::from_seed([1; 32]);
-        Backup {
-            genesis: Some(key.found("office".parse().unwrap(), [2; 16])),
-            addresses: vec![Address::new("/ip4/192.0.2.1/tcp/7746", key.public()).unwrap()],
+        ClusterBackup {
+            genesis: Some(key.create_genesis("office".parse().unwrap(), [2; 16])),
+            addresses: vec![NodeAddress::new("/ip4/192.0.2.1/tcp/7746", key.public()).unwrap()],
             key,
         }
     }
@@ -145,11 +145,11 @@ mod tests {
             &quoted,
             &format!("\"{}\"", text.trim()),
         ] {
-            assert_eq!(saved.parse::<Backup>().unwrap().to_text(), text);
+            assert_eq!(saved.parse::<ClusterBackup>().unwrap().to_text(), text);
         }
     }
 
-    fn any_backup() -> impl Strategy<Value = Backup> {
+    fn any_backup() -> impl Strategy<Value = ClusterBackup> {
         let relay = ClusterKey::from_seed([9; 32]).public();
         let multiaddr = prop_oneof![
             "/ip4/192\\.0\\.2\\.[1-9]/tcp/[1-9]{4}",
@@ -157,14 +157,14 @@ mod tests {
             Just(format!("/ip6/2001:db8::1/tcp/1/p2p/{relay}/p2p-circuit")),
         ];
         let address = (multiaddr, any::<[u8; 32]>()).prop_map(|(multiaddr, seed)| {
-            Address::new(&multiaddr, ClusterKey::from_seed(seed).public()).unwrap()
+            NodeAddress::new(&multiaddr, ClusterKey::from_seed(seed).public()).unwrap()
         });
         let addresses = prop::collection::vec(address, 0..4);
         (any::<[u8; 32]>(), "[a-z][a-z ._-]{0,62}[a-z]", addresses).prop_map(
             |(seed, name, addresses)| {
                 let key = ClusterKey::from_seed(seed);
-                Backup {
-                    genesis: Some(key.found(name.parse().unwrap(), [2; 16])),
+                ClusterBackup {
+                    genesis: Some(key.create_genesis(name.parse().unwrap(), [2; 16])),
                     addresses,
                     key,
                 }
@@ -189,7 +189,7 @@ mod tests {
                 mail += line_break;
             }
             mail += "Bye\n";
-            prop_assert_eq!(mail.parse::<Backup>().unwrap().to_text(), text);
+            prop_assert_eq!(mail.parse::<ClusterBackup>().unwrap().to_text(), text);
         }
 
         #[test]
@@ -197,7 +197,7 @@ mod tests {
             let mut text = backup.to_text();
             let at = at.index(text.len());
             text.replace_range(at..=at, &new);
-            if let Ok(read) = text.parse::<Backup>() {
+            if let Ok(read) = text.parse::<ClusterBackup>() {
                 prop_assert_eq!(read.key.to_text(), backup.key.to_text());
             }
         }
@@ -205,14 +205,14 @@ mod tests {
 
     #[test]
     fn a_bare_key_is_a_backup_and_a_damaged_one_is_not() {
-        let bare: Backup = backup().key.to_text().parse().unwrap();
+        let bare: ClusterBackup = backup().key.to_text().parse().unwrap();
         assert_eq!((bare.genesis, bare.addresses), (None, Vec::new()));
         let text = backup().to_text();
         let without_key = text.replace("cluster-key-1:", "cluster-key-1:?");
         let shifted = text.replace("cluster-key-1:", "cluster-key-1:A");
-        assert!(shifted.parse::<Backup>().is_err());
+        assert!(shifted.parse::<ClusterBackup>().is_err());
         assert_eq!(
-            without_key.parse::<Backup>().unwrap_err(),
+            without_key.parse::<ClusterBackup>().unwrap_err(),
             GenesisError::Key
         );
         let of_other_key = text.replace(
@@ -220,7 +220,7 @@ mod tests {
             &ClusterKey::from_seed([3; 32]).to_text(),
         );
         assert_eq!(
-            of_other_key.parse::<Backup>().unwrap_err(),
+            of_other_key.parse::<ClusterBackup>().unwrap_err(),
             GenesisError::Malformed
         );
     }

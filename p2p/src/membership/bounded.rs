@@ -14,12 +14,12 @@ where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
 {
-    deserializer.deserialize_seq(List::<T, MAX>(PhantomData))
+    deserializer.deserialize_seq(BoundedListVisitor::<T, MAX>(PhantomData))
 }
 
-struct List<T, const MAX: usize>(PhantomData<T>);
+struct BoundedListVisitor<T, const MAX: usize>(PhantomData<T>);
 
-impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for List<T, MAX> {
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedListVisitor<T, MAX> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut Formatter<'_>) -> FmtResult {
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[derive(Deserialize)]
-    struct Few(#[serde(deserialize_with = "list::<_, _, 3>")] Vec<u8>);
+    struct ShortList(#[serde(deserialize_with = "list::<_, _, 3>")] Vec<u8>);
 
     #[test]
     fn a_list_may_be_full_but_not_longer() {
@@ -52,7 +52,7 @@ mod tests {
             (&[3, 1, 2, 3], Some(vec![1, 2, 3])),
             (&[4, 1, 2, 3, 4], None),
         ] {
-            let read = postcard::from_bytes::<Few>(bytes).ok();
+            let read = postcard::from_bytes::<ShortList>(bytes).ok();
             assert_eq!(read.map(|few| few.0), expected, "{bytes:?}");
         }
     }
@@ -60,6 +60,6 @@ mod tests {
     #[test]
     fn huge_length_prefix_is_refused() {
         let claim = [0xff, 0xff, 0xff, 0xff, 0x0f];
-        assert!(postcard::from_bytes::<Few>(&claim).is_err());
+        assert!(postcard::from_bytes::<ShortList>(&claim).is_err());
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::genesis::Genesis;
+use super::genesis::ClusterGenesis;
 use super::scopes::Scopes;
 use super::sealing::SealingKey;
 use super::time::UnixTime;
@@ -22,7 +22,7 @@ use crate::ids::{ClusterId, NodeId};
 use crate::signed::{Signed, Statement};
 
 /// A random number that distinguishes statements of equal content.
-pub type Serial = [u8; 16];
+pub type SerialNumber = [u8; 16];
 
 /// Makes `node` a member of `cluster`. Untrusted until its chain is checked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,18 +40,18 @@ pub struct Certificate {
     /// The node's cache permissions.
     pub scopes: Scopes,
     /// Random.
-    pub serial: Serial,
+    pub serial: SerialNumber,
     /// The time of issue, by the issuer's clock.
     pub issued_at: UnixTime,
     /// The last second of validity.
     pub not_after: UnixTime,
     /// The key that signs the certificate.
-    pub issuer: Issuer,
+    pub issuer: CertIssuer,
 }
 
 /// The key that signs a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Issuer {
+pub enum CertIssuer {
     /// The cluster key.
     Cluster,
     /// The key named in this delegation.
@@ -60,7 +60,7 @@ pub enum Issuer {
 
 /// The subject and rights of a certificate, as chosen by its issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct CertificateSubject {
     /// The node.
     pub node: NodeId,
     /// The key that secrets for the node are sealed to.
@@ -80,23 +80,23 @@ impl Certificate {
     /// Under a delegation it ends with the delegation, if that comes first.
     pub fn new(
         cluster: ClusterId,
-        holder: Holder,
-        issuer: Issuer,
+        subject: CertificateSubject,
+        issuer: CertIssuer,
         now: UnixTime,
-        serial: Serial,
+        serial: SerialNumber,
     ) -> Certificate {
         let full = now.plus(Certificate::LIFETIME);
         let not_after = match &issuer {
-            Issuer::Cluster => full,
-            Issuer::Delegate(delegation) => full.min(delegation.value().not_after),
+            CertIssuer::Cluster => full,
+            CertIssuer::Delegate(delegation) => full.min(delegation.value().not_after),
         };
         Certificate {
             version: VERSION,
             cluster,
-            node: holder.node,
-            sealing_key: holder.sealing_key,
-            role: holder.role,
-            scopes: holder.scopes,
+            node: subject.node,
+            sealing_key: subject.sealing_key,
+            role: subject.role,
+            scopes: subject.scopes,
             serial,
             issued_at: now,
             not_after,
@@ -111,8 +111,8 @@ impl Certificate {
     }
 
     /// The certificate's subject and rights.
-    pub fn holder(&self) -> Holder {
-        Holder {
+    pub fn subject(&self) -> CertificateSubject {
+        CertificateSubject {
             node: self.node,
             sealing_key: self.sealing_key,
             role: self.role,
@@ -124,17 +124,17 @@ impl Certificate {
     /// this one does too.
     pub fn covers(&self, other: &Certificate) -> bool {
         other.role <= self.role
-            && other.scopes.within(&self.scopes)
+            && other.scopes.is_within(&self.scopes)
             && (self.scopes.is_keyless() || !other.scopes.is_keyless())
     }
 
     /// The open (multi-use) ticket with which the node has issued this certificate to itself, if it has.
     pub fn open_ticket(&self) -> Option<&Delegation> {
         match &self.issuer {
-            Issuer::Delegate(signed) if signed.value().usage == DelegationUse::Invite => {
+            CertIssuer::Delegate(signed) if signed.value().usage == DelegationUse::Invite => {
                 Some(signed.value())
             }
-            Issuer::Delegate(_) | Issuer::Cluster => None,
+            CertIssuer::Delegate(_) | CertIssuer::Cluster => None,
         }
     }
 }
@@ -148,14 +148,14 @@ impl Signed<Certificate> {
     /// The certificate, if it chains to the cluster key of `genesis`.
     ///
     /// Ignores expiry and revocations, so the result never changes.
-    pub fn verify_chain(&self, genesis: &Genesis) -> Result<&Certificate, CertificateError> {
+    pub fn verify_chain(&self, genesis: &ClusterGenesis) -> Result<&Certificate, CertificateError> {
         let certificate = self.value();
-        require_ours(certificate.version, certificate.cluster, genesis)?;
-        let signer = match &certificate.issuer {
-            Issuer::Cluster => genesis.cluster_key,
-            Issuer::Delegate(delegation) => {
+        check_version_and_cluster(certificate.version, certificate.cluster, genesis)?;
+        let issuer_key = match &certificate.issuer {
+            CertIssuer::Cluster => genesis.cluster_key,
+            CertIssuer::Delegate(delegation) => {
                 let delegation = delegation.verify_chain(genesis)?;
-                let is_within = certificate.scopes.within(&delegation.scopes);
+                let is_within = certificate.scopes.is_within(&delegation.scopes);
                 if certificate.role > delegation.role || !is_within {
                     return Err(CertificateError::Rights);
                 }
@@ -168,7 +168,7 @@ impl Signed<Certificate> {
         if certificate.issued_at.plus(Certificate::LIFETIME) < certificate.not_after {
             return Err(CertificateError::Lifetime);
         }
-        self.verify(&signer)
+        self.verify(&issuer_key)
             .map_err(|_| CertificateError::Signature)
     }
 
@@ -179,7 +179,7 @@ impl Signed<Certificate> {
     /// Expiry is reported only for an otherwise valid certificate.
     pub fn check(
         &self,
-        genesis: &Genesis,
+        genesis: &ClusterGenesis,
         now: UnixTime,
     ) -> Result<&Certificate, CertificateError> {
         let certificate = self.verify_chain(genesis)?;
@@ -206,7 +206,7 @@ pub struct Delegation {
     /// The widest scopes it may give.
     pub scopes: Scopes,
     /// Random.
-    pub serial: Serial,
+    pub serial: SerialNumber,
     /// The latest expiry of its certificates.
     pub not_after: UnixTime,
 }
@@ -227,18 +227,18 @@ impl Statement for Delegation {
 
 impl Signed<Delegation> {
     /// The delegation, if the cluster key of `genesis` signed it. Ignores expiry.
-    pub fn verify_chain(&self, genesis: &Genesis) -> Result<&Delegation, CertificateError> {
+    pub fn verify_chain(&self, genesis: &ClusterGenesis) -> Result<&Delegation, CertificateError> {
         let delegation = self.value();
-        require_ours(delegation.version, delegation.cluster, genesis)?;
+        check_version_and_cluster(delegation.version, delegation.cluster, genesis)?;
         self.verify(&genesis.cluster_key)
             .map_err(|_| CertificateError::Signature)
     }
 }
 
-fn require_ours(
+fn check_version_and_cluster(
     version: u8,
     cluster: ClusterId,
-    genesis: &Genesis,
+    genesis: &ClusterGenesis,
 ) -> Result<(), CertificateError> {
     if version != VERSION {
         return Err(CertificateError::Version(version));

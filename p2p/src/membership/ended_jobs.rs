@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClusterId, NodeId};
-use crate::membership::genesis::Genesis;
+use crate::membership::genesis::ClusterGenesis;
 use crate::signed::{Signed, Statement};
 
 /// A list of ended CI jobs, whose logs never count again.
@@ -29,7 +29,7 @@ impl Statement for EndedJobs {
 
 impl Signed<EndedJobs> {
     /// The nodes, if the cluster key of `genesis` signed them for this cluster.
-    pub fn check(&self, genesis: &Genesis) -> Option<&[NodeId]> {
+    pub fn check(&self, genesis: &ClusterGenesis) -> Option<&[NodeId]> {
         let jobs = self.verify(&genesis.cluster_key).ok()?;
         (jobs.cluster == genesis.cluster_id()).then_some(&jobs.nodes[..])
     }

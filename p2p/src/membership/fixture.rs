@@ -1,16 +1,16 @@
 //! Test fixtures: the keys, certificates and revocations of a small cluster.
 
-use super::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
-use super::genesis::{ClusterKey, Genesis};
-use super::invite::{InviteKey, Terms};
-use super::revocation::{Revocation, Subject};
+use super::certificate::{CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse};
+use super::genesis::{ClusterGenesis, ClusterKey};
+use super::invite::{InviteKey, InviteTerms};
+use super::revocation::{Revocation, RevokeTarget};
 use super::scopes::Scopes;
 use super::sealing::OpeningKey;
 use super::time::UnixTime;
 use super::{Role, VERSION};
 use crate::identity::Identity;
 use crate::ids::NodeId;
-use crate::signed::{Signed, Signer};
+use crate::signed::{Signed, StatementSigner};
 
 pub(crate) const NOW: UnixTime = UnixTime(1_800_000_000);
 pub(crate) const DAY: u64 = 86_400;
@@ -19,8 +19,8 @@ pub(crate) fn cluster_key() -> ClusterKey {
     ClusterKey::from_seed([1; 32])
 }
 
-pub(crate) fn genesis() -> Genesis {
-    cluster_key().found("office".parse().unwrap(), [2; 16])
+pub(crate) fn genesis() -> ClusterGenesis {
+    cluster_key().create_genesis("office".parse().unwrap(), [2; 16])
 }
 
 pub(crate) fn identity(number: u8) -> Identity {
@@ -35,10 +35,10 @@ pub(crate) fn invite_key() -> InviteKey {
     InviteKey::from_seed([77; 32])
 }
 
-pub(crate) fn holder(number: u8, scopes: Scopes) -> Holder {
-    Holder {
+pub(crate) fn subject(number: u8, scopes: Scopes) -> CertificateSubject {
+    CertificateSubject {
         node: node(number),
-        sealing_key: OpeningKey::of(&identity(number)).sealing_key(),
+        sealing_key: OpeningKey::from_identity(&identity(number)).sealing_key(),
         role: Role::Member,
         scopes,
     }
@@ -46,9 +46,9 @@ pub(crate) fn holder(number: u8, scopes: Scopes) -> Holder {
 
 /// A plain member's certificate, directly from the cluster.
 pub(crate) fn certificate(number: u8) -> Certificate {
-    let holder = holder(number, Scopes::read_all());
+    let subject = subject(number, Scopes::read_all());
     let cluster = genesis().cluster_id();
-    Certificate::new(cluster, holder, Issuer::Cluster, NOW, [4; 16])
+    Certificate::new(cluster, subject, CertIssuer::Cluster, NOW, [4; 16])
 }
 
 /// A delegation that allows reading everything and writing `team-*`, for ten days.
@@ -67,20 +67,20 @@ pub(crate) fn delegation(key: NodeId, usage: DelegationUse) -> Delegation {
 
 /// A certificate under [`delegation`], with all the rights it can give.
 pub(crate) fn delegated(number: u8, delegation: Signed<Delegation>) -> Certificate {
-    let holder = holder(number, delegation.value().scopes.clone());
-    let issuer = Issuer::Delegate(Box::new(delegation));
-    Certificate::new(genesis().cluster_id(), holder, issuer, NOW, [8; 16])
+    let subject = subject(number, delegation.value().scopes.clone());
+    let issuer = CertIssuer::Delegate(Box::new(delegation));
+    Certificate::new(genesis().cluster_id(), subject, issuer, NOW, [8; 16])
 }
 
-pub(crate) fn terms() -> Terms {
-    Terms {
+pub(crate) fn terms() -> InviteTerms {
+    InviteTerms {
         role: Role::Member,
         scopes: Scopes::read_all(),
         not_after: UnixTime(NOW.0 + DAY),
     }
 }
 
-pub(crate) fn revocation(subject: Subject) -> Signed<Revocation> {
+pub(crate) fn revocation(subject: RevokeTarget) -> Signed<Revocation> {
     let revocation = Revocation::new(genesis().cluster_id(), subject, NOW);
     Signed::new(revocation, &cluster_key())
 }
@@ -97,7 +97,7 @@ pub(crate) fn widest_scopes() -> Scopes {
 }
 
 /// The widest delegation to `signer`.
-pub(crate) fn widest_delegation(signer: &impl Signer) -> Signed<Delegation> {
+pub(crate) fn widest_delegation(signer: &impl StatementSigner) -> Signed<Delegation> {
     let widest = Delegation {
         role: Role::Keeper,
         scopes: widest_scopes(),

@@ -25,40 +25,42 @@ use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
 use crate::ids::NodeId;
-use crate::membership::address::Address;
-use crate::membership::certificate::{Certificate, DelegationUse, Holder, Issuer};
-use crate::membership::genesis::Genesis;
-use crate::membership::hello::{Admission, Credential, Hello, Join, Reply, is_marked, marked};
+use crate::membership::address::NodeAddress;
+use crate::membership::certificate::{CertIssuer, Certificate, CertificateSubject, DelegationUse};
+use crate::membership::genesis::ClusterGenesis;
+use crate::membership::hello::{
+    Admission, Credential, Hello, HelloReply, JoinCredential, has_ability_mark, with_ability_mark,
+};
 use crate::membership::invite::InviteKey;
-use crate::membership::older::OlderPrograms;
+use crate::membership::legacy_nodes::LegacyNodePolicy;
 use crate::membership::refusal::Refusal;
-use crate::membership::revocation::{Revocation, Revocations, Subject};
+use crate::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
 use crate::membership::rights::MemberRights;
 use crate::membership::sealing::SealingKey;
 use crate::membership::time::UnixTime;
 use crate::signed::Signed;
-use crate::transport::gate::{self, Gate, GateResponse};
+use crate::transport::gate::{self, AdmissionGate, GateResponse};
 
 /// How long after expiry an issuer still renews a certificate from an open ticket.
 pub const RENEWAL_GRACE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 
 /// A snapshot of the state that admission depends on.
 #[derive(Clone, Debug)]
-pub struct GateView {
+pub struct GateSnapshot {
     /// This node.
     pub node: NodeId,
     /// This node's sealing key.
     pub sealing_key: SealingKey,
     /// The cluster that this node belongs to or is joining.
-    pub genesis: Genesis,
+    pub genesis: ClusterGenesis,
     /// Whether this node is a member or joining.
-    pub membership: Membership,
+    pub membership: LocalMembership,
     /// The known revocations.
-    pub revocations: Revocations,
+    pub revocations: RevocationSet,
     /// Whether this node redeems tickets and renews certificates.
-    pub issues: bool,
+    pub is_issuer: bool,
     /// Other issuers, to redirect joining nodes to.
-    pub issuers: Vec<Address>,
+    pub issuers: Vec<NodeAddress>,
     /// The newest known rights of the members that have any.
     pub rights: BTreeMap<NodeId, Signed<MemberRights>>,
     /// The nodes that have left.
@@ -66,24 +68,24 @@ pub struct GateView {
     /// The members whose certificate is from an open ticket, each with the key of that ticket.
     pub tickets: BTreeMap<NodeId, NodeId>,
     /// Whether older programs, which cannot drop the logs of CI jobs, are admitted.
-    pub older_programs: OlderPrograms,
+    pub legacy_nodes: LegacyNodePolicy,
 }
 
-impl GateView {
+impl GateSnapshot {
     /// The rights that replace those in the certificate of `node`.
     pub fn rights_of(&self, node: &NodeId) -> Option<&MemberRights> {
         self.rights.get(node).map(Signed::value)
     }
 
     /// Whether the rights of `node` make it an administrator. It may not have the key yet.
-    pub fn names_admin(&self, node: &NodeId) -> bool {
+    pub fn is_admin(&self, node: &NodeId) -> bool {
         self.rights_of(node).is_some_and(|rights| rights.admin)
     }
 
     /// Whether the certificate no longer admits its node.
     pub fn has_lapsed(&self, certificate: &Certificate, now: UnixTime) -> bool {
         let is_lasting =
-            certificate.issuer == Issuer::Cluster && !self.departed.contains(&certificate.node);
+            certificate.issuer == CertIssuer::Cluster && !self.departed.contains(&certificate.node);
         now > certificate.not_after && !is_lasting
     }
 
@@ -97,24 +99,24 @@ impl GateView {
     }
 
     /// The subject and rights of the next certificate, if a renewal is due.
-    pub fn renewal(&self, certificate: &Certificate, now: UnixTime) -> Option<Holder> {
+    pub fn renewal(&self, certificate: &Certificate, now: UnixTime) -> Option<CertificateSubject> {
         let rights = self.rights_of(&certificate.node);
         // The directory takes the certificate with the latest time of issue.
         let is_narrow =
-            rights.is_some_and(|rights| rights.exceed(certificate)) && now > certificate.issued_at;
+            rights.is_some_and(|rights| rights.exceeds(certificate)) && now > certificate.issued_at;
         let is_too_late = self.has_lapsed(certificate, now)
             && (now > certificate.not_after.plus(RENEWAL_GRACE)
                 || self.departed.contains(&certificate.node));
         let is_due = (is_narrow || certificate.renew_after() <= now) && !is_too_late;
         is_due.then(|| {
-            rights.map_or_else(|| certificate.holder(), |rights| rights.widen(certificate))
+            rights.map_or_else(|| certificate.subject(), |rights| rights.widen(certificate))
         })
     }
 }
 
 /// A node's membership state.
 #[derive(Clone, Debug)]
-pub enum Membership {
+pub enum LocalMembership {
     /// The node holds a counted ticket with this key.
     Joining(InviteKey),
     /// The node holds this certificate, which may have expired.
@@ -123,22 +125,22 @@ pub enum Membership {
 
 /// The outcome of a hello that is not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum GateDecision {
     /// Admit the dialer.
     Admit,
     /// Renew the dialer's certificate. If that fails, the result for its old one applies.
-    Renew(Holder, Result<(), Refusal>),
+    Renew(CertificateSubject, Result<(), Refusal>),
     /// Admit the dialer, with this sealing key, if the ticket with this public key has a use left.
     Redeem(NodeId, SealingKey),
 }
 
 /// Checks the hello of `remote`, which the handshake has authenticated.
 pub fn check_hello(
-    view: &GateView,
+    view: &GateSnapshot,
     now: UnixTime,
     remote: NodeId,
     hello: &Hello,
-) -> Result<Decision, Refusal> {
+) -> Result<GateDecision, Refusal> {
     match &hello.credential {
         Credential::Member(certificate) => check_member(view, now, remote, certificate),
         Credential::Join(join) => check_join(view, remote, join),
@@ -146,63 +148,67 @@ pub fn check_hello(
 }
 
 fn check_member(
-    view: &GateView,
+    view: &GateSnapshot,
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
-) -> Result<Decision, Refusal> {
+) -> Result<GateDecision, Refusal> {
     let certificate = certificate.verify_chain(&view.genesis)?;
     if certificate.node != remote {
         return Err(Refusal::NotAMember);
     }
-    if view.revocations.concerning(certificate).is_some() {
+    if view.revocations.for_certificate(certificate).is_some() {
         return Err(Refusal::Revoked);
     }
     if view.is_of_withdrawn_ticket(certificate) {
         return Err(Refusal::TicketRevoked);
     }
     let not_after = certificate.not_after;
-    let otherwise = if view.has_lapsed(certificate, now) {
+    let fallback = if view.has_lapsed(certificate, now) {
         Err(Refusal::Expired { not_after })
     } else {
         Ok(())
     };
-    if view.issues
-        && let Some(holder) = view.renewal(certificate, now)
+    if view.is_issuer
+        && let Some(subject) = view.renewal(certificate, now)
     {
-        return Ok(Decision::Renew(holder, otherwise));
+        return Ok(GateDecision::Renew(subject, fallback));
     }
-    otherwise.map(|()| Decision::Admit)
+    fallback.map(|()| GateDecision::Admit)
 }
 
 /// Checks a renewal request from the connected member `remote`. `None` if renewal is not due or
 /// this node is not an issuer.
 pub fn check_renewal(
-    view: &GateView,
+    view: &GateSnapshot,
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
-) -> Result<Option<Holder>, Refusal> {
+) -> Result<Option<CertificateSubject>, Refusal> {
     match check_member(view, now, remote, certificate)? {
-        Decision::Renew(holder, ..) => Ok(Some(holder)),
-        Decision::Admit | Decision::Redeem(..) => Ok(None),
+        GateDecision::Renew(subject, ..) => Ok(Some(subject)),
+        GateDecision::Admit | GateDecision::Redeem(..) => Ok(None),
     }
 }
 
 /// Checks a renewed certificate before this node adopts it.
 pub fn check_renewed<'a>(
-    view: &GateView,
+    view: &GateSnapshot,
     now: UnixTime,
     renewed: &'a Signed<Certificate>,
 ) -> Result<&'a Certificate, Refusal> {
-    let certificate = require_for_us(view, now, renewed)?;
-    match view.revocations.concerning(certificate) {
+    let certificate = check_granted_certificate(view, now, renewed)?;
+    match view.revocations.for_certificate(certificate) {
         Some(_) => Err(Refusal::Revoked),
         None => Ok(certificate),
     }
 }
 
-fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Decision, Refusal> {
+fn check_join(
+    view: &GateSnapshot,
+    remote: NodeId,
+    join: &JoinCredential,
+) -> Result<GateDecision, Refusal> {
     let proof = join
         .proof
         .verify(&join.invite)
@@ -213,13 +219,13 @@ fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Decision, 
     if proof.joiner != remote || proof.listener != view.node {
         return Err(Refusal::BadProof);
     }
-    if view.revocations.of(Subject::Node(remote)).is_some() {
+    if view.revocations.get(RevokeTarget::Node(remote)).is_some() {
         return Err(Refusal::Revoked);
     }
     if view.revocations.is_withdrawn(join.invite) {
         return Err(Refusal::TicketRevoked);
     }
-    if !view.issues {
+    if !view.is_issuer {
         let issuers = view
             .issuers
             .iter()
@@ -228,20 +234,20 @@ fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Decision, 
             .collect();
         return Err(Refusal::NotAnIssuer { issuers });
     }
-    Ok(Decision::Redeem(join.invite, proof.sealing_key))
+    Ok(GateDecision::Redeem(join.invite, proof.sealing_key))
 }
 
 /// Verifies the reply of `remote`, which the handshake has authenticated. Fails if either side
 /// refuses the other.
 pub fn check_reply(
-    view: &GateView,
+    view: &GateSnapshot,
     now: UnixTime,
     remote: NodeId,
-    reply: Reply,
+    reply: HelloReply,
 ) -> Result<Admission, Refusal> {
     let admission = match reply {
-        Reply::Admitted(admission) => *admission,
-        Reply::Refused(refusal) => return Err(refusal),
+        HelloReply::Admitted(admission) => *admission,
+        HelloReply::Refused(refusal) => return Err(refusal),
     };
     let certificate = admission.certificate.verify_chain(&view.genesis)?;
     if certificate.node != remote {
@@ -249,18 +255,18 @@ pub fn check_reply(
     }
     let not_after = certificate.not_after;
     // The listener will request a renewal.
-    let renewable = view.issues && view.renewal(certificate, now).is_some();
+    let renewable = view.is_issuer && view.renewal(certificate, now).is_some();
     if view.has_lapsed(certificate, now) && !renewable {
         return Err(Refusal::Expired { not_after });
     }
-    let mut received = Revocations::default();
+    let mut received = RevocationSet::default();
     for revocation in &admission.revocations {
         let inserted = received.insert(revocation.clone(), &view.genesis);
         inserted.map_err(|_| Refusal::Malformed)?;
     }
     let revoked = |certificate: &Certificate| {
-        let known = view.revocations.concerning(certificate);
-        known.or(received.concerning(certificate)).is_some()
+        let known = view.revocations.for_certificate(certificate);
+        known.or(received.for_certificate(certificate)).is_some()
     };
     if revoked(certificate) {
         return Err(Refusal::Revoked);
@@ -269,22 +275,24 @@ pub fn check_reply(
         return Err(Refusal::TicketRevoked);
     }
     match &admission.granted {
-        Some(granted) if revoked(require_for_us(view, now, granted)?) => Err(Refusal::Revoked),
-        None if matches!(view.membership, Membership::Joining(_)) => Err(Refusal::Malformed),
+        Some(granted) if revoked(check_granted_certificate(view, now, granted)?) => {
+            Err(Refusal::Revoked)
+        }
+        None if matches!(view.membership, LocalMembership::Joining(_)) => Err(Refusal::Malformed),
         _ => Ok(admission),
     }
 }
 
 /// The certificate, if this node should adopt it.
-fn require_for_us<'a>(
-    view: &GateView,
+fn check_granted_certificate<'a>(
+    view: &GateSnapshot,
     now: UnixTime,
     granted: &'a Signed<Certificate>,
 ) -> Result<&'a Certificate, Refusal> {
     let granted = granted.check(&view.genesis, now)?;
     let by_issuer = match &granted.issuer {
-        Issuer::Cluster => true,
-        Issuer::Delegate(delegation) => delegation.value().usage == DelegationUse::Issuer,
+        CertIssuer::Cluster => true,
+        CertIssuer::Delegate(delegation) => delegation.value().usage == DelegationUse::Issuer,
     };
     if !by_issuer || granted.node != view.node || granted.sealing_key != view.sealing_key {
         return Err(Refusal::Malformed);
@@ -298,7 +306,7 @@ pub trait GateState: Send + Sync + 'static {
     fn now(&self) -> UnixTime;
 
     /// The current snapshot. Never waits for disk or network.
-    fn view(&self) -> Arc<GateView>;
+    fn view(&self) -> Arc<GateSnapshot>;
 
     /// Redeems the ticket `invite` for `joiner` and issues its certificate.
     ///
@@ -315,7 +323,7 @@ pub trait GateState: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>>;
 
     /// Issues a renewed certificate, or `None` on failure. Counts no ticket use.
-    fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>>;
+    fn renew(&self, subject: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>>;
 
     /// Stores verified revocations. Never waits: if they are lost, gossip delivers them again.
     fn add_revocations(&self, revocations: Vec<Signed<Revocation>>);
@@ -325,15 +333,15 @@ pub trait GateState: Send + Sync + 'static {
     fn adopt(&self, certificate: Signed<Certificate>);
 
     /// Reports the latest verified certificate of a peer that is about to connect. Never waits.
-    fn met(&self, certificate: &Certificate);
+    fn record_peer(&self, certificate: &Certificate);
 
     /// Reports why a dial to `remote` was refused, for `join` and `peers` to display.
-    fn refused(&self, remote: NodeId, refusal: &Refusal, by: RefusedBy);
+    fn record_refusal(&self, remote: NodeId, refusal: &Refusal, by: RefusingSide);
 }
 
 /// The side that refused a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusedBy {
+pub enum RefusingSide {
     /// The listener, whose reason is not trusted.
     Listener,
     /// This node.
@@ -352,11 +360,11 @@ impl<S: GateState> MemberGate<S> {
     }
 
     /// The policy for the sender of a message of type `T`. Senders that mark their messages are always admitted.
-    fn rule_for<T: DeserializeOwned>(&self, message: &[u8]) -> OlderPrograms {
-        if is_marked::<T>(message) {
-            OlderPrograms::Admitted
+    fn legacy_policy_for<T: DeserializeOwned>(&self, message: &[u8]) -> LegacyNodePolicy {
+        if has_ability_mark::<T>(message) {
+            LegacyNodePolicy::Admitted
         } else {
-            self.state.view().older_programs
+            self.state.view().legacy_nodes
         }
     }
 
@@ -364,10 +372,10 @@ impl<S: GateState> MemberGate<S> {
         &self,
         remote: NodeId,
         hello: &Hello,
-        rule: OlderPrograms,
+        policy: LegacyNodePolicy,
     ) -> Result<Admission, Refusal> {
         let view = self.state.view();
-        let Membership::Member(certificate) = &view.membership else {
+        let LocalMembership::Member(certificate) = &view.membership else {
             return Err(Refusal::NotJoined);
         };
         let shown = match &hello.credential {
@@ -375,16 +383,18 @@ impl<S: GateState> MemberGate<S> {
             Credential::Join(_) => None,
         };
         let granted = match check_hello(&view, self.state.now(), remote, hello)? {
-            Decision::Admit => None,
-            Decision::Renew(holder, otherwise) => match self.state.renew(holder).await {
-                None => otherwise.map(|()| None)?,
+            GateDecision::Admit => None,
+            GateDecision::Renew(subject, fallback) => match self.state.renew(subject).await {
+                None => fallback.map(|()| None)?,
                 renewed => renewed,
             },
-            Decision::Redeem(invite, key) => Some(self.state.redeem(invite, remote, key).await?),
+            GateDecision::Redeem(invite, key) => {
+                Some(self.state.redeem(invite, remote, key).await?)
+            }
         };
         if let Some(latest) = granted.as_ref().or(shown) {
-            rule.check(latest.value().role)?;
-            self.state.met(latest.value());
+            policy.check(latest.value().role)?;
+            self.state.record_peer(latest.value());
         }
         let revocations = if hello.revocations_digest == view.revocations.digest() {
             Vec::new()
@@ -402,16 +412,21 @@ impl<S: GateState> MemberGate<S> {
     fn revocation_of(&self, remote: NodeId, shown: &Credential) -> Option<Signed<Revocation>> {
         let revocations = &self.state.view().revocations;
         let found = match shown {
-            Credential::Member(certificate) => revocations.concerning(certificate.value()),
-            Credential::Join(_) => revocations.signed(Subject::Node(remote)),
+            Credential::Member(certificate) => revocations.for_certificate(certificate.value()),
+            Credential::Join(_) => revocations.signed(RevokeTarget::Node(remote)),
         };
         found.cloned()
     }
 
-    fn take(&self, remote: NodeId, reply: Reply, rule: OlderPrograms) -> Result<(), Refusal> {
+    fn accept_reply(
+        &self,
+        remote: NodeId,
+        reply: HelloReply,
+        policy: LegacyNodePolicy,
+    ) -> Result<(), Refusal> {
         let accepted = check_reply(&self.state.view(), self.state.now(), remote, reply)?;
-        rule.check(accepted.certificate.value().role)?;
-        self.state.met(accepted.certificate.value());
+        policy.check(accepted.certificate.value().role)?;
+        self.state.record_peer(accepted.certificate.value());
         if !accepted.revocations.is_empty() {
             self.state.add_revocations(accepted.revocations);
         }
@@ -422,14 +437,14 @@ impl<S: GateState> MemberGate<S> {
     }
 }
 
-impl<S: GateState> Gate for MemberGate<S> {
+impl<S: GateState> AdmissionGate for MemberGate<S> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         let view = self.state.view();
         let credential = match &view.membership {
-            Membership::Member(certificate) => Credential::Member(certificate.clone()),
-            Membership::Joining(key) => {
+            LocalMembership::Member(certificate) => Credential::Member(certificate.clone()),
+            LocalMembership::Joining(key) => {
                 let cluster = view.genesis.cluster_id();
-                let join = Join::new(key, cluster, view.node, remote, view.sealing_key);
+                let join = JoinCredential::new(key, cluster, view.node, remote, view.sealing_key);
                 Credential::Join(join)
             }
         };
@@ -438,15 +453,15 @@ impl<S: GateState> Gate for MemberGate<S> {
             credential,
             revocations_digest,
         };
-        marked(hello.encode())
+        with_ability_mark(hello.encode())
     }
 
     fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
-        let rule = self.rule_for::<Hello>(hello);
+        let policy = self.legacy_policy_for::<Hello>(hello);
         let hello = Hello::decode(hello);
         Box::pin(async move {
             let admitted = match &hello {
-                Ok(hello) => self.admit(remote, hello, rule).await,
+                Ok(hello) => self.admit(remote, hello, policy).await,
                 Err(refusal) => Err(refusal.clone()),
             };
             let proof = match (&admitted, &hello) {
@@ -455,35 +470,37 @@ impl<S: GateState> Gate for MemberGate<S> {
             };
             let admit = admitted.is_ok();
             let reply = match (admitted, proof) {
-                (Ok(admission), _) => marked(Reply::Admitted(Box::new(admission)).encode()),
-                (Err(_), Some(revocation)) => Reply::encode_revoked(&revocation),
-                (Err(refusal), None) => Reply::Refused(refusal).encode(),
+                (Ok(admission), _) => {
+                    with_ability_mark(HelloReply::Admitted(Box::new(admission)).encode())
+                }
+                (Err(_), Some(revocation)) => HelloReply::encode_revoked(&revocation),
+                (Err(refusal), None) => HelloReply::Refused(refusal).encode(),
             };
             GateResponse { reply, admit }
         })
     }
 
-    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), gate::Refusal> {
-        let decoded = Reply::decode(reply);
+    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), gate::RefusalReason> {
+        let decoded = HelloReply::decode(reply);
         let by = match &decoded {
-            Ok(Reply::Refused(_)) => RefusedBy::Listener,
-            Ok(Reply::Admitted(_)) | Err(_) => RefusedBy::Us,
+            Ok(HelloReply::Refused(_)) => RefusingSide::Listener,
+            Ok(HelloReply::Admitted(_)) | Err(_) => RefusingSide::Us,
         };
-        let rule = self.rule_for::<Reply>(reply);
-        let taken = decoded.and_then(|decoded| self.take(remote, decoded, rule));
-        taken.map_err(|refusal| {
+        let policy = self.legacy_policy_for::<HelloReply>(reply);
+        let accepted = decoded.and_then(|decoded| self.accept_reply(remote, decoded, policy));
+        accepted.map_err(|refusal| {
             // A valid revocation attached to a refusal counts, regardless of the sender.
-            if let Some(revocation) = Reply::revocation_in(reply)
+            if let Some(revocation) = HelloReply::appended_revocation(reply)
                 && revocation.check(&self.state.view().genesis).is_ok()
             {
                 self.state.add_revocations(vec![revocation]);
             }
-            self.state.refused(remote, &refusal, by);
-            gate::Refusal::new(refusal)
+            self.state.record_refusal(remote, &refusal, by);
+            gate::RefusalReason::new(refusal)
         })
     }
 
     fn is_from_newcomer(&self, reply: &[u8]) -> bool {
-        Reply::decode(reply) == Ok(Reply::Refused(Refusal::NotJoined))
+        HelloReply::decode(reply) == Ok(HelloReply::Refused(Refusal::NotJoined))
     }
 }

@@ -14,11 +14,11 @@ use thiserror::Error;
 
 use super::VERSION;
 use crate::ids::{ClusterId, NodeId};
-use crate::signed::Signer;
+use crate::signed::StatementSigner;
 
 /// The founding record of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Genesis {
+pub struct ClusterGenesis {
     /// [`VERSION`] of this record.
     pub version: u8,
     /// The cluster's root public key.
@@ -29,7 +29,7 @@ pub struct Genesis {
     pub name: ClusterName,
 }
 
-impl Genesis {
+impl ClusterGenesis {
     /// The id: the first half of a BLAKE3 over a fixed prefix and the encoding.
     pub fn cluster_id(&self) -> ClusterId {
         let hash = blake3::Hasher::new()
@@ -46,11 +46,12 @@ impl Genesis {
     }
 
     /// Accepts only the canonical output of [`Self::encode`], so that a record has exactly one id.
-    pub fn decode(bytes: &[u8]) -> Result<Genesis, GenesisError> {
+    pub fn decode(bytes: &[u8]) -> Result<ClusterGenesis, GenesisError> {
         if let Some(&found) = bytes.first().filter(|found| **found > VERSION) {
             return Err(GenesisError::Version(found));
         }
-        let genesis: Genesis = postcard::from_bytes(bytes).map_err(|_| GenesisError::Malformed)?;
+        let genesis: ClusterGenesis =
+            postcard::from_bytes(bytes).map_err(|_| GenesisError::Malformed)?;
         if genesis.version != VERSION || genesis.encode() != bytes {
             return Err(GenesisError::Malformed);
         }
@@ -133,8 +134,8 @@ impl ClusterKey {
     }
 
     /// Founds the cluster `name` under this key. `nonce` must be random.
-    pub fn found(&self, name: ClusterName, nonce: [u8; 16]) -> Genesis {
-        Genesis {
+    pub fn create_genesis(&self, name: ClusterName, nonce: [u8; 16]) -> ClusterGenesis {
+        ClusterGenesis {
             version: VERSION,
             cluster_key: self.public(),
             nonce,
@@ -143,7 +144,7 @@ impl ClusterKey {
     }
 }
 
-impl Signer for ClusterKey {
+impl StatementSigner for ClusterKey {
     fn public(&self) -> NodeId {
         NodeId::from_bytes(self.0.verifying_key().to_bytes())
     }
@@ -225,15 +226,24 @@ mod tests {
     #[test]
     fn a_record_has_one_encoding() {
         let bytes = genesis().encode();
-        assert_eq!(Genesis::decode(&bytes), Ok(genesis()));
+        assert_eq!(ClusterGenesis::decode(&bytes), Ok(genesis()));
         // The length of the name as a varint of two bytes.
         let at = 1 + 32 + 16;
         let padded = [&bytes[..at], &[0x86, 0], &bytes[at + 1..]].concat();
-        assert_eq!(Genesis::decode(&padded), Err(GenesisError::Malformed));
+        assert_eq!(
+            ClusterGenesis::decode(&padded),
+            Err(GenesisError::Malformed)
+        );
         let longer = [&bytes[..], &[0]].concat();
-        assert_eq!(Genesis::decode(&longer), Err(GenesisError::Malformed));
+        assert_eq!(
+            ClusterGenesis::decode(&longer),
+            Err(GenesisError::Malformed)
+        );
         for len in 0..bytes.len() {
-            assert_eq!(Genesis::decode(&bytes[..len]), Err(GenesisError::Malformed));
+            assert_eq!(
+                ClusterGenesis::decode(&bytes[..len]),
+                Err(GenesisError::Malformed)
+            );
         }
     }
 
@@ -241,7 +251,10 @@ mod tests {
     fn a_newer_version_is_named() {
         let mut bytes = genesis().encode();
         bytes[0] = 2;
-        assert_eq!(Genesis::decode(&bytes), Err(GenesisError::Version(2)));
+        assert_eq!(
+            ClusterGenesis::decode(&bytes),
+            Err(GenesisError::Version(2))
+        );
     }
 
     #[test]

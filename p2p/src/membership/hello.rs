@@ -37,19 +37,19 @@ pub enum Credential {
     /// A member's certificate. Holders of an open ticket issue their own.
     Member(Signed<Certificate>),
     /// A request to join.
-    Join(Join),
+    Join(JoinCredential),
 }
 
 /// A counted ticket, shown to an issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Join {
+pub struct JoinCredential {
     /// The public half of the ticket's key.
     pub invite: NodeId,
     /// Signed with that key.
     pub proof: Signed<JoinProof>,
 }
 
-impl Join {
+impl JoinCredential {
     /// The proof of `joiner`, who holds the ticket with this key, for `listener` alone.
     pub fn new(
         key: &InviteKey,
@@ -57,14 +57,14 @@ impl Join {
         joiner: NodeId,
         listener: NodeId,
         sealing_key: SealingKey,
-    ) -> Join {
+    ) -> JoinCredential {
         let proof = JoinProof {
             cluster,
             joiner,
             listener,
             sealing_key,
         };
-        Join {
+        JoinCredential {
             invite: key.id(),
             proof: Signed::new(proof, key),
         }
@@ -100,7 +100,7 @@ impl Hello {
 
 /// The listener's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum HelloReply {
     /// The dialer is admitted.
     Admitted(Box<Admission>),
     /// The dialer is refused.
@@ -124,7 +124,7 @@ impl Admission {
     pub const REVOCATIONS_MAX: usize = 48;
 }
 
-impl Reply {
+impl HelloReply {
     /// **Shape**: a version byte, then postcard; at most [`GATE_MESSAGE_LEN_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
@@ -133,30 +133,30 @@ impl Reply {
     /// Encodes [`Refusal::Revoked`] followed by the revocation, so that the dialer can verify it.
     /// Older versions ignore the trailing bytes.
     pub fn encode_revoked(revocation: &Signed<Revocation>) -> Vec<u8> {
-        encode(&(Reply::Refused(Refusal::Revoked), revocation))
+        encode(&(HelloReply::Refused(Refusal::Revoked), revocation))
     }
 
     /// The revocation appended by [`HelloReply::encode_revoked`], if any. The signature is not verified.
-    pub fn revocation_in(bytes: &[u8]) -> Option<Signed<Revocation>> {
-        let (reply, revocation) = decode::<(Reply, Signed<Revocation>)>(bytes).ok()?;
-        (reply == Reply::Refused(Refusal::Revoked)).then_some(revocation)
+    pub fn appended_revocation(bytes: &[u8]) -> Option<Signed<Revocation>> {
+        let (reply, revocation) = decode::<(HelloReply, Signed<Revocation>)>(bytes).ok()?;
+        (reply == HelloReply::Refused(Refusal::Revoked)).then_some(revocation)
     }
 
     /// Reads what [`HelloReply::encode`] wrote. No signature is verified.
-    pub fn decode(bytes: &[u8]) -> Result<Reply, Refusal> {
+    pub fn decode(bytes: &[u8]) -> Result<HelloReply, Refusal> {
         decode(bytes)
     }
 }
 
 /// Appends a mark that says that this program can drop the logs of CI jobs. A node's abilities are normally in its log,
 /// but a newcomer has not written one yet.
-pub(super) fn marked(mut message: Vec<u8>) -> Vec<u8> {
+pub(super) fn with_ability_mark(mut message: Vec<u8>) -> Vec<u8> {
     message.extend(FORGETS_JOBS);
     message
 }
 
 /// Whether a message of type `T` has the mark of [`with_ability_mark`].
-pub(super) fn is_marked<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
+pub(super) fn has_ability_mark<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
     decode::<(T, [u8; FORGETS_JOBS.len()])>(bytes).is_ok_and(|(_, mark)| mark == FORGETS_JOBS)
 }
 

@@ -17,7 +17,7 @@ use crate::membership::refusal::Refusal;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::membership::{Role, bounded};
-use crate::signed::Signer;
+use crate::signed::StatementSigner;
 
 /// The key of a ticket, known to its holders. `Debug` shows only the public key. Wiped on drop.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl InviteKey {
     }
 }
 
-impl Signer for InviteKey {
+impl StatementSigner for InviteKey {
     fn public(&self) -> NodeId {
         self.id()
     }
@@ -58,7 +58,7 @@ impl Debug for InviteKey {
 
 /// The terms of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct InviteTerms {
     /// The new member's role.
     pub role: Role,
     /// The new member's cache permissions.
@@ -67,10 +67,10 @@ pub struct Terms {
     pub not_after: UnixTime,
 }
 
-impl Terms {
+impl InviteTerms {
     /// The terms of the open ticket with this delegation.
-    pub fn of(delegation: &Delegation) -> Terms {
-        Terms {
+    pub fn from_delegation(delegation: &Delegation) -> InviteTerms {
+        InviteTerms {
             role: delegation.role,
             scopes: delegation.scopes.clone(),
             not_after: delegation.not_after,
@@ -82,7 +82,7 @@ impl Terms {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     key: NodeId,
-    terms: Terms,
+    terms: InviteTerms,
     uses: u32,
     redeemed: BTreeSet<NodeId>,
 }
@@ -92,7 +92,7 @@ impl Invite {
     pub const USES_MAX: u32 = 1024;
 
     /// Creates an unused invitation for `uses` nodes.
-    pub fn new(key: NodeId, terms: Terms, uses: u32) -> Result<Invite, InviteError> {
+    pub fn new(key: NodeId, terms: InviteTerms, uses: u32) -> Result<Invite, InviteError> {
         if !(1..=Invite::USES_MAX).contains(&uses) {
             return Err(InviteError::Uses(uses));
         }
@@ -110,7 +110,7 @@ impl Invite {
     }
 
     /// The invitation's terms.
-    pub fn terms(&self) -> &Terms {
+    pub fn terms(&self) -> &InviteTerms {
         &self.terms
     }
 
@@ -130,22 +130,22 @@ impl Invite {
 ///
 /// **Shape** when serialised: a list of at most [`InviteTable::COUNT_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "RawInvites", into = "RawInvites")]
-pub struct Invites {
+#[serde(try_from = "RawInviteTable", into = "RawInviteTable")]
+pub struct InviteTable {
     by_key: BTreeMap<NodeId, Invite>,
 }
 
-impl Invites {
+impl InviteTable {
     /// Most invitations that are remembered.
     pub const COUNT_MAX: usize = 1024;
 
     /// Adds `invite`. Expired invitations are dropped only when the table is full, so that a late
     /// joiner gets an accurate error.
     pub fn add(&mut self, invite: Invite, now: UnixTime) -> Result<(), InviteError> {
-        if self.by_key.len() >= Invites::COUNT_MAX {
+        if self.by_key.len() >= InviteTable::COUNT_MAX {
             self.by_key.retain(|_, known| now <= known.terms.not_after);
         }
-        if self.by_key.len() >= Invites::COUNT_MAX {
+        if self.by_key.len() >= InviteTable::COUNT_MAX {
             return Err(InviteError::Full);
         }
         self.insert(invite)
@@ -163,7 +163,12 @@ impl Invites {
     ///
     /// A node that was counted before is not counted again. The reply must not be sent before the table is on disk. A
     /// refusal leaves the table unchanged.
-    pub fn redeem(&mut self, key: NodeId, node: NodeId, now: UnixTime) -> Result<&Terms, Refusal> {
+    pub fn redeem(
+        &mut self,
+        key: NodeId,
+        node: NodeId,
+        now: UnixTime,
+    ) -> Result<&InviteTerms, Refusal> {
         let invite = self.by_key.get_mut(&key).ok_or(Refusal::TicketUnknown)?;
         let not_after = invite.terms.not_after;
         if now > not_after {
@@ -191,21 +196,21 @@ impl Invites {
 
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
-struct RawInvites(
-    #[serde(deserialize_with = "bounded::list::<_, _, { Invites::COUNT_MAX }>")] Vec<Invite>,
+struct RawInviteTable(
+    #[serde(deserialize_with = "bounded::list::<_, _, { InviteTable::COUNT_MAX }>")] Vec<Invite>,
 );
 
-impl From<Invites> for RawInvites {
-    fn from(invites: Invites) -> RawInvites {
-        RawInvites(invites.by_key.into_values().collect())
+impl From<InviteTable> for RawInviteTable {
+    fn from(invites: InviteTable) -> RawInviteTable {
+        RawInviteTable(invites.by_key.into_values().collect())
     }
 }
 
-impl TryFrom<RawInvites> for Invites {
+impl TryFrom<RawInviteTable> for InviteTable {
     type Error = InviteError;
 
-    fn try_from(raw: RawInvites) -> Result<Invites, InviteError> {
-        let mut invites = Invites::default();
+    fn try_from(raw: RawInviteTable) -> Result<InviteTable, InviteError> {
+        let mut invites = InviteTable::default();
         for read in raw.0 {
             let mut invite = Invite::new(read.key, read.terms, read.uses)?;
             invite.redeemed = read.redeemed;
@@ -222,7 +227,7 @@ pub enum InviteError {
     #[error("invitation for {0} nodes, not 1 to {max}", max = Invite::USES_MAX)]
     Uses(u32),
     /// The table is full of unexpired invitations.
-    #[error("{max} invitations are open already: revoke some", max = Invites::COUNT_MAX)]
+    #[error("{max} invitations are open already: revoke some", max = InviteTable::COUNT_MAX)]
     Full,
     /// An invitation with this key already exists.
     #[error("invitation is known already")]
@@ -241,7 +246,7 @@ mod tests {
     }
 
     fn invite(key: NodeId, uses: u32) -> Invite {
-        let terms = Terms {
+        let terms = InviteTerms {
             role: Role::Member,
             scopes: Scopes::read_all(),
             not_after: DAY,
@@ -249,8 +254,8 @@ mod tests {
         Invite::new(key, terms, uses).unwrap()
     }
 
-    fn table(uses: u32) -> Invites {
-        let mut invites = Invites::default();
+    fn table(uses: u32) -> InviteTable {
+        let mut invites = InviteTable::default();
         invites.add(invite(KEY, uses), UnixTime(0)).unwrap();
         invites
     }
@@ -298,13 +303,13 @@ mod tests {
             bytes[..8].copy_from_slice(&(number as u64).to_be_bytes());
             NodeId::from_bytes(bytes)
         };
-        let mut invites = Invites::default();
-        for number in 0..Invites::COUNT_MAX {
+        let mut invites = InviteTable::default();
+        for number in 0..InviteTable::COUNT_MAX {
             invites.add(invite(key(number), 1), DAY).unwrap();
         }
-        let one_more = invite(key(Invites::COUNT_MAX), 1);
+        let one_more = invite(key(InviteTable::COUNT_MAX), 1);
         assert_eq!(invites.add(one_more.clone(), DAY), Err(InviteError::Full));
-        assert_eq!(invites.list().count(), Invites::COUNT_MAX);
+        assert_eq!(invites.list().count(), InviteTable::COUNT_MAX);
         assert_eq!(invites.add(one_more, UnixTime(DAY.0 + 1)), Ok(()));
         assert_eq!(invites.list().count(), 1);
     }
@@ -329,13 +334,13 @@ mod tests {
         let mut invites = table(2);
         invites.redeem(KEY, node(10), DAY).unwrap();
         let bytes = postcard::to_stdvec(&invites).unwrap();
-        assert_eq!(postcard::from_bytes::<Invites>(&bytes), Ok(invites));
+        assert_eq!(postcard::from_bytes::<InviteTable>(&bytes), Ok(invites));
     }
 
     #[test]
     fn a_file_with_a_key_twice_is_refused() {
         let bytes = postcard::to_stdvec(&[invite(KEY, 1), invite(KEY, 2)].to_vec()).unwrap();
-        assert!(postcard::from_bytes::<Invites>(&bytes).is_err());
+        assert!(postcard::from_bytes::<InviteTable>(&bytes).is_err());
     }
 
     #[test]

@@ -8,8 +8,8 @@ use futures::future::{BoxFuture, ready};
 
 use crate::ids::NodeId;
 use crate::membership::gate::{GateState, MemberGate, check_hello};
-use crate::membership::hello::{Credential, Hello, Refusal, Reply};
-use crate::transport::gate::{self, Gate, GateResponse};
+use crate::membership::hello::{Credential, Hello, HelloReply, Refusal};
+use crate::transport::gate::{self, AdmissionGate, GateResponse};
 
 /// Requests admission, whichever side has dialed. Never admits another newcomer.
 pub struct NewcomerGate<S>(MemberGate<S>);
@@ -30,7 +30,7 @@ impl<S: GateState> NewcomerGate<S> {
     }
 }
 
-impl<S: GateState> Gate for NewcomerGate<S> {
+impl<S: GateState> AdmissionGate for NewcomerGate<S> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         self.0.hello(remote)
     }
@@ -38,11 +38,11 @@ impl<S: GateState> Gate for NewcomerGate<S> {
     fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
         let checked = self.require_member(remote, hello);
         let admit = checked.is_ok();
-        let reply = Reply::Refused(checked.err().unwrap_or(Refusal::NotJoined)).encode();
+        let reply = HelloReply::Refused(checked.err().unwrap_or(Refusal::NotJoined)).encode();
         Box::pin(ready(GateResponse { reply, admit }))
     }
 
-    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), gate::Refusal> {
+    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), gate::RefusalReason> {
         self.0.accept(remote, reply)
     }
 

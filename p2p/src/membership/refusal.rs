@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::membership::address::Address;
+use crate::membership::address::NodeAddress;
 use crate::membership::certificate::CertificateError;
 use crate::membership::time::UnixTime;
 use crate::membership::{VERSION, bounded};
@@ -47,11 +47,11 @@ pub enum Refusal {
     #[error("proof of the ticket is wrong")]
     BadProof,
     /// The listener cannot redeem tickets. The joining node must try one of the issuers, which can.
-    #[error("not an issuer, so cannot redeem this ticket{}", ask(issuers))]
+    #[error("not an issuer, so cannot redeem this ticket{}", issuer_hint(issuers))]
     NotAnIssuer {
         /// Known issuer addresses, at most [`Refusal::ISSUERS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { Refusal::ISSUERS_MAX }>")]
-        issuers: Vec<Address>,
+        issuers: Vec<NodeAddress>,
     },
     /// The listener has no certificate itself yet.
     #[error("has not joined the cluster yet: try another member")]
@@ -91,8 +91,8 @@ impl From<CertificateError> for Refusal {
     }
 }
 
-fn ask(issuers: &[Address]) -> String {
-    let addresses: Vec<_> = issuers.iter().map(Address::to_string).collect();
+fn issuer_hint(issuers: &[NodeAddress]) -> String {
+    let addresses: Vec<_> = issuers.iter().map(NodeAddress::to_string).collect();
     if addresses.is_empty() {
         String::new()
     } else {

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::VERSION;
-use super::certificate::{Certificate, DelegationUse, Issuer};
-use super::genesis::Genesis;
+use super::certificate::{CertIssuer, Certificate, DelegationUse};
+use super::genesis::ClusterGenesis;
 use super::time::UnixTime;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::signed::{Signed, Statement};
@@ -33,7 +33,7 @@ pub struct Revocation {
     /// The cluster.
     pub cluster: ClusterId,
     /// The revoked node, ticket or cache.
-    pub subject: Subject,
+    pub subject: RevokeTarget,
     /// For a node, the last valid segment of its log. `None` keeps the whole log.
     pub upto_seq: Option<u64>,
     /// The time of revocation. Informational only.
@@ -42,7 +42,7 @@ pub struct Revocation {
 
 impl Revocation {
     /// A revocation of `subject` that leaves its log as it is.
-    pub fn new(cluster: ClusterId, subject: Subject, at: UnixTime) -> Revocation {
+    pub fn new(cluster: ClusterId, subject: RevokeTarget, at: UnixTime) -> Revocation {
         Revocation {
             version: VERSION,
             cluster,
@@ -55,7 +55,7 @@ impl Revocation {
 
 /// The target of a revocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Subject {
+pub enum RevokeTarget {
     /// A node, as member and as issuer.
     Node(NodeId),
     /// A ticket, by the public half of its key.
@@ -64,13 +64,13 @@ pub enum Subject {
     Cache(CacheId),
 }
 
-impl Subject {
+impl RevokeTarget {
     /// The subject that withdraws a ticket: it admits no more nodes, while those that have joined stay.
     ///
     /// It names a key that nobody has. Older versions thus store and forward it, and do nothing else.
-    pub fn withdrawal(ticket: NodeId) -> Subject {
+    pub fn withdrawal(ticket: NodeId) -> RevokeTarget {
         let key = blake3::derive_key("attic-node withdrawn ticket 1", ticket.as_bytes());
-        Subject::Invite(NodeId::from_bytes(key))
+        RevokeTarget::Invite(NodeId::from_bytes(key))
     }
 }
 
@@ -81,7 +81,7 @@ impl Statement for Revocation {
 
 impl Signed<Revocation> {
     /// The revocation, if the cluster key of `genesis` made it.
-    pub fn check(&self, genesis: &Genesis) -> Result<&Revocation, RevocationError> {
+    pub fn check(&self, genesis: &ClusterGenesis) -> Result<&Revocation, RevocationError> {
         let revocation = self.value();
         if revocation.version != VERSION {
             return Err(RevocationError::Version(revocation.version));
@@ -101,11 +101,11 @@ impl Signed<Revocation> {
 /// which only the cluster key can reach, the lowest subjects are kept. The set is thus independent of insertion order,
 /// and inserting one set into another gives their union.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Revocations {
-    by_subject: BTreeMap<Subject, Signed<Revocation>>,
+pub struct RevocationSet {
+    by_subject: BTreeMap<RevokeTarget, Signed<Revocation>>,
 }
 
-impl Revocations {
+impl RevocationSet {
     /// Most subjects that are kept; about 300 bytes each.
     pub const COUNT_MAX: usize = 16_384;
 
@@ -113,15 +113,17 @@ impl Revocations {
     pub fn insert(
         &mut self,
         revocation: Signed<Revocation>,
-        genesis: &Genesis,
+        genesis: &ClusterGenesis,
     ) -> Result<bool, RevocationError> {
         let subject = revocation.check(genesis)?.subject;
         let is_as_strict = |known| strictness(known) <= strictness(&revocation);
-        if matches!(subject, Subject::Cache(_)) || self.signed(subject).is_some_and(is_as_strict) {
+        if matches!(subject, RevokeTarget::Cache(_))
+            || self.signed(subject).is_some_and(is_as_strict)
+        {
             return Ok(false);
         }
         self.by_subject.insert(subject, revocation);
-        if self.by_subject.len() > Revocations::COUNT_MAX {
+        if self.by_subject.len() > RevocationSet::COUNT_MAX {
             let dropped = self.by_subject.pop_last();
             return Ok(dropped.is_none_or(|(last, _)| last != subject));
         }
@@ -129,33 +131,36 @@ impl Revocations {
     }
 
     /// The revocation of `subject`, if any.
-    pub fn of(&self, subject: Subject) -> Option<&Revocation> {
+    pub fn get(&self, subject: RevokeTarget) -> Option<&Revocation> {
         self.signed(subject).map(Signed::value)
     }
 
     /// Whether the ticket with this key admits no more nodes.
     pub fn is_withdrawn(&self, ticket: NodeId) -> bool {
-        let subjects = [Subject::Invite(ticket), Subject::withdrawal(ticket)];
+        let subjects = [
+            RevokeTarget::Invite(ticket),
+            RevokeTarget::withdrawal(ticket),
+        ];
         subjects
             .iter()
             .any(|subject| self.by_subject.contains_key(subject))
     }
 
     /// The revocation of `subject` with its signature.
-    pub fn signed(&self, subject: Subject) -> Option<&Signed<Revocation>> {
+    pub fn signed(&self, subject: RevokeTarget) -> Option<&Signed<Revocation>> {
         self.by_subject.get(&subject)
     }
 
     /// The revocation that `certificate` falls under: its node's, or its delegate's.
-    pub fn concerning(&self, certificate: &Certificate) -> Option<&Signed<Revocation>> {
-        let own = self.signed(Subject::Node(certificate.node));
+    pub fn for_certificate(&self, certificate: &Certificate) -> Option<&Signed<Revocation>> {
+        let own = self.signed(RevokeTarget::Node(certificate.node));
         own.or_else(|| match &certificate.issuer {
-            Issuer::Cluster => None,
-            Issuer::Delegate(delegation) => {
+            CertIssuer::Cluster => None,
+            CertIssuer::Delegate(delegation) => {
                 let delegation = delegation.value();
                 self.signed(match delegation.usage {
-                    DelegationUse::Invite => Subject::Invite(delegation.key),
-                    DelegationUse::Issuer => Subject::Node(delegation.key),
+                    DelegationUse::Invite => RevokeTarget::Invite(delegation.key),
+                    DelegationUse::Issuer => RevokeTarget::Node(delegation.key),
                 })
             }
         })

@@ -10,8 +10,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::Role;
-use super::certificate::{Certificate, Holder};
-use super::genesis::Genesis;
+use super::certificate::{Certificate, CertificateSubject};
+use super::genesis::ClusterGenesis;
 use super::scopes::Scopes;
 use crate::ids::{ClusterId, NodeId};
 use crate::signed::{Signed, Statement};
@@ -65,11 +65,11 @@ impl MemberRights {
     }
 
     /// The subject of a new certificate that allows both what `certificate` and these rights allow.
-    pub fn widen(&self, certificate: &Certificate) -> Holder {
-        Holder {
+    pub fn widen(&self, certificate: &Certificate) -> CertificateSubject {
+        CertificateSubject {
             role: certificate.role.max(self.role),
             scopes: certificate.scopes.union(&self.scopes),
-            ..certificate.holder()
+            ..certificate.subject()
         }
     }
 
@@ -83,8 +83,8 @@ impl MemberRights {
     }
 
     /// Whether these rights allow more than `certificate`.
-    pub fn exceed(&self, certificate: &Certificate) -> bool {
-        self.role > certificate.role || !self.scopes.within(&certificate.scopes)
+    pub fn exceeds(&self, certificate: &Certificate) -> bool {
+        self.role > certificate.role || !self.scopes.is_within(&certificate.scopes)
     }
 }
 
@@ -95,7 +95,7 @@ impl Statement for MemberRights {
 
 impl Signed<MemberRights> {
     /// The rights, if the cluster key of `genesis` signed them for this cluster.
-    pub fn check(&self, genesis: &Genesis) -> Option<&MemberRights> {
+    pub fn check(&self, genesis: &ClusterGenesis) -> Option<&MemberRights> {
         let rights = self.verify(&genesis.cluster_key).ok()?;
         (rights.cluster == genesis.cluster_id()).then_some(rights)
     }
@@ -110,7 +110,7 @@ impl Signed<MemberRights> {
 
 /// What a node has to do about the cluster key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyStep {
+pub enum ClusterKeyAction {
     /// Request the key from the connected members.
     Fetch,
     /// Become an administrator: this node founded the cluster, or all administrators removed each other.
@@ -119,13 +119,17 @@ pub enum KeyStep {
     Release,
 }
 
-impl KeyStep {
+impl ClusterKeyAction {
     /// `None` if nothing is to do: the node has the key if and only if its `own` rights say so.
-    pub fn of(has_key: bool, own: Option<&MemberRights>, has_other_admin: bool) -> Option<KeyStep> {
+    pub fn of(
+        has_key: bool,
+        own: Option<&MemberRights>,
+        has_other_admin: bool,
+    ) -> Option<ClusterKeyAction> {
         match (has_key, own.map(|own| own.admin)) {
-            (false, Some(true)) => Some(KeyStep::Fetch),
-            (true, Some(false)) if has_other_admin => Some(KeyStep::Release),
-            (true, None | Some(false)) => Some(KeyStep::Claim),
+            (false, Some(true)) => Some(ClusterKeyAction::Fetch),
+            (true, Some(false)) if has_other_admin => Some(ClusterKeyAction::Release),
+            (true, None | Some(false)) => Some(ClusterKeyAction::Claim),
             (true, Some(true)) | (false, None | Some(false)) => None,
         }
     }

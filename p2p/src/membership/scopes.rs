@@ -22,8 +22,8 @@ use super::bounded;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawScopes", into = "RawScopes")]
 pub struct Scopes {
-    read: Vec<Pattern>,
-    write: Vec<Pattern>,
+    read: Vec<CachePattern>,
+    write: Vec<CachePattern>,
     is_keyless: bool,
 }
 
@@ -32,7 +32,10 @@ impl Scopes {
     pub const PATTERNS_MAX: usize = 16;
 
     /// Creates scopes, ignoring order and duplicates.
-    pub fn new(mut read: Vec<Pattern>, mut write: Vec<Pattern>) -> Result<Scopes, ScopesError> {
+    pub fn new(
+        mut read: Vec<CachePattern>,
+        mut write: Vec<CachePattern>,
+    ) -> Result<Scopes, ScopesError> {
         for patterns in [&mut read, &mut write] {
             patterns.sort_unstable();
             patterns.dedup();
@@ -40,8 +43,8 @@ impl Scopes {
                 return Err(ScopesError::Count(patterns.len()));
             }
         }
-        let is_keyless = read.contains(&Pattern::no_key());
-        read.retain(|pattern| *pattern != Pattern::no_key());
+        let is_keyless = read.contains(&CachePattern::no_key());
+        read.retain(|pattern| *pattern != CachePattern::no_key());
         Ok(Scopes {
             read,
             write,
@@ -53,7 +56,7 @@ impl Scopes {
     ///
     /// **Errors**: the flag is encoded as a read pattern, and the limit on read patterns is reached.
     pub fn keyless(mut self) -> Result<Scopes, ScopesError> {
-        self.read.push(Pattern::no_key());
+        self.read.push(CachePattern::no_key());
         Scopes::new(self.read, self.write)
     }
 
@@ -65,7 +68,7 @@ impl Scopes {
     /// Reads every cache, writes none.
     pub fn read_all() -> Scopes {
         Scopes {
-            read: vec![Pattern::any()],
+            read: vec![CachePattern::any()],
             write: Vec::new(),
             is_keyless: false,
         }
@@ -74,19 +77,19 @@ impl Scopes {
     /// Reads and writes every cache.
     pub fn all() -> Scopes {
         Scopes {
-            read: vec![Pattern::any()],
-            write: vec![Pattern::any()],
+            read: vec![CachePattern::any()],
+            write: vec![CachePattern::any()],
             is_keyless: false,
         }
     }
 
     /// The read patterns, sorted.
-    pub fn read(&self) -> &[Pattern] {
+    pub fn read(&self) -> &[CachePattern] {
         &self.read
     }
 
     /// The write patterns, sorted.
-    pub fn write(&self) -> &[Pattern] {
+    pub fn write(&self) -> &[CachePattern] {
         &self.write
     }
 
@@ -110,7 +113,7 @@ impl Scopes {
     }
 
     /// Whether the records of `cache` may be read even if it is private. Its writers read them too.
-    pub fn may_know(&self, cache: &CacheName) -> bool {
+    pub fn may_decrypt(&self, cache: &CacheName) -> bool {
         self.may_read(cache) || self.may_write(cache)
     }
 
@@ -118,12 +121,12 @@ impl Scopes {
     pub fn union(&self, other: &Scopes) -> Scopes {
         let may_sign = self.may_sign_any() || other.may_sign_any();
         let is_keyless = (self.is_keyless || other.is_keyless) && !may_sign;
-        let join = |one: &[Pattern], other: &[Pattern], len_max: usize| {
+        let join = |one: &[CachePattern], other: &[CachePattern], len_max: usize| {
             let mut all = [one, other].concat();
             all.sort_unstable();
             all.dedup();
-            if all.len() > len_max || all.contains(&Pattern::any()) {
-                all = vec![Pattern::any()];
+            if all.len() > len_max || all.contains(&CachePattern::any()) {
+                all = vec![CachePattern::any()];
             }
             all
         };
@@ -138,8 +141,10 @@ impl Scopes {
     /// Whether `outer` allows everything that these scopes allow.
     ///
     /// Conservative: each pattern must be within a single pattern of `outer`.
-    pub fn within(&self, outer: &Scopes) -> bool {
-        let covers = |outer: &[Pattern], own: &Pattern| outer.iter().any(|wide| own.within(wide));
+    pub fn is_within(&self, outer: &Scopes) -> bool {
+        let covers = |outer: &[CachePattern], own: &CachePattern| {
+            outer.iter().any(|wide| own.is_within(wide))
+        };
         self.read.iter().all(|own| covers(&outer.read, own))
             && self.write.iter().all(|own| covers(&outer.write, own))
             && !(outer.is_keyless && self.may_sign_any())
@@ -149,9 +154,9 @@ impl Scopes {
 #[derive(Serialize, Deserialize)]
 struct RawScopes {
     #[serde(deserialize_with = "bounded::list::<_, _, { Scopes::PATTERNS_MAX }>")]
-    read: Vec<Pattern>,
+    read: Vec<CachePattern>,
     #[serde(deserialize_with = "bounded::list::<_, _, { Scopes::PATTERNS_MAX }>")]
-    write: Vec<Pattern>,
+    write: Vec<CachePattern>,
 }
 
 impl TryFrom<RawScopes> for Scopes {
@@ -166,7 +171,7 @@ impl From<Scopes> for RawScopes {
     fn from(scopes: Scopes) -> RawScopes {
         let mut read = scopes.read;
         if scopes.is_keyless {
-            read.push(Pattern::no_key());
+            read.push(CachePattern::no_key());
             read.sort_unstable();
         }
         RawScopes {
@@ -181,16 +186,16 @@ impl From<Scopes> for RawScopes {
 /// **Shape**: 1 to [`CacheName::LEN_MAX`] of `[A-Za-z0-9-_+*]`. Serialised as this text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Pattern(Box<str>);
+pub struct CachePattern(Box<str>);
 
-impl Pattern {
+impl CachePattern {
     /// The pattern that every cache matches.
-    pub fn any() -> Pattern {
-        Pattern("*".into())
+    pub fn any() -> CachePattern {
+        CachePattern("*".into())
     }
 
-    fn no_key() -> Pattern {
-        Pattern("-no-key".into())
+    fn no_key() -> CachePattern {
+        CachePattern("-no-key".into())
     }
 
     /// Its text.
@@ -204,7 +209,7 @@ impl Pattern {
     }
 
     /// Whether `outer` matches every name that this pattern matches.
-    pub fn within(&self, outer: &Pattern) -> bool {
+    pub fn is_within(&self, outer: &CachePattern) -> bool {
         glob(outer.0.as_bytes(), self.0.as_bytes())
     }
 }
@@ -239,37 +244,38 @@ pub fn glob(pattern: &[u8], text: &[u8]) -> bool {
     pattern[p..].iter().all(|byte| *byte == b'*')
 }
 
-impl Display for Pattern {
+impl Display for CachePattern {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         f.write_str(&self.0)
     }
 }
 
-impl Debug for Pattern {
+impl Debug for CachePattern {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         Display::fmt(self, f)
     }
 }
 
-impl FromStr for Pattern {
+impl FromStr for CachePattern {
     type Err = ScopesError;
 
-    fn from_str(text: &str) -> Result<Pattern, ScopesError> {
+    fn from_str(text: &str) -> Result<CachePattern, ScopesError> {
         if text.is_empty() || text.len() > CacheName::LEN_MAX {
             return Err(ScopesError::Length(text.len()));
         }
-        let foreign = |c: &char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '+' | '*');
-        match text.chars().find(foreign) {
+        let is_invalid =
+            |c: &char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '+' | '*');
+        match text.chars().find(is_invalid) {
             Some(found) => Err(ScopesError::Character(found)),
-            None => Ok(Pattern(text.into())),
+            None => Ok(CachePattern(text.into())),
         }
     }
 }
 
-impl TryFrom<String> for Pattern {
+impl TryFrom<String> for CachePattern {
     type Error = ScopesError;
 
-    fn try_from(text: String) -> Result<Pattern, ScopesError> {
+    fn try_from(text: String) -> Result<CachePattern, ScopesError> {
         text.parse()
     }
 }
@@ -294,7 +300,7 @@ mod tests {
 
     use super::*;
 
-    fn pattern(text: &str) -> Pattern {
+    fn pattern(text: &str) -> CachePattern {
         text.parse().unwrap()
     }
 
@@ -327,13 +333,13 @@ mod tests {
     fn patterns_are_cache_names_with_stars() {
         let long = "x".repeat(51);
         for text in ["", "a b", "a/b", "a?", "ü", &*long] {
-            assert!(text.parse::<Pattern>().is_err(), "{text}");
+            assert!(text.parse::<CachePattern>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn rights_handed_on_stay_within() {
-        for (inner, outer, within) in [
+        for (inner, outer, is_within) in [
             (scopes(&[], &[]), scopes(&[], &[]), true),
             (scopes(&["a"], &[]), scopes(&["*"], &[]), true),
             (scopes(&["a", "b"], &[]), scopes(&["a"], &[]), false),
@@ -344,7 +350,7 @@ mod tests {
             (scopes(&["a"], &[]), scopes(&[], &["a"]), false),
             (scopes(&["*"], &["m"]), scopes(&["*"], &["m*"]), true),
         ] {
-            assert_eq!(inner.within(&outer), within, "{inner:?} {outer:?}");
+            assert_eq!(inner.is_within(&outer), is_within, "{inner:?} {outer:?}");
         }
     }
 
@@ -355,10 +361,10 @@ mod tests {
 
     #[test]
     fn lists_are_bounded_when_made_and_when_read() {
-        let many: Vec<Pattern> = (0..17).map(|i| pattern(&format!("c{i}"))).collect();
+        let many: Vec<CachePattern> = (0..17).map(|i| pattern(&format!("c{i}"))).collect();
         let error = Scopes::new(many.clone(), Vec::new());
         assert_eq!(error, Err(ScopesError::Count(17)));
-        let wire = postcard::to_stdvec(&(many, Vec::<Pattern>::new())).unwrap();
+        let wire = postcard::to_stdvec(&(many, Vec::<CachePattern>::new())).unwrap();
         assert!(postcard::from_bytes::<Scopes>(&wire).is_err());
     }
 
@@ -368,7 +374,7 @@ mod tests {
             let inner = pattern(&inner);
             let outer = pattern(&outer);
             let name = name.parse().unwrap();
-            if inner.within(&outer) && inner.matches(&name) {
+            if inner.is_within(&outer) && inner.matches(&name) {
                 prop_assert!(outer.matches(&name));
             }
         }
@@ -376,7 +382,7 @@ mod tests {
         #[test]
         fn encodings_read_back(read in prop::collection::vec("[a-z*]{1,9}", 0..=16)) {
             let read = read.iter().map(|text| pattern(text)).collect();
-            let scopes = Scopes::new(read, vec![Pattern::any()]).unwrap();
+            let scopes = Scopes::new(read, vec![CachePattern::any()]).unwrap();
             let wire = postcard::to_stdvec(&scopes).unwrap();
             prop_assert_eq!(postcard::from_bytes::<Scopes>(&wire), Ok(scopes));
         }
@@ -394,8 +400,8 @@ mod tests {
     #[test]
     fn neither_delegation_nor_renewal_gives_keyless_scopes_the_key() {
         let keyless = Scopes::all().keyless().unwrap();
-        assert!(keyless.within(&Scopes::all()));
-        assert!(!Scopes::all().within(&keyless));
+        assert!(keyless.is_within(&Scopes::all()));
+        assert!(!Scopes::all().is_within(&keyless));
         assert_eq!(Scopes::read_all().union(&keyless), keyless);
         assert_eq!(Scopes::all().union(&keyless), Scopes::all());
     }

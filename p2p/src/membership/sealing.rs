@@ -78,7 +78,7 @@ pub struct OpeningKey(StaticSecret);
 
 impl OpeningKey {
     /// The key of the node with this identity.
-    pub fn of(identity: &Identity) -> OpeningKey {
+    pub fn from_identity(identity: &Identity) -> OpeningKey {
         OpeningKey(identity.derive_secret(OPENING_KEY_CONTEXT).into())
     }
 
@@ -169,7 +169,7 @@ impl ScopeKey {
         decrypt(&self.record_key(), nonce, encrypted, &context.encode())
     }
 
-    fn record_key(&self) -> Key {
+    fn record_key(&self) -> CipherKey {
         Zeroizing::new(blake3::derive_key(RECORD_KEY_CONTEXT, &self.0[..]))
     }
 }
@@ -213,7 +213,7 @@ pub enum SealError {
     Key,
     /// Wrong key, wrong context or damaged data.
     #[error("sealed data cannot be decrypted")]
-    Opens,
+    Decryption,
 }
 
 /// Longest secret that is sealed to a node, in bytes.
@@ -228,10 +228,14 @@ const OPENING_KEY_CONTEXT: &str = "attic-node sealing key 1";
 const AGREED_KEY_CONTEXT: &str = "attic-node sealed secret 1";
 const RECORD_KEY_CONTEXT: &str = "attic-node sealed record 1";
 
-type Key = Zeroizing<[u8; 32]>;
+type CipherKey = Zeroizing<[u8; 32]>;
 
 /// Derives the key of one message. It covers both public keys, so it is bound to this sender and recipient.
-fn agreed_key(shared: &SharedSecret, from: &[u8; 32], to: &SealingKey) -> Result<Key, SealError> {
+fn agreed_key(
+    shared: &SharedSecret,
+    from: &[u8; 32],
+    to: &SealingKey,
+) -> Result<CipherKey, SealError> {
     if !shared.was_contributory() {
         return Err(SealError::Key);
     }
@@ -254,13 +258,13 @@ fn decrypt(
 ) -> Result<Vec<u8>, SealError> {
     XChaCha20Poly1305::new(key.into())
         .decrypt(&XNonce::from(*nonce), Payload { msg, aad })
-        .map_err(|_| SealError::Opens)
+        .map_err(|_| SealError::Decryption)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::signed::Signer;
+    use crate::signed::StatementSigner;
 
     const HERE: SecretContext = SecretContext {
         cluster: ClusterId::from_bytes([1; 16]),
@@ -275,7 +279,7 @@ mod tests {
     };
 
     fn opening_key(seed: u8) -> OpeningKey {
-        OpeningKey::of(&Identity::from_seed([seed; 32]))
+        OpeningKey::from_identity(&Identity::from_seed([seed; 32]))
     }
 
     #[test]
@@ -284,7 +288,7 @@ mod tests {
         let other = opening_key(2);
         let sealed = mine.sealing_key().seal(&HERE, b"secret", [7; 32]).unwrap();
         assert_eq!(mine.open(&HERE, &sealed).unwrap()[..], *b"secret");
-        assert_eq!(other.open(&HERE, &sealed), Err(SealError::Opens));
+        assert_eq!(other.open(&HERE, &sealed), Err(SealError::Decryption));
         assert!(!sealed.windows(6).any(|window| window == b"secret"));
     }
 
@@ -297,7 +301,7 @@ mod tests {
         let opened = OpeningKey::of_cluster(&key).open(&HERE, &sealed).unwrap();
         assert_eq!(opened[..], *b"secret");
         let opened = OpeningKey::of_cluster(&other).open(&HERE, &sealed);
-        assert_eq!(opened, Err(SealError::Opens));
+        assert_eq!(opened, Err(SealError::Decryption));
         // Not a point of the curve.
         let none = NodeId::from_bytes([2; 32]);
         assert_eq!(SealingKey::of_cluster(&none), Err(SealError::Key));
@@ -312,7 +316,7 @@ mod tests {
         others[1].cache = CacheId::from_bytes([9; 16]);
         others[2].recipient = NodeId::from_bytes([9; 32]);
         for elsewhere in others {
-            assert_eq!(mine.open(&elsewhere, &sealed), Err(SealError::Opens));
+            assert_eq!(mine.open(&elsewhere, &sealed), Err(SealError::Decryption));
         }
     }
 
@@ -357,9 +361,12 @@ mod tests {
         let key = ScopeKey::from_bytes([5; 32]);
         let sealed = key.seal(&RECORD, &[6; 24], b"record");
         assert_eq!(key.open(&RECORD, &[6; 24], &sealed), Ok(b"record".to_vec()));
-        assert_eq!(key.open(&RECORD, &[7; 24], &sealed), Err(SealError::Opens));
+        assert_eq!(
+            key.open(&RECORD, &[7; 24], &sealed),
+            Err(SealError::Decryption)
+        );
         let other = ScopeKey::from_bytes([8; 32]);
-        let refused = Err(SealError::Opens);
+        let refused = Err(SealError::Decryption);
         assert_eq!(other.open(&RECORD, &[6; 24], &sealed), refused);
         let mut others = [RECORD; 4];
         others[0].cluster = ClusterId::from_bytes([9; 16]);

@@ -18,10 +18,12 @@ use data_encoding::{BASE32_NOPAD, Encoding, Specification};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::address::Address;
-use super::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer, Serial};
-use super::genesis::Genesis;
-use super::invite::{InviteKey, Terms};
+use super::address::NodeAddress;
+use super::certificate::{
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse, SerialNumber,
+};
+use super::genesis::ClusterGenesis;
+use super::invite::{InviteKey, InviteTerms};
 use super::sealing::SealingKey;
 use super::time::UnixTime;
 use super::{VERSION, bounded};
@@ -31,8 +33,8 @@ use crate::signed::Signed;
 /// The joining node's side of an invitation. `Debug` omits the secret key; there is no `Display`.
 #[derive(Clone, Debug)]
 pub struct Ticket {
-    genesis: Genesis,
-    addresses: Vec<Address>,
+    genesis: ClusterGenesis,
+    addresses: Vec<NodeAddress>,
     key: InviteKey,
     kind: TicketKind,
 }
@@ -41,7 +43,7 @@ pub struct Ticket {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TicketKind {
     /// With an issuer, which decides the terms. This copy is for display only.
-    Counted(Terms),
+    Counted(InviteTerms),
     /// With any member, on the terms of this delegation to the ticket's key.
     Open(Box<Signed<Delegation>>),
 }
@@ -56,8 +58,8 @@ impl Ticket {
     ///
     /// **Errors**: [`TicketError::Forged`] unless the cluster key delegated an open ticket to `key`, for invitations.
     pub fn new(
-        genesis: Genesis,
-        mut addresses: Vec<Address>,
+        genesis: ClusterGenesis,
+        mut addresses: Vec<NodeAddress>,
         key: InviteKey,
         kind: TicketKind,
     ) -> Result<Ticket, TicketError> {
@@ -79,12 +81,12 @@ impl Ticket {
     }
 
     /// The cluster to join.
-    pub fn genesis(&self) -> &Genesis {
+    pub fn genesis(&self) -> &ClusterGenesis {
         &self.genesis
     }
 
     /// Addresses of members.
-    pub fn addresses(&self) -> &[Address] {
+    pub fn addresses(&self) -> &[NodeAddress] {
         &self.addresses
     }
 
@@ -99,10 +101,10 @@ impl Ticket {
     }
 
     /// The terms of membership.
-    pub fn terms(&self) -> Terms {
+    pub fn terms(&self) -> InviteTerms {
         match &self.kind {
             TicketKind::Counted(terms) => terms.clone(),
-            TicketKind::Open(delegation) => Terms::of(delegation.value()),
+            TicketKind::Open(delegation) => InviteTerms::from_delegation(delegation.value()),
         }
     }
 
@@ -123,27 +125,27 @@ impl Ticket {
         node: NodeId,
         sealing_key: SealingKey,
         now: UnixTime,
-        serial: Serial,
+        serial: SerialNumber,
     ) -> Option<Signed<Certificate>> {
         let TicketKind::Open(delegation) = &self.kind else {
             return None;
         };
         let terms = self.terms();
-        let holder = Holder {
+        let subject = CertificateSubject {
             node,
             sealing_key,
             role: terms.role,
             scopes: terms.scopes,
         };
-        let issuer = Issuer::Delegate(delegation.clone());
+        let issuer = CertIssuer::Delegate(delegation.clone());
         let cluster = self.genesis.cluster_id();
-        let certificate = Certificate::new(cluster, holder, issuer, now, serial);
+        let certificate = Certificate::new(cluster, subject, issuer, now, serial);
         Some(Signed::new(certificate, &self.key))
     }
 
     /// The text form: a secret, for the newcomer alone.
     pub fn to_text(&self) -> String {
-        let payload = Payload {
+        let payload = TicketPayload {
             version: VERSION,
             genesis: self.genesis.clone(),
             addresses: self.addresses.clone(),
@@ -178,7 +180,7 @@ impl FromStr for Ticket {
         }
         // Trailing bytes are optional fields from a newer version.
         let payload = postcard::take_from_bytes(payload);
-        let (payload, _): (Payload, _) = payload.map_err(|_| TicketError::Forged)?;
+        let (payload, _): (TicketPayload, _) = payload.map_err(|_| TicketError::Forged)?;
         if payload.version != VERSION || payload.genesis.version != VERSION {
             return Err(TicketError::Forged);
         }
@@ -188,11 +190,11 @@ impl FromStr for Ticket {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Payload {
+struct TicketPayload {
     version: u8,
-    genesis: Genesis,
+    genesis: ClusterGenesis,
     #[serde(deserialize_with = "bounded::list::<_, _, { Ticket::ADDRESSES_MAX }>")]
-    addresses: Vec<Address>,
+    addresses: Vec<NodeAddress>,
     seed: [u8; 32],
     kind: TicketKind,
 }

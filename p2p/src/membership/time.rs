@@ -39,9 +39,9 @@ impl UnixTime {
         let day = day - (365 * year + year / 4 - year / 100);
         let month = (5 * day + 2) / 153;
         let day = day - (153 * month + 2) / 5 + 1;
-        let turned = month >= 10;
-        let month = if turned { month - 9 } else { month + 3 };
-        (400 * block + year + u64::from(turned), month, day)
+        let is_next_year = month >= 10;
+        let month = if is_next_year { month - 9 } else { month + 3 };
+        (400 * block + year + u64::from(is_next_year), month, day)
     }
 }
 

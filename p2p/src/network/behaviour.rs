@@ -18,9 +18,9 @@ use libp2p::{PeerId, allow_block_list, autonat, dcutr, identify, ping, relay};
 
 use crate::dialer::OUTBOUND_MAX;
 use crate::identity::Identity;
-use crate::network::error::StartError;
+use crate::network::error::NetworkStartError;
 use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
-use crate::transport::probe::Probe;
+use crate::transport::probe::AutonatClient;
 use crate::transport::relay_server::{RESERVATIONS_MAX, RelayServer};
 use crate::{bulk, control};
 
@@ -82,12 +82,12 @@ pub(crate) struct Behaviour {
     pub(crate) gossip: Gossipsub,
     pub(crate) identify: identify::Behaviour,
     ping: ping::Behaviour,
-    pub(crate) control: control::Behaviour,
-    pub(crate) bulk: bulk::behaviour::Behaviour,
+    pub(crate) control: control::ControlBehaviour,
+    pub(crate) bulk: bulk::behaviour::BulkBehaviour,
     circuits: Toggle<relay::client::Behaviour>,
     pub(crate) relay: Toggle<RelayServer>,
     pub(crate) punch: Toggle<dcutr::Behaviour>,
-    probe: Toggle<Probe>,
+    probe: Toggle<AutonatClient>,
     probed: Toggle<autonat::v2::server::Behaviour>,
 }
 
@@ -97,17 +97,17 @@ impl Behaviour {
         identity: &Identity,
         options: &NetworkOptions,
         circuits: Option<relay::client::Behaviour>,
-    ) -> Result<Behaviour, StartError> {
+    ) -> Result<Behaviour, NetworkStartError> {
         let peer_id = identity.peer_id();
         let relay = (options.relay_server).then(|| RelayServer::new(peer_id));
-        let reserving = relay.as_ref().map_or(0, |_| RESERVATIONS_MAX);
+        let reservations_max = relay.as_ref().map_or(0, |_| RESERVATIONS_MAX);
         let punch = options
-            .punches_holes()
+            .may_punch_holes()
             .then(|| dcutr::Behaviour::new(peer_id));
         let limits = ConnectionLimits::default()
             .with_max_pending_incoming(Some(PENDING_MAX))
             .with_max_pending_outgoing(Some(DIALS_MAX))
-            .with_max_established_incoming(Some(INBOUND_MAX + reserving))
+            .with_max_established_incoming(Some(INBOUND_MAX + reservations_max))
             .with_max_established_outgoing(Some(OUTBOUND_MAX as u32))
             .with_max_established_per_peer(Some(PER_PEER_MAX));
         // Seeded by the operating system.
@@ -128,11 +128,11 @@ impl Behaviour {
             limits: connection_limits::Behaviour::new(limits),
             blocked: allow_block_list::Behaviour::default(),
             gossip: gossip(identity, options)
-                .map_err(|error| StartError::Gossip(error.to_string()))?,
+                .map_err(|error| NetworkStartError::Gossip(error.to_string()))?,
             identify: identify::Behaviour::new(identify),
             ping: ping::Behaviour::new(ping),
             control: control::behaviour(),
-            bulk: bulk::behaviour::Behaviour::default(),
+            bulk: bulk::behaviour::BulkBehaviour::default(),
             circuits: circuits.into(),
             relay: relay.into(),
             punch: punch.into(),
@@ -195,7 +195,7 @@ fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, Bo
     };
     let author = MessageAuthenticity::Signed(identity.keypair().clone());
     let mut gossip = Gossipsub::new_with_subscription_filter(author, config, filter)?;
-    let (params, thresholds) = scores(&topics);
+    let (params, thresholds) = peer_score_params(&topics);
     gossip.with_peer_score(params, thresholds)?;
     for topic in &topics {
         gossip.subscribe(topic)?;
@@ -205,7 +205,7 @@ fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, Bo
 
 /// Penalises only rejected messages, which an honest peer never sends. Being quiet, being slow or
 /// sharing an address costs nothing.
-fn scores(topics: &[IdentTopic]) -> (PeerScoreParams, PeerScoreThresholds) {
+fn peer_score_params(topics: &[IdentTopic]) -> (PeerScoreParams, PeerScoreThresholds) {
     let topic = TopicScoreParams {
         topic_weight: 1.0,
         time_in_mesh_weight: 0.0,

@@ -8,31 +8,31 @@ use bytes::Bytes;
 use libp2p::Multiaddr;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use crate::bulk::{BulkStream, OpenError};
+use crate::bulk::{BulkStream, OpenStreamError};
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
-use crate::network::error::{DialError, PublishError, RequestError};
+use crate::network::error::{DialError, GossipPublishError, RequestError};
 use crate::network::event::GossipToken;
-use crate::network::options::Topic;
-use crate::replica::Verdict;
+use crate::network::options::GossipTopic;
+use crate::replica::GossipDecision;
 
-pub(crate) type Reply<T, E> = oneshot::Sender<Result<T, E>>;
+pub(crate) type ReplySender<T, E> = oneshot::Sender<Result<T, E>>;
 
 /// A command for the network task. If it is dropped without a reply, the caller gets `Unavailable`.
 #[derive(Debug)]
-pub(crate) enum Command {
-    Publish(Topic, Bytes, Reply<(), PublishError>),
-    Report(GossipToken, Verdict),
-    Request(Request),
-    OpenBulk(NodeId, Reply<BulkStream, OpenError>),
-    Dial(Multiaddr, Reply<NodeId, DialError>),
-    Suggest(Vec<Multiaddr>),
+pub(crate) enum NetCommand {
+    Publish(GossipTopic, Bytes, ReplySender<(), GossipPublishError>),
+    ReportValidation(GossipToken, GossipDecision),
+    Request(OutboundControlRequest),
+    OpenBulk(NodeId, ReplySender<BulkStream, OpenStreamError>),
+    Dial(Multiaddr, ReplySender<NodeId, DialError>),
+    SuggestAddresses(Vec<Multiaddr>),
     Seek(Vec<NodeId>, oneshot::Sender<()>),
     SpareRelays(BTreeSet<NodeId>),
     SetMembers(Arc<MemberList>),
     /// Requests a connection to one of the nodes. The reply says whether one of them may still connect.
-    Need(Vec<NodeId>, oneshot::Sender<bool>),
-    Retry,
+    RequestConnection(Vec<NodeId>, oneshot::Sender<bool>),
+    RedialAll,
     Ban(NodeId, Duration, String),
     Shutdown,
     #[cfg(test)]
@@ -41,9 +41,9 @@ pub(crate) enum Command {
 
 /// A control request from this node to a peer. `_turn` occupies a slot in that peer's request queue.
 #[derive(Debug)]
-pub(crate) struct Request {
+pub(crate) struct OutboundControlRequest {
     pub(crate) node: NodeId,
     pub(crate) body: Bytes,
     pub(crate) _turn: OwnedSemaphorePermit,
-    pub(crate) reply: Reply<Bytes, RequestError>,
+    pub(crate) reply: ReplySender<Bytes, RequestError>,
 }

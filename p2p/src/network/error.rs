@@ -6,11 +6,11 @@ use libp2p::Multiaddr;
 use thiserror::Error;
 
 use crate::ids::NodeId;
-use crate::transport::gate::Refusal;
+use crate::transport::gate::RefusalReason;
 
 /// Why a network does not start.
 #[derive(Debug, Error)]
-pub enum StartError {
+pub enum NetworkStartError {
     /// An address cannot be bound.
     #[error("listen at {address}")]
     Listen {
@@ -29,7 +29,7 @@ pub enum StartError {
 
 /// Why a gossip message was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum PublishError {
+pub enum GossipPublishError {
     /// Longer than [`super::GOSSIP_LEN_MAX`].
     #[error("gossip message of {0} bytes is too long")]
     Length(usize),
@@ -75,7 +75,7 @@ pub enum RequestError {
 pub enum DialError {
     /// Either side refused the connection.
     #[error("{0}")]
-    Refused(Refusal),
+    Refused(RefusalReason),
     /// No compatible node answered.
     #[error("{0}")]
     Unreachable(String),
@@ -87,10 +87,10 @@ pub enum DialError {
     Address(Multiaddr),
     /// The address belongs to this node.
     #[error("this is the address of this node")]
-    Myself,
+    OwnAddress,
     /// A different node answered.
     #[error("another node answers there: {0}")]
-    Other(NodeId),
+    WrongNode(NodeId),
     /// A connection limit was reached, or the peer is banned.
     #[error("connection denied by a limit or a ban")]
     Denied,

@@ -7,7 +7,7 @@ use thiserror::Error;
 use tokio::sync::oneshot;
 
 use crate::ids::NodeId;
-use crate::network::options::Topic;
+use crate::network::options::GossipTopic;
 
 /// An event from the network. At most [`super::EVENTS_MAX`] are queued. [`super::NetworkCounters`] counts drops.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub enum NetworkEvent {
         /// The remote address. For an inbound connection, this is not a listen address.
         address: Multiaddr,
         /// The side that dialed.
-        direction: Direction,
+        direction: ConnectionDirection,
     },
     /// The last connection to a node closed. Never dropped, but an undelivered up and down may
     /// cancel out.
@@ -30,7 +30,7 @@ pub enum NetworkEvent {
     /// A usable address of a peer was found: a dial succeeded, the peer listens on the host from which it dialed, or it
     /// has a host name. The address can be saved for [`super::NetworkOptions::remembered`]. Dropped when the queue is
     /// full, since the event recurs.
-    Reached {
+    AddressLearned {
         /// The peer.
         node: NodeId,
         /// The address, without `/p2p/…`.
@@ -42,7 +42,7 @@ pub enum NetworkEvent {
         /// The forwarding peer, not necessarily the author.
         from: NodeId,
         /// The topic.
-        topic: Topic,
+        topic: GossipTopic,
         /// At most [`super::GOSSIP_LEN_MAX`].
         bytes: Bytes,
         /// Identifies the message for [`super::Network::report_validation`].
@@ -69,7 +69,7 @@ pub enum NetworkEvent {
         /// The peer.
         node: NodeId,
         /// The offence.
-        what: Misbehaviour,
+        what: PeerMisbehaviour,
     },
     /// This node has begun to listen at this address. Never dropped.
     Listening(Multiaddr),
@@ -77,7 +77,7 @@ pub enum NetworkEvent {
 
 /// Abuse by a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Misbehaviour {
+pub enum PeerMisbehaviour {
     /// Too many gossip messages.
     #[error("floods with gossip")]
     GossipFlood,
@@ -94,7 +94,7 @@ pub enum Misbehaviour {
 
 /// The side that opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum ConnectionDirection {
     /// The peer.
     Inbound,
     /// This node.

@@ -15,11 +15,11 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
 use crate::multiaddr::join;
-use crate::network::mdns::interface::Interface;
-use crate::network::mdns::neighbours::Neighbours;
-use crate::network::mdns::packet::Sighting;
-use crate::network::mdns::responder::Responder;
-use crate::network::mdns::schedule::ANSWER_GAP_MIN;
+use crate::network::mdns::interface::MdnsInterface;
+use crate::network::mdns::neighbours::NeighbourTable;
+use crate::network::mdns::packet::DiscoveredAddress;
+use crate::network::mdns::responder::MdnsResponder;
+use crate::network::mdns::schedule::RESPONSE_INTERVAL_MIN;
 
 mod interface;
 mod neighbours;
@@ -28,27 +28,27 @@ mod responder;
 mod schedule;
 
 /// Runs an mDNS responder on each interface. Opens no socket until [`MdnsDiscovery::next`] is polled.
-pub(crate) struct Mdns {
+pub(crate) struct MdnsDiscovery {
     me: NodeId,
-    responders: BTreeMap<Interface, AbortOnDropHandle<()>>,
-    sender: mpsc::Sender<Sighting>,
-    sightings: mpsc::Receiver<Sighting>,
-    neighbours: Neighbours,
+    responders: BTreeMap<MdnsInterface, AbortOnDropHandle<()>>,
+    sender: mpsc::Sender<DiscoveredAddress>,
+    sightings: mpsc::Receiver<DiscoveredAddress>,
+    neighbours: NeighbourTable,
     refresh_at: Instant,
-    answer_gap: Duration,
+    response_interval: Duration,
 }
 
-impl Mdns {
-    pub(crate) fn new(me: NodeId) -> Mdns {
+impl MdnsDiscovery {
+    pub(crate) fn new(me: NodeId) -> MdnsDiscovery {
         let (sender, sightings) = mpsc::channel(SIGHTINGS_MAX);
-        Mdns {
+        MdnsDiscovery {
             me,
             responders: BTreeMap::new(),
             sender,
             sightings,
-            neighbours: Neighbours::default(),
-            answer_gap: ANSWER_GAP_MIN,
-            refresh_at: Instant::now() + SETTLE,
+            neighbours: NeighbourTable::default(),
+            response_interval: RESPONSE_INTERVAL_MIN,
+            refresh_at: Instant::now() + REFRESH_DELAY,
         }
     }
 
@@ -59,7 +59,7 @@ impl Mdns {
                 self.refresh(listening);
             }
             if let Ok(Some(sighting)) = timeout_at(self.refresh_at, self.sightings.recv()).await
-                && self.neighbours.note(Instant::now(), &sighting)
+                && self.neighbours.insert(Instant::now(), &sighting)
             {
                 return join(Some(sighting.node), &sighting.address);
             }
@@ -78,23 +78,23 @@ impl Mdns {
         let gap = if count > list.limits.full_mesh {
             Duration::from_secs(count.next_power_of_two() as u64 / 2)
         } else {
-            ANSWER_GAP_MIN
+            RESPONSE_INTERVAL_MIN
         };
-        if std::mem::replace(&mut self.answer_gap, gap) != gap {
+        if std::mem::replace(&mut self.response_interval, gap) != gap {
             self.responders.clear();
-            self.addresses_changed();
+            self.on_addresses_changed();
         }
     }
 
-    pub(crate) fn addresses_changed(&mut self) {
-        self.refresh_at = self.refresh_at.min(Instant::now() + SETTLE);
+    pub(crate) fn on_addresses_changed(&mut self) {
+        self.refresh_at = self.refresh_at.min(Instant::now() + REFRESH_DELAY);
     }
 
     /// Runs one responder on each interface. One that has failed is started again.
     fn refresh(&mut self, listening: &[Multiaddr]) {
         self.refresh_at = Instant::now() + REFRESH_EVERY;
         self.neighbours.expire(Instant::now());
-        let interfaces = match Interface::all(listening) {
+        let interfaces = match MdnsInterface::list(listening) {
             Ok(interfaces) => interfaces,
             Err(error) => {
                 tracing::warn!(%error, "mDNS: list the network interfaces");
@@ -107,9 +107,9 @@ impl Mdns {
             self.responders
                 .entry(interface)
                 .or_insert_with_key(|interface| {
-                    let responder = Responder {
+                    let responder = MdnsResponder {
                         me: self.me,
-                        answer_gap: self.answer_gap,
+                        response_interval: self.response_interval,
                         interface: interface.clone(),
                         sightings: self.sender.clone(),
                     };
@@ -122,5 +122,5 @@ impl Mdns {
 /// When this many sightings are queued, the responders wait and the kernel drops packets.
 const SIGHTINGS_MAX: usize = 256;
 /// Delays a refresh, because address changes come in bursts.
-const SETTLE: Duration = Duration::from_millis(20);
+const REFRESH_DELAY: Duration = Duration::from_millis(20);
 const REFRESH_EVERY: Duration = Duration::from_secs(30);

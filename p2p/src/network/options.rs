@@ -38,7 +38,7 @@ pub struct NetworkOptions {
     /// default applies.
     pub congestion_control: Option<Arc<str>>,
     /// Gossip topics, at most [`TOPICS_MAX`]. Other topics are not forwarded.
-    pub topics: Vec<Topic>,
+    pub topics: Vec<GossipTopic>,
     /// Name and version shown to peers; if empty, those of this program.
     pub agent: String,
     /// The seed for jitter. It differs for every node and start.
@@ -52,19 +52,19 @@ impl NetworkOptions {
     }
 
     /// Whether hole punching is possible. It needs relays, because it is coordinated over a circuit.
-    pub(crate) fn punches_holes(&self) -> bool {
+    pub(crate) fn may_punch_holes(&self) -> bool {
         self.hole_punching && self.uses_relays()
     }
 }
 
 /// A gossip topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Topic(Arc<str>);
+pub struct GossipTopic(Arc<str>);
 
-impl Topic {
+impl GossipTopic {
     /// The topic with this name.
-    pub fn new(name: impl Into<Arc<str>>) -> Topic {
-        Topic(name.into())
+    pub fn new(name: impl Into<Arc<str>>) -> GossipTopic {
+        GossipTopic(name.into())
     }
 
     /// Its name.

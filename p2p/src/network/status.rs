@@ -8,34 +8,34 @@ use libp2p::Multiaddr;
 
 use crate::fetch::Tier;
 use crate::ids::NodeId;
-use crate::network::event::Direction;
+use crate::network::event::ConnectionDirection;
 
 /// A snapshot of the network.
 #[derive(Clone, Debug, Default)]
-pub struct Status {
+pub struct NetworkStatus {
     /// Connected peers, ordered by node.
     pub peers: Vec<PeerInfo>,
     /// Listen addresses, including relayed and external addresses.
     pub listen_addresses: Vec<Multiaddr>,
     /// Banned nodes, ordered by node.
-    pub bans: Vec<BanInfo>,
+    pub bans: Vec<PeerBan>,
     /// Whether, at some point since the start, every known target had connected or finished a dial
     /// attempt.
     pub tried_all: bool,
     /// Whether a route to some node is still being searched for: see [`super::Network::seek`].
     pub is_seeking: bool,
     /// The members that this node tries to stay connected to; `None` for all.
-    pub standing: Option<Arc<BTreeSet<NodeId>>>,
+    pub persistent_peers: Option<Arc<BTreeSet<NodeId>>>,
     /// Totals since the start.
-    pub counters: Counters,
+    pub counters: NetworkCounters,
 }
 
-impl Status {
+impl NetworkStatus {
     /// Whether a member is dialed only when it is needed: see [`super::Network::reach`].
     pub fn is_on_demand(&self, node: &NodeId) -> bool {
-        self.standing
+        self.persistent_peers
             .as_ref()
-            .is_some_and(|standing| !standing.contains(node))
+            .is_some_and(|persistent_peers| !persistent_peers.contains(node))
     }
 
     /// A node, if it is connected.
@@ -52,13 +52,13 @@ pub struct PeerInfo {
     /// The connection's address, then the peer's announced listen addresses.
     pub addresses: Vec<Multiaddr>,
     /// The side that dialed.
-    pub direction: Direction,
+    pub direction: ConnectionDirection,
     /// When the peer connected.
     pub since: Instant,
     /// The last round trip that was measured; `None` in the first moments.
     pub rtt: Option<Duration>,
     /// The shortest round trip so far, which a full queue or a busy machine is least likely to have lengthened.
-    pub least_rtt: Option<Duration>,
+    pub min_rtt: Option<Duration>,
     /// The peer's reported name and version, empty until received. At most 128 characters.
     pub agent: String,
     /// Open connections. Normally one, briefly two.
@@ -70,12 +70,12 @@ pub struct PeerInfo {
     /// How far away the peer is.
     pub tier: Tier,
     /// False for an older member over a circuit, which resets bulk streams.
-    pub carries_paths: bool,
+    pub supports_bulk: bool,
 }
 
 /// A banned node.
 #[derive(Clone, Debug)]
-pub struct BanInfo {
+pub struct PeerBan {
     /// The node.
     pub node: NodeId,
     /// When the ban ends.
@@ -86,7 +86,7 @@ pub struct BanInfo {
 
 /// Totals since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct NetworkCounters {
     /// Inbound connections that were not admitted, or failed during the handshake.
     pub inbound_failed: u64,
     /// Dials that reached no node.

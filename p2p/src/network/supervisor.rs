@@ -22,14 +22,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::identity::Identity;
 use crate::network::behaviour::Behaviour;
-use crate::network::command::Command;
-use crate::network::error::StartError;
+use crate::network::command::NetCommand;
+use crate::network::error::NetworkStartError;
 use crate::network::swarm::listening::listen;
 use crate::network::swarm::state::NetworkState;
-use crate::network::swarm::{End, Task};
-use crate::transport::circuits::Circuits;
-use crate::transport::gate::Gate;
-use crate::transport::tcp::{PunchPort, Tcp};
+use crate::network::swarm::{SwarmExit, SwarmTask};
+use crate::transport::circuits::RelayTransport;
+use crate::transport::gate::AdmissionGate;
+use crate::transport::tcp::{HolePunchPort, TcpTransport};
 use crate::transport::upgrade;
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
@@ -50,15 +50,15 @@ const CONNECTION_BUFFER: usize = 64;
 /// The most inbound streams of a connection whose protocol is still being negotiated.
 const NEGOTIATING_MAX: usize = 64;
 
-pub(crate) struct Supervisor {
-    pub(crate) gate: Arc<dyn Gate>,
+pub(crate) struct SwarmSupervisor {
+    pub(crate) gate: Arc<dyn AdmissionGate>,
     pub(crate) identity: Identity,
     pub(crate) state: NetworkState,
-    pub(crate) inbox: mpsc::Receiver<Command>,
+    pub(crate) commands: mpsc::Receiver<NetCommand>,
 }
 
 /// A swarm and the tasks that libp2p started for it.
-struct Generation {
+struct SwarmInstance {
     swarm: Swarm<Behaviour>,
     tasks: TaskTracker,
     /// Ends the tasks.
@@ -67,28 +67,28 @@ struct Generation {
     failed: CancellationToken,
 }
 
-impl Supervisor {
+impl SwarmSupervisor {
     /// Spawns the supervisor. It ends on [`NetCommand::Shutdown`] or when all handles are dropped.
-    pub(crate) fn start(mut self) -> Result<(), StartError> {
+    pub(crate) fn start(mut self) -> Result<(), NetworkStartError> {
         let first = self.build()?;
         // `Network::shutdown` awaits this task by waiting for it to drop the command receiver.
         tokio::spawn(self.run(first));
         Ok(())
     }
 
-    async fn run(mut self, first: Generation) {
-        let mut generation = Some(first);
+    async fn run(mut self, first: SwarmInstance) {
+        let mut instance = Some(first);
         let mut failures = 0;
         loop {
-            let begun = Instant::now();
-            if let Some(generation) = generation.take() {
-                match self.run_swarm(generation).await {
-                    End::Shutdown => return,
-                    End::Broken => {}
+            let started_at = Instant::now();
+            if let Some(instance) = instance.take() {
+                match self.run_swarm(instance).await {
+                    SwarmExit::Shutdown => return,
+                    SwarmExit::Broken => {}
                 }
                 self.state.on_restart();
             }
-            if begun.elapsed() > STABLE_AFTER {
+            if started_at.elapsed() > STABLE_AFTER {
                 failures = 0;
             }
             if self.backoff(BACKOFF.pause(failures)).await.is_break() {
@@ -96,7 +96,7 @@ impl Supervisor {
             }
             failures += 1;
             match self.build() {
-                Ok(built) => generation = Some(built),
+                Ok(built) => instance = Some(built),
                 Err(error) => {
                     tracing::error!(
                         error = &error as &dyn std::error::Error,
@@ -108,16 +108,16 @@ impl Supervisor {
     }
 
     /// Runs one swarm until it ends. All of its tasks have ended when this returns.
-    async fn run_swarm(&mut self, generation: Generation) -> End {
-        let task = Task::new(generation.swarm, &mut self.state);
-        let running = AssertUnwindSafe(task.run(&mut self.inbox)).catch_unwind();
+    async fn run_swarm(&mut self, instance: SwarmInstance) -> SwarmExit {
+        let task = SwarmTask::new(instance.swarm, &mut self.state);
+        let running = AssertUnwindSafe(task.run(&mut self.commands)).catch_unwind();
         let end = tokio::select! {
-            outcome = running => outcome.unwrap_or(End::Broken),
-            () = generation.failed.cancelled() => End::Broken,
+            outcome = running => outcome.unwrap_or(SwarmExit::Broken),
+            () = instance.failed.cancelled() => SwarmExit::Broken,
         };
-        generation.stop.cancel();
-        generation.tasks.close();
-        generation.tasks.wait().await;
+        instance.stop.cancel();
+        instance.tasks.close();
+        instance.tasks.wait().await;
         end
     }
 
@@ -125,27 +125,27 @@ impl Supervisor {
     async fn backoff(&mut self, time: Duration) -> ControlFlow<()> {
         let until = Instant::now() + time;
         loop {
-            match timeout_at(until, self.inbox.recv()).await {
+            match timeout_at(until, self.commands.recv()).await {
                 Err(_) => return ControlFlow::Continue(()),
-                Ok(None | Some(Command::Shutdown)) => return ControlFlow::Break(()),
+                Ok(None | Some(NetCommand::Shutdown)) => return ControlFlow::Break(()),
                 Ok(Some(command)) => self.state.handle_while_down(command),
             }
         }
     }
 
-    fn tcp(&mut self) -> Tcp {
+    fn new_tcp_transport(&mut self) -> TcpTransport {
         let mut port = None;
-        if self.state.options.punches_holes() {
-            port = PunchPort::reserve()
+        if self.state.options.may_punch_holes() {
+            port = HolePunchPort::reserve()
                 .inspect_err(|error| tracing::warn!(%error, "no port for hole punching"))
                 .ok();
         }
         self.state.punch_port = port.as_ref().map(|port| port.number);
         let congestion_control = self.state.options.congestion_control.clone();
-        Tcp::new(self.state.local_addresses.clone(), port, congestion_control)
+        TcpTransport::new(self.state.local_addresses.clone(), port, congestion_control)
     }
 
-    fn build(&mut self) -> Result<Generation, StartError> {
+    fn build(&mut self) -> Result<SwarmInstance, NetworkStartError> {
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
         let failed = CancellationToken::new();
@@ -171,14 +171,14 @@ impl Supervisor {
             .with_notify_handler_buffer_size(CONNECTION_BUFFER.try_into().expect("not zero"))
             .with_per_connection_event_buffer_size(CONNECTION_BUFFER)
             .with_max_negotiating_inbound_streams(NEGOTIATING_MAX);
-        let me = self.identity.peer_id();
+        let local_peer = self.identity.peer_id();
         let relays = self.state.options.uses_relays();
-        let (circuits, client) = relays.then(|| relay::client::new(me)).unzip();
+        let (circuits, client) = relays.then(|| relay::client::new(local_peer)).unzip();
         let gate = Arc::clone(&self.gate);
         let links = self.state.links.clone();
-        let circuits = circuits.map(Circuits::new);
-        let tcp = self.tcp();
-        let transport = upgrade::transport(
+        let circuits = circuits.map(RelayTransport::new);
+        let tcp = self.new_tcp_transport();
+        let transport = upgrade::build_transport(
             &self.identity,
             gate,
             links,
@@ -186,15 +186,15 @@ impl Supervisor {
             circuits,
             upgrade::STREAMS_MAX,
         )
-        .map_err(|error| StartError::Identity(error.into()))?;
+        .map_err(|error| NetworkStartError::Identity(error.into()))?;
         let behaviour = Behaviour::new(&self.identity, &self.state.options, client)?;
-        let mut swarm = Swarm::new(transport, behaviour, me, config);
+        let mut swarm = Swarm::new(transport, behaviour, local_peer, config);
         for address in &self.state.options.external {
             swarm.add_external_address(address.clone());
         }
         self.state.listeners.clear();
         listen(&mut swarm, &mut self.state)?;
-        Ok(Generation {
+        Ok(SwarmInstance {
             swarm,
             tasks,
             stop,

@@ -18,26 +18,25 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use crate::bulk;
-use crate::dialer::{Origin, Target};
+use crate::dialer::{AddressSource, DialTarget};
 use crate::ids::NodeId;
-use crate::multiaddr::{bare, is_circuit};
+use crate::multiaddr::{is_circuit, without_peer_id};
 use crate::network::behaviour::{Behaviour, BehaviourEvent};
-use crate::network::command::{Command, Reply, Request};
-use crate::network::error::{DialError, PublishError};
+use crate::network::command::{NetCommand, OutboundControlRequest, ReplySender};
+use crate::network::error::{DialError, GossipPublishError};
 use crate::network::event::{GossipToken, NetworkEvent};
-use crate::network::mdns::Mdns;
-use crate::network::options::Topic;
-use crate::network::swarm::peers::{Connection, Peer};
-use crate::network::swarm::rate_limit::{Activity, Decision};
-use crate::network::swarm::reservation::Reservation;
+use crate::network::mdns::MdnsDiscovery;
+use crate::network::options::GossipTopic;
+use crate::network::swarm::peers::{PeerConnection, PeerConnections};
+use crate::network::swarm::rate_limit::{PeerActivity, RateLimitDecision};
+use crate::network::swarm::reservation::RelayReservation;
 use crate::network::swarm::state::NetworkState;
-use crate::relay_search::{RelaySearches, Route};
-use crate::replica::Verdict;
+use crate::relay_search::{RelayRoute, RelaySearches};
+use crate::replica::GossipDecision;
 
 mod connections;
 mod dialing;
 pub(crate) mod listening;
-mod nearer;
 mod on_demand;
 mod peers;
 pub(crate) mod rate_limit;
@@ -46,6 +45,7 @@ mod requests;
 mod reservation;
 mod reserving;
 mod resolve;
+mod route_upgrade;
 pub(crate) mod state;
 
 /// The interval of periodic housekeeping.
@@ -58,36 +58,36 @@ const SLEEP_THRESHOLD: Duration = Duration::from_secs(30);
 const EXTERNAL_MAX: usize = 16;
 
 /// Why a swarm ended.
-pub(crate) enum End {
+pub(crate) enum SwarmExit {
     Shutdown,
     /// It panicked, or can no longer do its work.
     Broken,
 }
 
 /// The event loop of one swarm. Its submodules add the methods for dialing, connections, relays and requests.
-pub(crate) struct Task<'a> {
+pub(crate) struct SwarmTask<'a> {
     swarm: Swarm<Behaviour>,
     state: &'a mut NetworkState,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerConnections>,
     listen_addresses: Vec<Multiaddr>,
     /// Keeps a lasting failure to listen from being logged at every tick.
     has_listen_error: bool,
     /// Other addresses at which this node is reachable.
     external_addresses: Vec<Multiaddr>,
     /// This node's reservations, by the peer that relays.
-    reservations: BTreeMap<NodeId, Reservation>,
+    reservations: BTreeMap<NodeId, RelayReservation>,
     searches: RelaySearches,
-    mdns: Mdns,
-    opening_circuits: HashMap<ConnectionId, Route>,
-    attempts: HashMap<ConnectionId, Attempt>,
+    mdns: MdnsDiscovery,
+    opening_circuits: HashMap<ConnectionId, RelayRoute>,
+    attempts: HashMap<ConnectionId, DialAttempt>,
     /// Attempts whose addresses are being resolved or probed.
-    lookups: FuturesUnordered<BoxFuture<'static, (Attempt, Vec<Multiaddr>)>>,
+    lookups: FuturesUnordered<BoxFuture<'static, (DialAttempt, Vec<Multiaddr>)>>,
     /// Our requests that wait for a response, and when they were sent.
-    requests: HashMap<OutboundRequestId, (Request, Instant)>,
+    requests: HashMap<OutboundRequestId, (OutboundControlRequest, Instant)>,
     /// Peers' requests that wait for the node.
     replies: FuturesUnordered<BoxFuture<'static, (ResponseChannel<Bytes>, Option<Bytes>)>>,
     /// When the dialer has something to do.
-    wake: Option<Instant>,
+    wake_at: Option<Instant>,
     /// When far peers are next probed at their addresses in this machine's networks.
     probe_nearer_at: Instant,
     /// Both clocks at the last tick.
@@ -95,29 +95,29 @@ pub(crate) struct Task<'a> {
 }
 
 /// A connection that is being made.
-struct Attempt {
+struct DialAttempt {
     /// Set if the dialer started the attempt.
-    target: Option<Target>,
+    target: Option<DialTarget>,
     /// The expected node.
     node: Option<NodeId>,
     /// The addresses to try next if the current one fails or leads to the wrong node.
     fallbacks: Vec<Multiaddr>,
     /// Returns the result to the caller.
-    reply: Option<Reply<NodeId, DialError>>,
+    reply: Option<ReplySender<NodeId, DialError>>,
     /// Whether the node is connected already, but over a longer route.
     replaces_connection: bool,
 }
 
-impl<'a> Task<'a> {
-    pub(crate) fn new(mut swarm: Swarm<Behaviour>, state: &'a mut NetworkState) -> Task<'a> {
+impl<'a> SwarmTask<'a> {
+    pub(crate) fn new(mut swarm: Swarm<Behaviour>, state: &'a mut NetworkState) -> SwarmTask<'a> {
         for peer in state.bans.keys().filter_map(NodeId::peer_id) {
             swarm.behaviour_mut().blocked.block_peer(peer);
         }
-        Task {
+        SwarmTask {
             swarm,
             reservations: BTreeMap::new(),
             searches: RelaySearches::default(),
-            mdns: Mdns::new(state.me),
+            mdns: MdnsDiscovery::new(state.me),
             opening_circuits: HashMap::new(),
             external_addresses: state.options.external.clone(),
             state,
@@ -128,27 +128,27 @@ impl<'a> Task<'a> {
             lookups: FuturesUnordered::new(),
             requests: HashMap::new(),
             replies: FuturesUnordered::new(),
-            wake: None,
+            wake_at: None,
             probe_nearer_at: Instant::now(),
             clocks: (Instant::now(), SystemTime::now()),
         }
     }
 
-    pub(crate) async fn run(mut self, inbox: &mut mpsc::Receiver<Command>) -> End {
+    pub(crate) async fn run(mut self, commands: &mut mpsc::Receiver<NetCommand>) -> SwarmExit {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut address_changes = self.state.local_addresses.changes();
         self.dial_due();
         loop {
-            let wake = self.wake.unwrap_or_else(Instant::now);
+            let wake_at = self.wake_at.unwrap_or_else(Instant::now);
             tokio::select! {
                 event = self.swarm.select_next_some() => {
                     if let Some(end) = self.on_swarm_event(event) {
                         return end;
                     }
                 }
-                command = inbox.recv() => match command {
-                    None | Some(Command::Shutdown) => return End::Shutdown,
+                command = commands.recv() => match command {
+                    None | Some(NetCommand::Shutdown) => return SwarmExit::Shutdown,
                     Some(command) => self.on_command(command),
                 },
                 Some((channel, body)) = self.replies.next() => {
@@ -160,65 +160,68 @@ impl<'a> Task<'a> {
                 }
                 Some((attempt, addresses)) = self.lookups.next() => self.dial(attempt, addresses),
                 address = self.mdns.next(&self.listen_addresses), if self.state.options.mdns => {
-                    self.state.dialer.add(Instant::now(), &address, Origin::Discovered);
+                    self.state.dialer.add(Instant::now(), &address, AddressSource::Discovered);
                     self.dial_due();
                 }
                 () = self.state.to_node.flush() => {}
                 Some(()) = address_changes.next() => self.on_network_change(),
-                () = sleep_until(wake.into()), if self.wake.is_some() => self.dial_due(),
+                () = sleep_until(wake_at.into()), if self.wake_at.is_some() => self.dial_due(),
                 _ = tick.tick() => self.on_tick(),
             }
         }
     }
 
-    fn on_command(&mut self, command: Command) {
-        if let Command::Request(Request { node, .. }) | Command::OpenBulk(node, _) = &command
+    fn on_command(&mut self, command: NetCommand) {
+        if let NetCommand::Request(OutboundControlRequest { node, .. })
+        | NetCommand::OpenBulk(node, _) = &command
             && let Some(peer) = self.peers.get_mut(node)
             && let Some(rerouting) = &mut peer.rerouting
         {
             return rerouting.waiting.push(command);
         }
         match command {
-            Command::Publish(topic, bytes, reply) => {
+            NetCommand::Publish(topic, bytes, reply) => {
                 let _ = reply.send(self.publish(&topic, bytes));
             }
-            Command::Report(token, verdict) => self.report(&token, verdict),
-            Command::Request(request) => self.request(request),
-            Command::OpenBulk(node, reply) => self.open_bulk(node, reply),
-            Command::Dial(address, reply) => self.dial_for(&address, reply),
-            Command::Suggest(addresses) => {
-                self.state.suggest(&addresses);
+            NetCommand::ReportValidation(token, decision) => {
+                self.report_validation(&token, decision)
+            }
+            NetCommand::Request(request) => self.request(request),
+            NetCommand::OpenBulk(node, reply) => self.open_bulk(node, reply),
+            NetCommand::Dial(address, reply) => self.dial_for(&address, reply),
+            NetCommand::SuggestAddresses(addresses) => {
+                self.state.suggest_addresses(&addresses);
                 self.dial_due();
             }
-            Command::Seek(nodes, reply) => {
+            NetCommand::Seek(nodes, reply) => {
                 for node in nodes {
                     self.seek(node);
                 }
                 self.dial_due();
                 let _ = reply.send(());
             }
-            Command::SpareRelays(nodes) => {
-                self.state.spared_relays = nodes;
-                self.leave_spared_relays();
+            NetCommand::SpareRelays(nodes) => {
+                self.state.last_resort_relays = nodes;
+                self.leave_last_resort_relays();
             }
-            Command::SetMembers(list) => {
+            NetCommand::SetMembers(list) => {
                 self.state.dialer.set_members(list);
                 self.dial_due();
                 self.publish_status();
             }
-            Command::Need(nodes, reply) => {
-                let _ = reply.send(self.need(&nodes));
+            NetCommand::RequestConnection(nodes, reply) => {
+                let _ = reply.send(self.request_connection(&nodes));
             }
-            Command::Retry => self.on_network_change(),
-            Command::Ban(node, time, why) => self.ban(node, time, why),
+            NetCommand::RedialAll => self.on_network_change(),
+            NetCommand::Ban(node, time, why) => self.ban(node, time, why),
             // The loop ends before it gets here.
-            Command::Shutdown => {}
+            NetCommand::Shutdown => {}
             #[cfg(test)]
-            Command::Panic => panic!("asked to"),
+            NetCommand::Panic => panic!("asked to"),
         }
     }
 
-    fn on_swarm_event(&mut self, event: SwarmEvent<BehaviourEvent>) -> Option<End> {
+    fn on_swarm_event(&mut self, event: SwarmEvent<BehaviourEvent>) -> Option<SwarmExit> {
         match event {
             SwarmEvent::Behaviour(event) => self.on_behaviour_event(event)?,
             SwarmEvent::ConnectionEstablished {
@@ -228,7 +231,7 @@ impl<'a> Task<'a> {
                 ..
             } => {
                 let node = NodeId::from_peer_id(&peer_id)?;
-                self.on_connected(node, peer_id, Connection::new(connection_id, &endpoint));
+                self.on_connected(node, peer_id, PeerConnection::new(connection_id, &endpoint));
             }
             SwarmEvent::ConnectionClosed {
                 peer_id,
@@ -248,7 +251,7 @@ impl<'a> Task<'a> {
             } => {
                 if let Some(route) = self.opening_circuits.remove(&connection_id) {
                     tracing::debug!(?route, %error, "no circuit");
-                    self.searches.answered(route);
+                    self.searches.on_reply(route);
                     self.dial_due();
                 }
                 let attempt = self.attempts.remove(&connection_id)?;
@@ -269,7 +272,7 @@ impl<'a> Task<'a> {
                 tracing::debug!(%address, "listening");
                 self.state.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
-                self.mdns.addresses_changed();
+                self.mdns.on_addresses_changed();
                 self.state.to_node.send(NetworkEvent::Listening(address));
                 self.publish_status();
             }
@@ -280,7 +283,7 @@ impl<'a> Task<'a> {
             SwarmEvent::ListenerClosed { listener_id, .. }
                 if !self.state.listeners.contains_key(&listener_id) =>
             {
-                self.on_unreserved(listener_id)?
+                self.on_reservation_ended(listener_id)?
             }
             // Reservations are not announced.
             SwarmEvent::ExternalAddrConfirmed { address } if is_circuit(&address) => {
@@ -288,14 +291,14 @@ impl<'a> Task<'a> {
             }
             SwarmEvent::ExternalAddrConfirmed { address } => self.on_reachable(address),
             SwarmEvent::ExternalAddrExpired { address } => {
-                let address = bare(address);
+                let address = without_peer_id(address);
                 self.external_addresses.retain(|other| *other != address);
             }
             SwarmEvent::ListenerClosed {
                 reason, addresses, ..
             } => {
                 tracing::warn!(?addresses, ?reason, "listener closed");
-                return Some(End::Broken);
+                return Some(SwarmExit::Broken);
             }
             SwarmEvent::ListenerError { error, .. } => tracing::warn!(%error, "listener failed"),
             // Events about pending attempts and candidate addresses need no action.
@@ -335,14 +338,14 @@ impl<'a> Task<'a> {
             }
             BehaviourEvent::Ping(ping) => self.on_ping(&ping)?,
             BehaviourEvent::Control(event) => self.on_control(event)?,
-            BehaviourEvent::Bulk(bulk::behaviour::Event::Opened(stream)) => {
+            BehaviourEvent::Bulk(bulk::behaviour::BulkEvent::Opened(stream)) => {
                 let dropped = self.state.streams.try_send(stream).is_err();
                 self.state.counters.bulk_dropped += u64::from(dropped);
             }
-            BehaviourEvent::Bulk(bulk::behaviour::Event::Surplus(node)) => {
+            BehaviourEvent::Bulk(bulk::behaviour::BulkEvent::LimitExceeded(node)) => {
                 tracing::debug!(%node, "surplus bulk stream reset");
                 self.state.counters.bulk_dropped += 1;
-                self.state.rate_limit(node, Activity::Surplus);
+                self.state.rate_limit(node, PeerActivity::SurplusStream);
             }
             BehaviourEvent::Relay(event) => self.on_relay(&event),
             BehaviourEvent::Circuits(relay::client::Event::ReservationReqAccepted {
@@ -357,7 +360,7 @@ impl<'a> Task<'a> {
     }
 
     fn on_gossip(&mut self, from: NodeId, id: MessageId, message: gossipsub::Message) {
-        let decision = self.state.rate_limit(from, Activity::Gossip);
+        let decision = self.state.rate_limit(from, PeerActivity::Gossip);
         let topics = &self.state.options.topics;
         // Topic names are their own hashes.
         let topic = (topics.iter()).find(|topic| topic.as_str() == message.topic.as_str());
@@ -365,16 +368,18 @@ impl<'a> Task<'a> {
             id: id.clone(),
             from,
         };
-        let taken = match topic {
-            Some(topic) if self.peers.contains_key(&from) && decision == Decision::Allow => {
-                let taken = self.state.to_node.offer(NetworkEvent::Gossip {
+        let is_delivered = match topic {
+            Some(topic)
+                if self.peers.contains_key(&from) && decision == RateLimitDecision::Allow =>
+            {
+                let is_delivered = self.state.to_node.offer(NetworkEvent::Gossip {
                     from,
                     topic: topic.clone(),
                     bytes: message.data.into(),
                     token: token(),
                 });
-                self.state.counters.gossip_dropped += u64::from(!taken);
-                taken
+                self.state.counters.gossip_dropped += u64::from(!is_delivered);
+                is_delivered
             }
             Some(_) => {
                 self.state.counters.gossip_limited += 1;
@@ -383,25 +388,25 @@ impl<'a> Task<'a> {
             // The subscription filter keeps messages of unknown topics out.
             None => false,
         };
-        if !taken {
-            self.report(&token(), Verdict::Ignore);
+        if !is_delivered {
+            self.report_validation(&token(), GossipDecision::Ignore);
         }
     }
 
     fn on_tick(&mut self) {
         let now = (Instant::now(), SystemTime::now());
         let ran = now.0.duration_since(self.clocks.0);
-        let passed = now.1.duration_since(self.clocks.1).unwrap_or(ran);
+        let wall_elapsed = now.1.duration_since(self.clocks.1).unwrap_or(ran);
         self.clocks = now;
-        if passed.saturating_sub(ran) > SLEEP_THRESHOLD {
+        if wall_elapsed.saturating_sub(ran) > SLEEP_THRESHOLD {
             tracing::info!("the machine slept");
             self.on_network_change();
         }
-        for node in self.state.ended_bans() {
+        for node in self.state.take_expired_bans() {
             self.lift_ban(node);
         }
-        let settled = self.peers.values().filter(|peer| peer.is_settled(now.0));
-        for surplus in settled.flat_map(Peer::all_but_best) {
+        let settled = self.peers.values().filter(|peer| peer.is_stable(now.0));
+        for surplus in settled.flat_map(PeerConnections::all_but_best) {
             self.swarm.close_connection(surplus.id);
         }
         self.state.dialer.forget_failed(|node| self.mdns.sees(node));
@@ -415,15 +420,15 @@ impl<'a> Task<'a> {
     }
 
     fn on_network_change(&mut self) {
-        self.mdns.addresses_changed();
-        self.state.dialer.network_changed(Instant::now());
+        self.mdns.on_addresses_changed();
+        self.state.dialer.on_network_changed(Instant::now());
         self.dial_due();
         self.publish_status();
     }
 
     /// A peer found that this address of ours can be reached.
     fn on_reachable(&mut self, address: Multiaddr) {
-        let address = bare(address);
+        let address = without_peer_id(address);
         self.state.counters.confirmed += 1;
         if !self.external_addresses.contains(&address)
             && self.external_addresses.len() < EXTERNAL_MAX
@@ -441,25 +446,25 @@ impl<'a> Task<'a> {
         self.swarm.behaviour_mut().identify.push(peers);
     }
 
-    fn publish(&mut self, topic: &Topic, bytes: Bytes) -> Result<(), PublishError> {
+    fn publish(&mut self, topic: &GossipTopic, bytes: Bytes) -> Result<(), GossipPublishError> {
         let topic = IdentTopic::new(topic.as_str());
         let gossip = &mut self.swarm.behaviour_mut().gossip;
         let published = gossip.publish(topic, bytes);
         published.map(drop).map_err(|error| match error {
-            gossipsub::PublishError::Duplicate => PublishError::Duplicate,
-            gossipsub::PublishError::NoPeersSubscribedToTopic => PublishError::NoPeers,
-            gossipsub::PublishError::AllQueuesFull(_) => PublishError::Congested,
+            gossipsub::PublishError::Duplicate => GossipPublishError::Duplicate,
+            gossipsub::PublishError::NoPeersSubscribedToTopic => GossipPublishError::NoPeers,
+            gossipsub::PublishError::AllQueuesFull(_) => GossipPublishError::Congested,
             gossipsub::PublishError::MessageTooLarge
             | gossipsub::PublishError::SigningError(_)
-            | gossipsub::PublishError::TransformFailed(_) => PublishError::Unavailable,
+            | gossipsub::PublishError::TransformFailed(_) => GossipPublishError::Unavailable,
         })
     }
 
-    fn report(&mut self, token: &GossipToken, verdict: Verdict) {
-        let acceptance = match verdict {
-            Verdict::Accept => MessageAcceptance::Accept,
-            Verdict::Ignore => MessageAcceptance::Ignore,
-            Verdict::Reject => MessageAcceptance::Reject,
+    fn report_validation(&mut self, token: &GossipToken, decision: GossipDecision) {
+        let acceptance = match decision {
+            GossipDecision::Accept => MessageAcceptance::Accept,
+            GossipDecision::Ignore => MessageAcceptance::Ignore,
+            GossipDecision::Reject => MessageAcceptance::Reject,
         };
         if let Some(peer) = token.from.peer_id() {
             let gossip = &mut self.swarm.behaviour_mut().gossip;
@@ -489,7 +494,7 @@ impl<'a> Task<'a> {
         let peers = self
             .peers
             .iter()
-            .map(|(node, peer)| peer.info(*node, self.mdns.sees(node)));
+            .map(|(node, peer)| peer.to_status(*node, self.mdns.sees(node)));
         let others = self
             .external_addresses
             .iter()

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::transport::upgrade::tests::{OpenGate, connect};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The beginning of a stream that speaks this protocol, whose name has 18 letters.
 fn negotiated(protocol: &str, then: &[u8]) -> Vec<u8> {
@@ -22,14 +22,14 @@ fn negotiated(protocol: &str, then: &[u8]) -> Vec<u8> {
     [begin.as_bytes(), then].concat()
 }
 
-struct Node {
+struct TestNode {
     id: NodeId,
     address: Multiaddr,
     network: Network,
-    inbox: Inbox,
+    inbox: NetworkInbox,
 }
 
-async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
+async fn start(seed: u8, peers: Vec<Multiaddr>) -> TestNode {
     let identity = Identity::from_seed([seed; 32]);
     let id = identity.node_id();
     let options = NetworkOptions {
@@ -42,7 +42,7 @@ async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
         Some(NetworkEvent::Listening(address)) => address,
         event => panic!("{event:?}"),
     };
-    Node {
+    TestNode {
         id,
         address,
         network,
@@ -51,8 +51,8 @@ async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
 }
 
 /// The next event that `pick` takes.
-async fn wait<T>(node: &mut Node, pick: impl Fn(NetworkEvent) -> Option<T>) -> T {
-    let waited = timeout(PATIENCE, async {
+async fn wait<T>(node: &mut TestNode, pick: impl Fn(NetworkEvent) -> Option<T>) -> T {
+    let waited = timeout(TIMEOUT, async {
         loop {
             let event = node.inbox.events.recv().await.expect("a running network");
             if let Some(picked) = pick(event) {
@@ -63,19 +63,20 @@ async fn wait<T>(node: &mut Node, pick: impl Fn(NetworkEvent) -> Option<T>) -> T
     waited.await.expect("an event in time")
 }
 
-async fn bulk(node: &mut Node) -> BulkStream {
-    let waited = timeout(PATIENCE, node.inbox.streams.recv()).await;
+async fn bulk(node: &mut TestNode) -> BulkStream {
+    let waited = timeout(TIMEOUT, node.inbox.streams.recv()).await;
     waited.expect("a stream in time").unwrap()
 }
 
 /// Asserts that `victim` still serves another peer.
-async fn assert_serves(victim: &mut Node) {
+async fn assert_serves(victim: &mut TestNode) {
     let other = start(99, Vec::new()).await;
     let id = victim.id;
     let address = victim.address.clone();
     assert_eq!(other.network.dial(address).await, Ok(id));
     let question = Bytes::from_static(b"well?");
-    let asked = tokio::spawn(async move { other.network.request(id, Slot::Any, question).await });
+    let asked =
+        tokio::spawn(async move { other.network.request(id, SlotPolicy::Any, question).await });
     let reply = wait(victim, |event| match event {
         NetworkEvent::Request { reply, .. } => Some(reply),
         _ => None,
@@ -126,7 +127,7 @@ async fn node_survives_a_thousand_streams() {
         let hostile = tokio::spawn(hold_streams(muxer, 1000, begin, opened));
         // All are open, or the connection is over.
         let all = watched.wait_for(|opened| *opened == 1000);
-        let _ = timeout(PATIENCE, all).await.expect("an end in time");
+        let _ = timeout(TIMEOUT, all).await.expect("an end in time");
         let streams = victim.inbox.streams.len();
         assert!(streams <= bulk_max, "{streams} bulk streams");
         assert_serves(&mut victim).await;
@@ -149,7 +150,7 @@ async fn surplus_bulk_streams_are_reset_and_the_others_live() {
     // Shown within a second.
     let mut status = victim.network.status.clone();
     let counted = status.wait_for(|status| status.counters.bulk_dropped == 12);
-    timeout(PATIENCE, counted).await.unwrap().unwrap();
+    timeout(TIMEOUT, counted).await.unwrap().unwrap();
     assert!(!hostile.is_finished());
     hostile.abort();
 }
@@ -178,7 +179,7 @@ async fn an_oversized_frame_is_refused_before_it_is_read() {
     let begin = negotiated("/attic-node/bulk/1", &[0xff; 64]);
     let hostile = tokio::spawn(hold_streams(muxer, 1, begin, watch::channel(0).0));
     let (_, mut receiver) = bulk(&mut victim).await.split();
-    let received = timeout(PATIENCE, receiver.receive()).await.unwrap();
+    let received = timeout(TIMEOUT, receiver.receive()).await.unwrap();
     assert!(
         matches!(received, Err(crate::bulk::BulkError::Length(0xffff_ffff))),
         "{received:?}"
@@ -193,7 +194,7 @@ async fn node_survives_garbage_on_the_socket() {
         libp2p::multiaddr::Protocol::Tcp(port) => Some(port),
         _ => None,
     });
-    let place = ("127.0.0.1", port.unwrap());
+    let address = ("127.0.0.1", port.unwrap());
     let mut sockets = Vec::new();
     for first in [
         &b""[..],
@@ -202,7 +203,7 @@ async fn node_survives_garbage_on_the_socket() {
         b"\x13/multistream/1.0.0\n\x14/attic-node/noise/1\n\xff\xff",
         &[0xff; 1000],
     ] {
-        let mut socket = TcpStream::connect(place).await.unwrap();
+        let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(first).await.unwrap();
         sockets.push(socket);
     }
@@ -218,7 +219,7 @@ async fn network_restarts_after_a_panic() {
     wait(&mut a, up).await;
     wait(&mut b, up).await;
     for restarts in 1..=2 {
-        a.network.commands.send(Command::Panic).await.unwrap();
+        a.network.commands.send(NetCommand::Panic).await.unwrap();
         wait(&mut a, down).await;
         wait(&mut b, down).await;
         // At the same port, so that the peer finds it.

@@ -27,14 +27,14 @@ impl EpochKey {
             epoch: EpochKey::EPOCH_MAX,
             key: ScopeKey::from_bytes(blake3::derive_key(LAST_CONTEXT, owner_seed)),
         };
-        let key = last.at(epoch)?;
+        let key = last.key_at(epoch)?;
         Some(EpochKey { epoch, key })
     }
 
     /// Wraps an epoch's key. `None` if the epoch is out of range.
     pub fn new(epoch: u32, key: ScopeKey) -> Option<EpochKey> {
-        let is_one = (1..=EpochKey::EPOCH_MAX).contains(&epoch);
-        is_one.then_some(EpochKey { epoch, key })
+        let is_valid = (1..=EpochKey::EPOCH_MAX).contains(&epoch);
+        is_valid.then_some(EpochKey { epoch, key })
     }
 
     /// The epoch number.
@@ -48,12 +48,12 @@ impl EpochKey {
     }
 
     /// The key of this or an earlier epoch; `None` for a later one, and for 0.
-    pub fn at(&self, epoch: u32) -> Option<ScopeKey> {
+    pub fn key_at(&self, epoch: u32) -> Option<ScopeKey> {
         if epoch == 0 {
             return None;
         }
         let steps = self.epoch.checked_sub(epoch)?;
-        Some((0..steps).fold(self.key.clone(), |key, _| before(&key)))
+        Some((0..steps).fold(self.key.clone(), |key, _| previous_key(&key)))
     }
 
     /// Encodes the key for a private file.
@@ -80,7 +80,7 @@ impl Debug for EpochKey {
     }
 }
 
-fn before(key: &ScopeKey) -> ScopeKey {
+fn previous_key(key: &ScopeKey) -> ScopeKey {
     ScopeKey::from_bytes(blake3::derive_key(BEFORE_CONTEXT, key.as_bytes()))
 }
 
@@ -101,21 +101,25 @@ mod tests {
     fn a_key_gives_the_earlier_ones_and_no_later_one() {
         let third = key(3);
         for epoch in [1, 2, 3] {
-            let earlier = third.at(epoch).unwrap();
+            let earlier = third.key_at(epoch).unwrap();
             assert_eq!(earlier.as_bytes(), key(epoch).key().as_bytes(), "{epoch}");
         }
         for epoch in [0, 4, EpochKey::EPOCH_MAX, u32::MAX] {
-            assert!(third.at(epoch).is_none(), "{epoch}");
+            assert!(third.key_at(epoch).is_none(), "{epoch}");
         }
         assert_ne!(key(1).key().as_bytes(), key(2).key().as_bytes());
     }
 
     #[test]
     fn epochs_are_bounded() {
-        for (epoch, is_one) in [(0, false), (1, true), (4096, true), (4097, false)] {
-            assert_eq!(EpochKey::derive(&SEED, epoch).is_some(), is_one, "{epoch}");
+        for (epoch, is_valid) in [(0, false), (1, true), (4096, true), (4097, false)] {
+            assert_eq!(
+                EpochKey::derive(&SEED, epoch).is_some(),
+                is_valid,
+                "{epoch}"
+            );
             let key = ScopeKey::from_bytes(SEED);
-            assert_eq!(EpochKey::new(epoch, key).is_some(), is_one, "{epoch}");
+            assert_eq!(EpochKey::new(epoch, key).is_some(), is_valid, "{epoch}");
         }
     }
 

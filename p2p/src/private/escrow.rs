@@ -4,15 +4,15 @@ use zeroize::Zeroizing;
 
 use crate::identity::Identity;
 use crate::ids::{CacheId, ClusterId};
-use crate::membership::genesis::{ClusterKey, Genesis};
+use crate::membership::genesis::{ClusterGenesis, ClusterKey};
 use crate::membership::sealing::{OpeningKey, SealError, SealingKey, SecretContext};
 use crate::private::EpochKey;
-use crate::private::read_grant::Secret;
-use crate::record::{CacheGenesis, Grant, Right};
+use crate::private::read_grant::GrantSecret;
+use crate::record::{CacheGenesis, KeyGrant, Right};
 use crate::signed::Signed;
 
 /// A cache's escrowed owner key.
-pub struct Escrowed {
+pub struct EscrowedKey {
     /// The cache.
     pub cache: CacheId,
     /// The seed of the owner key.
@@ -21,7 +21,7 @@ pub struct Escrowed {
     pub epoch: u32,
 }
 
-impl Escrowed {
+impl EscrowedKey {
     /// The key to read the cache; `None` for a public one.
     pub fn epoch_key(&self) -> Option<EpochKey> {
         EpochKey::derive(&self.owner_seed, self.epoch)
@@ -36,20 +36,20 @@ pub fn put_into_escrow(
     owner_seed: &[u8; 32],
     genesis: &CacheGenesis,
     epoch: u32,
-    cluster: &Genesis,
+    cluster: &ClusterGenesis,
     random: [u8; 32],
-) -> Result<Signed<Grant>, SealError> {
+) -> Result<Signed<KeyGrant>, SealError> {
     let context = SecretContext {
         cluster: cluster.cluster_id(),
         cache: genesis.cache_id(),
         recipient: cluster.cluster_key,
     };
-    let secret = Secret {
+    let secret = GrantSecret {
         genesis: genesis.clone(),
         key: *owner_seed,
     };
     let sealing_key = SealingKey::of_cluster(&cluster.cluster_key)?;
-    let grant = Grant {
+    let grant = KeyGrant {
         cache: context.cache,
         node: context.recipient,
         right: Right::Own,
@@ -61,14 +61,14 @@ pub fn put_into_escrow(
 
 /// Opens an escrow grant. `None` unless it contains the cache's owner key.
 pub fn open_escrow(
-    grant: &Signed<Grant>,
+    grant: &Signed<KeyGrant>,
     key: &ClusterKey,
     cluster: ClusterId,
-) -> Option<Escrowed> {
-    let secret = Secret::open(grant, Right::Own, &OpeningKey::of_cluster(key), cluster)?;
+) -> Option<EscrowedKey> {
+    let secret = GrantSecret::open(grant, Right::Own, &OpeningKey::of_cluster(key), cluster)?;
     let owner_seed = Zeroizing::new(secret.key);
     let owner = Identity::from_seed(*owner_seed).node_id();
-    (owner == secret.genesis.owner).then(|| Escrowed {
+    (owner == secret.genesis.owner).then(|| EscrowedKey {
         cache: grant.value().cache,
         owner_seed,
         epoch: grant.value().epoch,

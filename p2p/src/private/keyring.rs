@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use thiserror::Error;
 
-use crate::directory::Unseal;
+use crate::directory::RecordUnsealer;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::sealing::{NONCE_LEN, RecordContext};
 use crate::private::EpochKey;
@@ -80,9 +80,9 @@ impl Keyring {
     }
 }
 
-impl Unseal for Keyring {
+impl RecordUnsealer for Keyring {
     fn unseal(&self, author: NodeId, sealed: &SealedRecord) -> Option<Vec<u8>> {
-        let key = self.newest(sealed.cache)?.at(sealed.epoch)?;
+        let key = self.newest(sealed.cache)?.key_at(sealed.epoch)?;
         let context = self.context(author, sealed.cache, sealed.epoch);
         key.open(&context, &sealed.nonce, &sealed.ciphertext).ok()
     }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     fn sealed(keyring: &Keyring) -> SealedRecord {
-        let hold = Record::Hold(vec![NarTag::from_bytes(*b"theirtag")]);
+        let hold = Record::Have(vec![NarTag::from_bytes(*b"theirtag")]);
         match keyring.seal(AUTHOR, CACHE, &hold, [5; 24]) {
             Ok(Record::Sealed(sealed)) => sealed,
             other => panic!("{other:?}"),
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn sealing_fails_without_a_key() {
         let keyring = Keyring::new(CLUSTER);
-        let hold = Record::Hold(Vec::new());
+        let hold = Record::Have(Vec::new());
         let outcome = keyring.seal(AUTHOR, CACHE, &hold, [5; 24]);
         assert!(matches!(outcome, Err(SealRecordError::NoKey(CACHE))));
     }

@@ -8,19 +8,19 @@ use crate::ids::ClusterId;
 use crate::membership::certificate::Certificate;
 use crate::membership::sealing::{OpeningKey, ScopeKey, SealError, SealingKey, SecretContext};
 use crate::private::EpochKey;
-use crate::record::{CacheGenesis, Grant, Right};
+use crate::record::{CacheGenesis, KeyGrant, Right};
 use crate::signed::Signed;
 
 /// The plaintext of a grant.
 ///
 /// The genesis record proves the cache's owner to a node that does not know the cache yet.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Secret {
+pub(super) struct GrantSecret {
     pub(super) genesis: CacheGenesis,
     pub(super) key: [u8; 32],
 }
 
-impl Secret {
+impl GrantSecret {
     /// Encrypts the secret for `context.recipient`, whose key is `to`. `random` must be fresh for every call.
     pub(super) fn seal(
         &self,
@@ -34,13 +34,13 @@ impl Secret {
 
     /// Opens a grant of the `expected` right. `None` unless the cache's owner made it for `opening_key`.
     pub(super) fn open(
-        grant: &Signed<Grant>,
-        wanted: Right,
+        grant: &Signed<KeyGrant>,
+        expected: Right,
         opening_key: &OpeningKey,
         cluster: ClusterId,
-    ) -> Option<Secret> {
-        let Grant { cache, node, .. } = *grant.value();
-        if grant.value().right != wanted {
+    ) -> Option<GrantSecret> {
+        let KeyGrant { cache, node, .. } = *grant.value();
+        if grant.value().right != expected {
             return None;
         }
         let context = SecretContext {
@@ -49,10 +49,10 @@ impl Secret {
             recipient: node,
         };
         let plain = opening_key.open(&context, &grant.value().sealed).ok()?;
-        let (secret, _) = postcard::take_from_bytes::<Secret>(&plain).ok()?;
-        let is_owners =
+        let (secret, _) = postcard::take_from_bytes::<GrantSecret>(&plain).ok()?;
+        let is_from_owner =
             secret.genesis.cache_id() == cache && grant.verify(&secret.genesis.owner).is_ok();
-        is_owners.then_some(secret)
+        is_from_owner.then_some(secret)
     }
 }
 
@@ -65,18 +65,18 @@ pub fn grant_read(
     key: &EpochKey,
     reader: &Certificate,
     random: [u8; 32],
-) -> Result<Signed<Grant>, SealError> {
+) -> Result<Signed<KeyGrant>, SealError> {
     let cache = genesis.cache_id();
     let context = SecretContext {
         cluster: reader.cluster,
         cache,
         recipient: reader.node,
     };
-    let secret = Secret {
+    let secret = GrantSecret {
         genesis: genesis.clone(),
         key: *key.key().as_bytes(),
     };
-    let grant = Grant {
+    let grant = KeyGrant {
         cache,
         node: reader.node,
         right: Right::Read,
@@ -88,11 +88,11 @@ pub fn grant_read(
 
 /// Opens a read grant into the cache's genesis and key. `None` unless the cache's owner made it for `opening_key`.
 pub fn open_read_grant(
-    grant: &Signed<Grant>,
+    grant: &Signed<KeyGrant>,
     opening_key: &OpeningKey,
     cluster: ClusterId,
 ) -> Option<(CacheGenesis, EpochKey)> {
-    let secret = Secret::open(grant, Right::Read, opening_key, cluster)?;
+    let secret = GrantSecret::open(grant, Right::Read, opening_key, cluster)?;
     let key = EpochKey::new(grant.value().epoch, ScopeKey::from_bytes(secret.key))?;
     Some((secret.genesis, key))
 }
@@ -125,21 +125,22 @@ mod tests {
         let key = EpochKey::derive(&[4; 32], 5).unwrap();
         let genesis = genesis(&owner);
         let grant = grant_read(&owner, &genesis, &key, &certificate(2), [6; 32]).unwrap();
-        let (found, opened) = open_read_grant(&grant, &OpeningKey::of(&reader), CLUSTER).unwrap();
+        let (found, opened) =
+            open_read_grant(&grant, &OpeningKey::from_identity(&reader), CLUSTER).unwrap();
         assert_eq!((&found, opened.to_bytes()), (&genesis, key.to_bytes()));
-        assert!(open_read_grant(&grant, &OpeningKey::of(&other), CLUSTER).is_none());
+        assert!(open_read_grant(&grant, &OpeningKey::from_identity(&other), CLUSTER).is_none());
         let elsewhere = ClusterId::from_bytes([9; 16]);
-        assert!(open_read_grant(&grant, &OpeningKey::of(&reader), elsewhere).is_none());
+        assert!(open_read_grant(&grant, &OpeningKey::from_identity(&reader), elsewhere).is_none());
         assert!(!grant.encode().windows(5).any(|window| window == b"vault"));
-        let again = Signed::<Grant>::decode(&grant.encode()).unwrap();
-        assert!(open_read_grant(&again, &OpeningKey::of(&reader), CLUSTER).is_some());
+        let again = Signed::<KeyGrant>::decode(&grant.encode()).unwrap();
+        assert!(open_read_grant(&again, &OpeningKey::from_identity(&reader), CLUSTER).is_some());
     }
 
     #[test]
     fn only_the_owner_grants_read_access() {
         let [owner, thief, reader] = [1, 2, 3].map(identity);
         let key = EpochKey::derive(&[4; 32], 5).unwrap();
-        let reader_key = OpeningKey::of(&reader);
+        let reader_key = OpeningKey::from_identity(&reader);
         let reader = certificate(3);
         // A grant not signed by the cache's owner.
         let stolen = grant_read(&thief, &genesis(&owner), &key, &reader, [6; 32]).unwrap();

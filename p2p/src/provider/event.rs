@@ -7,17 +7,17 @@ use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::wire::{BaseName, Frame, Have, Layout, Object};
+use crate::wire::{DeltaBaseId, Frame, Have, NarLayout, NarObject};
 
 /// Identifies one lookup or read, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TaskId(pub(super) u64);
+pub struct ProviderTaskId(pub(super) u64);
 
 /// This node's copy of an object.
 #[derive(Clone, Debug)]
 pub struct LocalCopy {
     /// The object's chunk layout.
-    pub layout: Arc<Layout>,
+    pub layout: Arc<NarLayout>,
     /// The stored sections. If there are none, send [`ProviderEvent::Absent`] instead.
     pub have: Have,
     /// The encoded manifest.
@@ -32,14 +32,14 @@ pub struct DeltaOffer {
     /// The peer. Nobody has checked yet that it may read the base.
     pub peer: NodeId,
     /// The older NAR against which the delta is made.
-    pub base: BaseName,
+    pub base: DeltaBaseId,
     /// The chunk's region of the base.
     pub region: BaseRegion,
 }
 
 /// An input to a provider.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum ProviderEvent {
     /// A peer sent a frame. Response frames are ignored.
     Frame {
         /// The sender.
@@ -48,43 +48,43 @@ pub enum Event {
         frame: Frame,
     },
     /// The stream to a peer ended.
-    Gone {
+    PeerGone {
         /// The peer.
         peer: NodeId,
     },
     /// Result of [`ProviderAction::LookUp`]: the object is at least partly stored and the peer may read it.
     Found {
         /// The lookup.
-        task: TaskId,
+        task: ProviderTaskId,
         /// The local copy.
         copy: LocalCopy,
     },
     /// Result of [`ProviderAction::LookUp`]: the object is not stored.
     Absent {
         /// The lookup.
-        task: TaskId,
+        task: ProviderTaskId,
     },
     /// Result of [`ProviderAction::LookUp`]: the peer must not know whether the object is stored.
     Forbidden {
         /// The lookup.
-        task: TaskId,
+        task: ProviderTaskId,
     },
     /// This node started fetching an object and has its layout.
-    Begun {
+    FetchStarted {
         /// The object.
-        object: Object,
+        object: NarObject,
     },
     /// Result of [`ProviderAction::Read`].
     Read {
         /// The read.
-        task: TaskId,
+        task: ProviderTaskId,
         /// The chunk's frame; `None` if it is missing or damaged.
         bytes: Option<Bytes>,
     },
     /// Alternative result of a [`ProviderAction::Read`] that has an offer.
     Delta {
         /// The read.
-        task: TaskId,
+        task: ProviderTaskId,
         /// The chunk's delta, which is shorter than its frame.
         bytes: Bytes,
     },
@@ -96,16 +96,16 @@ pub enum Event {
         bytes: u64,
     },
     /// This node has stored more sections of an object.
-    Gained {
+    SectionsGained {
         /// The object.
-        object: Object,
+        object: NarObject,
         /// Its new sections.
         sections: Vec<u32>,
     },
     /// This node is fetching sections from a far source.
     Intent {
         /// The object.
-        object: Object,
+        object: NarObject,
         /// All such sections: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).
         sections: Vec<u32>,
     },
@@ -115,22 +115,22 @@ pub enum Event {
 
 /// An output of a provider.
 #[derive(Clone, Debug)]
-pub enum Action {
+pub enum ProviderAction {
     /// Look up an object and check that the peer may read it. The caller must report a result.
     LookUp {
         /// The id to report the result with.
-        task: TaskId,
+        task: ProviderTaskId,
         /// The requesting peer.
         peer: NodeId,
         /// The object.
-        object: Object,
+        object: NarObject,
     },
     /// Read one chunk's frame. The caller must report a result.
     Read {
         /// The id to report the result with.
-        task: TaskId,
+        task: ProviderTaskId,
         /// The object.
-        object: Object,
+        object: NarObject,
         /// The chunk's index.
         chunk: u32,
         /// Set if the result may be [`ProviderEvent::Delta`].

@@ -8,17 +8,17 @@ use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::wire::{
-    BaseName, CREDIT_WINDOW, ChunkRange, Frame, Layout, MANIFEST_PART_LEN_MAX, Object, Priority,
-    RequestNumber,
+    CREDIT_WINDOW, ChunkRange, DeltaBaseId, Frame, MANIFEST_PART_LEN_MAX, NarLayout, NarObject,
+    RequestNumber, RequestPriority,
 };
 
 /// A peer's requests and flow control state.
 #[derive(Debug)]
-pub(super) struct Requester {
+pub(super) struct ServedPeer {
     /// The replies that are being sent, in order.
-    pub(super) responses: VecDeque<Response>,
+    pub(super) responses: VecDeque<PendingResponse>,
     /// The number of requests whose object is being looked up.
-    pub(super) looked_up: usize,
+    pub(super) pending_lookups: usize,
     /// Bytes that are read, or being read from the disk, and not yet sent.
     pub(super) unsent: u64,
     /// Bytes being read from a bucket. They are counted separately, so that they delay no read from the disk.
@@ -28,58 +28,58 @@ pub(super) struct Requester {
     pub(super) turn_began: Duration,
     /// Bytes that the peer is ready to receive.
     credit: u64,
-    pub(super) watches: BTreeMap<RequestNumber, Watch>,
+    pub(super) watches: BTreeMap<RequestNumber, SectionWatch>,
 }
 
 /// A peer's subscription to the sections (runs of chunks) of an object that this node gains.
 #[derive(Debug)]
-pub(super) struct Watch {
-    pub(super) object: Object,
+pub(super) struct SectionWatch {
+    pub(super) object: NarObject,
     /// The sections gained while the lookup runs; `None` once the reply is sent.
-    pub(super) early: Option<Vec<u32>>,
+    pub(super) queued_sections: Option<Vec<u32>>,
     /// Whether the object changed during the lookup.
-    pub(super) stale: bool,
+    pub(super) is_stale: bool,
     /// Whether the watch ever got a reply, which implies that the peer is authorised.
-    pub(super) answered: bool,
+    pub(super) has_replied: bool,
 }
 
 /// The reply to one request, while it is being sent.
 #[derive(Debug)]
-pub(super) struct Response {
+pub(super) struct PendingResponse {
     pub(super) req: RequestNumber,
-    pub(super) object: Object,
-    pub(super) layout: Arc<Layout>,
+    pub(super) object: NarObject,
+    pub(super) layout: Arc<NarLayout>,
     /// See [`LocalCopy::is_remote`](super::LocalCopy::is_remote).
     pub(super) is_remote: bool,
-    pub(super) priority: Priority,
-    pub(super) expires: Duration,
+    pub(super) priority: RequestPriority,
+    pub(super) expires_at: Duration,
     pub(super) manifest: Bytes,
     pub(super) manifest_sent: usize,
     /// Chunks to read, in order.
     pub(super) ranges: VecDeque<ChunkRange>,
     /// The older NAR against which deltas may be made, with its regions for the next chunks.
-    pub(super) base: Option<(BaseName, VecDeque<BaseRegion>)>,
+    pub(super) base: Option<(DeltaBaseId, VecDeque<BaseRegion>)>,
     /// Chunks being read.
     pub(super) reading: usize,
 }
 
 /// The next part of a reply: a slice of the manifest to send, or a chunk to read.
-pub(super) enum Piece {
+pub(super) enum ResponsePart {
     Manifest(Frame),
     Chunk {
         req: RequestNumber,
-        object: Object,
+        object: NarObject,
         chunk: u32,
-        base: Option<(BaseName, BaseRegion)>,
+        base: Option<(DeltaBaseId, BaseRegion)>,
         is_remote: bool,
     },
 }
 
-impl Default for Requester {
-    fn default() -> Requester {
-        Requester {
+impl Default for ServedPeer {
+    fn default() -> ServedPeer {
+        ServedPeer {
             responses: VecDeque::new(),
-            looked_up: 0,
+            pending_lookups: 0,
             unsent: 0,
             reading_remote: 0,
             sent_in_turn: 0,
@@ -90,9 +90,9 @@ impl Default for Requester {
     }
 }
 
-impl Requester {
+impl ServedPeer {
     pub(super) fn requests(&self) -> usize {
-        self.looked_up + self.responses.len()
+        self.pending_lookups + self.responses.len()
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -100,7 +100,7 @@ impl Requester {
     }
 
     /// Queues a reply. A manifest goes before chunks, as the peer cannot plan its download without it.
-    pub(super) fn enqueue(&mut self, response: Response) {
+    pub(super) fn enqueue(&mut self, response: PendingResponse) {
         let ahead = self
             .responses
             .iter()
@@ -109,56 +109,60 @@ impl Requester {
     }
 
     /// Adds credit, up to two windows: no honest peer gives more.
-    pub(super) fn credited(&mut self, bytes: u32) {
-        let most = 2 * u64::from(CREDIT_WINDOW);
-        self.credit = (self.credit + u64::from(bytes)).min(most);
+    pub(super) fn add_credit(&mut self, bytes: u32) {
+        let credit_max = 2 * u64::from(CREDIT_WINDOW);
+        self.credit = (self.credit + u64::from(bytes)).min(credit_max);
     }
 
     /// The next part of the oldest reply of this priority, and its length, if flow control allows one.
-    pub(super) fn next(&mut self, now: Duration, priority: Priority) -> Option<(Piece, u64)> {
+    pub(super) fn next_part(
+        &mut self,
+        now: Duration,
+        priority: RequestPriority,
+    ) -> Option<(ResponsePart, u64)> {
         if self.unsent >= UNSENT_MAX {
             return None;
         }
-        let ready = |response: &Response| {
+        let ready = |response: &PendingResponse| {
             response.priority == priority
-                && response.expires > now
+                && response.expires_at > now
                 && response.has_more()
                 && (!response.is_remote || self.reading_remote < READING_REMOTE_MAX)
         };
         let at = self.responses.iter().position(ready)?;
         let response = &mut self.responses[at];
-        let (piece, len) = response.next(self.credit)?;
-        if let Piece::Chunk {
+        let (response_part, len) = response.next_part(self.credit)?;
+        if let ResponsePart::Chunk {
             is_remote: true, ..
-        } = piece
+        } = response_part
         {
             self.reading_remote += len;
         } else {
             self.unsent += len;
         }
-        if let Piece::Chunk { .. } = piece {
+        if let ResponsePart::Chunk { .. } = response_part {
             self.credit -= len;
         }
-        if response.is_over() {
+        if response.is_finished() {
             self.responses.remove(at);
         }
-        Some((piece, len))
+        Some((response_part, len))
     }
 
     /// A read from a bucket has ended, and its bytes count like all others from now on.
-    pub(super) fn remote_read_done(&mut self, len: u64) {
+    pub(super) fn on_remote_read_done(&mut self, len: u64) {
         self.reading_remote -= len;
         self.unsent += len;
     }
 
     /// Records a finished read. Returns whether it was the request's last, or `None` if the request
     /// is gone.
-    pub(super) fn read_done(&mut self, req: RequestNumber) -> Option<bool> {
-        let reads = |response: &Response| response.req == req && response.reading > 0;
+    pub(super) fn on_read_done(&mut self, req: RequestNumber) -> Option<bool> {
+        let reads = |response: &PendingResponse| response.req == req && response.reading > 0;
         let at = self.responses.iter().position(reads)?;
         let response = &mut self.responses[at];
         response.reading -= 1;
-        let last = response.is_over();
+        let last = response.is_finished();
         if last {
             self.responses.remove(at);
         }
@@ -172,18 +176,18 @@ impl Requester {
     }
 }
 
-impl Response {
+impl PendingResponse {
     /// Whether something is left to read or send.
     fn has_more(&self) -> bool {
         self.manifest_sent < self.manifest.len() || !self.ranges.is_empty()
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         !self.has_more() && self.reading == 0
     }
 
     /// The next part and its length. A chunk is returned only if the credit covers it.
-    fn next(&mut self, credit: u64) -> Option<(Piece, u64)> {
+    fn next_part(&mut self, credit: u64) -> Option<(ResponsePart, u64)> {
         if self.manifest_sent < self.manifest.len() {
             let offset = self.manifest_sent;
             let end = self.manifest.len().min(offset + PART_LEN);
@@ -194,7 +198,7 @@ impl Response {
                 total: u32::try_from(self.manifest.len()).ok()?,
                 bytes: self.manifest.slice(offset..end),
             };
-            return Some((Piece::Manifest(part), (end - offset) as u64));
+            return Some((ResponsePart::Manifest(part), (end - offset) as u64));
         }
         let range = self.ranges.front_mut()?;
         let chunk = range.first;
@@ -208,17 +212,17 @@ impl Response {
             self.ranges.pop_front();
         }
         self.reading += 1;
-        let piece = Piece::Chunk {
+        let response_part = ResponsePart::Chunk {
             req: self.req,
             object: self.object,
             chunk,
             base: self.next_region(),
             is_remote: self.is_remote,
         };
-        Some((piece, len))
+        Some((response_part, len))
     }
 
-    fn next_region(&mut self) -> Option<(BaseName, BaseRegion)> {
+    fn next_region(&mut self) -> Option<(DeltaBaseId, BaseRegion)> {
         let (name, regions) = self.base.as_mut()?;
         Some((*name, regions.pop_front()?))
     }

@@ -8,8 +8,8 @@ use attic_store::delta::BaseRegion;
 use super::requester::{PART_LEN, READING_REMOTE_MAX};
 use super::*;
 use crate::ids::ManifestId;
-use crate::wire::BaseName;
-use crate::wire::{CREDIT_WINDOW, Have, Layout, OTHERS_MAX, SectionSet};
+use crate::wire::DeltaBaseId;
+use crate::wire::{CREDIT_WINDOW, Have, NarLayout, OTHERS_MAX, SectionSet};
 
 const CHUNK_LEN: u32 = 100_000;
 const BUSY: Frame = Frame::Busy {
@@ -21,8 +21,8 @@ fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
 }
 
-fn object() -> Object {
-    Object {
+fn object() -> NarObject {
+    NarObject {
         nar: NarHash::from_bytes([1; 32]),
         manifest: ManifestId::from_bytes([2; 32]),
         cache: None,
@@ -38,16 +38,16 @@ fn have(req: u32, have: Have) -> Frame {
     Frame::Have { req, have }
 }
 
-fn gained(section: u32) -> Event {
+fn gained(section: u32) -> ProviderEvent {
     let object = object();
     let sections = vec![section];
-    Event::Gained { object, sections }
+    ProviderEvent::SectionsGained { object, sections }
 }
 
 /// A provider with idle streams and a store that holds one object.
-struct AutoProvider {
-    provider: Provider,
-    layout: Arc<Layout>,
+struct ProviderWithStore {
+    provider: ProviderScheduler,
+    layout: Arc<NarLayout>,
     now: Duration,
     /// Sent frames and their recipients.
     sent: Vec<(NodeId, Frame)>,
@@ -56,11 +56,11 @@ struct AutoProvider {
     missing: Option<u32>,
 }
 
-impl AutoProvider {
-    fn new(chunks: usize) -> AutoProvider {
-        AutoProvider {
-            provider: Provider::new(),
-            layout: Arc::new(Layout::new(vec![CHUNK_LEN; chunks]).unwrap()),
+impl ProviderWithStore {
+    fn new(chunks: usize) -> ProviderWithStore {
+        ProviderWithStore {
+            provider: ProviderScheduler::new(),
+            layout: Arc::new(NarLayout::new(vec![CHUNK_LEN; chunks]).unwrap()),
             now: Duration::ZERO,
             sent: Vec::new(),
             leaves: true,
@@ -68,41 +68,41 @@ impl AutoProvider {
         }
     }
 
-    fn feed(&mut self, event: Event) {
+    fn feed(&mut self, event: ProviderEvent) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             for action in self.provider.handle(self.now, event) {
                 match action {
-                    Action::LookUp { task, .. } => {
+                    ProviderAction::LookUp { task, .. } => {
                         let copy = LocalCopy {
                             is_remote: false,
                             layout: self.layout.clone(),
                             have: Have::Partial(SectionSet::empty(self.layout.sections())),
                             manifest: Bytes::from(vec![7; 600_000]),
                         };
-                        events.push_back(Event::Found { task, copy });
+                        events.push_back(ProviderEvent::Found { task, copy });
                     }
-                    Action::Read {
+                    ProviderAction::Read {
                         task,
                         offer: Some(offer),
                         ..
                     } => {
                         let bytes = Bytes::from(vec![0; offer.region.len as usize]);
-                        events.push_back(Event::Delta { task, bytes });
+                        events.push_back(ProviderEvent::Delta { task, bytes });
                     }
-                    Action::Read { task, chunk, .. } => {
+                    ProviderAction::Read { task, chunk, .. } => {
                         let held = self.missing != Some(chunk);
                         let bytes = held.then(|| Bytes::from(vec![0; CHUNK_LEN as usize]));
-                        events.push_back(Event::Read { task, bytes });
+                        events.push_back(ProviderEvent::Read { task, bytes });
                     }
-                    Action::Send { peer, frame } => {
+                    ProviderAction::Send { peer, frame } => {
                         if let Frame::Data { bytes, .. }
                         | Frame::Delta { bytes, .. }
                         | Frame::Manifest { bytes, .. } = &frame
                             && self.leaves
                         {
                             let bytes = bytes.len() as u64;
-                            events.push_back(Event::Sent { peer, bytes });
+                            events.push_back(ProviderEvent::Sent { peer, bytes });
                         }
                         self.sent.push((peer, frame));
                     }
@@ -111,7 +111,7 @@ impl AutoProvider {
         }
     }
 
-    fn request(&mut self, peer: u8, req: u32, first: u32, count: u32, priority: Priority) {
+    fn request(&mut self, peer: u8, req: u32, first: u32, count: u32, priority: RequestPriority) {
         let frame = Frame::Get {
             req,
             object: object(),
@@ -125,7 +125,7 @@ impl AutoProvider {
 
     fn receive(&mut self, peer: u8, frame: Frame) {
         let peer = node(peer);
-        self.feed(Event::Frame { peer, frame });
+        self.feed(ProviderEvent::Frame { peer, frame });
     }
 
     fn data(&self, peer: u8) -> Vec<(u32, bool)> {
@@ -144,28 +144,28 @@ impl AutoProvider {
 
 #[test]
 fn chunks_are_sent_in_order_and_the_last_is_flagged() {
-    let mut served = AutoProvider::new(10);
-    served.request(1, 5, 2, 3, Priority::Client);
+    let mut served = ProviderWithStore::new(10);
+    served.request(1, 5, 2, 3, RequestPriority::Client);
     assert_eq!(served.data(1), [(2, false), (3, false), (4, true)]);
     assert_eq!(served.provider.stats().slots, 0);
 }
 
 #[test]
 fn unsent_bytes_are_bounded() {
-    let mut served = AutoProvider::new(100);
+    let mut served = ProviderWithStore::new(100);
     served.leaves = false;
-    served.request(1, 5, 0, 100, Priority::Client);
+    served.request(1, 5, 0, 100, RequestPriority::Client);
     let bound = (UNSENT_MAX / u64::from(CHUNK_LEN) + 1) as usize;
     assert_eq!(served.data(1).len(), bound);
     let peer = node(1);
     let bytes = u64::from(CHUNK_LEN);
-    served.feed(Event::Sent { peer, bytes });
+    served.feed(ProviderEvent::Sent { peer, bytes });
     assert_eq!(served.data(1).len(), bound + 1);
 }
 
 #[test]
 fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
-    let mut served = AutoProvider::new(100);
+    let mut served = ProviderWithStore::new(100);
     let get = Frame::Get {
         req: 1,
         object: object(),
@@ -173,15 +173,15 @@ fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
             first: 0,
             count: 100,
         }],
-        priority: Priority::Client,
+        priority: RequestPriority::Client,
         deadline: WAIT_MAX,
         base: None,
     };
     let peer = node(1);
     let actions = served
         .provider
-        .handle(served.now, Event::Frame { peer, frame: get });
-    let [Action::LookUp { task, .. }] = actions[..] else {
+        .handle(served.now, ProviderEvent::Frame { peer, frame: get });
+    let [ProviderAction::LookUp { task, .. }] = actions[..] else {
         panic!("{actions:?}");
     };
     let copy = LocalCopy {
@@ -192,20 +192,20 @@ fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
     };
     let hanging = served
         .provider
-        .handle(served.now, Event::Found { task, copy });
+        .handle(served.now, ProviderEvent::Found { task, copy });
     assert_eq!(
         hanging.len() as u64,
         READING_REMOTE_MAX.div_ceil(CHUNK_LEN.into())
     );
 
-    served.request(1, 2, 0, 20, Priority::Client);
+    served.request(1, 2, 0, 20, RequestPriority::Client);
     assert_eq!(served.data(1).len(), 20);
 }
 
 #[test]
 fn credit_bounds_what_is_sent() {
-    let mut served = AutoProvider::new(1_000);
-    served.request(1, 5, 0, 1_000, Priority::Client);
+    let mut served = ProviderWithStore::new(1_000);
+    served.request(1, 5, 0, 1_000, RequestPriority::Client);
     let bound = (CREDIT_WINDOW / CHUNK_LEN) as usize;
     assert_eq!(served.data(1).len(), bound);
     let bytes = 2 * CHUNK_LEN;
@@ -215,66 +215,66 @@ fn credit_bounds_what_is_sent() {
 
 #[test]
 fn beyond_the_slots_peers_are_refused_and_later_served() {
-    let mut served = AutoProvider::new(100);
+    let mut served = ProviderWithStore::new(100);
     served.leaves = false;
     for peer in 0..SLOTS_MAX as u8 {
-        served.request(peer, 1, 0, 50, Priority::Client);
+        served.request(peer, 1, 0, 50, RequestPriority::Client);
     }
-    served.request(99, 1, 0, 1, Priority::Client);
+    served.request(99, 1, 0, 1, RequestPriority::Client);
     assert_eq!(served.last(), &BUSY);
     served.receive(0, Frame::Cancel { req: 1 });
-    served.request(99, 2, 0, 1, Priority::Client);
+    served.request(99, 2, 0, 1, RequestPriority::Client);
     assert_eq!(served.data(99), [(0, true)]);
 }
 
 #[test]
 fn replication_leaves_slots_to_clients() {
-    let mut served = AutoProvider::new(100);
+    let mut served = ProviderWithStore::new(100);
     served.leaves = false;
     for peer in 0..=BACKGROUND_SLOTS_MAX as u8 {
-        served.request(peer, 1, 0, 50, Priority::Background);
+        served.request(peer, 1, 0, 50, RequestPriority::Background);
     }
     assert_eq!(served.last(), &BUSY);
-    served.request(99, 1, 0, 1, Priority::Client);
+    served.request(99, 1, 0, 1, RequestPriority::Client);
     assert_eq!(served.data(99), [(0, true)]);
 }
 
 #[test]
-fn a_missing_chunk_leaves_the_rest_of_the_answer() {
-    let mut served = AutoProvider::new(10);
+fn a_missing_chunk_leaves_the_rest_of_the_reply() {
+    let mut served = ProviderWithStore::new(10);
     served.missing = Some(1);
-    served.request(1, 5, 0, 3, Priority::Client);
+    served.request(1, 5, 0, 3, RequestPriority::Client);
     assert_eq!(served.data(1), [(0, false), (2, true)]);
     let missing = Frame::NotFound {
         req: 5,
         chunk: Some(1),
     };
     assert!(served.sent.contains(&(node(1), missing)));
-    served.request(1, 6, 8, 3, Priority::Client);
-    let code = ErrorCode::Malformed;
+    served.request(1, 6, 8, 3, RequestPriority::Client);
+    let code = RequestErrorCode::Malformed;
     assert_eq!(served.last(), &Frame::Error { req: 6, code });
 }
 
 #[test]
-fn an_expired_request_is_not_answered() {
-    let mut served = AutoProvider::new(100);
+fn an_expired_request_gets_no_data() {
+    let mut served = ProviderWithStore::new(100);
     served.leaves = false;
-    served.request(1, 5, 0, 100, Priority::Client);
+    served.request(1, 5, 0, 100, RequestPriority::Client);
     let before = served.data(1).len();
     served.now = Duration::from_secs(6);
-    served.feed(Event::Tick);
-    let code = ErrorCode::Expired;
+    served.feed(ProviderEvent::Tick);
+    let code = RequestErrorCode::Expired;
     assert_eq!(served.last(), &Frame::Error { req: 5, code });
     let peer = node(1);
     let bytes = 1 << 20;
-    served.feed(Event::Sent { peer, bytes });
+    served.feed(ProviderEvent::Sent { peer, bytes });
     assert_eq!(served.data(1).len(), before);
     assert_eq!(served.provider.stats().slots, 0);
 }
 
 #[test]
-fn small_nars_come_whole_and_large_ones_do_not() {
-    let mut served = AutoProvider::new(3);
+fn small_nars_come_complete_and_large_ones_do_not() {
+    let mut served = ProviderWithStore::new(3);
     let objects = vec![object(), object()];
     let request = Frame::GetMany { req: 10, objects };
     served.receive(1, request.clone());
@@ -282,14 +282,14 @@ fn small_nars_come_whole_and_large_ones_do_not() {
     let frames = served.sent.iter();
     let parts = frames.filter(|(_, frame)| matches!(frame, Frame::Manifest { .. }));
     assert_eq!(parts.count(), 2 * 600_000usize.div_ceil(PART_LEN));
-    let mut served = AutoProvider::new(100);
+    let mut served = ProviderWithStore::new(100);
     served.receive(1, request);
     assert!(served.data(1).is_empty());
 }
 
 #[test]
 fn watchers_receive_gains_until_they_cancel() {
-    let mut served = AutoProvider::new(100);
+    let mut served = ProviderWithStore::new(100);
     served.receive(1, query(9));
     served.feed(gained(3));
     let sections = vec![3];
@@ -302,34 +302,34 @@ fn watchers_receive_gains_until_they_cancel() {
 }
 
 #[test]
-fn gains_before_the_answer_follow_it() {
-    let mut manual = ManualProvider::default();
+fn gains_before_the_reply_follow_it() {
+    let mut manual = HandDrivenProvider::default();
     let task = manual.request(1, 9);
     assert!(manual.feed(gained(4)).is_empty());
     let req = 9;
     let sections = vec![4];
     let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, sections }];
-    assert_eq!(sent(manual.feed(Event::Absent { task })), expected);
+    assert_eq!(sent(manual.feed(ProviderEvent::Absent { task })), expected);
 }
 
 #[test]
-fn asking_again_before_the_answer_costs_nothing() {
-    let mut manual = ManualProvider::default();
+fn repeating_a_query_before_the_reply_costs_nothing() {
+    let mut manual = HandDrivenProvider::default();
     for _ in 0..1_000 {
         let peer = node(1);
         let frame = query(9);
-        manual.feed(Event::Frame { peer, frame });
+        manual.feed(ProviderEvent::Frame { peer, frame });
     }
     assert_eq!(manual.provider.lookups.len(), 1);
 }
 
 #[test]
 fn disconnect_clears_peer_state() {
-    let mut served = AutoProvider::new(100);
+    let mut served = ProviderWithStore::new(100);
     served.leaves = false;
-    served.request(1, 5, 0, 100, Priority::Client);
+    served.request(1, 5, 0, 100, RequestPriority::Client);
     served.receive(1, query(9));
-    served.feed(Event::Gone { peer: node(1) });
+    served.feed(ProviderEvent::PeerGone { peer: node(1) });
     let provider = &served.provider;
     assert!(provider.requesters.is_empty() && provider.watchers.is_empty());
     assert!(provider.turns.is_empty() && provider.lookups.is_empty() && provider.reads.is_empty());
@@ -337,40 +337,40 @@ fn disconnect_clears_peer_state() {
 
 /// A provider whose lookups the test answers by hand.
 #[derive(Default)]
-struct ManualProvider {
-    provider: Provider,
+struct HandDrivenProvider {
+    provider: ProviderScheduler,
 }
 
-impl ManualProvider {
+impl HandDrivenProvider {
     /// Sends a query and returns the resulting lookup.
-    fn request(&mut self, peer: u8, req: u32) -> TaskId {
+    fn request(&mut self, peer: u8, req: u32) -> ProviderTaskId {
         let peer = node(peer);
         let frame = query(req);
-        match self.feed(Event::Frame { peer, frame })[..] {
-            [Action::LookUp { task, .. }] => task,
+        match self.feed(ProviderEvent::Frame { peer, frame })[..] {
+            [ProviderAction::LookUp { task, .. }] => task,
             ref other => panic!("{other:?}"),
         }
     }
 
-    fn feed(&mut self, event: Event) -> Vec<Action> {
+    fn feed(&mut self, event: ProviderEvent) -> Vec<ProviderAction> {
         self.provider.handle(Duration::ZERO, event)
     }
 
     /// Completes a lookup and returns the sent frames.
-    fn find(&mut self, task: TaskId, have: Have) -> Vec<Frame> {
+    fn find(&mut self, task: ProviderTaskId, have: Have) -> Vec<Frame> {
         let copy = LocalCopy {
             is_remote: false,
-            layout: Arc::new(Layout::new(vec![CHUNK_LEN; 3]).unwrap()),
+            layout: Arc::new(NarLayout::new(vec![CHUNK_LEN; 3]).unwrap()),
             have,
             manifest: Bytes::from_static(b"m"),
         };
-        sent(self.feed(Event::Found { task, copy }))
+        sent(self.feed(ProviderEvent::Found { task, copy }))
     }
 }
 
-fn sent(actions: Vec<Action>) -> Vec<Frame> {
+fn sent(actions: Vec<ProviderAction>) -> Vec<Frame> {
     let frame = |action| match action {
-        Action::Send { frame, .. } => frame,
+        ProviderAction::Send { frame, .. } => frame,
         other => panic!("{other:?}"),
     };
     actions.into_iter().map(frame).collect()
@@ -378,7 +378,7 @@ fn sent(actions: Vec<Action>) -> Vec<Frame> {
 
 #[test]
 fn query_response_lists_other_fetchers() {
-    let mut manual = ManualProvider::default();
+    let mut manual = HandDrivenProvider::default();
     let have = || have(1, Have::Complete);
     let others = |nodes: &[u8]| Frame::Others {
         req: 1,
@@ -400,15 +400,15 @@ fn query_response_lists_other_fetchers() {
     // Peers that finished or left are no longer listed.
     let peer = node(5);
     let frame = Frame::Cancel { req: 1 };
-    manual.feed(Event::Frame { peer, frame });
-    manual.feed(Event::Gone { peer: node(3) });
+    manual.feed(ProviderEvent::Frame { peer, frame });
+    manual.feed(ProviderEvent::PeerGone { peer: node(3) });
     let fourth = manual.request(4, 1);
     assert_eq!(manual.find(fourth, Have::Complete), [have(), others(&[2])]);
 }
 
 #[test]
 fn fetcher_list_fits_one_frame() {
-    let mut manual = ManualProvider::default();
+    let mut manual = HandDrivenProvider::default();
     for peer in 0..=OTHERS_MAX as u8 {
         let task = manual.request(peer, 1);
         manual.find(task, Have::Complete);
@@ -423,9 +423,9 @@ fn fetcher_list_fits_one_frame() {
 
 #[test]
 fn forbidden_peer_gets_no_updates_and_is_not_listed() {
-    let mut manual = ManualProvider::default();
+    let mut manual = HandDrivenProvider::default();
     let task = manual.request(1, 9);
-    let frames = sent(manual.feed(Event::Forbidden { task }));
+    let frames = sent(manual.feed(ProviderEvent::Forbidden { task }));
     let chunk = None;
     assert_eq!(frames, [Frame::NotFound { req: 9, chunk }]);
     assert!(manual.feed(gained(1)).is_empty());
@@ -435,12 +435,12 @@ fn forbidden_peer_gets_no_updates_and_is_not_listed() {
 
 #[test]
 fn watchers_are_notified_when_a_fetch_starts() {
-    let mut manual = ManualProvider::default();
+    let mut manual = HandDrivenProvider::default();
     let task = manual.request(1, 9);
     let nothing = have(9, Have::Nothing);
-    assert_eq!(sent(manual.feed(Event::Absent { task })), [nothing]);
-    let begun = || Event::Begun { object: object() };
-    let [Action::LookUp { task, .. }] = manual.feed(begun())[..] else {
+    assert_eq!(sent(manual.feed(ProviderEvent::Absent { task })), [nothing]);
+    let begun = || ProviderEvent::FetchStarted { object: object() };
+    let [ProviderAction::LookUp { task, .. }] = manual.feed(begun())[..] else {
         panic!("it is looked up again");
     };
     let partial = Have::Partial(SectionSet::empty(1));
@@ -451,7 +451,8 @@ fn watchers_are_notified_when_a_fetch_starts() {
     // A lookup that started before the fetch is repeated.
     let task = manual.request(1, 9);
     assert!(manual.feed(begun()).is_empty());
-    let [Action::LookUp { task, .. }] = manual.feed(Event::Absent { task })[..] else {
+    let [ProviderAction::LookUp { task, .. }] = manual.feed(ProviderEvent::Absent { task })[..]
+    else {
         panic!("it is looked up again");
     };
     assert_eq!(manual.find(task, partial), [have]);
@@ -459,7 +460,7 @@ fn watchers_are_notified_when_a_fetch_starts() {
 
 /// A request for the first chunks, in which the deltas have the lengths of `regions`.
 fn get_with_base(count: u32, regions: impl Iterator<Item = u32>) -> Frame {
-    let name = BaseName {
+    let name = DeltaBaseId {
         path: attic_store::StorePathHash::from_bytes([3; 20]),
         nar: NarHash::from_bytes([4; 32]),
     };
@@ -468,7 +469,7 @@ fn get_with_base(count: u32, regions: impl Iterator<Item = u32>) -> Frame {
         req: 1,
         object: object(),
         ranges: vec![ChunkRange { first: 0, count }],
-        priority: Priority::Client,
+        priority: RequestPriority::Client,
         deadline: Duration::from_secs(5),
         base: Some(Box::new(BaseRegions { name, regions })),
     }
@@ -476,7 +477,7 @@ fn get_with_base(count: u32, regions: impl Iterator<Item = u32>) -> Frame {
 
 #[test]
 fn each_chunk_gets_its_region_and_those_beyond_the_regions_go_plain() {
-    let mut auto = AutoProvider::new(3);
+    let mut auto = ProviderWithStore::new(3);
     auto.receive(1, get_with_base(3, [10, 20].into_iter()));
     let answer = |(_, frame): &(NodeId, Frame)| match frame {
         Frame::Delta {
@@ -495,7 +496,7 @@ fn each_chunk_gets_its_region_and_those_beyond_the_regions_go_plain() {
 #[test]
 fn a_delta_takes_credit_by_its_own_length() {
     let count = 2 * crate::wire::CREDIT_WINDOW / CHUNK_LEN;
-    let mut auto = AutoProvider::new(count as usize);
+    let mut auto = ProviderWithStore::new(count as usize);
     auto.receive(1, get_with_base(count, (0..count).map(|_| 10)));
     assert_eq!(auto.sent.len(), count as usize);
 }

@@ -188,7 +188,7 @@ impl Statement for CacheConfig {
 
 /// Gives a member one of a cache's keys, and with it a right. The grant with the highest epoch counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
+pub struct KeyGrant {
     /// The cache.
     pub cache: CacheId,
     /// The recipient.
@@ -214,7 +214,7 @@ pub enum Right {
     Own,
 }
 
-impl Statement for Grant {
+impl Statement for KeyGrant {
     const DOMAIN: &'static str = "attic-node grant 1";
     const LEN_MAX: usize = 1024;
 }

@@ -7,32 +7,32 @@ use crate::multiaddr::{is_circuit, is_dialable};
 
 /// A member's name and addresses. Only members of large clusters write one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Contact {
+pub struct MemberContact {
     /// The member's program and name, as it reports them to its peers.
     pub agent: String,
     /// The member's addresses, the best first, without relays and `/p2p/…`.
     pub addresses: Vec<Multiaddr>,
     /// Whether other sites are likely to reach it, and it relays for them.
-    pub hub: Option<Hub>,
+    pub hub: Option<HubKind>,
 }
 
 /// Why a member counts as a *hub*, which relays connections for other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Hub {
+pub enum HubKind {
     /// Its operator has asked it to relay.
     Configured,
     /// It has a public address, or announces one. A firewall may still hide it.
     Public,
 }
 
-impl Contact {
+impl MemberContact {
     /// Drops what exceeds the bounds, and addresses that cannot be dialed.
     pub fn new(
         agent: &str,
         addresses: impl IntoIterator<Item = Multiaddr>,
-        hub: Option<Hub>,
-    ) -> Contact {
-        Contact {
+        hub: Option<HubKind>,
+    ) -> MemberContact {
+        MemberContact {
             agent: agent.chars().take(AGENT_LEN_MAX).collect(),
             addresses: addresses
                 .into_iter()
@@ -48,13 +48,13 @@ impl Contact {
         postcard::to_stdvec(&(&self.agent, addresses, self.hub)).expect("plain data")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Contact> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<MemberContact> {
         let ((agent, addresses), rest) =
             postcard::take_from_bytes::<(&str, Vec<Vec<u8>>)>(bytes).ok()?;
         let addresses = addresses
             .into_iter()
             .filter_map(|bytes| Multiaddr::try_from(bytes).ok());
-        Some(Contact::new(
+        Some(MemberContact::new(
             agent,
             addresses,
             postcard::from_bytes(rest).unwrap_or_default(),

@@ -18,7 +18,7 @@ pub struct KeyPeriod {
 /// A short hash that identifies a key among those of its cache.
 pub(super) type KeyTag = [u8; 8];
 
-pub(super) fn tag_of(key: &PublicKey) -> KeyTag {
+pub(super) fn key_tag(key: &PublicKey) -> KeyTag {
     let hash = blake3::hash(key.to_string().as_bytes());
     *hash.as_bytes().first_chunk().expect("8 of 32 bytes")
 }

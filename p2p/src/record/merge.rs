@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use attic_store::PublicKey;
 
 use super::cache::{CacheConfig, RequiredKeys};
-use super::key_history::{KeyPeriod, KeyTag, tag_of};
+use super::key_history::{KeyPeriod, KeyTag, key_tag};
 use crate::membership::time::UnixTime;
 
 impl CacheConfig {
@@ -21,7 +21,7 @@ impl CacheConfig {
         {
             let first = self.version.saturating_sub(self.public_keys.len() as u64);
             let period = |(since, key)| KeyPeriod {
-                tag: tag_of(key),
+                tag: key_tag(key),
                 since,
                 until: None,
             };
@@ -35,7 +35,7 @@ impl CacheConfig {
 
     /// Whether `key` is a key of the cache, or was.
     pub fn has_had_key(&self, key: &PublicKey) -> bool {
-        self.public_keys.contains(key) || self.period(tag_of(key)).is_some()
+        self.public_keys.contains(key) || self.period(key_tag(key)).is_some()
     }
 
     /// Whether `key` was a key of the cache, and has been taken out.
@@ -45,7 +45,7 @@ impl CacheConfig {
 
     /// When an old key ends; `None` is never.
     pub fn key_end(&self, key: &PublicKey) -> Option<UnixTime> {
-        self.period(tag_of(key))?.until
+        self.period(key_tag(key))?.until
     }
 
     /// Makes `key` the signing key from this version on. The one before ends at `old_until`.
@@ -54,9 +54,9 @@ impl CacheConfig {
         if old.as_ref() == Some(&key) {
             return;
         }
-        let mut keys = self.keys();
+        let mut keys = self.keys_with_periods();
         let period = KeyPeriod {
-            tag: tag_of(&key),
+            tag: key_tag(&key),
             since: self.version,
             until: None,
         };
@@ -71,7 +71,7 @@ impl CacheConfig {
 
     /// Lets an old key end at `until`, unless it ends earlier.
     pub fn end_key(&mut self, key: &PublicKey, until: UnixTime) {
-        let tag = tag_of(key);
+        let tag = key_tag(key);
         let is_old = self.public_keys.first() != Some(key);
         if let Some(period) = self
             .history
@@ -116,7 +116,7 @@ impl CacheConfig {
             return;
         }
         self.destroyed |= other.destroyed;
-        let mut keys = self.keys();
+        let mut keys = self.keys_with_periods();
         // A full history has forgotten the oldest of its dropped keys.
         let dropped = keys.values().filter(|(_, key)| key.is_none());
         let oldest = dropped.map(|(period, _)| period.since).min();
@@ -125,7 +125,7 @@ impl CacheConfig {
         } else {
             None
         };
-        for (tag, theirs) in other.keys() {
+        for (tag, theirs) in other.keys_with_periods() {
             match keys.get_mut(&tag) {
                 None if Some(theirs.0.since) < remembered_from => {}
                 None => drop(keys.insert(tag, theirs)),
@@ -144,18 +144,18 @@ impl CacheConfig {
         self.history.iter().find(|period| period.tag == tag)
     }
 
-    fn keys(&self) -> Keys {
+    fn keys_with_periods(&self) -> KeyPeriodMap {
         let mut listed: BTreeMap<_, _> = self
             .public_keys
             .iter()
-            .map(|key| (tag_of(key), key))
+            .map(|key| (key_tag(key), key))
             .collect();
         let entry =
             |period: &KeyPeriod| (period.tag, (*period, listed.remove(&period.tag).cloned()));
         self.history.iter().map(entry).collect()
     }
 
-    fn set_keys(&mut self, keys: Keys) {
+    fn set_keys(&mut self, keys: KeyPeriodMap) {
         let mut keys: Vec<_> = keys.into_values().collect();
         keys.sort_by_key(|(period, _)| (period.since, period.tag));
         while keys.len() > HISTORY_MAX
@@ -171,7 +171,7 @@ impl CacheConfig {
 }
 
 /// Each period with its key, unless that was dropped.
-type Keys = BTreeMap<KeyTag, (KeyPeriod, Option<PublicKey>)>;
+type KeyPeriodMap = BTreeMap<KeyTag, (KeyPeriod, Option<PublicKey>)>;
 
 fn earliest(one: Option<UnixTime>, other: Option<UnixTime>) -> Option<UnixTime> {
     one.into_iter().chain(other).min()

@@ -55,8 +55,8 @@ impl PathRecord {
     }
 
     /// Reassembles this head's path from the bytes of its parts. `None` if they belong to another path.
-    pub(crate) fn joined(&self, parts: &[u8]) -> Option<PathRecord> {
-        PathRecord::decode(parts).filter(|whole| whole.head() == *self)
+    pub(crate) fn join_parts(&self, parts: &[u8]) -> Option<PathRecord> {
+        PathRecord::decode(parts).filter(|complete| complete.head() == *self)
     }
 
     fn head(&self) -> PathRecord {

@@ -6,7 +6,7 @@ use attic_store::{FileHash, NarHash, PathInfo, Signature, StorePath, StorePathHa
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{CacheId, Dot, ManifestId, NodeId};
+use crate::ids::{CacheId, ManifestId, NodeId, RecordId};
 use crate::membership::time::UnixTime;
 use crate::raw_record::RECORD_LEN_MAX;
 
@@ -31,7 +31,7 @@ pub struct PathRecord {
     pub used_at: UnixTime,
     /// The records that this record re-signs without a new push. It must be removed once all of
     /// them are removed. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty for a push.
-    pub renews: Vec<Dot>,
+    pub renews: Vec<RecordId>,
     /// The push that the record goes back to.
     pub origin: PathOrigin,
     /// The time of the path's latest quarantine that the author knew of, or 0. `None` if it does
@@ -86,7 +86,7 @@ impl PathRecord {
     }
 
     /// Whether the quarantine at this time ends the record, even if it does not name it.
-    pub(crate) fn yields_to(&self, quarantine: UnixTime) -> bool {
+    pub(crate) fn is_ended_by_quarantine(&self, quarantine: UnixTime) -> bool {
         match (self.seen_quarantine, self.origin) {
             (Some(seen), _) => seen < quarantine,
             (None, PathOrigin::Push(at) | PathOrigin::Repeat(at)) => at <= quarantine,
@@ -96,23 +96,23 @@ impl PathRecord {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let info = &self.info;
-        let wire = WireRecord {
+        let wire = WirePathRecord {
             cache: self.cache,
-            path: WirePath::of(&info.path),
+            path: WirePath::new(&info.path),
             nar_hash: info.nar_hash,
             nar_size: info.nar_size,
             file_hash: self.file_hash,
             file_size: self.file_size,
             manifest: self.manifest,
-            references: info.references.iter().map(WirePath::of).collect(),
-            deriver: info.deriver.as_ref().map(WirePath::of),
+            references: info.references.iter().map(WirePath::new).collect(),
+            deriver: info.deriver.as_ref().map(WirePath::new),
             ca: info.ca.as_ref().map(ContentAddress::as_str),
-            signatures: info.signatures.iter().map(WireSignature::of).collect(),
+            signatures: info.signatures.iter().map(WireSignature::new).collect(),
         };
         let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
-        let has_room = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
+        let has_capacity = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
         let has_origin = self.origin != PathOrigin::Unstated || self.seen_quarantine.is_some();
-        let has_lines = has_origin || (has_room && !info.other_lines.is_empty());
+        let has_lines = has_origin || (has_capacity && !info.other_lines.is_empty());
         let has_renews = has_lines || !self.renews.is_empty();
         if has_renews || self.used_at != UnixTime(0) {
             encoded = postcard::to_extend(&self.used_at, encoded).expect("plain data");
@@ -122,7 +122,7 @@ impl PathRecord {
         }
         if has_lines {
             let mut lines: Vec<&str> = Vec::new();
-            if has_room {
+            if has_capacity {
                 lines.extend(info.other_lines.iter());
             }
             encoded = postcard::to_extend(&lines, encoded).expect("plain data");
@@ -140,10 +140,10 @@ impl PathRecord {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<PathRecord> {
-        let (wire, rest) = postcard::take_from_bytes::<WireRecord<'_>>(bytes).ok()?;
+        let (wire, rest) = postcard::take_from_bytes::<WirePathRecord<'_>>(bytes).ok()?;
         // Version 1 ended here, version 2 after `used_at`, version 3 after `renews`.
         let (used_at, rest) = read_or(UnixTime(0), rest)?;
-        let (renews, rest) = read_or(Vec::<Dot>::new(), rest)?;
+        let (renews, rest) = read_or(Vec::<RecordId>::new(), rest)?;
         let (other_lines, rest) = read_or(Vec::<&str>::new(), rest)?;
         let (origin, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (seen_quarantine, pushers) = match postcard::take_from_bytes(rest) {
@@ -153,13 +153,13 @@ impl PathRecord {
         if renews.len() > PathRecord::RENEWS_MAX || wire.nar_size == 0 {
             return None;
         }
-        let references = wire.references.iter().map(WirePath::read);
-        let signatures = wire.signatures.iter().map(WireSignature::read);
+        let references = wire.references.iter().map(WirePath::parse);
+        let signatures = wire.signatures.iter().map(WireSignature::parse);
         let deriver = wire.deriver.map(|path| StorePath::new(path.0, path.1));
         Some(PathRecord {
             cache: wire.cache,
             info: PathInfo {
-                path: wire.path.read()?,
+                path: wire.path.parse()?,
                 nar_hash: wire.nar_hash,
                 nar_size: wire.nar_size,
                 references: references.collect::<Option<_>>()?,
@@ -184,16 +184,16 @@ impl PathRecord {
 const LEN_WITH_OTHER_LINES_MAX: usize = RECORD_LEN_MAX / 2;
 
 /// Reads the next field, and returns it with the remaining bytes. Uses `default` if the input ends here.
-fn read_or<'a, T: Deserialize<'a>>(missing: T, bytes: &'a [u8]) -> Option<(T, &'a [u8])> {
+fn read_or<'a, T: Deserialize<'a>>(default: T, bytes: &'a [u8]) -> Option<(T, &'a [u8])> {
     if bytes.is_empty() {
-        Some((missing, bytes))
+        Some((default, bytes))
     } else {
         postcard::take_from_bytes(bytes).ok()
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct WireRecord<'a> {
+struct WirePathRecord<'a> {
     cache: CacheId,
     #[serde(borrow)]
     path: WirePath<'a>,
@@ -212,11 +212,11 @@ struct WireRecord<'a> {
 struct WirePath<'a>(StorePathHash, &'a str);
 
 impl<'a> WirePath<'a> {
-    fn of(path: &'a StorePath) -> WirePath<'a> {
+    fn new(path: &'a StorePath) -> WirePath<'a> {
         WirePath(*path.hash(), path.name())
     }
 
-    fn read(&self) -> Option<StorePath> {
+    fn parse(&self) -> Option<StorePath> {
         StorePath::new(self.0, self.1).ok()
     }
 }
@@ -226,13 +226,13 @@ impl<'a> WirePath<'a> {
 pub(super) struct WireSignature<'a>(&'a str, [u8; 32], [u8; 32]);
 
 impl<'a> WireSignature<'a> {
-    pub(super) fn of(signature: &'a Signature) -> WireSignature<'a> {
+    pub(super) fn new(signature: &'a Signature) -> WireSignature<'a> {
         let (first, second) = signature.as_bytes().split_at(32);
         let half = |bytes: &[u8]| bytes.try_into().expect("half of 64 bytes");
         WireSignature(signature.key_name(), half(first), half(second))
     }
 
-    pub(super) fn read(&self) -> Option<Signature> {
+    pub(super) fn parse(&self) -> Option<Signature> {
         let digits = BASE64.encode(&[self.1, self.2].concat());
         format!("{}:{digits}", self.0).parse().ok()
     }
@@ -276,7 +276,7 @@ mod tests {
     }
 
     fn renewing(count: usize) -> PathRecord {
-        let dot = |index: usize| Dot {
+        let dot = |index: usize| RecordId {
             node: NodeId::from_bytes([5; 32]),
             seq: 6,
             index: index as u16,

@@ -6,7 +6,7 @@ use crate::membership::time::UnixTime;
 
 /// A member's daily heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Presence {
+pub struct MemberPresence {
     /// The time by its clock.
     pub at: UnixTime,
     /// Whether the member is short-lived, like a CI job's node, and so does not promise to keep any path.
@@ -23,11 +23,11 @@ pub struct Presence {
     pub is_wireless: bool,
 }
 
-impl Presence {
+impl MemberPresence {
     /// Whether both say the same, apart from the time.
-    pub fn agrees_with(&self, other: &Presence) -> bool {
+    pub fn matches_except_time(&self, other: &MemberPresence) -> bool {
         *other
-            == Presence {
+            == MemberPresence {
                 at: other.at,
                 ..*self
             }
@@ -54,7 +54,7 @@ impl Presence {
         postcard::to_extend(&(self.abilities, self.policy), encoded).expect("plain data")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Presence> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<MemberPresence> {
         let ((at, is_temporary), rest) = postcard::take_from_bytes(bytes).ok()?;
         // Version 0.2.0 ended here.
         let (abilities, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
@@ -62,7 +62,7 @@ impl Presence {
         let ((is_paused, is_spared_as_relay), rest) =
             postcard::take_from_bytes(rest).unwrap_or_default();
         let is_wireless = postcard::from_bytes(rest).unwrap_or_default();
-        Some(Presence {
+        Some(MemberPresence {
             at,
             is_temporary,
             abilities,
@@ -122,8 +122,8 @@ impl Abilities {
     }
 
     /// Whether all of `required` are among these abilities.
-    pub fn contains(self, wanted: Abilities) -> bool {
-        self.0 & wanted.0 == wanted.0
+    pub fn contains(self, required: Abilities) -> bool {
+        self.0 & required.0 == required.0
     }
 }
 

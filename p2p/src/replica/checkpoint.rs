@@ -3,15 +3,15 @@
 
 use std::ops::Range;
 
-use crate::log::{Log, LogError};
-use crate::replica::checkpoint_parts::Checkpoint;
-use crate::replica::{Action, Replica, SCAN_BYTES_MIN};
+use crate::log::{LogError, LogStore};
+use crate::replica::checkpoint_parts::CheckpointWriter;
+use crate::replica::{Replica, ReplicaAction, SCAN_BYTES_MIN};
 use crate::segment::Segment;
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// Signs the next part of a checkpoint, if one is under way or due.
-    pub(super) fn next_checkpoint_part(&mut self, now: Millis) -> Option<Segment> {
+    pub(super) fn next_checkpoint_part(&mut self, now: UnixMillis) -> Option<Segment> {
         if self.checkpoint.is_none() {
             self.compact();
         }
@@ -29,7 +29,7 @@ impl<L: Log> Replica<L> {
                 return None;
             }
         };
-        let segment = Segment::checkpoint(&self.identity, self.next_place(now), part, &body);
+        let segment = Segment::checkpoint(&self.identity, self.next_position(now), part, &body);
         Some(segment.expect("the body is of records and fits"))
     }
 
@@ -46,7 +46,7 @@ impl<L: Log> Replica<L> {
         // A scan blocks while it reads the entire log, so a long log that is estimated to be mostly live is skipped.
         let len = self.log.len_bytes(self.me);
         self.scanned_len = len;
-        if (ESTIMATED_FROM..self.near_end()).contains(&len)
+        if (ESTIMATE_LEN_MIN..self.near_limit_len()).contains(&len)
             && self.directory.live_path_bytes(self.me) > len / 2
         {
             self.scan_after = self.growth_to_scan(len as usize);
@@ -61,7 +61,7 @@ impl<L: Log> Replica<L> {
         };
         let kept: usize = live.lens().sum();
         let all = live.log_bytes;
-        let is_worth_it = if all as u64 >= self.near_end() {
+        let is_worth_it = if all as u64 >= self.near_limit_len() {
             kept <= all / 8 * 7
         } else if is_due_for_ci_jobs {
             kept <= all / 4 * 3
@@ -71,28 +71,28 @@ impl<L: Log> Replica<L> {
         self.scan_after = self.growth_to_scan(all);
         if is_worth_it {
             self.scan_after = self.growth_to_scan(kept).max(self.scan_after);
-            self.checkpoint = Checkpoint::new(live, &self.certificate);
+            self.checkpoint = CheckpointWriter::new(live, &self.certificate);
         }
     }
 
     /// Every CI job downloads all logs. So in a cluster that has dropped the log of a job, this log is scanned whenever
     /// it has grown by an eighth, and shortened if that saves a quarter.
     fn is_due_for_ci_jobs(&self) -> bool {
-        if self.bytes_since_scan == 0 || self.directory.forgotten().next().is_none() {
+        if self.bytes_since_scan == 0 || self.directory.forgotten_jobs().next().is_none() {
             return false;
         }
         let len = self.log.len_bytes(self.me);
-        SHORTENED_FOR_JOBS.contains(&len) && len >= self.scanned_len / 8 * 9
+        CI_COMPACTION_LENS.contains(&len) && len >= self.scanned_len / 8 * 9
     }
 
     /// The length from which a log is close to refusing ordinary records.
-    fn near_end(&self) -> u64 {
+    fn near_limit_len(&self) -> u64 {
         self.log_len_max / 4 * 3
     }
 
     /// The growth that triggers the next scan of a log of this length.
     fn growth_to_scan(&self, log_bytes: usize) -> usize {
-        let growth = match self.near_end().saturating_sub(log_bytes as u64) {
+        let growth = match self.near_limit_len().saturating_sub(log_bytes as u64) {
             0 => log_bytes / 8,
             left => usize::try_from(left).map_or(log_bytes / 2, |left| left.min(log_bytes / 2)),
         };
@@ -105,11 +105,11 @@ impl<L: Log> Replica<L> {
             self.bytes_since_scan = 0;
             self.scan_after = SCAN_BYTES_MIN;
         }
-        self.repair.suspect(error.node, error.seq);
-        self.actions.push(Action::LogFailed(error));
+        self.repair.mark_damaged(error.node, error.seq);
+        self.actions.push(ReplicaAction::LogFailed(error));
     }
 }
 
 /// The log lengths that are compacted for CI jobs. A shorter log is cheap, and scanning a longer one blocks too long.
-const SHORTENED_FOR_JOBS: Range<u64> = (32 << 10)..(32 << 20);
-const ESTIMATED_FROM: u64 = 8 << 20;
+const CI_COMPACTION_LENS: Range<u64> = (32 << 10)..(32 << 20);
+const ESTIMATE_LEN_MIN: u64 = 8 << 20;

@@ -2,18 +2,18 @@
 
 use std::collections::VecDeque;
 
-use crate::directory::Live;
-use crate::log::{Log, LogError};
+use crate::directory::LiveRecords;
+use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
 use crate::segment::{PARTS_MAX, Segment};
 use crate::signed::Signed;
 
 /// A checkpoint that is being written. New records wait until its last part is written.
-pub(super) struct Checkpoint {
+pub(super) struct CheckpointWriter {
     /// The unwritten entries ahead of the live records: the certificate, which peers need to accept
     /// the checkpoint, and its dependencies.
     preamble: VecDeque<Vec<u8>>,
-    live: Live,
+    live: LiveRecords,
     /// The number of entries in each part.
     parts: Vec<usize>,
     parts_read: usize,
@@ -22,13 +22,16 @@ pub(super) struct Checkpoint {
     pub(super) len_bytes: u64,
 }
 
-impl Checkpoint {
+impl CheckpointWriter {
     /// Plans the parts of a checkpoint. `None` if it would have too many.
-    pub(super) fn new(live: Live, certificate: &Signed<Certificate>) -> Option<Checkpoint> {
+    pub(super) fn new(
+        live: LiveRecords,
+        certificate: &Signed<Certificate>,
+    ) -> Option<CheckpointWriter> {
         let own = live.preamble(certificate);
         let preamble: VecDeque<_> = (0u16..)
             .zip(own.iter().filter_map(|record| record.encode().ok()))
-            .map(|(index, record)| Segment::restate(0, index, &record))
+            .map(|(index, record)| Segment::checkpoint_entry(0, index, &record))
             .collect();
         let mut parts: Vec<usize> = Vec::new();
         let mut part_len = 0;
@@ -47,7 +50,7 @@ impl Checkpoint {
         if parts.len() > PARTS_MAX as usize {
             return None;
         }
-        Some(Checkpoint {
+        Some(CheckpointWriter {
             preamble,
             live,
             parts,
@@ -64,14 +67,14 @@ impl Checkpoint {
     }
 
     /// The body of the [next part](Self::next_part).
-    pub(super) fn read_part(&mut self, log: &impl Log) -> Result<Vec<u8>, LogError> {
+    pub(super) fn read_part(&mut self, log: &impl LogStore) -> Result<Vec<u8>, LogError> {
         let entries = self.parts[self.parts_read];
         let of_preamble = entries.min(self.preamble.len());
         let end = self.records_read + entries - of_preamble;
         let records = self.live.read(log, self.records_read..end)?;
         let mut body: Vec<u8> = self.preamble.drain(..of_preamble).flatten().collect();
         for record in records {
-            body.extend(record.restated());
+            body.extend(record.to_checkpoint_entry());
         }
         self.parts_read += 1;
         self.records_read = end;

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use crate::ids::NodeId;
-use crate::log::Log;
-use crate::reconcile::{TipHint, tips_in};
+use crate::log::LogStore;
+use crate::reconcile::{AbbreviatedTip, tips_in_groups};
 use crate::replica::Replica;
-use crate::replica::peers::{Lag, Step, SyncProgress};
+use crate::replica::peers::{PeerLag, SyncProgress, SyncStep};
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// How far apart this node and a connected peer are; `None` as long as they have not compared.
-    pub fn lag(&self, peer: NodeId) -> Option<Lag> {
+    pub fn lag(&self, peer: NodeId) -> Option<PeerLag> {
         let known = self.lags.get(&peer)?;
         // The parts of a checkpoint count as they arrive, though they are folded only with the last.
         let behind = known
@@ -20,15 +20,15 @@ impl<L: Log> Replica<L> {
             .filter(|(author, seq)| {
                 **seq > self.directory.seq(**author) && !self.directory.is_forgotten(**author)
             })
-            .map(|(author, seq)| seq.saturating_sub(self.directory.next_wanted(*author)) + 1);
-        Some(Lag {
+            .map(|(author, seq)| seq.saturating_sub(self.directory.next_missing_seq(*author)) + 1);
+        Some(PeerLag {
             behind: behind.fold(0, u64::saturating_add),
-            lacks: known.lacks,
+            peer_missing: known.peer_missing,
         })
     }
 
     /// Whether this node has all segments that some connected peer had at their last comparison.
-    pub fn has_all_of_a_peer(&self) -> bool {
+    pub fn is_in_sync_with_any(&self) -> bool {
         self.lags.keys().any(|peer| {
             let behind = self.lag(*peer).map(|lag| lag.behind);
             behind == Some(0) && !self.sync.sessions.contains_key(peer)
@@ -39,7 +39,7 @@ impl<L: Log> Replica<L> {
     pub fn is_catching_up(&self) -> bool {
         let mut peers = self.sync.sessions.keys();
         let is_behind = peers.any(|peer| self.lag(*peer).is_none_or(|lag| lag.behind > 0));
-        self.sync.is_reading_bucket || (is_behind && !self.has_all_of_a_peer())
+        self.sync.is_reading_bucket || (is_behind && !self.is_in_sync_with_any())
     }
 
     /// Records whether older segments are being read from the bucket, with later ones to come.
@@ -49,8 +49,8 @@ impl<L: Log> Replica<L> {
 
     /// Whether segments have come from the bucket since the last comparison with a peer. They may be incomplete, since
     /// a writer of the bucket can withhold segments.
-    pub fn has_news_from_bucket(&self) -> bool {
-        self.sync.has_news_from_bucket
+    pub fn has_new_from_bucket(&self) -> bool {
+        self.sync.has_new_from_bucket
     }
 
     /// Compares the logs with a peer, starting at the next event.
@@ -70,12 +70,15 @@ impl<L: Log> Replica<L> {
         let is_fetching = sessions.clone().any(|session| {
             matches!(
                 session.step,
-                Step::Tips { .. } | Step::Pull { .. } | Step::Probe { .. } | Step::Awaited
+                SyncStep::Tips { .. }
+                    | SyncStep::Pull { .. }
+                    | SyncStep::Probe { .. }
+                    | SyncStep::Awaited
             )
         });
         let left = sessions
-            .flat_map(|session| &session.wants)
-            .map(|want| self.missing(want))
+            .flat_map(|session| &session.targets)
+            .map(|target| self.missing(target))
             .fold(0, u64::saturating_add);
         SyncProgress {
             fetched: self.sync.fetched,
@@ -84,7 +87,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// Records that a peer has this segment, or one after it.
-    pub(super) fn note_end(&mut self, peer: NodeId, author: NodeId, seq: u64) {
+    pub(super) fn record_peer_tip(&mut self, peer: NodeId, author: NodeId, seq: u64) {
         if let Some(known) = self.lags.get_mut(&peer)
             && (known.ends.len() < ENDS_MAX || known.ends.contains_key(&author))
         {
@@ -94,19 +97,19 @@ impl<L: Log> Replica<L> {
     }
 
     /// Records a peer's tips. They must be complete for `groups`, which has a bit for each group of logs.
-    pub(super) fn note_tips(&mut self, peer: NodeId, theirs: &[TipHint], groups: u64) {
+    pub(super) fn note_tips(&mut self, peer: NodeId, theirs: &[AbbreviatedTip], groups: u64) {
         let theirs: BTreeMap<NodeId, u64> = theirs.iter().map(|tip| (tip.node, tip.seq)).collect();
-        let (mine, _) = tips_in(&self.directory.tips(), groups);
-        let lacks = mine.iter().map(|tip| {
+        let (mine, _) = tips_in_groups(&self.directory.tips(), groups);
+        let peer_missing = mine.iter().map(|tip| {
             let end = theirs.get(&tip.node).copied().unwrap_or(0);
             tip.seq.saturating_sub(end)
         });
         if let Some(known) = self.lags.get_mut(&peer) {
-            known.lacks = lacks.fold(known.lacks, u64::saturating_add);
+            known.peer_missing = peer_missing.fold(known.peer_missing, u64::saturating_add);
         }
         for (author, seq) in theirs {
             if seq > self.directory.seq(author) {
-                self.note_end(peer, author, seq);
+                self.record_peer_tip(peer, author, seq);
             }
         }
     }

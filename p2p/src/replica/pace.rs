@@ -30,11 +30,12 @@ impl Default for PeerSpeed {
 
 impl PeerSpeed {
     /// Records a response of `len` bytes. If it is long enough to measure the rate, fits the window to `TARGET_TIME`.
-    pub(super) fn answered(&mut self, took: Duration, segments: u64, len: usize) {
+    pub(super) fn record_response(&mut self, took: Duration, segments: u64, len: usize) {
         self.round_trip = self.round_trip.min(took);
         let transfer = took - self.round_trip;
-        let is_telling = segments >= self.window || len >= TELLING_LEN || transfer >= TARGET;
-        if segments == 0 || !is_telling {
+        let is_significant =
+            segments >= self.window || len >= SIGNIFICANT_LEN || transfer >= TARGET_TIME;
+        if segments == 0 || !is_significant {
             return;
         }
         let millis = (transfer.as_millis() as u64).max(1);
@@ -44,21 +45,21 @@ impl PeerSpeed {
         } else {
             RANGES_MAX as u64
         };
-        let fitting = segments * TARGET.as_millis() as u64 / millis;
+        let fitting = segments * TARGET_TIME.as_millis() as u64 / millis;
         // The window covers at least `SIGNIFICANT_LEN`: a shorter response is late only because the peer is busy.
-        let short = segments * TELLING_LEN as u64 / len as u64;
+        let short = segments * SIGNIFICANT_LEN as u64 / len as u64;
         self.window = fitting.max(short).clamp(1, max.min(2 * self.window));
         self.rate = Some(rate);
     }
 
     /// Resets the window to a small one after a failed request, whose response may have been too long.
-    pub(super) fn failed(&mut self) {
+    pub(super) fn record_failure(&mut self) {
         self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
     }
 
     /// Selects the `groups` of logs whose tips (last segments) to request at once: all, unless the window is below its
     /// initial size. Both sets have a bit for each group.
-    pub(super) fn some_of(&self, groups: u64) -> u64 {
+    pub(super) fn limit_groups(&self, groups: u64) -> u64 {
         (0..GROUPS)
             .map(|number| groups & 1 << number)
             .filter(|bit| *bit != 0)
@@ -67,15 +68,15 @@ impl PeerSpeed {
     }
 
     /// The rate for choosing a peer. One that was never measured counts as the fastest, so that it is tried.
-    pub(super) fn hoped_rate(&self) -> u64 {
+    pub(super) fn optimistic_rate(&self) -> u64 {
         self.rate.unwrap_or(u64::MAX)
     }
 }
 
 /// How long a response should take, beyond the round trip.
-pub(super) const TARGET: Duration = Duration::from_secs(2);
+pub(super) const TARGET_TIME: Duration = Duration::from_secs(2);
 const WINDOW_FIRST: u64 = 8;
-const TELLING_LEN: usize = 32 << 10;
+const SIGNIFICANT_LEN: usize = 32 << 10;
 
 /// An older member cuts off a response that it has not written within 5 s. At this rate even the longest is in time.
 const FAST_RATE: u64 = 100 << 10;

@@ -8,33 +8,33 @@ use std::time::Duration;
 use attic_store::split_mix::SplitMix64;
 
 use crate::ids::NodeId;
-use crate::reconcile::Range;
+use crate::reconcile::SegmentRange;
 use crate::replica::pace::PeerSpeed;
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
 /// Connected peers and their sync sessions.
 #[derive(Debug, Default)]
-pub(super) struct Sync {
+pub(super) struct SyncScheduler {
     pub(super) peers: BTreeMap<NodeId, PeerSpeed>,
     /// Peers with logs that another session is fetching. They are synced when that session ends.
     pub(super) standby: BTreeSet<NodeId>,
     /// Peers to sync with soon, and whether each may start a sync in return.
     due: BTreeMap<NodeId, bool>,
     /// Scheduled syncs, after a failed request or when this node has new segments.
-    retries: BTreeMap<NodeId, Millis>,
+    retries: BTreeMap<NodeId, UnixMillis>,
     /// Peers that missed gossip, with the earliest time of the next sync for that reason.
-    unsent: BTreeMap<NodeId, Millis>,
-    pub(super) sessions: BTreeMap<NodeId, Session>,
+    unsent: BTreeMap<NodeId, UnixMillis>,
+    pub(super) sessions: BTreeMap<NodeId, SyncSession>,
     pub(super) next_id: u64,
     /// When the next round is due; `None` before the first event.
-    next_round: Option<Millis>,
+    next_round: Option<UnixMillis>,
     random: SplitMix64,
     /// Whether a peer has reported its tip of this node's log.
     pub(super) knows_own_tip: bool,
     /// Whether a session has fetched everything that its peer had.
     pub(super) has_caught_up: bool,
     /// Whether segments have come from the bucket since then.
-    pub(super) has_news_from_bucket: bool,
+    pub(super) has_new_from_bucket: bool,
     /// Whether more segments are still being read from the bucket.
     pub(super) is_reading_bucket: bool,
     /// The unfinished comparisons that callers requested, each with the last request id before it.
@@ -45,16 +45,16 @@ pub(super) struct Sync {
 
 /// A sync with one peer, from hello to the last segment.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct SyncSession {
     pub(super) peer: NodeId,
     /// The id of its first request.
     pub(super) first_id: u64,
     /// The id of the in-flight request.
     pub(super) id: u64,
-    pub(super) sent_at: Millis,
-    pub(super) step: Step,
+    pub(super) sent_at: UnixMillis,
+    pub(super) step: SyncStep,
     /// The logs to fetch, each with the peer's last segment.
-    pub(super) wants: Vec<Want>,
+    pub(super) targets: Vec<FetchTarget>,
     /// The logs for which [`SyncStep::Awaited`] was tried.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
@@ -62,15 +62,15 @@ pub(super) struct Session {
     pub(super) is_partial: bool,
 }
 
-impl Session {
-    pub(super) fn with(peer: NodeId) -> Session {
-        Session {
+impl SyncSession {
+    pub(super) fn new(peer: NodeId) -> SyncSession {
+        SyncSession {
             peer,
             first_id: 0,
             id: 0,
-            sent_at: Millis(0),
-            step: Step::Hello,
-            wants: Vec::new(),
+            sent_at: UnixMillis(0),
+            step: SyncStep::Hello,
+            targets: Vec::new(),
             awaited: BTreeSet::new(),
             has_received: false,
             is_partial: false,
@@ -79,7 +79,7 @@ impl Session {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum SyncStep {
     Hello,
     Tips {
         /// The groups of logs whose tips were requested, one bit for each of 64.
@@ -89,7 +89,7 @@ pub(super) enum Step {
     },
     Pull {
         /// The segments that were requested of the first log in `targets`.
-        first: Range,
+        first: SegmentRange,
     },
     /// Requests one segment of the first target, to narrow its [`LogStartBounds`].
     Probe {
@@ -108,20 +108,20 @@ pub(super) enum Step {
 
 /// A log to fetch: the peer has segments of it that this node is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Want {
+pub(super) struct FetchTarget {
     pub(super) node: NodeId,
     /// The number of the peer's last segment.
     pub(super) to: u64,
-    pub(super) kind: WantKind,
+    pub(super) kind: FetchKind,
 }
 
 /// Which segments of a [`FetchTarget`] to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WantKind {
+pub(super) enum FetchKind {
     /// The ones that follow this node's last.
     Next,
     /// The peer no longer has the next segment, since a checkpoint has replaced the start of the log.
-    Compacted(LiveStart),
+    Compacted(LogStartBounds),
     /// The peer's last one, which differs from this node's of the same number.
     ForkProof,
 }
@@ -131,16 +131,16 @@ pub(super) enum WantKind {
 /// No response names that segment, and a range that reaches far beyond it would yield too long a response. So it is
 /// found by bisection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LiveStart {
+pub(super) struct LogStartBounds {
     pub(super) after: u64,
     pub(super) until: u64,
 }
 
-impl Sync {
-    pub(super) fn new(seed: u64) -> Sync {
-        Sync {
+impl SyncScheduler {
+    pub(super) fn new(seed: u64) -> SyncScheduler {
+        SyncScheduler {
             random: SplitMix64::new(seed),
-            ..Sync::default()
+            ..SyncScheduler::default()
         }
     }
 
@@ -171,7 +171,7 @@ impl Sync {
         self.due.remove_entry(&peer)
     }
 
-    pub(super) fn take_session(&mut self, peer: NodeId, request: u64) -> Option<Session> {
+    pub(super) fn take_session(&mut self, peer: NodeId, request: u64) -> Option<SyncSession> {
         if self.sessions.get(&peer)?.id != request {
             return None;
         }
@@ -179,12 +179,12 @@ impl Sync {
     }
 
     /// Records that the session has fetched all that it could.
-    pub(super) fn complete(&mut self, session: &Session) {
+    pub(super) fn on_session_complete(&mut self, session: &SyncSession) {
         if session.is_partial {
             return;
         }
         self.has_caught_up = true;
-        self.has_news_from_bucket = false;
+        self.has_new_from_bucket = false;
         let requested_after = self.requested.get(&session.peer);
         if requested_after.is_some_and(|id| *id < session.first_id) {
             self.requested.remove(&session.peer);
@@ -193,10 +193,10 @@ impl Sync {
 
     /// Schedules a retry. The request may have been lost when a duplicate connection closed, and
     /// waiting for the next round could leave this node a minute behind.
-    pub(super) fn failed(&mut self, now: Millis, session: &Session) {
-        if let Some(pace) = self.peers.get_mut(&session.peer) {
-            if session.step != Step::Hello {
-                pace.failed();
+    pub(super) fn on_request_failed(&mut self, now: UnixMillis, session: &SyncSession) {
+        if let Some(speed) = self.peers.get_mut(&session.peer) {
+            if session.step != SyncStep::Hello {
+                speed.record_failure();
             }
             self.retries.insert(session.peer, now.plus(RETRY_AFTER));
         }
@@ -205,7 +205,7 @@ impl Sync {
     }
 
     /// Syncs with all peers soon. For segments that gossip may not bring them, such as the first write.
-    pub(super) fn sync_with_all(&mut self, now: Millis) {
+    pub(super) fn sync_with_all(&mut self, now: UnixMillis) {
         let soon = now.plus(RETRY_AFTER);
         let peers = self.peers.keys().map(|peer| (*peer, soon));
         self.retries.extend(peers);
@@ -220,7 +220,7 @@ impl Sync {
 
     /// Syncs with a peer that missed gossip, so that it syncs back: immediately, then every
     /// [`RETRY_AFTER`] while drops continue.
-    pub(super) fn unsent(&mut self, now: Millis, node: NodeId) {
+    pub(super) fn on_gossip_dropped(&mut self, now: UnixMillis, node: NodeId) {
         if !self.peers.contains_key(&node) {
             return;
         }
@@ -243,7 +243,7 @@ impl Sync {
     }
 
     /// A random peer that has no session.
-    pub(super) fn free_peer(&mut self) -> Option<NodeId> {
+    pub(super) fn random_free_peer(&mut self) -> Option<NodeId> {
         let free: Vec<NodeId> = self
             .peers
             .keys()
@@ -254,17 +254,17 @@ impl Sync {
         free.get(number as usize).copied()
     }
 
-    pub(super) fn next_wake(&self) -> Option<Millis> {
+    pub(super) fn next_wake(&self) -> Option<UnixMillis> {
         self.retries.values().copied().chain(self.next_round).min()
     }
 
     /// The logs that sessions are fetching.
-    pub(super) fn being_pulled(&self) -> BTreeSet<NodeId> {
-        let wants = self.sessions.values().flat_map(|session| &session.wants);
-        wants.map(|want| want.node).collect()
+    pub(super) fn logs_being_pulled(&self) -> BTreeSet<NodeId> {
+        let targets = self.sessions.values().flat_map(|session| &session.targets);
+        targets.map(|target| target.node).collect()
     }
 
-    pub(super) fn pace(&self, peer: NodeId) -> PeerSpeed {
+    pub(super) fn speed(&self, peer: NodeId) -> PeerSpeed {
         self.peers.get(&peer).copied().unwrap_or_default()
     }
 
@@ -273,7 +273,7 @@ impl Sync {
         let Some(other) = self.fastest_on_standby() else {
             return false;
         };
-        if self.pace(other).hoped_rate() / 2 <= self.pace(slow).hoped_rate() {
+        if self.speed(other).optimistic_rate() / 2 <= self.speed(slow).optimistic_rate() {
             return false;
         }
         self.due.remove(&slow);
@@ -286,11 +286,11 @@ impl Sync {
         self.standby
             .iter()
             .copied()
-            .max_by_key(|peer| self.pace(*peer).hoped_rate())
+            .max_by_key(|peer| self.speed(*peer).optimistic_rate())
     }
 
     /// Chooses the peers whose turn has come.
-    pub(super) fn tick(&mut self, now: Millis) {
+    pub(super) fn tick(&mut self, now: UnixMillis) {
         if self.sessions.is_empty()
             && self.due.is_empty()
             && let Some(peer) = self.fastest_on_standby()
@@ -327,11 +327,11 @@ impl Sync {
 ///
 /// Segments dropped by compaction still count, so the numbers do not indicate bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lag {
+pub struct PeerLag {
     /// Segments that this node is missing, according to the peer's last report.
     pub behind: u64,
     /// Segments that the peer was missing at the last comparison and has not fetched from this node since.
-    pub lacks: u64,
+    pub peer_missing: u64,
 }
 
 /// How far the fetching of logs has come, in segments.
@@ -344,13 +344,13 @@ pub struct SyncProgress {
 }
 
 /// Lag state per peer. It is reset at the start of each comparison.
-pub(super) type Lags = BTreeMap<NodeId, PeerTips>;
+pub(super) type PeerTipsMap = BTreeMap<NodeId, PeerTips>;
 
 #[derive(Debug, Default)]
 pub(super) struct PeerTips {
     /// The peer's tips of the logs in which it was ahead of this node. Their number is bounded.
     pub(super) ends: BTreeMap<NodeId, u64>,
-    pub(super) lacks: u64,
+    pub(super) peer_missing: u64,
 }
 
 /// The interval between syncs with a random peer, plus or minus 50 %.

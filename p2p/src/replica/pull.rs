@@ -17,28 +17,28 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::directory::Refused;
+use crate::directory::Rejection;
 use crate::ids::NodeId;
-use crate::log::Log;
-use crate::reconcile::{Range, SyncRequest, TipHint};
+use crate::log::LogStore;
+use crate::reconcile::{AbbreviatedTip, SegmentRange, SyncRequest};
 use crate::replica::Replica;
-use crate::replica::pace::TARGET;
-use crate::replica::peers::{LiveStart, Session, Step, Want, WantKind};
+use crate::replica::pace::TARGET_TIME;
+use crate::replica::peers::{FetchKind, FetchTarget, LogStartBounds, SyncSession, SyncStep};
 use crate::segment::{Segment, SegmentKind};
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// Decides what to fetch of a log, given the last segment that the peer has.
-    pub(super) fn want(&self, theirs: &TipHint) -> Option<Want> {
-        let mine = TipHint::from(&self.directory.tip(theirs.node));
+    pub(super) fn fetch_target_for(&self, theirs: &AbbreviatedTip) -> Option<FetchTarget> {
+        let mine = AbbreviatedTip::from(&self.directory.tip(theirs.node));
         let kind = if theirs.seq > mine.seq {
-            WantKind::Next
+            FetchKind::Next
         } else if theirs.seq == mine.seq && theirs.id != mine.id {
-            WantKind::ForkProof
+            FetchKind::ForkProof
         } else {
             return None;
         };
-        Some(Want {
+        Some(FetchTarget {
             node: theirs.node,
             to: theirs.seq,
             kind,
@@ -46,64 +46,68 @@ impl<L: Log> Replica<L> {
     }
 
     /// Sends the session's next request, or ends the session.
-    pub(super) fn pull(&mut self, now: Millis, mut session: Session) {
-        let being_pulled = self.sync.being_pulled();
-        self.update_wants(now, &mut session, &being_pulled);
-        let window = self.sync.pace(session.peer).window;
+    pub(super) fn pull(&mut self, now: UnixMillis, mut session: SyncSession) {
+        let being_pulled = self.sync.logs_being_pulled();
+        self.update_targets(now, &mut session, &being_pulled);
+        let window = self.sync.speed(session.peer).window;
         let (step, ranges) = if let Some(node) = self.next_awaited(&session, &being_pulled) {
             session.awaited.insert(node);
             let to = window.min(AWAITED_WINDOW);
-            (Step::Awaited, vec![Range { node, from: 1, to }])
-        } else if session.wants.is_empty() {
+            (SyncStep::Awaited, vec![SegmentRange { node, from: 1, to }])
+        } else if session.targets.is_empty() {
             self.end_session(&session);
             return;
         } else {
-            self.request_for(&session.wants, window)
+            self.request_for(&session.targets, window)
         };
         self.send_request(now, session, step, SyncRequest::Pull { ranges });
     }
 
     /// Drops the targets that are complete or that another session is fetching, and puts the most urgent first.
-    fn update_wants(
+    fn update_targets(
         &mut self,
-        now: Millis,
-        session: &mut Session,
+        now: UnixMillis,
+        session: &mut SyncSession,
         being_pulled: &BTreeSet<NodeId>,
     ) {
-        let wants = &mut session.wants;
-        wants.retain(|want| self.is_still_wanted(now, want));
-        let wanted = wants.len();
-        wants.retain(|want| !being_pulled.contains(&want.node));
-        if wants.len() < wanted {
+        let targets = &mut session.targets;
+        targets.retain(|target| self.is_still_needed(now, target));
+        let count_before = targets.len();
+        targets.retain(|target| !being_pulled.contains(&target.node));
+        if targets.len() < count_before {
             // The other session may fail, so this peer is synced again when that one has ended.
             session.is_partial = true;
             self.sync.standby.insert(session.peer);
         }
         // This node cannot write without its own log, and one long log must not delay all others.
-        wants.sort_by_cached_key(|want| {
+        targets.sort_by_cached_key(|target| {
             (
-                self.is_blocked(want.node),
-                want.node != self.me,
-                self.missing(want),
+                self.is_blocked(target.node),
+                target.node != self.me,
+                self.missing(target),
             )
         });
     }
 
-    fn is_still_wanted(&self, now: Millis, want: &Want) -> bool {
-        let refused_until = self.too_long.get(&want.node);
+    fn is_still_needed(&self, now: UnixMillis, target: &FetchTarget) -> bool {
+        let refused_until = self.too_long.get(&target.node);
         refused_until.is_none_or(|until| now >= *until)
-            && !self.directory.has_forked(want.node)
-            && !self.directory.is_forgotten(want.node)
-            && (want.kind == WantKind::ForkProof || self.missing(want) > 0)
+            && !self.directory.has_forked(target.node)
+            && !self.directory.is_forgotten(target.node)
+            && (target.kind == FetchKind::ForkProof || self.missing(target) > 0)
     }
 
     /// A log that blocked logs wait for, and that nobody is fetching. It may be the dropped log of a CI job, for which
     /// the peer sends the records that drop it. `None` while any target is not blocked.
-    fn next_awaited(&self, session: &Session, being_pulled: &BTreeSet<NodeId>) -> Option<NodeId> {
+    fn next_awaited(
+        &self,
+        session: &SyncSession,
+        being_pulled: &BTreeSet<NodeId>,
+    ) -> Option<NodeId> {
         let mut waiting = Vec::new();
-        for want in &session.wants {
-            let next = self.directory.next_wanted(want.node);
-            waiting.push(self.waiting.get(want.node, next)?);
+        for target in &session.targets {
+            let next = self.directory.next_missing_seq(target.node);
+            waiting.push(self.waiting.get(target.node, next)?);
         }
         self.directory
             .awaited(waiting.into_iter())
@@ -112,12 +116,12 @@ impl<L: Log> Replica<L> {
                 !session.awaited.contains(node)
                     && !being_pulled.contains(node)
                     && !self.too_long.contains_key(node)
-                    && session.wants.iter().all(|want| want.node != *node)
+                    && session.targets.iter().all(|target| target.node != *node)
             })
     }
 
-    fn end_session(&mut self, session: &Session) {
-        self.sync.complete(session);
+    fn end_session(&mut self, session: &SyncSession) {
+        self.sync.on_session_complete(session);
         // Another comparison finds the segments that the peer has got meanwhile.
         if session.has_received {
             self.sync.sync_back(session.peer);
@@ -125,44 +129,50 @@ impl<L: Log> Replica<L> {
     }
 
     /// The request for the first of `targets`, and for further ones if they can share it.
-    fn request_for(&self, wants: &[Want], window: u64) -> (Step, Vec<Range>) {
-        let Want { node, to, kind } = wants[0];
+    fn request_for(&self, targets: &[FetchTarget], window: u64) -> (SyncStep, Vec<SegmentRange>) {
+        let FetchTarget { node, to, kind } = targets[0];
         let ranges = match kind {
-            WantKind::Next => self.next_ranges(wants, window),
-            WantKind::ForkProof => vec![Range::one(node, to)],
-            WantKind::Compacted(LiveStart { after, until }) if until - after > window => {
+            FetchKind::Next => self.next_ranges(targets, window),
+            FetchKind::ForkProof => vec![SegmentRange::single(node, to)],
+            FetchKind::Compacted(LogStartBounds { after, until }) if until - after > window => {
                 let seq = after + (until - after) / 2;
-                return (Step::Probe { seq }, vec![Range::one(node, seq)]);
+                return (
+                    SyncStep::Probe { seq },
+                    vec![SegmentRange::single(node, seq)],
+                );
             }
             // The peer skips the segments that it has dropped, so at most a window comes.
-            WantKind::Compacted(LiveStart { after, .. }) => vec![Range {
+            FetchKind::Compacted(LogStartBounds { after, .. }) => vec![SegmentRange {
                 node,
-                from: self.directory.next_wanted(node),
+                from: self.directory.next_missing_seq(node),
                 to: to.min(after.saturating_add(window)),
             }],
         };
-        (Step::Pull { first: ranges[0] }, ranges)
+        (SyncStep::Pull { first: ranges[0] }, ranges)
     }
 
     /// Ranges that yield up to `capacity` segments. The first target always gets one: even if it is blocked, the peer
     /// may have a checkpoint that replaces the waiting segment.
-    fn next_ranges(&self, wants: &[Want], mut room: u64) -> Vec<Range> {
+    fn next_ranges(&self, targets: &[FetchTarget], mut capacity: u64) -> Vec<SegmentRange> {
         let mut ranges = Vec::new();
-        for want in wants {
-            let node = want.node;
-            let needs_own_request = want.kind != WantKind::Next || self.is_blocked(node);
-            if room == 0 || (needs_own_request && !ranges.is_empty()) {
+        for target in targets {
+            let node = target.node;
+            let needs_own_request = target.kind != FetchKind::Next || self.is_blocked(node);
+            if capacity == 0 || (needs_own_request && !ranges.is_empty()) {
                 break;
             }
-            let from = self.directory.next_wanted(node);
+            let from = self.directory.next_missing_seq(node);
             // Gossip may have brought later segments, which need not come again.
             let end_of_gap = self
                 .waiting
-                .first_from(node, from + 1)
+                .first_seq_from(node, from + 1)
                 .map_or(u64::MAX, |seq| seq - 1);
-            let to = want.to.min(end_of_gap).min(from.saturating_add(room - 1));
-            room -= to - from + 1;
-            ranges.push(Range { node, from, to });
+            let to = target
+                .to
+                .min(end_of_gap)
+                .min(from.saturating_add(capacity - 1));
+            capacity -= to - from + 1;
+            ranges.push(SegmentRange { node, from, to });
         }
         ranges
     }
@@ -170,45 +180,51 @@ impl<L: Log> Replica<L> {
     /// Applies the response to a [`SyncStep::Pull`], and requests more. `requested` is the first target's range.
     pub(super) fn receive_pulled(
         &mut self,
-        now: Millis,
-        mut session: Session,
-        asked: Range,
+        now: UnixMillis,
+        mut session: SyncSession,
+        requested: SegmentRange,
         segments: Vec<Bytes>,
     ) {
-        let was_sent = first_of(&segments).is_some_and(|segment| segment.head().node == asked.node);
-        let was_blocked = self.is_blocked(asked.node);
+        let was_sent =
+            first_segment(&segments).is_some_and(|segment| segment.head().node == requested.node);
+        let was_blocked = self.is_blocked(requested.node);
         for bytes in segments {
             match self.receive(now, session.peer, bytes) {
                 Ok(()) => {
                     session.has_received = true;
                     self.sync.fetched += 1;
-                    self.prolong_start(now, asked.node);
+                    self.prolong_start(now, requested.node);
                 }
                 Err(refused) if refused.is_misbehaviour() => return,
                 // A new member has not caught up while it cannot store the logs.
-                Err(Refused::Log(_)) => session.is_partial |= self.is_joining(),
+                Err(Rejection::Log(_)) => session.is_partial |= self.is_joining(),
                 Err(_) => {}
             }
         }
-        let has_advanced = self.directory.next_wanted(asked.node) > asked.from
-            || (!was_blocked && self.is_blocked(asked.node));
-        let want = &mut session.wants[0];
-        match want.kind {
-            WantKind::Next | WantKind::Compacted(_) if has_advanced => want.kind = WantKind::Next,
+        let has_advanced = self.directory.next_missing_seq(requested.node) > requested.from
+            || (!was_blocked && self.is_blocked(requested.node));
+        let target = &mut session.targets[0];
+        match target.kind {
+            FetchKind::Next | FetchKind::Compacted(_) if has_advanced => {
+                target.kind = FetchKind::Next
+            }
             // The peer has later segments but none of these, so it has compacted the log.
-            WantKind::Next if !was_sent && asked.to < want.to => {
-                want.kind = WantKind::Compacted(LiveStart {
-                    after: asked.to,
-                    until: want.to,
+            FetchKind::Next if !was_sent && requested.to < target.to => {
+                target.kind = FetchKind::Compacted(LogStartBounds {
+                    after: requested.to,
+                    until: target.to,
                 });
             }
             // Asking again would bring the same response.
-            WantKind::Next | WantKind::Compacted(_) | WantKind::ForkProof => {
-                session.wants.remove(0);
+            FetchKind::Next | FetchKind::Compacted(_) | FetchKind::ForkProof => {
+                session.targets.remove(0);
             }
         }
-        let is_slow = now.since(session.sent_at) >= TARGET / 2;
-        let has_more = session.wants.iter().any(|want| self.missing(want) > 0);
+        let is_slow = now.since(session.sent_at) >= TARGET_TIME / 2;
+        let has_more = session
+            .targets
+            .iter()
+            .any(|target| self.missing(target) > 0);
         if is_slow && has_more && self.sync.yield_to_faster(session.peer) {
             return;
         }
@@ -218,13 +234,13 @@ impl<L: Log> Replica<L> {
     /// Narrows the first target's [`LogStartBounds`] by whether the peer has segment `seq`, and requests more.
     pub(super) fn receive_probe(
         &mut self,
-        now: Millis,
-        mut session: Session,
+        now: UnixMillis,
+        mut session: SyncSession,
         seq: u64,
         segments: &[Bytes],
     ) {
-        if let WantKind::Compacted(start) = &mut session.wants[0].kind {
-            match first_of(segments).map(|segment| segment.head().kind) {
+        if let FetchKind::Compacted(start) = &mut session.targets[0].kind {
+            match first_segment(segments).map(|segment| segment.head().kind) {
                 None => start.after = seq,
                 Some(SegmentKind::Append) => start.until = seq,
                 // The log now begins with this checkpoint, whose parts are numbered from 0.
@@ -238,20 +254,21 @@ impl<L: Log> Replica<L> {
     }
 
     /// The number of a target's segments that this node is still missing.
-    pub(super) fn missing(&self, want: &Want) -> u64 {
-        want.to
-            .saturating_sub(self.directory.next_wanted(want.node) - 1)
+    pub(super) fn missing(&self, target: &FetchTarget) -> u64 {
+        target
+            .to
+            .saturating_sub(self.directory.next_missing_seq(target.node) - 1)
     }
 
     /// Whether the log's next segment is here, and waits for another log.
     pub(super) fn is_blocked(&self, node: NodeId) -> bool {
-        let next = self.directory.next_wanted(node);
-        self.waiting.first_from(node, next) == Some(next)
+        let next = self.directory.next_missing_seq(node);
+        self.waiting.first_seq_from(node, next) == Some(next)
     }
 }
 
 /// The first segment of a response. It is not verified, since it only guides the next request.
-fn first_of(segments: &[Bytes]) -> Option<Segment> {
+fn first_segment(segments: &[Bytes]) -> Option<Segment> {
     Segment::decode(segments.first()?.clone()).ok()
 }
 

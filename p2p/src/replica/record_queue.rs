@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use crate::record::Record;
 use crate::segment::{BODY_LEN_MAX, Segment};
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
 #[derive(Debug, Default)]
 pub(super) struct RecordQueue {
     records: VecDeque<Vec<u8>>,
     pub(super) bytes: usize,
-    pub(super) first_at: Millis,
-    last_at: Millis,
+    pub(super) first_at: UnixMillis,
+    last_at: UnixMillis,
     /// Delays writes after a log failure.
-    pub(super) paused_until: Millis,
+    pub(super) paused_until: UnixMillis,
     /// Records written so far.
     written: u64,
     /// The id of each commit, with the value of `written` that completes it.
@@ -23,7 +23,7 @@ pub(super) struct RecordQueue {
 
 impl RecordQueue {
     /// Queues a record. Returns false if it cannot be encoded or the queue is full.
-    pub(super) fn push(&mut self, now: Millis, record: &Record) -> bool {
+    pub(super) fn push(&mut self, now: UnixMillis, record: &Record) -> bool {
         let encoded = match record.encode() {
             Ok(encoded) if self.bytes + encoded.len() <= WAITING_BYTES_MAX => encoded,
             Ok(_) | Err(_) => return false,
@@ -38,7 +38,7 @@ impl RecordQueue {
     }
 
     /// Queues a record ahead of all others, unless it is already first.
-    pub(super) fn begin_with(&mut self, now: Millis, encoded: Vec<u8>) {
+    pub(super) fn push_front(&mut self, now: UnixMillis, encoded: Vec<u8>) {
         if self.records.front() == Some(&encoded) {
             return;
         }
@@ -72,14 +72,14 @@ impl RecordQueue {
     }
 
     /// Whether any record would fit.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.bytes + BODY_LEN_MAX <= WAITING_BYTES_MAX
     }
 
     /// When to write: as soon as a segment is full, or nothing came for a while, or the first
     /// record has waited long enough.
-    pub(super) fn due_at(&self) -> Option<Millis> {
-        let quiet = self.last_at.plus(QUIET);
+    pub(super) fn due_at(&self) -> Option<UnixMillis> {
+        let quiet = self.last_at.plus(IDLE_DELAY);
         let due = if self.bytes >= FLUSH_BYTES {
             self.first_at
         } else {
@@ -102,32 +102,32 @@ impl RecordQueue {
         (body, count)
     }
 
-    pub(super) fn remove(&mut self, count: usize, now: Millis) {
+    pub(super) fn remove(&mut self, count: usize, now: UnixMillis) {
         let gone: usize = self.records.drain(..count).map(|record| record.len()).sum();
         self.bytes -= gone;
         self.written += count as u64;
         self.first_at = now;
-        self.paused_until = Millis(0);
+        self.paused_until = UnixMillis(0);
     }
 }
 
 /// This node's next segment. Until it is on disk, neither the directory nor a peer sees it.
 ///
 /// There is one at a time: a crash must not leave a later segment without an earlier one.
-pub(super) struct Staged {
+pub(super) struct StagedSegment {
     pub(super) segment: Segment,
     pub(super) relies_on_others: bool,
-    pub(super) content: Content,
+    pub(super) content: StagedContent,
 }
 
-pub(super) enum Content {
+pub(super) enum StagedContent {
     /// This many records from the front of the queue.
     Records(usize),
     CheckpointPart,
 }
 
 /// Flush after this long without a new record.
-const QUIET: Duration = Duration::from_millis(50);
+const IDLE_DELAY: Duration = Duration::from_millis(50);
 
 /// No record waits longer.
 const DELAY_MAX: Duration = Duration::from_millis(250);

@@ -24,27 +24,27 @@ use bytes::Bytes;
 
 use crate::directory::LogTip;
 use crate::ids::NodeId;
-use crate::log::Log;
-use crate::reconcile::{Range, SyncRequest};
-use crate::replica::peers::{SESSIONS_MAX, Session, Step};
-use crate::replica::repair_state::{Cursor, Repairs, Verification};
-use crate::replica::{Action, Replica};
+use crate::log::LogStore;
+use crate::reconcile::{SegmentRange, SyncRequest};
+use crate::replica::peers::{SESSIONS_MAX, SyncSession, SyncStep};
+use crate::replica::repair_state::{LogVerification, RepairStats, VerificationCursor};
+use crate::replica::{Replica, ReplicaAction};
 use crate::segment::{Segment, SegmentId};
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
 mod compare;
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// Repair statistics since the replica was created.
-    pub fn repairs(&self) -> Repairs {
-        Repairs {
+    pub fn repair_stats(&self) -> RepairStats {
+        RepairStats {
             damaged: self.repair.damaged.len(),
-            ..self.repair.done
+            ..self.repair.stats
         }
     }
 
     /// Runs due repair work.
-    pub(super) fn repair(&mut self, now: Millis) {
+    pub(super) fn run_repair(&mut self, now: UnixMillis) {
         let repair = &mut self.repair;
         repair.compare_at.get_or_insert(now.plus(COMPARE_FIRST));
         let verify_at = *repair.verify_at.get_or_insert(now.plus(VERIFY_EVERY));
@@ -58,60 +58,60 @@ impl<L: Log> Replica<L> {
         self.investigate_mismatch(now);
     }
 
-    fn begin_verification(&mut self, now: Millis) {
+    fn begin_verification(&mut self, now: UnixMillis) {
         self.repair.verify_at = Some(now.plus(VERIFY_EVERY));
-        let start = |tip: &LogTip| Cursor {
+        let start = |tip: &LogTip| VerificationCursor {
             node: tip.node,
             seq: 0,
             prev: None,
         };
-        self.repair.verification.get_or_insert(Verification {
-            rest: self.directory.tips().iter().map(start).collect(),
+        self.repair.verification.get_or_insert(LogVerification {
+            cursors: self.directory.tips().iter().map(start).collect(),
             next_step: now,
         });
     }
 
     /// Verifies a few segments, if it is time.
-    fn continue_verification(&mut self, now: Millis) {
-        let due = |walk: &mut Verification| walk.next_step <= now;
+    fn continue_verification(&mut self, now: UnixMillis) {
+        let due = |walk: &mut LogVerification| walk.next_step <= now;
         let Some(mut walk) = self.repair.verification.take_if(due) else {
             return;
         };
         for _ in 0..SEGMENTS_PER_STEP {
-            let Some(mut at) = walk.rest.pop() else {
-                self.repair.done.verified += 1;
+            let Some(mut cursor) = walk.cursors.pop() else {
+                self.repair.stats.verified += 1;
                 return;
             };
-            self.verify_one(&mut at);
-            if at.seq <= self.directory.seq(at.node) {
-                walk.rest.push(at);
+            self.verify_one(&mut cursor);
+            if cursor.seq <= self.directory.seq(cursor.node) {
+                walk.cursors.push(cursor);
             }
         }
         walk.next_step = now.plus(STEP_PAUSE);
         self.repair.verification = Some(walk);
     }
 
-    fn verify_one(&mut self, at: &mut Cursor) {
-        let first = self.directory.first_needed(at.node);
-        if at.seq < first {
+    fn verify_one(&mut self, cursor: &mut VerificationCursor) {
+        let first = self.directory.first_needed_seq(cursor.node);
+        if cursor.seq < first {
             // Segments before a checkpoint are obsolete.
-            (at.seq, at.prev) = (first, None);
+            (cursor.seq, cursor.prev) = (first, None);
         }
-        let tip = self.directory.tip(at.node);
-        if at.seq <= tip.seq {
+        let tip = self.directory.tip(cursor.node);
+        if cursor.seq <= tip.seq {
             let id = self
-                .intact(at.node, at.seq, at.prev)
-                .filter(|id| at.seq < tip.seq || *id == tip.id);
+                .verified_id(cursor.node, cursor.seq, cursor.prev)
+                .filter(|id| cursor.seq < tip.seq || *id == tip.id);
             if id.is_none() {
-                self.repair.suspect(at.node, at.seq);
+                self.repair.mark_damaged(cursor.node, cursor.seq);
             }
-            at.prev = id;
+            cursor.prev = id;
         }
-        at.seq += 1;
+        cursor.seq += 1;
     }
 
     /// The id of a segment, if its author signed it and it follows `prev`.
-    fn intact(&self, node: NodeId, seq: u64, prev: Option<SegmentId>) -> Option<SegmentId> {
+    fn verified_id(&self, node: NodeId, seq: u64, prev: Option<SegmentId>) -> Option<SegmentId> {
         let segment = self.log.segment(node, seq).ok()??;
         let head = segment.head();
         let fits = (head.node, head.seq) == (node, seq) && prev.is_none_or(|id| head.prev == id);
@@ -119,35 +119,35 @@ impl<L: Log> Replica<L> {
     }
 
     /// Requests damaged segments from a peer, if that is due and a session is free.
-    pub(super) fn request_damaged(&mut self, now: Millis) {
+    pub(super) fn request_damaged(&mut self, now: UnixMillis) {
         let directory = &self.directory;
         // Segments past the folded tip are fetched by the normal sync.
         self.repair.damaged.retain(|(node, seq)| {
-            (directory.first_needed(*node)..=directory.seq(*node)).contains(seq)
+            (directory.first_needed_seq(*node)..=directory.seq(*node)).contains(seq)
         });
         if self.repair.damaged.is_empty() || self.repair.request_at > now {
             return;
         }
-        let has_room = self.sync.sessions.len() < SESSIONS_MAX;
-        let peer = has_room.then(|| self.sync.free_peer()).flatten();
+        let has_capacity = self.sync.sessions.len() < SESSIONS_MAX;
+        let peer = has_capacity.then(|| self.sync.random_free_peer()).flatten();
         let Some(peer) = peer else {
             self.repair.request_at = now.plus(BUSY_PAUSE);
             return;
         };
         self.repair.request_at = now.plus(REQUEST_PAUSE);
-        let ranges = self.damaged_ranges(self.sync.pace(peer).window as usize);
+        let ranges = self.damaged_ranges(self.sync.speed(peer).window as usize);
         let request = SyncRequest::Pull { ranges };
-        self.send_request(now, Session::with(peer), Step::Repair, request);
+        self.send_request(now, SyncSession::new(peer), SyncStep::Repair, request);
     }
 
     /// Up to `count` damaged segments, last first, since each one's id comes from its successor. They begin with a
     /// random run, so that a run which no peer has does not block the others.
-    fn damaged_ranges(&mut self, count: usize) -> Vec<Range> {
+    fn damaged_ranges(&mut self, count: usize) -> Vec<SegmentRange> {
         let damaged = &self.repair.damaged;
         let mut ranges: Vec<_> = damaged
             .iter()
             .rev()
-            .map(|(node, seq)| Range::one(*node, *seq))
+            .map(|(node, seq)| SegmentRange::single(*node, *seq))
             .collect();
         let runs: Vec<_> = (0..ranges.len())
             .filter(|at| !damaged.contains(&(ranges[*at].node, ranges[*at].to + 1)))
@@ -162,29 +162,32 @@ impl<L: Log> Replica<L> {
     /// Replaces damaged segments with a peer's copies.
     pub(super) fn receive_repairs(&mut self, from: NodeId, segments: Vec<Bytes>) {
         for bytes in segments {
-            let segment = match Segment::verified(bytes) {
+            let segment = match Segment::decode_verified(bytes) {
                 Ok(segment) => segment,
-                Err(error) => return self.blame(from, format!("segment for repair: {error}")),
+                Err(error) => return self.report(from, format!("segment for repair: {error}")),
             };
-            let place = (segment.head().node, segment.head().seq);
-            let wanted = self.repair.damaged.contains(&place);
-            if !wanted || self.id_at(place) != Some(segment.id()) {
+            let position = (segment.head().node, segment.head().seq);
+            let is_damaged = self.repair.damaged.contains(&position);
+            if !is_damaged || self.expected_id(position) != Some(segment.id()) {
                 continue;
             }
-            match self.log.repair(place.0, place.1, segment.bytes().clone()) {
+            match self
+                .log
+                .repair(position.0, position.1, segment.bytes().clone())
+            {
                 Ok(()) => {
-                    self.repair.damaged.remove(&place);
-                    self.repair.done.repaired += 1;
+                    self.repair.damaged.remove(&position);
+                    self.repair.stats.repaired += 1;
                     // Request any remaining segments immediately.
-                    self.repair.request_at = Millis(0);
+                    self.repair.request_at = UnixMillis(0);
                 }
-                Err(error) => self.actions.push(Action::LogFailed(error)),
+                Err(error) => self.actions.push(ReplicaAction::LogFailed(error)),
             }
         }
     }
 
     /// The id that the segment at this position must have; `None` while that cannot be known.
-    fn id_at(&self, (node, seq): (NodeId, u64)) -> Option<SegmentId> {
+    fn expected_id(&self, (node, seq): (NodeId, u64)) -> Option<SegmentId> {
         let tip = self.directory.tip(node);
         if seq == tip.seq {
             return Some(tip.id);

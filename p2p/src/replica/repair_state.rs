@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use crate::ids::NodeId;
 use crate::segment::SegmentId;
-use crate::time::Millis;
+use crate::time::UnixMillis;
 
 /// Repair statistics since the replica was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Repairs {
+pub struct RepairStats {
     /// Segments that are known to be damaged now.
     pub damaged: usize,
     /// Segments repaired.
@@ -28,65 +28,65 @@ pub struct Repairs {
 
 /// Repair progress and findings.
 #[derive(Debug, Default)]
-pub(super) struct Repair {
+pub(super) struct RepairState {
     /// When shards are compared next; `None` before the first event.
-    pub(super) compare_at: Option<Millis>,
+    pub(super) compare_at: Option<UnixMillis>,
     /// The next shard to compare.
     pub(super) shard: u8,
     /// When the log is verified next.
-    pub(super) verify_at: Option<Millis>,
-    pub(super) verification: Option<Verification>,
+    pub(super) verify_at: Option<UnixMillis>,
+    pub(super) verification: Option<LogVerification>,
     /// Damaged segments in the folded part of a log.
     pub(super) damaged: BTreeSet<(NodeId, u64)>,
     /// Whether `damaged` overflowed.
     pub(super) more_damaged: bool,
     /// When damaged segments are next requested.
-    pub(super) request_at: Millis,
+    pub(super) request_at: UnixMillis,
     /// The mismatch under investigation.
-    pub(super) mismatch: Option<Mismatch>,
+    pub(super) mismatch: Option<DigestMismatch>,
     /// No new investigation starts before this time.
-    pub(super) cooldown_until: Millis,
+    pub(super) cooldown_until: UnixMillis,
     /// Peers whose directory was found to be wrong.
-    pub(super) wrong: BTreeMap<NodeId, WrongPeer>,
+    pub(super) divergent: BTreeMap<NodeId, DivergentPeer>,
     /// The start of the rate limit window and its number of digest requests.
-    pub(super) answered: (Millis, u32),
-    pub(super) done: Repairs,
+    pub(super) rate_window: (UnixMillis, u32),
+    pub(super) stats: RepairStats,
 }
 
 /// A digest mismatch with a peer.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mismatch {
+pub(super) struct DigestMismatch {
     pub(super) peer: NodeId,
     pub(super) shard: u8,
 }
 
 /// When and in which shard a peer was found wrong.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct WrongPeer {
-    pub(super) since: Millis,
+pub(super) struct DivergentPeer {
+    pub(super) since: UnixMillis,
     pub(super) shard: u8,
 }
 
 /// A running verification of the signatures and hash chains of all logs.
 #[derive(Debug)]
-pub(super) struct Verification {
+pub(super) struct LogVerification {
     /// The logs left to verify. The last is in progress.
-    pub(super) rest: Vec<Cursor>,
-    pub(super) next_step: Millis,
+    pub(super) cursors: Vec<VerificationCursor>,
+    pub(super) next_step: UnixMillis,
 }
 
 #[derive(Debug)]
-pub(super) struct Cursor {
+pub(super) struct VerificationCursor {
     pub(super) node: NodeId,
     pub(super) seq: u64,
     /// The previous segment, if it is intact.
     pub(super) prev: Option<SegmentId>,
 }
 
-impl Repair {
+impl RepairState {
     /// Marks a segment as damaged. On overflow, later segments are kept, since repairing a segment
     /// needs its successor.
-    pub(super) fn suspect(&mut self, node: NodeId, seq: u64) {
+    pub(super) fn mark_damaged(&mut self, node: NodeId, seq: u64) {
         self.damaged.insert((node, seq));
         if self.damaged.len() > DAMAGED_MAX {
             self.damaged.pop_first();
@@ -94,7 +94,7 @@ impl Repair {
         }
     }
 
-    pub(super) fn next_wake(&self, has_peers: bool) -> Option<Millis> {
+    pub(super) fn next_wake(&self, has_peers: bool) -> Option<UnixMillis> {
         let step = self.verification.as_ref().map(|walk| walk.next_step);
         let verify = if self.verification.is_none() {
             self.verify_at
@@ -106,24 +106,28 @@ impl Repair {
     }
 
     /// Counts a request for digests, and returns whether the rate limit allows a reply.
-    pub(super) fn may_respond(&mut self, now: Millis) -> bool {
-        let (since, count) = self.answered;
-        if now >= since.plus(RESPONSES_PER) {
-            self.answered = (now, 1);
+    pub(super) fn may_respond(&mut self, now: UnixMillis) -> bool {
+        let (since, count) = self.rate_window;
+        if now >= since.plus(RATE_WINDOW) {
+            self.rate_window = (now, 1);
             return true;
         }
-        self.answered.1 = count.saturating_add(1);
+        self.rate_window.1 = count.saturating_add(1);
         count < RESPONSES_MAX
     }
 
-    pub(super) fn contradict(&mut self, now: Millis, Mismatch { peer, shard }: Mismatch) {
-        self.done.contradicted += 1;
-        if self.wrong.len() >= WRONG_MAX {
+    pub(super) fn contradict(
+        &mut self,
+        now: UnixMillis,
+        DigestMismatch { peer, shard }: DigestMismatch,
+    ) {
+        self.stats.contradicted += 1;
+        if self.divergent.len() >= DIVERGENT_MAX {
             // Evicting a peer costs one more refold, at least an hour from now.
-            self.wrong.pop_first();
+            self.divergent.pop_first();
         }
         let since = now;
-        self.wrong.insert(peer, WrongPeer { since, shard });
+        self.divergent.insert(peer, DivergentPeer { since, shard });
     }
 }
 
@@ -131,9 +135,9 @@ impl Repair {
 pub(super) const DAMAGED_MAX: usize = crate::reconcile::RANGES_MAX;
 
 /// Most peers that are remembered to be wrong.
-const WRONG_MAX: usize = 256;
+const DIVERGENT_MAX: usize = 256;
 /// Rate limit for digest requests, enough for four full comparisons. Each request scans 1/32 of the
 /// state.
 pub(super) const RESPONSES_MAX: u32 = 128;
 
-pub(super) const RESPONSES_PER: Duration = Duration::from_secs(60);
+pub(super) const RATE_WINDOW: Duration = Duration::from_secs(60);

@@ -14,39 +14,41 @@ use bytes::Bytes;
 
 use crate::directory::NODES_MAX;
 use crate::ids::NodeId;
-use crate::log::Log;
-use crate::reconcile::{RESPONSE_LEN_MAX, Range, Summary, SyncRequest, SyncResponse, tips_in};
-use crate::replica::peers::{PeerTips, Session, Step};
-use crate::replica::{Action, Replica};
-use crate::time::Millis;
+use crate::log::LogStore;
+use crate::reconcile::{
+    RESPONSE_LEN_MAX, SegmentRange, SyncRequest, SyncResponse, TipSummary, tips_in_groups,
+};
+use crate::replica::peers::{PeerTips, SyncSession, SyncStep};
+use crate::replica::{Replica, ReplicaAction};
+use crate::time::UnixMillis;
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// Starts due sessions, up to the limit.
-    pub(super) fn start_sessions(&mut self, now: Millis) {
+    pub(super) fn start_sessions(&mut self, now: UnixMillis) {
         self.sync.tick(now);
         self.request_damaged(now);
         while let Some((peer, sync_back)) = self.sync.take_due() {
             let summary = self.summary().all;
             let hello = SyncRequest::Hello { summary, sync_back };
-            self.send_request(now, Session::with(peer), Step::Hello, hello);
+            self.send_request(now, SyncSession::new(peer), SyncStep::Hello, hello);
         }
     }
 
-    pub(super) fn summary(&self) -> Summary {
-        Summary::of(&self.directory.tips())
+    pub(super) fn summary(&self) -> TipSummary {
+        TipSummary::from_tips(&self.directory.tips())
     }
 
     pub(super) fn send_request(
         &mut self,
-        now: Millis,
-        mut session: Session,
-        step: Step,
+        now: UnixMillis,
+        mut session: SyncSession,
+        step: SyncStep,
         request: SyncRequest,
     ) {
         self.sync.next_id += 1;
         let to = session.peer;
         let id = self.sync.next_id;
-        if step == Step::Hello {
+        if step == SyncStep::Hello {
             session.first_id = id;
         }
         session.id = id;
@@ -54,22 +56,22 @@ impl<L: Log> Replica<L> {
         session.sent_at = now;
         self.sync.sessions.insert(to, session);
         let bytes = request.encode();
-        self.actions.push(Action::Request { to, id, bytes });
+        self.actions.push(ReplicaAction::Request { to, id, bytes });
     }
 
-    pub(super) fn respond(&mut self, now: Millis, from: NodeId, id: u64, bytes: &[u8]) {
+    pub(super) fn respond(&mut self, now: UnixMillis, from: NodeId, id: u64, bytes: &[u8]) {
         let response = match SyncRequest::decode(bytes) {
             Ok(SyncRequest::Hello { summary, sync_back }) => {
                 self.respond_to_hello(from, summary, sync_back)
             }
             Ok(SyncRequest::Tips { groups }) => {
-                let (tips, left) = tips_in(&self.directory.tips(), groups);
+                let (tips, left) = tips_in_groups(&self.directory.tips(), groups);
                 SyncResponse::Tips { tips, left }
             }
             Ok(SyncRequest::Pull { ranges }) => {
-                let segments = self.read_ranges(&self.in_place_of_dropped(ranges));
+                let segments = self.read_ranges(&self.redirect_dropped_log(ranges));
                 if let Some(known) = self.lags.get_mut(&from) {
-                    known.lacks = known.lacks.saturating_sub(segments.len() as u64);
+                    known.peer_missing = known.peer_missing.saturating_sub(segments.len() as u64);
                 }
                 SyncResponse::Segments(segments)
             }
@@ -82,13 +84,13 @@ impl<L: Log> Replica<L> {
                 SyncResponse::Shards(may_compare.then(|| self.digests_from(first)))
             }
             Err(error) => {
-                self.blame(from, format!("request: {error}"));
+                self.report(from, format!("request: {error}"));
                 let bytes = Bytes::new();
-                return self.actions.push(Action::Respond { id, bytes });
+                return self.actions.push(ReplicaAction::Respond { id, bytes });
             }
         };
         let bytes = response.encode();
-        self.actions.push(Action::Respond { id, bytes });
+        self.actions.push(ReplicaAction::Respond { id, bytes });
     }
 
     /// A node is *joining* until it has caught up with its cluster for the first time.
@@ -111,38 +113,39 @@ impl<L: Log> Replica<L> {
     }
 
     /// A request for the dropped log of a CI job gets the segments whose records drop that log and those of later jobs.
-    fn in_place_of_dropped(&self, ranges: Vec<Range>) -> Vec<Range> {
+    fn redirect_dropped_log(&self, ranges: Vec<SegmentRange>) -> Vec<SegmentRange> {
         match ranges[..] {
-            [Range { node, to, .. }] if self.directory.is_forgotten(node) => self
+            [SegmentRange { node, to, .. }] if self.directory.is_forgotten(node) => self
                 .directory
                 .segments_that_forget(node)
                 .take(to as usize)
-                .map(|segment| Range::one(segment.node, segment.seq))
+                .map(|segment| SegmentRange::single(segment.node, segment.seq))
                 .collect(),
             _ => ranges,
         }
     }
 
     /// The requested segments, as many as fit a response.
-    fn read_ranges(&mut self, ranges: &[Range]) -> Vec<Bytes> {
+    fn read_ranges(&mut self, ranges: &[SegmentRange]) -> Vec<Bytes> {
         let mut segments = Vec::new();
-        let mut room = RESPONSE_LEN_MAX - RESPONSE_HEAD_MAX;
+        let mut capacity = RESPONSE_LEN_MAX - RESPONSE_HEAD_MAX;
         for range in ranges {
-            let from = range.from.max(self.directory.first_needed(range.node));
+            let from = range.from.max(self.directory.first_needed_seq(range.node));
             let to = range.to.min(self.directory.seq(range.node));
             for seq in from..=to {
                 let bytes = match self.log.read(range.node, seq) {
                     Ok(Some(bytes)) => bytes,
                     failed => {
-                        self.repair.suspect(range.node, seq);
-                        self.actions.extend(failed.err().map(Action::LogFailed));
+                        self.repair.mark_damaged(range.node, seq);
+                        self.actions
+                            .extend(failed.err().map(ReplicaAction::LogFailed));
                         break;
                     }
                 };
-                let Some(left) = room.checked_sub(bytes.len() + SEGMENT_HEAD_MAX) else {
+                let Some(left) = capacity.checked_sub(bytes.len() + SEGMENT_HEAD_MAX) else {
                     return segments;
                 };
-                room = left;
+                capacity = left;
                 segments.push(bytes);
             }
         }
@@ -152,7 +155,7 @@ impl<L: Log> Replica<L> {
     /// Handles a response and sends the next request, if any.
     pub(super) fn receive_response(
         &mut self,
-        now: Millis,
+        now: UnixMillis,
         from: NodeId,
         id: u64,
         bytes: Option<Bytes>,
@@ -161,94 +164,99 @@ impl<L: Log> Replica<L> {
             return;
         };
         let Some(bytes) = bytes.filter(|bytes| !bytes.is_empty()) else {
-            return self.sync.failed(now, &session);
+            return self.sync.on_request_failed(now, &session);
         };
         let response = match SyncResponse::decode(&bytes) {
             Ok(response) => response,
-            Err(error) => return self.blame(from, format!("answer: {error}")),
+            Err(error) => return self.report(from, format!("answer: {error}")),
         };
-        if let Some(pace) = self.sync.peers.get_mut(&from) {
+        if let Some(speed) = self.sync.peers.get_mut(&from) {
             let segments = match &response {
                 SyncResponse::Segments(segments) => segments.len() as u64,
                 _ => 0,
             };
-            pace.answered(now.since(session.sent_at), segments, bytes.len());
+            speed.record_response(now.since(session.sent_at), segments, bytes.len());
         }
         self.continue_session(now, session, response);
     }
 
-    fn continue_session(&mut self, now: Millis, mut session: Session, response: SyncResponse) {
+    fn continue_session(
+        &mut self,
+        now: UnixMillis,
+        mut session: SyncSession,
+        response: SyncResponse,
+    ) {
         let from = session.peer;
         match (session.step, response) {
             (
-                Step::Hello,
+                SyncStep::Hello,
                 SyncResponse::Hello {
                     yours,
                     groups,
                     is_joining,
                 },
             ) => {
-                self.note_own_tip(now, yours);
+                self.record_own_tip(now, yours);
                 // Nodes that join together agree with each other long before they know the cluster.
                 session.is_partial = is_joining && self.is_joining();
                 self.sync.knows_own_tip |= !session.is_partial;
                 self.lags.insert(from, PeerTips::default());
-                match groups.map(|theirs| self.summary().differing(&theirs)) {
+                match groups.map(|theirs| self.summary().differing_groups(&theirs)) {
                     // The logs are equal, so the states derived from them can be compared.
                     None => {
-                        self.sync.complete(&session);
+                        self.sync.on_session_complete(&session);
                         self.compare_digests(now, session);
                     }
                     Some(NO_GROUPS) => {}
                     Some(groups) => self.request_tips(now, session, groups),
                 }
             }
-            (Step::Tips { groups, later }, SyncResponse::Tips { mut tips, left }) => {
+            (SyncStep::Tips { groups, later }, SyncResponse::Tips { mut tips, left }) => {
                 tips.retain(|tip| !self.directory.is_forgotten(tip.node));
                 // Only groups that were requested and not deferred are complete.
                 let complete = groups & !left;
                 let deferred = (groups & left) | later;
                 self.note_tips(from, &tips, complete);
-                let wants = tips.iter().filter_map(|tip| self.want(tip));
-                session.wants.extend(wants);
+                let targets = tips.iter().filter_map(|tip| self.fetch_target_for(tip));
+                session.targets.extend(targets);
                 // A peer that defers every group would keep the session open for ever.
                 let has_more = complete != NO_GROUPS && deferred != NO_GROUPS;
-                if has_more && session.wants.len() < NODES_MAX {
+                if has_more && session.targets.len() < NODES_MAX {
                     self.request_tips(now, session, deferred)
                 } else {
                     self.pull(now, session)
                 }
             }
-            (Step::Pull { first }, SyncResponse::Segments(segments)) => {
+            (SyncStep::Pull { first }, SyncResponse::Segments(segments)) => {
                 self.receive_pulled(now, session, first, segments);
             }
-            (Step::Probe { seq }, SyncResponse::Segments(segments)) => {
+            (SyncStep::Probe { seq }, SyncResponse::Segments(segments)) => {
                 self.receive_probe(now, session, seq, &segments);
             }
-            (Step::Awaited, SyncResponse::Segments(segments)) => {
+            (SyncStep::Awaited, SyncResponse::Segments(segments)) => {
                 for bytes in segments {
-                    self.look_ahead(bytes);
+                    self.preview_forgets(bytes);
                 }
                 self.pull(now, session);
             }
-            (Step::Shards { summary, first }, SyncResponse::Shards(theirs)) => {
+            (SyncStep::Shards { summary, first }, SyncResponse::Shards(theirs)) => {
                 if let Some(theirs) = theirs
                     && self.summary().all == summary
                 {
                     self.receive_shards(now, session, first, theirs);
                 }
             }
-            (Step::Repair, SyncResponse::Segments(segments)) => {
+            (SyncStep::Repair, SyncResponse::Segments(segments)) => {
                 self.receive_repairs(from, segments)
             }
-            _ => self.blame(from, "answer to another question".to_owned()),
+            _ => self.report(from, "answer to another question".to_owned()),
         }
     }
 
-    fn request_tips(&mut self, now: Millis, session: Session, all: u64) {
-        let groups = self.sync.pace(session.peer).some_of(all);
+    fn request_tips(&mut self, now: UnixMillis, session: SyncSession, all: u64) {
+        let groups = self.sync.speed(session.peer).limit_groups(all);
         let later = all & !groups;
-        let step = Step::Tips { groups, later };
+        let step = SyncStep::Tips { groups, later };
         self.send_request(now, session, step, SyncRequest::Tips { groups });
     }
 }

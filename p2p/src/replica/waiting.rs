@@ -11,12 +11,12 @@ use crate::segment::Segment;
 ///
 /// At the byte limit, all segments are dropped and fetched again later.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct WaitingSegments {
     segments: BTreeMap<(NodeId, u64), Segment>,
     pub(super) bytes: usize,
 }
 
-impl Waiting {
+impl WaitingSegments {
     pub(super) fn add(&mut self, segment: Segment) {
         let key = (segment.head().node, segment.head().seq);
         let len = segment.bytes().len();
@@ -25,7 +25,7 @@ impl Waiting {
         }
         if self.bytes + len > BYTES_MAX {
             // Otherwise segments that never fit could fill the buffer forever.
-            *self = Waiting::default();
+            *self = WaitingSegments::default();
         }
         self.bytes += len;
         self.segments.insert(key, segment);
@@ -36,29 +36,29 @@ impl Waiting {
     }
 
     /// The lowest number, from `seq` on, of a waiting segment of this log.
-    pub(super) fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+    pub(super) fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
         let ((_, first), _) = self.segments.range((node, seq)..=(node, u64::MAX)).next()?;
         Some(*first)
     }
 
     /// Takes each log's next segment, if it is waiting here. Drops obsolete segments.
-    pub(super) fn take_fitting(&mut self, directory: &Directory) -> Vec<Segment> {
-        let mut fitting = Vec::new();
+    pub(super) fn take_next_segments(&mut self, directory: &Directory) -> Vec<Segment> {
+        let mut next_segments = Vec::new();
         self.segments.retain(|&(node, seq), segment| {
             let next = if directory.is_forgotten(node) {
                 u64::MAX
             } else {
-                directory.next_wanted(node)
+                directory.next_missing_seq(node)
             };
             if seq <= next {
                 self.bytes -= segment.bytes().len();
                 if seq == next {
-                    fitting.push(segment.clone());
+                    next_segments.push(segment.clone());
                 }
             }
             seq > next
         });
-        fitting
+        next_segments
     }
 }
 

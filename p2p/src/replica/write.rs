@@ -8,21 +8,21 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::directory::{Refused, needs};
-use crate::log::Log;
+use crate::directory::{Rejection, log_dependencies};
+use crate::log::LogStore;
 use crate::record::Record;
-use crate::replica::record_queue::{Content, Staged};
-use crate::replica::{Action, Replica};
-use crate::segment::{Place, Segment};
-use crate::time::Millis;
+use crate::replica::record_queue::{StagedContent, StagedSegment};
+use crate::replica::{Replica, ReplicaAction};
+use crate::segment::{Segment, SegmentPosition};
+use crate::time::UnixMillis;
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// Writes the due records and checkpoints, until the storage has to wait for the disk.
-    pub(super) fn flush(&mut self, now: Millis) {
+    pub(super) fn flush(&mut self, now: UnixMillis) {
         match self.write_due(now) {
             Ok(()) => return,
-            Err(Refused::Log(error)) => self.actions.push(Action::LogFailed(error)),
-            Err(refused) => self.blame(self.me, format!("own segment: {refused}")),
+            Err(Rejection::Log(error)) => self.actions.push(ReplicaAction::LogFailed(error)),
+            Err(refused) => self.report(self.me, format!("own segment: {refused}")),
         }
         self.abandon_write();
         self.queue.paused_until = now.plus(RETRY_AFTER);
@@ -34,7 +34,7 @@ impl<L: Log> Replica<L> {
         self.checkpoint = None;
     }
 
-    fn write_due(&mut self, now: Millis) -> Result<(), Refused> {
+    fn write_due(&mut self, now: UnixMillis) -> Result<(), Rejection> {
         while let Some(staged) = self.next_segment(now)? {
             match self.log.stage(&staged.segment, staged.relies_on_others) {
                 Poll::Ready(outcome) => outcome?,
@@ -49,22 +49,22 @@ impl<L: Log> Replica<L> {
     }
 
     /// The segment that waits for the disk, or else a new one if any is due.
-    fn next_segment(&mut self, now: Millis) -> Result<Option<Staged>, Refused> {
+    fn next_segment(&mut self, now: UnixMillis) -> Result<Option<StagedSegment>, Rejection> {
         if self.staged.is_some() {
             return Ok(self.staged.take());
         }
         let (segment, content) = if let Some(part) = self.next_checkpoint_part(now) {
-            (part, Content::CheckpointPart)
+            (part, StagedContent::CheckpointPart)
         } else if let Some((segment, count)) = self.sign_due_records(now) {
-            (segment, Content::Records(count))
+            (segment, StagedContent::Records(count))
         } else {
             return Ok(None);
         };
         self.directory.check(&segment, &self.log)?;
         // The other logs then go to disk first. After a power loss, this log must not wait for segments that are lost.
         let relies_on_others =
-            segment.head().kind.begins_checkpoint() || !needs(&segment).is_empty();
-        Ok(Some(Staged {
+            segment.head().kind.begins_checkpoint() || !log_dependencies(&segment).is_empty();
+        Ok(Some(StagedSegment {
             segment,
             relies_on_others,
             content,
@@ -72,7 +72,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// A segment with the first records of the queue, and their number.
-    fn sign_due_records(&mut self, now: Millis) -> Option<(Segment, usize)> {
+    fn sign_due_records(&mut self, now: UnixMillis) -> Option<(Segment, usize)> {
         if self.queue.due_at()? > now {
             return None;
         }
@@ -80,13 +80,13 @@ impl<L: Log> Replica<L> {
             // Peers accept a log only if it begins with its author's certificate.
             let certificate = Record::Member(self.certificate.clone());
             let encoded = certificate.encode().expect("certificates are short");
-            self.queue.begin_with(now, encoded);
+            self.queue.push_front(now, encoded);
         }
         let (body, count) = self.queue.next_body();
         if count == 0 {
             return None;
         }
-        let segment = Segment::append(&self.identity, self.next_place(now), &body);
+        let segment = Segment::append(&self.identity, self.next_position(now), &body);
         Some((segment.expect("the body is of records and fits"), count))
     }
 
@@ -99,20 +99,20 @@ impl<L: Log> Replica<L> {
             && let Some(id) = self.queue.take_receipt()
         {
             let is_logged = true;
-            self.actions.push(Action::Receipt { id, is_logged });
+            self.actions.push(ReplicaAction::Receipt { id, is_logged });
         }
         if self.is_retired() {
             for id in self.queue.take_all_receipts() {
                 let is_logged = false;
-                self.actions.push(Action::Receipt { id, is_logged });
+                self.actions.push(ReplicaAction::Receipt { id, is_logged });
             }
         }
     }
 
     /// The position of this node's next segment. Its hybrid logical clock never goes back.
-    pub(super) fn next_place(&self, now: Millis) -> Place {
+    pub(super) fn next_position(&self, now: UnixMillis) -> SegmentPosition {
         let tip = self.directory.tip(self.me);
-        Place {
+        SegmentPosition {
             cluster: self.directory.cluster(),
             seq: tip.seq + 1,
             prev: tip.id,
@@ -120,8 +120,12 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn apply_and_publish(&mut self, now: Millis, staged: &Staged) -> Result<(), Refused> {
-        self.take(&staged.segment)?;
+    fn apply_and_publish(
+        &mut self,
+        now: UnixMillis,
+        staged: &StagedSegment,
+    ) -> Result<(), Rejection> {
+        self.add_segment(&staged.segment)?;
         if !std::mem::replace(&mut self.has_written, true) {
             // Gossip may not reach the peers yet.
             self.sync.sync_with_all(now);
@@ -129,8 +133,8 @@ impl<L: Log> Replica<L> {
         let bytes = staged.segment.bytes();
         self.bytes_since_scan += bytes.len();
         // A checkpoint adds nothing for peers that are up to date, and the others fetch it.
-        if let Content::Records(count) = staged.content {
-            self.actions.push(Action::Publish(bytes.clone()));
+        if let StagedContent::Records(count) = staged.content {
+            self.actions.push(ReplicaAction::Publish(bytes.clone()));
             self.queue.remove(count, now);
         }
         Ok(())

@@ -10,21 +10,21 @@ use libp2p::Multiaddr;
 use libp2p::core::transport::{DialOpts, ListenerId, Transport, TransportError, TransportEvent};
 use libp2p::relay::client;
 
-pub(crate) struct Circuits {
+pub(crate) struct RelayTransport {
     client: client::Transport,
     listeners: HashMap<ListenerId, Multiaddr>,
 }
 
-impl Circuits {
-    pub(crate) fn new(client: client::Transport) -> Circuits {
-        Circuits {
+impl RelayTransport {
+    pub(crate) fn new(client: client::Transport) -> RelayTransport {
+        RelayTransport {
             client,
             listeners: HashMap::new(),
         }
     }
 }
 
-impl Transport for Circuits {
+impl Transport for RelayTransport {
     type Output = client::Connection;
     type Error = client::transport::Error;
     type ListenerUpgrade = <client::Transport as Transport>::ListenerUpgrade;

@@ -21,7 +21,7 @@ pub const GATE_MESSAGE_LEN_MAX: usize = 16 * 1024;
 ///
 /// **Cancellation**: the future of `respond` is dropped on disconnect or timeout, so its work must
 /// be safe to repeat for the same remote. A panic in a gate closes only that connection.
-pub trait Gate: Send + Sync + 'static {
+pub trait AdmissionGate: Send + Sync + 'static {
     /// The dialer's message to `remote`.
     fn hello(&self, remote: NodeId) -> Vec<u8>;
 
@@ -31,7 +31,7 @@ pub trait Gate: Send + Sync + 'static {
     /// Checks the listener's message on the dialer.
     ///
     /// **Errors**: the reason for refusal. The connection is closed.
-    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), Refusal>;
+    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), RefusalReason>;
 
     /// Whether this node has yet to be admitted itself. After it has admitted a dialer, the two swap
     /// roles and exchange the messages again.
@@ -59,18 +59,18 @@ pub struct GateResponse {
 /// **Shape**: at most [`Self::LEN_MAX`] bytes and no control characters, since the remote may have chosen the text.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
-pub struct Refusal(String);
+pub struct RefusalReason(String);
 
-impl Refusal {
+impl RefusalReason {
     /// Maximum length. Longer text is truncated.
     pub const LEN_MAX: usize = 512;
 
     /// A refusal for `reason`.
-    pub fn new(reason: impl Display) -> Refusal {
+    pub fn new(reason: impl Display) -> RefusalReason {
         let text = reason.to_string().replace(char::is_control, "");
-        let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= Refusal::LEN_MAX;
+        let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= RefusalReason::LEN_MAX;
         let kept = text.char_indices().take_while(fits);
-        Refusal(kept.map(|(_, c)| c).collect())
+        RefusalReason(kept.map(|(_, c)| c).collect())
     }
 }
 
@@ -80,8 +80,11 @@ mod tests {
 
     #[test]
     fn a_refusal_is_short_and_clean() {
-        assert_eq!(Refusal::new("a\u{1b}[31mb\n").to_string(), "a[31mb");
-        let long = "ü".repeat(Refusal::LEN_MAX);
-        assert_eq!(Refusal::new(long).to_string().len(), Refusal::LEN_MAX);
+        assert_eq!(RefusalReason::new("a\u{1b}[31mb\n").to_string(), "a[31mb");
+        let long = "ü".repeat(RefusalReason::LEN_MAX);
+        assert_eq!(
+            RefusalReason::new(long).to_string().len(),
+            RefusalReason::LEN_MAX
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Reports a connection's traffic to the peer's [`Link`], which tracks whether the peer is alive: the bytes received,
+//! Reports a connection's traffic to the peer's [`PeerLink`], which tracks whether the peer is alive: the bytes received,
 //! and blocked writes that have resumed.
 
 use std::pin::Pin;
@@ -8,37 +8,37 @@ use std::task::Context;
 use futures::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::link::Link;
-use crate::transport::tap::{Hook, Written};
+use crate::link::PeerLink;
+use crate::transport::tap::{StreamHook, WritePoll};
 
 #[derive(Clone, Default)]
-pub(crate) struct Meter {
-    link: Arc<OnceLock<Link>>,
-    full_since: Option<Instant>,
+pub(crate) struct TrafficMeter {
+    link: Arc<OnceLock<PeerLink>>,
+    blocked_since: Option<Instant>,
 }
 
-impl Meter {
+impl TrafficMeter {
     /// Sets the link for all clones, once the peer is admitted.
-    pub(crate) fn report_to(&self, link: Link) {
+    pub(crate) fn report_to(&self, link: PeerLink) {
         self.link.get_or_init(|| link);
     }
 }
 
-impl<T: AsyncWrite + Unpin> Hook<T> for Meter {
+impl<T: AsyncWrite + Unpin> StreamHook<T> for TrafficMeter {
     fn on_read(&mut self, len: usize) {
         if let Some(link) = self.link.get() {
-            link.received(len);
+            link.record_raw_bytes(len);
         }
     }
 
-    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> WritePoll {
         let written = Pin::new(io).poll_write(cx, bytes);
         if written.is_pending() {
-            self.full_since.get_or_insert_with(Instant::now);
-        } else if let Some(since) = self.full_since.take()
+            self.blocked_since.get_or_insert_with(Instant::now);
+        } else if let Some(since) = self.blocked_since.take()
             && let Some(link) = self.link.get()
         {
-            link.moved(since);
+            link.record_transfer(since);
         }
         written
     }

@@ -15,40 +15,40 @@ use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use yamux::{Connection, ConnectionError, DEFAULT_CREDIT, Mode, Stream};
 
-use crate::transport::send_queue::{FrameLimit, NoiseLimit};
-use crate::transport::tap::{Hook, Tap};
+use crate::transport::send_queue::{FrameLenLimit, NoiseBufferLimit};
+use crate::transport::tap::{HookedStream, StreamHook};
 use crate::wire::CREDIT_WINDOW;
 
 /// The upgrade of a connection to a [`YamuxMuxer`].
 #[derive(Clone, Copy)]
-pub(crate) struct Yamux {
+pub(crate) struct YamuxUpgrade {
     /// Concurrent streams. Exceeding this closes the connection.
     pub(crate) streams_max: usize,
 }
 
-impl Yamux {
+impl YamuxUpgrade {
     /// The most unread bytes of a connection: the initial window of each stream, and the growth that
     /// lets a download use all its credit.
     fn buffered_max(self) -> usize {
         self.streams_max * DEFAULT_CREDIT as usize + CREDIT_WINDOW as usize
     }
 
-    fn muxer<C: AsyncRead + AsyncWrite + Unpin>(self, socket: C, mode: Mode) -> Muxer<C> {
+    fn new_muxer<C: AsyncRead + AsyncWrite + Unpin>(self, socket: C, mode: Mode) -> YamuxMuxer<C> {
         let mut config = yamux::Config::default();
         config.set_max_num_streams(self.streams_max);
         config.set_split_send_size(SEND_LEN_MAX);
         config.set_max_connection_receive_window(Some(self.buffered_max()));
-        let limit = NoiseLimit::default();
-        Muxer {
+        let limit = NoiseBufferLimit::default();
+        YamuxMuxer {
             frames: limit.frames.clone(),
-            connection: Connection::new(limit.tap(socket), config, mode),
+            connection: Connection::new(limit.wrap(socket), config, mode),
             inbound: VecDeque::new(),
             acceptor: None,
         }
     }
 }
 
-impl UpgradeInfo for Yamux {
+impl UpgradeInfo for YamuxUpgrade {
     type Info = &'static str;
     type InfoIter = iter::Once<&'static str>;
 
@@ -57,37 +57,37 @@ impl UpgradeInfo for Yamux {
     }
 }
 
-impl<C: AsyncRead + AsyncWrite + Unpin> InboundConnectionUpgrade<C> for Yamux {
-    type Output = Muxer<C>;
+impl<C: AsyncRead + AsyncWrite + Unpin> InboundConnectionUpgrade<C> for YamuxUpgrade {
+    type Output = YamuxMuxer<C>;
     type Error = Infallible;
-    type Future = Ready<Result<Muxer<C>, Infallible>>;
+    type Future = Ready<Result<YamuxMuxer<C>, Infallible>>;
 
     fn upgrade_inbound(self, socket: C, _: Self::Info) -> Self::Future {
-        ready(Ok(self.muxer(socket, Mode::Server)))
+        ready(Ok(self.new_muxer(socket, Mode::Server)))
     }
 }
 
-impl<C: AsyncRead + AsyncWrite + Unpin> OutboundConnectionUpgrade<C> for Yamux {
-    type Output = Muxer<C>;
+impl<C: AsyncRead + AsyncWrite + Unpin> OutboundConnectionUpgrade<C> for YamuxUpgrade {
+    type Output = YamuxMuxer<C>;
     type Error = Infallible;
-    type Future = Ready<Result<Muxer<C>, Infallible>>;
+    type Future = Ready<Result<YamuxMuxer<C>, Infallible>>;
 
     fn upgrade_outbound(self, socket: C, _: Self::Info) -> Self::Future {
-        ready(Ok(self.muxer(socket, Mode::Client)))
+        ready(Ok(self.new_muxer(socket, Mode::Client)))
     }
 }
 
 /// The streams of one connection.
-pub(crate) struct Muxer<C> {
-    connection: Connection<Tap<C, NoiseLimit>>,
-    frames: FrameLimit,
+pub(crate) struct YamuxMuxer<C> {
+    connection: Connection<HookedStream<C, NoiseBufferLimit>>,
+    frames: FrameLenLimit,
     /// Streams that the peer opened and libp2p has not accepted yet.
     inbound: VecDeque<Stream>,
     /// The task that waits for such a stream.
     acceptor: Option<Waker>,
 }
 
-impl<C: AsyncRead + AsyncWrite + Unpin> Muxer<C> {
+impl<C: AsyncRead + AsyncWrite + Unpin> YamuxMuxer<C> {
     /// Does all pending I/O. Yamux makes progress only while it is polled for the next inbound stream.
     fn drive(&mut self, cx: &mut Context<'_>) -> Result<(), ConnectionError> {
         while let Poll::Ready(next) = self.connection.poll_next_inbound(cx) {
@@ -104,11 +104,11 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Muxer<C> {
     }
 }
 
-impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for Muxer<C> {
-    type Substream = Tap<Stream, FrameLimit>;
+impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for YamuxMuxer<C> {
+    type Substream = HookedStream<Stream, FrameLenLimit>;
     type Error = ConnectionError;
 
-    fn poll_inbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Self::Substream> {
+    fn poll_inbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> MuxerPoll<Self::Substream> {
         if self.inbound.is_empty() {
             self.drive(cx)?;
         }
@@ -116,28 +116,28 @@ impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for Muxer<C> {
             self.acceptor = Some(cx.waker().clone());
             return Poll::Pending;
         };
-        Poll::Ready(Ok(self.frames.clone().tap(stream)))
+        Poll::Ready(Ok(self.frames.clone().wrap(stream)))
     }
 
-    fn poll_outbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Self::Substream> {
+    fn poll_outbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> MuxerPoll<Self::Substream> {
         self.connection
             .poll_new_outbound(cx)
-            .map_ok(|stream| self.frames.clone().tap(stream))
+            .map_ok(|stream| self.frames.clone().wrap(stream))
     }
 
     /// Does nothing, so the connection closes when it is dropped. A circuit whose other end has stopped reading would
     /// never be flushed, and libp2p would go on sending requests to it.
-    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> MuxerPoll<()> {
         Poll::Ready(Ok(()))
     }
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<StreamMuxerEvent> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> MuxerPoll<StreamMuxerEvent> {
         self.drive(cx)?;
         Poll::Pending
     }
 }
 
-type Polled<T> = Poll<Result<T, ConnectionError>>;
+type MuxerPoll<T> = Poll<Result<T, ConnectionError>>;
 
 /// Streams that wait to be accepted; further ones are reset. Yamux opens no more than this without
 /// an acknowledgement.
@@ -165,9 +165,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let dialed = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await;
         let (accepted, _) = listener.accept().await.unwrap();
-        let yamux = Yamux { streams_max: 4 };
-        let mut sender = yamux.muxer(TcpStream(dialed.unwrap()), Mode::Client);
-        let mut receiver = yamux.muxer(TcpStream(accepted), Mode::Server);
+        let yamux = YamuxUpgrade { streams_max: 4 };
+        let mut sender = yamux.new_muxer(TcpStream(dialed.unwrap()), Mode::Client);
+        let mut receiver = yamux.new_muxer(TcpStream(accepted), Mode::Server);
         let read = 2 * yamux.buffered_max();
         let sent = Cell::new(0);
         let mut outbound = poll_fn(|cx| sender.poll_outbound_unpin(cx)).await.unwrap();

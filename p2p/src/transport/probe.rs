@@ -26,7 +26,7 @@ use crate::multiaddr::{is_circuit, is_dialable};
 
 /// Has peers test which of this node's addresses they can reach.
 #[derive(Default)]
-pub(crate) struct Probe {
+pub(crate) struct AutonatClient {
     client: client::Behaviour,
     /// The addresses passed to the client.
     candidates: BTreeSet<Multiaddr>,
@@ -34,23 +34,25 @@ pub(crate) struct Probe {
     /// event signals that the peer supports probes.
     young: BTreeMap<ConnectionId, Instant>,
     /// First events, which are delayed while their connection is young.
-    held: BTreeMap<(Instant, ConnectionId), (PeerId, THandlerOutEvent<client::Behaviour>)>,
+    delayed_events:
+        BTreeMap<(Instant, ConnectionId), (PeerId, THandlerOutEvent<client::Behaviour>)>,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Probe {
+impl AutonatClient {
     /// Records an address if it is worth probing and the set is not full. Returns whether it is a candidate.
-    fn admits(&mut self, address: &Multiaddr) -> bool {
+    fn admit_candidate(&mut self, address: &Multiaddr) -> bool {
         if !is_dialable(address) || is_circuit(address) {
             return false;
         }
-        let has_room = self.candidates.len() < CANDIDATES_MAX;
-        self.candidates.contains(address) || (has_room && self.candidates.insert(address.clone()))
+        let has_capacity = self.candidates.len() < CANDIDATES_MAX;
+        self.candidates.contains(address)
+            || (has_capacity && self.candidates.insert(address.clone()))
     }
 
     /// Passes the delayed events that are due to the client.
-    fn release(&mut self, cx: &mut Context<'_>) {
-        while let Some(next) = self.held.first_entry() {
+    fn release_due_events(&mut self, cx: &mut Context<'_>) {
+        while let Some(next) = self.delayed_events.first_entry() {
             let (until, id) = *next.key();
             if until > Instant::now() {
                 let new = || Box::pin(sleep_until(until));
@@ -66,7 +68,7 @@ impl Probe {
     }
 }
 
-impl NetworkBehaviour for Probe {
+impl NetworkBehaviour for AutonatClient {
     type ConnectionHandler = THandler<client::Behaviour>;
     type ToSwarm = client::Event;
 
@@ -93,14 +95,15 @@ impl NetworkBehaviour for Probe {
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         match event {
-            FromSwarm::NewExternalAddrCandidate(new) if !self.admits(new.addr) => return,
+            FromSwarm::NewExternalAddrCandidate(new) if !self.admit_candidate(new.addr) => return,
             FromSwarm::ConnectionEstablished(made) if made.endpoint.is_dialer() => {
-                let until = Instant::now() + SURPLUS_AFTER + SLACK;
+                let until = Instant::now() + YOUNG_CONNECTION_AGE + SLACK;
                 self.young.insert(made.connection_id, until);
             }
             FromSwarm::ConnectionClosed(closed) => {
                 self.young.remove(&closed.connection_id);
-                self.held.retain(|(_, id), _| *id != closed.connection_id);
+                self.delayed_events
+                    .retain(|(_, id), _| *id != closed.connection_id);
             }
             _ => {}
         }
@@ -114,7 +117,7 @@ impl NetworkBehaviour for Probe {
         event: THandlerOutEvent<Self>,
     ) {
         if let Some(until) = self.young.remove(&id) {
-            self.held.insert((until, id), (peer, event));
+            self.delayed_events.insert((until, id), (peer, event));
             return;
         }
         (self.client).on_connection_handler_event(peer, id, event);
@@ -124,7 +127,7 @@ impl NetworkBehaviour for Probe {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<ToSwarm<Self::ToSwarm, THandlerInEvent<Self>>> {
-        self.release(cx);
+        self.release_due_events(cx);
         self.client.poll(cx)
     }
 }
@@ -136,7 +139,7 @@ const SLACK: Duration = Duration::from_secs(1);
 const CANDIDATES_MAX: usize = 256;
 /// A connection counts as young for this long. Of two young connections to a peer, one is closed.
 /// Later, whichever side notices a duplicate closes it.
-pub(crate) const SURPLUS_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const YOUNG_CONNECTION_AGE: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
@@ -146,7 +149,7 @@ mod tests {
 
     #[test]
     fn candidates_are_bounded() {
-        let mut probe = Probe::default();
+        let mut probe = AutonatClient::default();
         let mut report = |text: String| {
             let addr: Multiaddr = text.parse().unwrap();
             let event = NewExternalAddrCandidate { addr: &addr };
@@ -156,7 +159,10 @@ mod tests {
         (1..10_000).for_each(|port| report(format!("/ip4/192.0.2.1/tcp/{port}")));
         assert_eq!(probe.candidates.len(), CANDIDATES_MAX);
         let [first, later] = [1, 9_999].map(|port| format!("/ip4/192.0.2.1/tcp/{port}"));
-        assert!(probe.admits(&first.parse().unwrap()), "known before");
-        assert!(!probe.admits(&later.parse().unwrap()));
+        assert!(
+            probe.admit_candidate(&first.parse().unwrap()),
+            "known before"
+        );
+        assert!(!probe.admit_candidate(&later.parse().unwrap()));
     }
 }

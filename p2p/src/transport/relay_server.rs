@@ -36,13 +36,13 @@ pub(crate) struct RelayServer {
     /// The circuits that their callee has not accepted or refused yet.
     opening: Vec<[PeerId; 2]>,
     /// Circuit requests that have not been passed to `relay` yet, oldest first.
-    waiting: Vec<Request>,
+    waiting: Vec<CircuitRequest>,
     limits: HashMap<PeerId, usize>,
     /// Read by the rate limiter of `relay`, to grant or deny the request that is being passed to it.
-    has_room: Arc<AtomicBool>,
+    has_capacity: Arc<AtomicBool>,
 }
 
-struct Request {
+struct CircuitRequest {
     ends: [PeerId; 2],
     connection: ConnectionId,
     event: THandlerOutEvent<relay::Behaviour>,
@@ -51,10 +51,10 @@ struct Request {
 impl RelayServer {
     /// Raises libp2p's limits, which suit public relays. This relay serves only members, and a whole office of them may
     /// share one address.
-    pub(crate) fn new(me: PeerId) -> RelayServer {
-        let has_room = Arc::new(AtomicBool::new(true));
-        let verdict = Arc::clone(&has_room);
-        let limiter = move |_, _: &Multiaddr, _| verdict.load(Ordering::Relaxed);
+    pub(crate) fn new(local_peer: PeerId) -> RelayServer {
+        let has_capacity = Arc::new(AtomicBool::new(true));
+        let decision = Arc::clone(&has_capacity);
+        let limiter = move |_, _: &Multiaddr, _| decision.load(Ordering::Relaxed);
         let config = relay::Config {
             max_reservations: RESERVATIONS_MAX as usize,
             reservation_duration: YEAR,
@@ -66,9 +66,9 @@ impl RelayServer {
             circuit_src_rate_limiters: vec![Box::new(limiter)],
             ..relay::Config::default()
         }
-        .reservation_rate_per_peer(REQUESTS_AT_ONCE, REQUEST_EVERY)
-        .circuit_src_per_peer(REQUESTS_AT_ONCE, REQUEST_EVERY);
-        let mut relay = relay::Behaviour::new(me, config);
+        .reservation_rate_per_peer(REQUEST_BURST, REQUEST_EVERY)
+        .circuit_src_per_peer(REQUEST_BURST, REQUEST_EVERY);
+        let mut relay = relay::Behaviour::new(local_peer, config);
         // A reservation must name an address, but members use the connection that they have.
         let addr = &Multiaddr::from(Ipv4Addr::UNSPECIFIED);
         relay.on_swarm_event(FromSwarm::ExternalAddrConfirmed(ExternalAddrConfirmed {
@@ -80,7 +80,7 @@ impl RelayServer {
             opening: Vec::new(),
             waiting: Vec::new(),
             limits: HashMap::new(),
-            has_room,
+            has_capacity,
         }
     }
 
@@ -89,34 +89,34 @@ impl RelayServer {
         self.limits.insert(peer, circuits);
     }
 
-    pub(crate) fn relays_for(&self, peer: &PeerId) -> bool {
+    pub(crate) fn is_relaying_for(&self, peer: &PeerId) -> bool {
         self.circuits.iter().any(|ends| ends.contains(peer))
     }
 
-    fn receive(&mut self, request: Request) {
-        let has_room = request.ends.iter().all(|end| self.has_room_at(end));
+    fn receive(&mut self, request: CircuitRequest) {
+        let has_capacity = request.ends.iter().all(|end| self.has_capacity_at(end));
         self.circuits.push(request.ends);
-        if has_room {
+        if has_capacity {
             self.open_or_wait(request);
         } else {
-            self.hand_over(request, false);
+            self.pass_to_relay(request, false);
         }
     }
 
-    fn open_or_wait(&mut self, request: Request) {
+    fn open_or_wait(&mut self, request: CircuitRequest) {
         let [_, callee] = request.ends;
         let opening = self.opening.iter().filter(|[_, other]| *other == callee);
         if opening.count() < OPENING_MAX {
             self.opening.push(request.ends);
-            self.hand_over(request, true);
+            self.pass_to_relay(request, true);
         } else {
             self.waiting.push(request);
         }
     }
 
-    fn hand_over(&mut self, request: Request, has_room: bool) {
+    fn pass_to_relay(&mut self, request: CircuitRequest, has_capacity: bool) {
         let [caller, _] = request.ends;
-        self.has_room.store(has_room, Ordering::Relaxed);
+        self.has_capacity.store(has_capacity, Ordering::Relaxed);
         self.relay
             .on_connection_handler_event(caller, request.connection, request.event);
     }
@@ -131,10 +131,10 @@ impl RelayServer {
         let is_gone = |ends: &[PeerId; 2]| {
             closed.remaining_established == 0 && ends.contains(&closed.peer_id)
         };
-        let is_void = |request: &mut Request| {
+        let is_obsolete = |request: &mut CircuitRequest| {
             request.connection == closed.connection_id || is_gone(&request.ends)
         };
-        for request in self.waiting.extract_if(.., is_void) {
+        for request in self.waiting.extract_if(.., is_obsolete) {
             remove_one(&mut self.circuits, request.ends);
         }
         // No event ends an attempt whose connection has closed.
@@ -145,7 +145,7 @@ impl RelayServer {
         }
     }
 
-    fn has_room_at(&self, peer: &PeerId) -> bool {
+    fn has_capacity_at(&self, peer: &PeerId) -> bool {
         let limit = self
             .limits
             .get(peer)
@@ -201,13 +201,13 @@ impl NetworkBehaviour for RelayServer {
         id: ConnectionId,
         event: THandlerOutEvent<Self>,
     ) {
-        if let Either::Left(HandlerEvent::CircuitReqReceived {
+        if let Either::Left(RelayHandlerEvent::CircuitReqReceived {
             inbound_circuit_req,
             ..
         }) = &event
         {
             let ends = [peer, inbound_circuit_req.dst()];
-            return self.receive(Request {
+            return self.receive(CircuitRequest {
                 ends,
                 connection: id,
                 event,
@@ -269,13 +269,13 @@ fn ended_circuit(event: &relay::Event) -> Option<[PeerId; 2]> {
 }
 
 /// libp2p exports this type only as one side of an `Either`.
-type HandlerEvent = <THandlerOutEvent<relay::Behaviour> as Sides>::Left;
+type RelayHandlerEvent = <THandlerOutEvent<relay::Behaviour> as EitherLeftType>::Left;
 
-trait Sides {
+trait EitherLeftType {
     type Left;
 }
 
-impl<L, R> Sides for Either<L, R> {
+impl<L, R> EitherLeftType for Either<L, R> {
     type Left = L;
 }
 
@@ -285,5 +285,5 @@ const CIRCUITS_MAX: usize = 4096;
 /// Reservations and circuits end with their connections.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Burst size and refill interval for one node's requests, which include those for offline members.
-const REQUESTS_AT_ONCE: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
+const REQUEST_BURST: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
 const REQUEST_EVERY: Duration = Duration::from_millis(100);

@@ -13,41 +13,41 @@ use std::time::{Duration, Instant};
 use futures::AsyncWrite;
 use libp2p::tcp::tokio::TcpStream;
 
-use crate::transport::tap::{Hook, Written};
+use crate::transport::tap::{StreamHook, WritePoll};
 
 /// Limits each write of a stream to the connection's current frame length.
 #[derive(Clone, Default)]
-pub(crate) struct FrameLimit(Arc<AtomicUsize>);
+pub(crate) struct FrameLenLimit(Arc<AtomicUsize>);
 
 /// Lets noise buffer about one frame, and adapts the [`FrameLenLimit`] to the send rate.
 #[derive(Default)]
-pub(crate) struct NoiseLimit {
-    pub(crate) frames: FrameLimit,
-    sent: RecentBytes,
+pub(crate) struct NoiseBufferLimit {
+    pub(crate) frames: FrameLenLimit,
+    sent: DecayingByteCount,
     unflushed: usize,
 }
 
 /// Limits the bytes that wait in the kernel. Those in flight are not limited.
 #[derive(Default)]
-pub(crate) struct SocketLimit {
-    sent: RecentBytes,
+pub(crate) struct SocketBufferLimit {
+    sent: DecayingByteCount,
     unsent_max: usize,
 }
 
-impl FrameLimit {
+impl FrameLenLimit {
     fn len(&self) -> usize {
         self.0.load(Ordering::Relaxed).max(FRAME_LEN_MIN)
     }
 }
 
-impl<T: AsyncWrite + Unpin> Hook<T> for FrameLimit {
-    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+impl<T: AsyncWrite + Unpin> StreamHook<T> for FrameLenLimit {
+    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> WritePoll {
         Pin::new(io).poll_write(cx, &bytes[..bytes.len().min(self.len())])
     }
 }
 
-impl<T: AsyncWrite + Unpin> Hook<T> for NoiseLimit {
-    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+impl<T: AsyncWrite + Unpin> StreamHook<T> for NoiseBufferLimit {
+    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> WritePoll {
         if self.unflushed >= self.frames.len() {
             ready!(Pin::new(&mut *io).poll_flush(cx))?;
             self.unflushed = 0;
@@ -61,8 +61,8 @@ impl<T: AsyncWrite + Unpin> Hook<T> for NoiseLimit {
     }
 }
 
-impl Hook<TcpStream> for SocketLimit {
-    fn poll_write(&mut self, io: &mut TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+impl StreamHook<TcpStream> for SocketBufferLimit {
+    fn poll_write(&mut self, io: &mut TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> WritePoll {
         let len = ready!(Pin::new(&mut *io).poll_write(cx, bytes))?;
         let unsent_max = (self.sent.add(len) / 4)
             .clamp(UNSENT_MIN, UNSENT_MAX)
@@ -82,22 +82,22 @@ impl Hook<TcpStream> for SocketLimit {
 
 /// An exponentially decaying sum, which approximates the bytes sent within the last [`DECAY_TIME`].
 #[derive(Default)]
-struct RecentBytes {
+struct DecayingByteCount {
     bytes: f64,
     counted_at: Option<Instant>,
 }
 
-impl RecentBytes {
+impl DecayingByteCount {
     /// Returns the new sum.
     fn add(&mut self, len: usize) -> usize {
         let now = Instant::now();
         let age = now - self.counted_at.replace(now).unwrap_or(now);
-        self.bytes = self.bytes * (-age.div_duration_f64(RECENT)).exp() + len as f64;
+        self.bytes = self.bytes * (-age.div_duration_f64(DECAY_TIME)).exp() + len as f64;
         self.bytes as usize
     }
 }
 
-const RECENT: Duration = Duration::from_millis(200);
+const DECAY_TIME: Duration = Duration::from_millis(200);
 /// The headers of yamux and noise add less than one percent to such a frame.
 const FRAME_LEN_MIN: usize = 4 << 10;
 const UNSENT_MIN: usize = 8 << 10;

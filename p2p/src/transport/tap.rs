@@ -6,13 +6,13 @@ use std::task::{Context, Poll};
 
 use futures::{AsyncRead, AsyncWrite};
 
-pub(crate) struct Tap<T, H> {
+pub(crate) struct HookedStream<T, H> {
     io: T,
     hook: H,
 }
 
 /// Callbacks for a stream's I/O, called in stream order. A hook buffers no bytes, so cancelling loses none.
-pub(crate) trait Hook<T: AsyncWrite + Unpin>: Sized + Unpin {
+pub(crate) trait StreamHook<T: AsyncWrite + Unpin>: Sized + Unpin {
     fn on_read(&mut self, _len: usize) {}
 
     /// Polled while a read waits, which then fails with this error.
@@ -20,18 +20,18 @@ pub(crate) trait Hook<T: AsyncWrite + Unpin>: Sized + Unpin {
         Poll::Pending
     }
 
-    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> WritePoll {
         Pin::new(io).poll_write(cx, bytes)
     }
 
-    fn tap(self, io: T) -> Tap<T, Self> {
-        Tap { io, hook: self }
+    fn wrap(self, io: T) -> HookedStream<T, Self> {
+        HookedStream { io, hook: self }
     }
 }
 
-pub(crate) type Written = Poll<io::Result<usize>>;
+pub(crate) type WritePoll = Poll<io::Result<usize>>;
 
-impl<T: AsyncRead + AsyncWrite + Unpin, H: Hook<T>> AsyncRead for Tap<T, H> {
+impl<T: AsyncRead + AsyncWrite + Unpin, H: StreamHook<T>> AsyncRead for HookedStream<T, H> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -45,9 +45,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Hook<T>> AsyncRead for Tap<T, H> {
     }
 }
 
-impl<T: AsyncWrite + Unpin, H: Hook<T>> AsyncWrite for Tap<T, H> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
-        let Tap { io, hook } = self.get_mut();
+impl<T: AsyncWrite + Unpin, H: StreamHook<T>> AsyncWrite for HookedStream<T, H> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> WritePoll {
+        let HookedStream { io, hook } = self.get_mut();
         hook.poll_write(io, cx, bytes)
     }
 

@@ -21,30 +21,31 @@ use rustix::io::Errno;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
-use crate::multiaddr::{bare, is_public, socket_address};
+use crate::multiaddr::{is_public, socket_address, without_peer_id};
 use crate::transport::DEFAULT_CONGESTION_CONTROL;
-use crate::transport::send_queue::SocketLimit;
-use crate::transport::tap::{Hook, Tap};
+use crate::transport::send_queue::SocketBufferLimit;
+use crate::transport::tap::{HookedStream, StreamHook};
 
 /// The libp2p transport. A dial with [`PortUse::Reuse`] leaves from the [`HolePunchPort`], if there is one.
 #[derive(Default)]
-pub(crate) struct Tcp {
+pub(crate) struct TcpTransport {
     listeners: tcp::tokio::Transport,
     addresses: LocalAddressMonitor,
-    punch_port: Option<PunchPort>,
+    punch_port: Option<HolePunchPort>,
     congestion_control: Option<Arc<str>>,
 }
 
-type Connection = Tap<Tap<tcp::tokio::TcpStream, SocketLimit>, AddressLossFuture>;
+type TcpConnection =
+    HookedStream<HookedStream<tcp::tokio::TcpStream, SocketBufferLimit>, AddressLossFuture>;
 
 /// A random port that the system keeps for this node. Nothing listens on it.
-pub(crate) struct PunchPort {
+pub(crate) struct HolePunchPort {
     pub(crate) number: u16,
-    _holder: Socket,
+    _socket: Socket,
 }
 
-impl PunchPort {
-    pub(crate) fn reserve() -> io::Result<PunchPort> {
+impl HolePunchPort {
+    pub(crate) fn reserve() -> io::Result<HolePunchPort> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
         // Reuse is enabled after binding, or the system could choose a port that another program shares.
@@ -53,20 +54,20 @@ impl PunchPort {
             .local_addr()?
             .as_socket()
             .ok_or(io::ErrorKind::Unsupported)?;
-        Ok(PunchPort {
+        Ok(HolePunchPort {
             number: address.port(),
-            _holder: socket,
+            _socket: socket,
         })
     }
 }
 
-impl Tcp {
+impl TcpTransport {
     pub(crate) fn new(
         addresses: LocalAddressMonitor,
-        punch_port: Option<PunchPort>,
+        punch_port: Option<HolePunchPort>,
         congestion_control: Option<Arc<str>>,
-    ) -> Tcp {
-        Tcp {
+    ) -> TcpTransport {
+        TcpTransport {
             listeners: tcp::tokio::Transport::default(),
             addresses,
             punch_port,
@@ -75,11 +76,11 @@ impl Tcp {
     }
 }
 
-impl Transport for Tcp {
-    type Output = Connection;
+impl Transport for TcpTransport {
+    type Output = TcpConnection;
     type Error = io::Error;
-    type ListenerUpgrade = BoxFuture<'static, io::Result<Connection>>;
-    type Dial = BoxFuture<'static, io::Result<Connection>>;
+    type ListenerUpgrade = BoxFuture<'static, io::Result<TcpConnection>>;
+    type Dial = BoxFuture<'static, io::Result<TcpConnection>>;
 
     fn listen_on(
         &mut self,
@@ -123,7 +124,7 @@ impl Transport for Tcp {
     }
 }
 
-impl<T: AsyncWrite + Unpin> Hook<T> for AddressLossFuture {
+impl<T: AsyncWrite + Unpin> StreamHook<T> for AddressLossFuture {
     fn poll_failure(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         self.poll_unpin(cx)
     }
@@ -131,7 +132,7 @@ impl<T: AsyncWrite + Unpin> Hook<T> for AddressLossFuture {
 
 /// Whether a private address would be dialed from a public one. Such packets go to the hosting
 /// provider, which may take them for a scan. Only looks the route up, and sends nothing.
-pub(crate) fn leaks_to_provider(address: &Multiaddr) -> bool {
+pub(crate) fn would_leak_to_provider(address: &Multiaddr) -> bool {
     !is_public(address)
         && remote_address(address)
             .and_then(|remote| source_of_route(remote).ok())
@@ -149,7 +150,7 @@ async fn connect(
     port: Option<u16>,
     addresses: LocalAddressMonitor,
     congestion_control: Option<Arc<str>>,
-) -> io::Result<Connection> {
+) -> io::Result<TcpConnection> {
     let stream = match start_connecting(remote, port) {
         // An earlier connection still has this pair of ports.
         Err(_) if port.is_some() => start_connecting(remote, None)?,
@@ -188,9 +189,9 @@ fn prepare(
     stream: TcpStream,
     addresses: &LocalAddressMonitor,
     congestion_control: Option<Arc<str>>,
-) -> io::Result<Connection> {
+) -> io::Result<TcpConnection> {
     stream.set_nodelay(true)?;
-    if let Err(error) = notice_silence(&SockRef::from(&stream)) {
+    if let Err(error) = set_keepalive(&SockRef::from(&stream)) {
         tracing::debug!(%error, "cannot set TCP keepalive");
     }
     if let Some(name) = congestion_control
@@ -207,11 +208,11 @@ fn prepare(
         });
     }
     let loss = addresses.watch_for_loss(stream.local_addr()?);
-    Ok(loss.tap(SocketLimit::default().tap(tcp::tokio::TcpStream(stream))))
+    Ok(loss.wrap(SocketBufferLimit::default().wrap(tcp::tokio::TcpStream(stream))))
 }
 
 /// Makes the OS close a connection soon after the remote machine silently disappears.
-fn notice_silence(socket: &Socket) -> io::Result<()> {
+fn set_keepalive(socket: &Socket) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
     socket.set_tcp_keepalive(
@@ -232,7 +233,7 @@ fn set_congestion_control(_socket: &Socket, _name: &str) -> io::Result<()> {
 }
 
 fn remote_address(address: &Multiaddr) -> Option<SocketAddr> {
-    socket_address(&bare(address.clone())).filter(|remote| !remote.ip().is_unspecified())
+    socket_address(&without_peer_id(address.clone())).filter(|remote| !remote.ip().is_unspecified())
 }
 
 /// TCP keepalive idle time and interval.
@@ -252,7 +253,7 @@ mod tests {
     #[test]
     fn the_system_gives_up_on_a_silent_peer() {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        notice_silence(&socket).unwrap();
+        set_keepalive(&socket).unwrap();
         assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_keepalive_time().unwrap(), PROBE_AFTER);
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(LOST_AFTER));
@@ -260,7 +261,7 @@ mod tests {
 
     #[tokio::test]
     async fn dials_leave_from_the_punch_port_where_it_is_free_and_nothing_listens_there() {
-        let port = PunchPort::reserve().unwrap();
+        let port = HolePunchPort::reserve().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut open = Vec::new();
         for is_free in [true, false] {

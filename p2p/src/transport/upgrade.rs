@@ -35,14 +35,14 @@ use tokio::time::timeout;
 
 use crate::identity::Identity;
 use crate::ids::NodeId;
-use crate::link::Links;
-use crate::transport::circuits::Circuits;
-use crate::transport::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
-use crate::transport::meter::Meter;
-use crate::transport::muxer::Yamux;
+use crate::link::LinkTable;
+use crate::transport::circuits::RelayTransport;
+use crate::transport::gate::{AdmissionGate, GATE_MESSAGE_LEN_MAX, RefusalReason};
+use crate::transport::meter::TrafficMeter;
+use crate::transport::muxer::YamuxUpgrade;
 use crate::transport::relay_server::CIRCUITS_PER_PEER_MAX;
-use crate::transport::tap::{Hook, Tap};
-use crate::transport::tcp::Tcp;
+use crate::transport::tap::{HookedStream, StreamHook};
+use crate::transport::tcp::TcpTransport;
 
 /// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";
@@ -64,16 +64,16 @@ const ACCEPTED: u8 = 1;
 
 /// A transport over TCP alone, for a test peer that runs no [`Network`](crate::network::Network).
 #[cfg(feature = "testing")]
-pub fn with_streams(
+pub fn test_transport(
     identity: &Identity,
-    gate: Arc<dyn Gate>,
+    gate: Arc<dyn AdmissionGate>,
     streams_max: usize,
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
-    transport(
+    build_transport(
         identity,
         gate,
-        Links::default(),
-        Tcp::default(),
+        LinkTable::default(),
+        TcpTransport::default(),
         None,
         streams_max,
     )
@@ -81,15 +81,15 @@ pub fn with_streams(
 
 /// Builds a node's transport, with `streams_max` streams per connection. Every connection passes
 /// `gate`. Fails if the identity cannot sign.
-pub(crate) fn transport(
+pub(crate) fn build_transport(
     identity: &Identity,
-    gate: Arc<dyn Gate>,
-    links: Links,
-    tcp: Tcp,
-    circuits: Option<Circuits>,
+    gate: Arc<dyn AdmissionGate>,
+    links: LinkTable,
+    tcp: TcpTransport,
+    circuits: Option<RelayTransport>,
     streams_max: usize,
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
-    let secured = Secured {
+    let secured = GatedNoise {
         noise: noise::Config::new(identity.keypair())?,
         gate,
         links,
@@ -99,20 +99,20 @@ pub(crate) fn transport(
         .or_transport(tcp)
         .upgrade(Version::V1Lazy)
         .authenticate(secured)
-        .multiplex(Yamux { streams_max })
+        .multiplex(YamuxUpgrade { streams_max })
         .timeout(CONNECT_DEADLINE)
         .boxed())
 }
 
 /// The connection upgrade that runs the noise handshake, then the gate's messages.
 #[derive(Clone)]
-struct Secured {
+struct GatedNoise {
     noise: noise::Config,
-    gate: Arc<dyn Gate>,
-    links: Links,
+    gate: Arc<dyn AdmissionGate>,
+    links: LinkTable,
 }
 
-impl UpgradeInfo for Secured {
+impl UpgradeInfo for GatedNoise {
     type Info = &'static str;
     type InfoIter = iter::Once<&'static str>;
 
@@ -121,19 +121,21 @@ impl UpgradeInfo for Secured {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<T> for Secured {
-    type Output = (PeerId, noise::Output<Tap<T, Meter>>);
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<T>
+    for GatedNoise
+{
+    type Output = (PeerId, noise::Output<HookedStream<T, TrafficMeter>>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
 
     fn upgrade_inbound(self, socket: T, info: Self::Info) -> Self::Future {
-        guarded(async move {
-            let meter = Meter::default();
-            let socket = meter.clone().tap(socket);
+        with_deadline(async move {
+            let meter = TrafficMeter::default();
+            let socket = meter.clone().wrap(socket);
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;
             let remote = node_of(&peer)?;
             let gate = &*self.gate;
-            answer_hello(gate, remote, &mut channel).await?;
+            respond_to_hello(gate, remote, &mut channel).await?;
             if gate.is_newcomer() {
                 send(&mut channel, &gate.hello(remote)).await?;
                 let reply = receive(&mut channel).await?;
@@ -141,47 +143,49 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
             } else {
                 expect_accepted(&mut channel).await?;
             }
-            meter.report_to(self.links.to(remote));
+            meter.report_to(self.links.link_to(remote));
             Ok((peer, channel))
         })
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<T> for Secured {
-    type Output = (PeerId, noise::Output<Tap<T, Meter>>);
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<T>
+    for GatedNoise
+{
+    type Output = (PeerId, noise::Output<HookedStream<T, TrafficMeter>>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
 
     fn upgrade_outbound(self, socket: T, info: Self::Info) -> Self::Future {
-        guarded(async move {
-            let meter = Meter::default();
-            let socket = meter.clone().tap(socket);
+        with_deadline(async move {
+            let meter = TrafficMeter::default();
+            let socket = meter.clone().wrap(socket);
             let (peer, mut channel) = self.noise.upgrade_outbound(socket, info).await?;
             let remote = node_of(&peer)?;
             let gate = &*self.gate;
             send(&mut channel, &gate.hello(remote)).await?;
             let reply = receive(&mut channel).await?;
             if gate.is_from_newcomer(&reply) {
-                answer_hello(gate, remote, &mut channel).await?;
+                respond_to_hello(gate, remote, &mut channel).await?;
                 expect_accepted(&mut channel).await?;
             } else {
                 accept_reply(gate, remote, &reply, &mut channel).await?;
             }
-            meter.report_to(self.links.to(remote));
+            meter.report_to(self.links.link_to(remote));
             Ok((peer, channel))
         })
     }
 }
 
-async fn answer_hello<C: AsyncRead + AsyncWrite + Unpin>(
-    gate: &dyn Gate,
+async fn respond_to_hello<C: AsyncRead + AsyncWrite + Unpin>(
+    gate: &dyn AdmissionGate,
     remote: NodeId,
     channel: &mut C,
 ) -> Result<(), UpgradeError> {
     let hello = receive(channel).await?;
-    let answer = gate.respond(remote, &hello).await;
-    send(channel, &answer.reply).await?;
-    if !answer.admit {
+    let response = gate.respond(remote, &hello).await;
+    send(channel, &response.reply).await?;
+    if !response.admit {
         // The remote reads the reply before it sees the end.
         channel.close().await?;
         return Err(UpgradeError::Denied);
@@ -190,7 +194,7 @@ async fn answer_hello<C: AsyncRead + AsyncWrite + Unpin>(
 }
 
 async fn accept_reply<C: AsyncWrite + Unpin>(
-    gate: &dyn Gate,
+    gate: &dyn AdmissionGate,
     remote: NodeId,
     reply: &[u8],
     channel: &mut C,
@@ -202,16 +206,16 @@ async fn accept_reply<C: AsyncWrite + Unpin>(
 }
 
 async fn expect_accepted<C: AsyncRead + Unpin>(channel: &mut C) -> Result<(), UpgradeError> {
-    let mut verdict = [0];
-    channel.read_exact(&mut verdict).await?;
-    if verdict != [ACCEPTED] {
+    let mut acceptance = [0];
+    channel.read_exact(&mut acceptance).await?;
+    if acceptance != [ACCEPTED] {
         return Err(UpgradeError::NotAccepted);
     }
     Ok(())
 }
 
 /// Runs the upgrade with a deadline. A panic in it, or in the gate, fails only this connection.
-fn guarded<F, O>(upgrade: F) -> BoxFuture<'static, Result<O, UpgradeError>>
+fn with_deadline<F, O>(upgrade: F) -> BoxFuture<'static, Result<O, UpgradeError>>
 where
     F: Future<Output = Result<O, UpgradeError>> + Send + 'static,
 {
@@ -254,7 +258,10 @@ async fn receive<C: AsyncRead + Unpin>(channel: &mut C) -> Result<Vec<u8>, Upgra
 pub(crate) enum UpgradeError {
     /// Either side refused an outbound connection.
     #[error("{refusal}")]
-    Refused { remote: NodeId, refusal: Refusal },
+    Refused {
+        remote: NodeId,
+        refusal: RefusalReason,
+    },
     /// Our gate refused a hello and sent the reason.
     #[error("the remote is not admitted")]
     Denied,

@@ -18,7 +18,7 @@ impl CreditMeter {
     /// Records that `bytes` were verified and passed on. Returns the credit to send, if any is due.
     ///
     /// Credit is sent a quarter of a window at a time.
-    pub fn consumed(&mut self, bytes: u32) -> Option<u32> {
+    pub fn record_consumed(&mut self, bytes: u32) -> Option<u32> {
         self.owed = self.owed.saturating_add(bytes);
         (self.owed >= CREDIT_WINDOW / 4).then(|| std::mem::take(&mut self.owed))
     }

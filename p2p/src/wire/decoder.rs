@@ -3,31 +3,31 @@
 use bytes::{Buf, BytesMut};
 
 use crate::ids::CacheId;
-use crate::wire::frame::{Frame, HEADER_LEN, WireError, kind};
-use crate::wire::payload::{Prefixes, len_max, read, read_base};
+use crate::wire::frame::{Frame, FrameDecodeError, HEADER_LEN, kind};
+use crate::wire::payload::{RequestPrefixes, len_max, read_base, read_frame};
 
 /// Reads frames from a stream that arrives in arbitrary fragments.
 ///
 /// It buffers at most one incomplete frame, plus what was fed since [`next`](Self::next) last returned `None`, so drain
 /// it after each fragment. An error is permanent: close the stream.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub struct WireDecoder {
     buffer: BytesMut,
     /// Bytes still to come of a frame of an unknown type.
     skip: usize,
-    prefixes: Prefixes,
-    broken: Option<WireError>,
+    prefixes: RequestPrefixes,
+    failure: Option<FrameDecodeError>,
 }
 
-impl Decoder {
+impl WireDecoder {
     /// A decoder at the beginning of a stream.
-    pub fn new() -> Decoder {
-        Decoder::default()
+    pub fn new() -> WireDecoder {
+        WireDecoder::default()
     }
 
     /// Takes the next bytes of the stream.
     pub fn feed(&mut self, bytes: &[u8]) {
-        if self.broken.is_some() {
+        if self.failure.is_some() {
             return;
         }
         let skipped = self.skip.min(bytes.len());
@@ -40,17 +40,17 @@ impl Decoder {
     /// Payloads share the read buffer and are not copied.
     // Not an iterator: `None` means "not yet".
     #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self) -> Result<Option<Frame>, WireError> {
-        match self.broken {
+    pub fn next(&mut self) -> Result<Option<Frame>, FrameDecodeError> {
+        match self.failure {
             Some(error) => Err(error),
-            None => self.read_known().inspect_err(|error| {
-                self.broken = Some(*error);
+            None => self.read_known_frame().inspect_err(|error| {
+                self.failure = Some(*error);
                 self.buffer = BytesMut::new();
             }),
         }
     }
 
-    fn read_known(&mut self) -> Result<Option<Frame>, WireError> {
+    fn read_known_frame(&mut self) -> Result<Option<Frame>, FrameDecodeError> {
         loop {
             let Some(header) = self.buffer.first_chunk::<HEADER_LEN>() else {
                 return Ok(None);
@@ -60,13 +60,13 @@ impl Decoder {
             let flags = header.get_u8();
             let req = header.get_u32();
             let payload_len = header.get_u32();
-            let known = len_max(kind);
-            if payload_len as usize > known.unwrap_or(super::PAYLOAD_LEN_MAX) {
-                return Err(WireError::Length(kind, payload_len));
+            let known_len_max = len_max(kind);
+            if payload_len as usize > known_len_max.unwrap_or(super::PAYLOAD_LEN_MAX) {
+                return Err(FrameDecodeError::Length(kind, payload_len));
             }
             let len = HEADER_LEN + payload_len as usize;
             let missing = len.saturating_sub(self.buffer.len());
-            if known.is_none() {
+            if known_len_max.is_none() {
                 self.buffer.advance(len - missing);
                 self.skip = missing;
                 continue;
@@ -76,7 +76,7 @@ impl Decoder {
                 return Ok(None);
             }
             let mut payload = self.buffer.split_to(len).split_off(HEADER_LEN).freeze();
-            let malformed = WireError::Malformed(kind);
+            let malformed = FrameDecodeError::Malformed(kind);
             if kind == kind::CACHE {
                 let id = payload[..].try_into().map_err(|_| malformed)?;
                 self.prefixes.cache = Some(CacheId::from_bytes(id));
@@ -87,7 +87,7 @@ impl Decoder {
                 continue;
             }
             let prefixes = std::mem::take(&mut self.prefixes);
-            let frame = read((kind, flags, req), prefixes, &mut payload);
+            let frame = read_frame((kind, flags, req), prefixes, &mut payload);
             return frame.ok_or(malformed).map(Some);
         }
     }

@@ -6,20 +6,20 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::ids::CacheId;
 use crate::wire::frame::{
-    BASE_NAME_LEN, BaseRegions, CACHE_LEN, FLAG_LAST, Frame, HEADER_LEN, Have, Header, Object,
-    REGION_LEN, kind,
+    BASE_NAME_LEN, BaseRegions, CACHE_LEN, FLAG_LAST, Frame, FrameHeader, HEADER_LEN, Have,
+    NarObject, REGION_LEN, kind,
 };
 
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Encoded {
+pub struct EncodedFrame {
     /// The header and all fields, preceded by the frames of a request's base and cache.
     pub head: Bytes,
     /// Bytes of a chunk or a manifest; empty for other frames.
     pub body: Bytes,
 }
 
-impl Encoded {
+impl EncodedFrame {
     /// Bytes on the wire.
     pub fn len(&self) -> usize {
         self.head.len() + self.body.len()
@@ -38,7 +38,7 @@ impl Encoded {
 
 impl Frame {
     /// Encodes the frame. The caller must respect its type's limits, or peers cannot decode it.
-    pub fn encode(&self) -> Encoded {
+    pub fn encode(&self) -> EncodedFrame {
         let mut out = BytesMut::new();
         if let Frame::Get {
             base: Some(base), ..
@@ -53,10 +53,10 @@ impl Frame {
         let start = out.len();
         out.put_bytes(0, HEADER_LEN);
         let mut body = Bytes::new();
-        let header = self.put(&mut out, &mut body);
+        let header = self.put_payload(&mut out, &mut body);
         let len = out.len() - start - HEADER_LEN + body.len();
         put_header(&mut out[start..], header, len);
-        Encoded {
+        EncodedFrame {
             head: out.freeze(),
             body,
         }
@@ -74,7 +74,7 @@ impl Frame {
     }
 
     /// Appends the payload's fields to `out`, puts its bulk bytes into `body`, and returns the header's fields.
-    fn put(&self, out: &mut BytesMut, body: &mut Bytes) -> Header {
+    fn put_payload(&self, out: &mut BytesMut, body: &mut Bytes) -> FrameHeader {
         match self {
             Frame::Hello(hello) => {
                 out.put_u16(hello.protocol);
@@ -190,7 +190,7 @@ impl Frame {
     }
 }
 
-fn put_header(mut out: impl BufMut, (kind, flags, req): Header, len: usize) {
+fn put_header(mut out: impl BufMut, (kind, flags, req): FrameHeader, len: usize) {
     out.put_u8(kind);
     out.put_u8(flags);
     out.put_u32(req);
@@ -208,7 +208,7 @@ fn put_base(out: &mut BytesMut, base: &BaseRegions) {
     }
 }
 
-fn put_object(out: &mut BytesMut, object: &Object) {
+fn put_object(out: &mut BytesMut, object: &NarObject) {
     out.put_slice(object.nar.as_bytes());
     out.put_slice(object.manifest.as_bytes());
 }

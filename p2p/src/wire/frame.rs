@@ -36,7 +36,7 @@ pub type RequestNumber = u32;
 
 /// The subject of a request: one NAR of a cache, with a specific chunking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Object {
+pub struct NarObject {
     /// The NAR.
     pub nar: NarHash,
     /// The NAR's chunking.
@@ -47,7 +47,7 @@ pub struct Object {
 
 /// Identifies the *base* of a delta: an older NAR in the request's cache that both sides may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct BaseName {
+pub struct DeltaBaseId {
     /// Its store path.
     pub path: StorePathHash,
     /// Its NAR.
@@ -58,14 +58,14 @@ pub struct BaseName {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseRegions {
     /// The base.
-    pub name: BaseName,
+    pub name: DeltaBaseId,
     /// A region of the base for each of the request's first chunks: 1 to [`REGIONS_MAX`].
     pub regions: Vec<BaseRegion>,
 }
 
 /// The first frame of either side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hello {
+pub struct StreamHello {
     /// The sender's newest protocol; both sides speak the lower of the two.
     pub protocol: u16,
     /// Bits for optional features; unknown ones are ignored.
@@ -98,7 +98,7 @@ pub struct ChunkRange {
 
 /// The priority of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Priority {
+pub enum RequestPriority {
     /// A client is waiting.
     Client,
     /// Replication.
@@ -107,7 +107,7 @@ pub enum Priority {
 
 /// Why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorCode {
+pub enum RequestErrorCode {
     /// Its deadline passed.
     Expired,
     /// The requester may not read the object.
@@ -124,14 +124,14 @@ pub enum ErrorCode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     /// The sender's version and window.
-    Hello(Hello),
+    Hello(StreamHello),
     /// Subscribes to the peer's sections of an object. The reply is a [`Frame::Have`], then a [`Frame::HaveDelta`] for
     /// each gain until it is cancelled. Repeating it with the same number gets a fresh reply.
     HaveQuery {
         /// Number of the request.
         req: RequestNumber,
         /// The object.
-        object: Object,
+        object: NarObject,
     },
     /// Announces the stored sections, replacing earlier announcements.
     Have {
@@ -167,11 +167,11 @@ pub enum Frame {
         /// Number of the request.
         req: RequestNumber,
         /// The object.
-        object: Object,
+        object: NarObject,
         /// 1 to [`RANGES_MAX`].
         ranges: Vec<ChunkRange>,
         /// The request's priority.
-        priority: Priority,
+        priority: RequestPriority,
         /// The timeout, in whole milliseconds.
         deadline: Duration,
         /// Allows replies of [`Frame::Delta`]. Older versions ignore it.
@@ -183,7 +183,7 @@ pub enum Frame {
         /// The request number of the first object.
         req: RequestNumber,
         /// 1 to [`OBJECTS_MAX`], all of one cache.
-        objects: Vec<Object>,
+        objects: Vec<NarObject>,
     },
     /// One chunk, as its stored zstd frame. Untrusted until verified.
     Data {
@@ -232,7 +232,7 @@ pub enum Frame {
         /// Number of the request.
         req: RequestNumber,
         /// The reason.
-        code: ErrorCode,
+        code: RequestErrorCode,
     },
     /// Allows more bytes of [`Frame::Data`] to be sent.
     Credit {
@@ -244,7 +244,7 @@ pub enum Frame {
         /// Number of the request.
         req: RequestNumber,
         /// The object.
-        object: Object,
+        object: NarObject,
     },
     /// A part of an encoded manifest. Parts come in order.
     Manifest {
@@ -261,7 +261,7 @@ pub enum Frame {
 
 /// A frame decoding error. The stream is unusable afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum WireError {
+pub enum FrameDecodeError {
     /// A payload longer than its type allows.
     #[error("frame of type {0} with {1} bytes of payload")]
     Length(u8, u32),
@@ -270,24 +270,24 @@ pub enum WireError {
     Malformed(u8),
 }
 
-impl ErrorCode {
-    pub(super) fn from_number(number: u16) -> ErrorCode {
+impl RequestErrorCode {
+    pub(super) fn from_number(number: u16) -> RequestErrorCode {
         match number {
-            1 => ErrorCode::Expired,
-            2 => ErrorCode::Forbidden,
-            3 => ErrorCode::Malformed,
-            4 => ErrorCode::Internal,
-            other => ErrorCode::Other(other),
+            1 => RequestErrorCode::Expired,
+            2 => RequestErrorCode::Forbidden,
+            3 => RequestErrorCode::Malformed,
+            4 => RequestErrorCode::Internal,
+            other => RequestErrorCode::Other(other),
         }
     }
 
     pub(super) fn number(self) -> u16 {
         match self {
-            ErrorCode::Expired => 1,
-            ErrorCode::Forbidden => 2,
-            ErrorCode::Malformed => 3,
-            ErrorCode::Internal => 4,
-            ErrorCode::Other(number) => number,
+            RequestErrorCode::Expired => 1,
+            RequestErrorCode::Forbidden => 2,
+            RequestErrorCode::Malformed => 3,
+            RequestErrorCode::Internal => 4,
+            RequestErrorCode::Other(number) => number,
         }
     }
 }
@@ -316,7 +316,7 @@ pub(super) mod kind {
 }
 
 /// Type, flags and request number of a frame.
-pub(super) type Header = (u8, u8, RequestNumber);
+pub(super) type FrameHeader = (u8, u8, RequestNumber);
 
 /// Flag of [`Frame::Data`] and [`Frame::Delta`].
 pub(super) const FLAG_LAST: u8 = 1;

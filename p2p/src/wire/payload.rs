@@ -12,16 +12,16 @@ use bytes::{Buf, Bytes};
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use crate::wire::SectionSet;
 use crate::wire::frame::{
-    BASE_NAME_LEN, BaseName, BaseRegions, CACHE_LEN, ChunkRange, DELTA_MAX, ErrorCode, FLAG_LAST,
-    Frame, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, Have, Header, Hello, MANIFEST_LEN_MAX,
-    MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, Object, Priority,
-    RANGE_LEN, RANGES_MAX, REGION_LEN, REGIONS_MAX, kind,
+    BASE_NAME_LEN, BaseRegions, CACHE_LEN, ChunkRange, DELTA_MAX, DeltaBaseId, FLAG_LAST, Frame,
+    FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, Have, MANIFEST_LEN_MAX,
+    MANIFEST_PART_LEN_MAX, NODE_LEN, NarObject, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, RANGE_LEN,
+    RANGES_MAX, REGION_LEN, REGIONS_MAX, RequestErrorCode, RequestPriority, StreamHello, kind,
 };
 use crate::wire::sections::bitmap_len;
 
 /// The cache and the delta base of a request, which arrive in separate frames before it.
 #[derive(Debug, Default)]
-pub(super) struct Prefixes {
+pub(super) struct RequestPrefixes {
     pub(super) cache: Option<CacheId>,
     pub(super) base: Option<BaseRegions>,
 }
@@ -48,15 +48,19 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
 }
 
 /// Decodes a frame of a known type. `None` unless the payload fits exactly.
-pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> Option<Frame> {
+pub(super) fn read_frame(
+    header: FrameHeader,
+    prefixes: RequestPrefixes,
+    payload: &mut Bytes,
+) -> Option<Frame> {
     let (kind, flags, req) = header;
-    let object = |payload: &mut Bytes| object(payload, prefixes.cache);
+    let object = |payload: &mut Bytes| read_object(payload, prefixes.cache);
     let frame = match kind {
-        kind::HELLO => Frame::Hello(Hello {
+        kind::HELLO => Frame::Hello(StreamHello {
             protocol: payload.try_get_u16().ok()?,
             capabilities: payload.try_get_u32().ok()?,
             window: payload.try_get_u32().ok()?,
-            cluster: ClusterId::from_bytes(array(payload)?),
+            cluster: ClusterId::from_bytes(read_array(payload)?),
         }),
         kind::HAVE_QUERY => Frame::HaveQuery {
             req,
@@ -64,48 +68,48 @@ pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> O
         },
         kind::HAVE => Frame::Have {
             req,
-            have: have(payload)?,
+            have: read_have(payload)?,
         },
         kind::HAVE_DELTA => Frame::HaveDelta {
             req,
-            sections: list(payload, |bytes| bytes.try_get_u32().ok())?,
+            sections: read_list(payload, |bytes| bytes.try_get_u32().ok())?,
         },
         kind::INTENT => Frame::Intent {
             req,
-            sections: list(payload, |bytes| bytes.try_get_u32().ok())?,
+            sections: read_list(payload, |bytes| bytes.try_get_u32().ok())?,
         },
         kind::GET => Frame::Get {
             req,
             object: object(payload)?,
             priority: match payload.try_get_u8().ok()? {
-                0 => Priority::Client,
-                1 => Priority::Background,
+                0 => RequestPriority::Client,
+                1 => RequestPriority::Background,
                 _ => return None,
             },
-            deadline: millis(payload)?,
-            ranges: list(payload, range)?,
+            deadline: read_millis(payload)?,
+            ranges: read_list(payload, read_range)?,
             base: prefixes.base.map(Box::new),
         },
         kind::GET_MANY => Frame::GetMany {
             // Every object has a number of its own.
             req: req.checked_add(OBJECTS_MAX as u32).map(|_| req)?,
-            objects: list(payload, object)?,
+            objects: read_list(payload, object)?,
         },
         kind::DATA => Frame::Data {
             req,
             chunk: payload.try_get_u32().ok()?,
             last: flags & FLAG_LAST != 0,
-            bytes: rest(payload)?,
+            bytes: read_rest(payload)?,
         },
         kind::DELTA => Frame::Delta {
             req,
             chunk: payload.try_get_u32().ok()?,
             last: flags & FLAG_LAST != 0,
-            bytes: rest(payload)?,
+            bytes: read_rest(payload)?,
         },
         kind::BUSY => Frame::Busy {
             req,
-            retry: millis(payload)?,
+            retry: read_millis(payload)?,
         },
         kind::NOT_FOUND if payload.is_empty() => Frame::NotFound { req, chunk: None },
         kind::NOT_FOUND => Frame::NotFound {
@@ -115,7 +119,7 @@ pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> O
         kind::CANCEL => Frame::Cancel { req },
         kind::ERROR => Frame::Error {
             req,
-            code: ErrorCode::from_number(payload.try_get_u16().ok()?),
+            code: RequestErrorCode::from_number(payload.try_get_u16().ok()?),
         },
         kind::CREDIT => Frame::Credit {
             bytes: payload.try_get_u32().ok()?,
@@ -124,10 +128,10 @@ pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> O
             req,
             object: object(payload)?,
         },
-        kind::MANIFEST => manifest(req, payload)?,
+        kind::MANIFEST => read_manifest(req, payload)?,
         kind::OTHERS => Frame::Others {
             req,
-            nodes: list(payload, |bytes| array(bytes).map(NodeId::from_bytes))?,
+            nodes: read_list(payload, |bytes| read_array(bytes).map(NodeId::from_bytes))?,
         },
         _ => return None,
     };
@@ -135,24 +139,24 @@ pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> O
 }
 
 pub(super) fn read_base(payload: &mut Bytes) -> Option<BaseRegions> {
-    let name = BaseName {
-        path: StorePathHash::from_bytes(array(payload)?),
-        nar: NarHash::from_bytes(array(payload)?),
+    let name = DeltaBaseId {
+        path: StorePathHash::from_bytes(read_array(payload)?),
+        nar: NarHash::from_bytes(read_array(payload)?),
     };
-    let regions = list(payload, region)?;
+    let regions = read_list(payload, read_region)?;
     Some(BaseRegions { name, regions })
 }
 
-fn region(payload: &mut Bytes) -> Option<BaseRegion> {
+fn read_region(payload: &mut Bytes) -> Option<BaseRegion> {
     let offset = payload.try_get_u64().ok()?;
     let len = payload.try_get_u32().ok()?;
     (len <= REGION_LEN_MAX).then_some(BaseRegion { offset, len })
 }
 
-fn manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {
+fn read_manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {
     let offset = payload.try_get_u32().ok()?;
     let total = payload.try_get_u32().ok()?;
-    let bytes = rest(payload)?;
+    let bytes = read_rest(payload)?;
     let end = u64::from(offset) + bytes.len() as u64;
     let fits = end <= u64::from(total) && total as usize <= MANIFEST_LEN_MAX;
     fits.then_some(Frame::Manifest {
@@ -163,7 +167,7 @@ fn manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {
     })
 }
 
-fn have(payload: &mut Bytes) -> Option<Have> {
+fn read_have(payload: &mut Bytes) -> Option<Have> {
     let state = payload.try_get_u8().ok()?;
     let len = payload.try_get_u32().ok()?;
     match (state, len) {
@@ -177,28 +181,28 @@ fn have(payload: &mut Bytes) -> Option<Have> {
     }
 }
 
-fn range(payload: &mut Bytes) -> Option<ChunkRange> {
+fn read_range(payload: &mut Bytes) -> Option<ChunkRange> {
     let first = payload.try_get_u32().ok()?;
     let count = payload.try_get_u32().ok()?;
     first.checked_add(count)?;
     (count > 0).then_some(ChunkRange { first, count })
 }
 
-fn object(payload: &mut Bytes, cache: Option<CacheId>) -> Option<Object> {
-    Some(Object {
-        nar: NarHash::from_bytes(array(payload)?),
-        manifest: ManifestId::from_bytes(array(payload)?),
+fn read_object(payload: &mut Bytes, cache: Option<CacheId>) -> Option<NarObject> {
+    Some(NarObject {
+        nar: NarHash::from_bytes(read_array(payload)?),
+        manifest: ManifestId::from_bytes(read_array(payload)?),
         cache,
     })
 }
 
-fn millis(payload: &mut Bytes) -> Option<Duration> {
+fn read_millis(payload: &mut Bytes) -> Option<Duration> {
     let millis = payload.try_get_u32().ok()?;
     Some(Duration::from_millis(millis.into()))
 }
 
 /// Reads one or more items up to the end of the payload, which bounds their number.
-fn list<T>(payload: &mut Bytes, item: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
+fn read_list<T>(payload: &mut Bytes, item: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
     let mut items = vec![item(payload)?];
     while !payload.is_empty() {
         items.push(item(payload)?);
@@ -207,11 +211,11 @@ fn list<T>(payload: &mut Bytes, item: impl Fn(&mut Bytes) -> Option<T>) -> Optio
 }
 
 /// The remaining bytes. `None` if empty.
-fn rest(payload: &mut Bytes) -> Option<Bytes> {
+fn read_rest(payload: &mut Bytes) -> Option<Bytes> {
     (!payload.is_empty()).then(|| payload.split_to(payload.len()))
 }
 
-fn array<const N: usize>(payload: &mut Bytes) -> Option<[u8; N]> {
+fn read_array<const N: usize>(payload: &mut Bytes) -> Option<[u8; N]> {
     let array = *payload.first_chunk()?;
     payload.advance(N);
     Some(array)

@@ -15,11 +15,11 @@ use thiserror::Error;
 ///
 /// The methods panic for a chunk or section that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct NarLayout {
     /// The start of each chunk, then the end of the last chunk.
     offsets: Vec<u64>,
     /// First chunk of each section, and one past the last chunk.
-    firsts: Vec<u32>,
+    first_chunks: Vec<u32>,
     /// The section of each chunk.
     sections: Vec<u32>,
 }
@@ -28,7 +28,7 @@ pub struct Layout {
 pub const SECTION_LEN_MIN: u64 = 512 << 10;
 /// Large enough for the bitmap of a large NAR to stay small: 32 bytes for a gigabyte.
 pub const SECTION_LEN_MAX: u64 = 4 << 20;
-const SECTIONS_WANTED: u64 = 256;
+const SECTIONS_TARGET: u64 = 256;
 
 /// Invalid frame lengths for a NAR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -41,9 +41,9 @@ pub enum LayoutError {
     Chunks,
 }
 
-impl Layout {
+impl NarLayout {
     /// The layout of chunks whose frames have these lengths.
-    pub fn new(frame_lens: impl IntoIterator<Item = u32>) -> Result<Layout, LayoutError> {
+    pub fn new(frame_lens: impl IntoIterator<Item = u32>) -> Result<NarLayout, LayoutError> {
         let mut offsets = vec![0];
         let mut end = 0;
         for len in frame_lens {
@@ -59,46 +59,46 @@ impl Layout {
         if end == 0 {
             return Err(LayoutError::Empty);
         }
-        let mark = (end / SECTIONS_WANTED).clamp(SECTION_LEN_MIN, SECTION_LEN_MAX);
-        let mut firsts = vec![0];
+        let section_len = (end / SECTIONS_TARGET).clamp(SECTION_LEN_MIN, SECTION_LEN_MAX);
+        let mut first_chunks = vec![0];
         let mut sections = Vec::with_capacity(offsets.len() - 1);
         let mut start = 0;
         for (chunk, end) in (0u32..).zip(&offsets[1..]) {
-            sections.push(firsts.len() as u32 - 1);
-            if end - start >= mark {
+            sections.push(first_chunks.len() as u32 - 1);
+            if end - start >= section_len {
                 start = *end;
-                firsts.push(chunk + 1);
+                first_chunks.push(chunk + 1);
             }
         }
         let chunks = sections.len() as u32;
-        if firsts.last() != Some(&chunks) {
-            firsts.push(chunks);
+        if first_chunks.last() != Some(&chunks) {
+            first_chunks.push(chunks);
         }
-        Ok(Layout {
+        Ok(NarLayout {
             offsets,
-            firsts,
+            first_chunks,
             sections,
         })
     }
 
     /// The layout of the NAR that a manifest describes.
-    pub fn of(manifest: &Manifest) -> Result<Layout, LayoutError> {
-        Layout::new(manifest.chunks().iter().map(|entry| entry.frame_len))
+    pub fn from_manifest(manifest: &Manifest) -> Result<NarLayout, LayoutError> {
+        NarLayout::new(manifest.chunks().iter().map(|entry| entry.frame_len))
     }
 
     /// Number of chunks; at least one.
-    pub fn chunks(&self) -> u32 {
+    pub fn chunk_count(&self) -> u32 {
         self.sections.len() as u32
     }
 
     /// Number of sections; at least one.
     pub fn sections(&self) -> u32 {
-        self.firsts.len() as u32 - 1
+        self.first_chunks.len() as u32 - 1
     }
 
     /// Bytes of all frames.
-    pub fn bytes(&self) -> u64 {
-        self.offset(self.chunks())
+    pub fn total_bytes(&self) -> u64 {
+        self.offset(self.chunk_count())
     }
 
     /// The offset of a chunk's frame, or the total length if `chunk` is the chunk count.
@@ -122,7 +122,7 @@ impl Layout {
 
     /// The chunks of a section.
     pub fn chunks_of(&self, section: u32) -> Range<u32> {
-        self.firsts[section as usize]..self.firsts[section as usize + 1]
+        self.first_chunks[section as usize]..self.first_chunks[section as usize + 1]
     }
 }
 
@@ -247,17 +247,17 @@ mod tests {
 
     #[test]
     fn a_gigabyte_has_about_256_sections() {
-        let layout = Layout::new(vec![165 << 10; 6_355]).unwrap();
+        let layout = NarLayout::new(vec![165 << 10; 6_355]).unwrap();
         assert!((240..=256).contains(&layout.sections()), "{layout:?}");
     }
 
     #[test]
     fn impossible_lengths_are_refused() {
-        assert_eq!(Layout::new([]), Err(LayoutError::Empty));
-        assert_eq!(Layout::new([1, 0]), Err(LayoutError::Empty));
+        assert_eq!(NarLayout::new([]), Err(LayoutError::Empty));
+        assert_eq!(NarLayout::new([1, 0]), Err(LayoutError::Empty));
         let many = std::iter::repeat_n(1, CHUNKS_MAX);
-        assert!(Layout::new(many.clone()).is_ok());
-        assert_eq!(Layout::new(many.chain([1])), Err(LayoutError::Chunks));
+        assert!(NarLayout::new(many.clone()).is_ok());
+        assert_eq!(NarLayout::new(many.chain([1])), Err(LayoutError::Chunks));
     }
 
     #[test]
@@ -271,7 +271,7 @@ mod tests {
     proptest! {
         #[test]
         fn sections_partition_the_chunks(lens in prop::collection::vec(1u32..600_000, 1..400)) {
-            let layout = Layout::new(lens.iter().copied()).unwrap();
+            let layout = NarLayout::new(lens.iter().copied()).unwrap();
             let mut next = 0;
             for section in 0..layout.sections() {
                 let chunks = layout.chunks_of(section);

@@ -11,8 +11,8 @@ use super::frame::{CACHE_LEN, kind};
 use super::*;
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 
-fn object(seed: u8) -> Object {
-    Object {
+fn object(seed: u8) -> NarObject {
+    NarObject {
         nar: NarHash::from_bytes([seed; 32]),
         manifest: ManifestId::from_bytes([!seed; 32]),
         cache: Some(CacheId::from_bytes([7; 16])),
@@ -37,11 +37,11 @@ fn have() -> impl Strategy<Value = Have> {
 fn short_frame() -> impl Strategy<Value = Frame> {
     let req = || any::<u32>();
     let object = || any::<u8>().prop_map(object);
-    let code = any::<u16>().prop_map(ErrorCode::from_number);
+    let code = any::<u16>().prop_map(RequestErrorCode::from_number);
     prop_oneof![
         (any::<(u16, u32, u32, [u8; 16])>()).prop_map(|(protocol, capabilities, window, id)| {
             let cluster = ClusterId::from_bytes(id);
-            Frame::Hello(Hello {
+            Frame::Hello(StreamHello {
                 protocol,
                 capabilities,
                 window,
@@ -59,7 +59,7 @@ fn short_frame() -> impl Strategy<Value = Frame> {
 }
 
 fn base_with(regions: Vec<BaseRegion>) -> BaseRegions {
-    let name = BaseName {
+    let name = DeltaBaseId {
         path: attic_store::StorePathHash::from_bytes([3; 20]),
         nar: NarHash::from_bytes([4; 32]),
     };
@@ -76,7 +76,10 @@ fn frame() -> impl Strategy<Value = Frame> {
     let range = (0u32..1 << 20, 1u32..99).prop_map(|(first, count)| ChunkRange { first, count });
     let ranges = prop::collection::vec(range, 1..=RANGES_MAX);
     let bytes = prop::collection::vec(any::<u8>(), 1..2_000).prop_map(Bytes::from);
-    let priority = prop_oneof![Just(Priority::Client), Just(Priority::Background)];
+    let priority = prop_oneof![
+        Just(RequestPriority::Client),
+        Just(RequestPriority::Background)
+    ];
     let objects = prop::collection::vec(any::<u8>().prop_map(object), 1..=OBJECTS_MAX);
     let sections = prop::collection::vec(any::<u32>(), 1..=DELTA_MAX);
     let node = any::<[u8; 32]>().prop_map(NodeId::from_bytes);
@@ -133,8 +136,8 @@ fn frame() -> impl Strategy<Value = Frame> {
 }
 
 /// Everything the decoder makes of `bytes`, fed in pieces of `step`.
-fn decode(bytes: &[u8], step: usize) -> Result<Vec<Frame>, WireError> {
-    let mut decoder = Decoder::new();
+fn decode(bytes: &[u8], step: usize) -> Result<Vec<Frame>, FrameDecodeError> {
+    let mut decoder = WireDecoder::new();
     let mut frames = Vec::new();
     for piece in bytes.chunks(step) {
         decoder.feed(piece);
@@ -170,7 +173,7 @@ fn unknown_types_are_skipped_by_length() {
 #[test]
 fn cache_frame_applies_only_to_the_next_request() {
     let [of_cache, of_none] = [object(1).cache, None].map(|cache| {
-        let object = Object { cache, ..object(1) };
+        let object = NarObject { cache, ..object(1) };
         Frame::ManifestQuery { req: 1, object }
     });
     let with = of_cache.encode().to_vec();
@@ -179,7 +182,7 @@ fn cache_frame_applies_only_to_the_next_request() {
     let both = [with, without].concat();
     assert_eq!(decode(&both, 5), Ok(vec![of_cache, of_none]));
     let cut = [header(kind::CACHE, 15), vec![0; 15]].concat();
-    let malformed = WireError::Malformed(kind::CACHE);
+    let malformed = FrameDecodeError::Malformed(kind::CACHE);
     assert_eq!(decode(&cut, 100), Err(malformed));
 }
 
@@ -188,17 +191,17 @@ fn a_length_is_refused_before_its_bytes_arrive() {
     for kind in 0..=255 {
         let len = payload::len_max(kind).unwrap_or(PAYLOAD_LEN_MAX);
         let len = u32::try_from(len + 1).unwrap();
-        let error = WireError::Length(kind, len);
+        let error = FrameDecodeError::Length(kind, len);
         assert_eq!(decode(&header(kind, len), 1), Err(error));
         assert!(payload::len_max(kind).unwrap_or(0) <= PAYLOAD_LEN_MAX);
     }
-    let error = WireError::Length(7, u32::MAX);
+    let error = FrameDecodeError::Length(7, u32::MAX);
     assert_eq!(decode(&header(7, u32::MAX), 3), Err(error));
 }
 
 #[test]
 fn decoder_errors_are_permanent() {
-    let mut decoder = Decoder::new();
+    let mut decoder = WireDecoder::new();
     decoder.feed(&header(kind::CANCEL, 1));
     assert!(decoder.next().is_err());
     decoder.feed(&Frame::Cancel { req: 1 }.encode().to_vec());
@@ -211,7 +214,7 @@ fn fields_out_of_bounds_are_malformed() {
         req: 1,
         object: object(1),
         ranges: vec![ChunkRange { first, count }],
-        priority: Priority::Client,
+        priority: RequestPriority::Client,
         deadline: Duration::ZERO,
         base: None,
     };
@@ -219,7 +222,7 @@ fn fields_out_of_bounds_are_malformed() {
         req: 1,
         object: object(1),
         ranges: vec![ChunkRange { first: 0, count: 1 }],
-        priority: Priority::Client,
+        priority: RequestPriority::Client,
         deadline: Duration::ZERO,
         base: Some(Box::new(base_with(regions))),
     };
@@ -260,7 +263,7 @@ fn fields_out_of_bounds_are_malformed() {
     ];
     for frame in wrong {
         let outcome = decode(&frame.encode().to_vec(), 1 << 20);
-        let is_malformed = matches!(outcome, Err(WireError::Malformed(_)));
+        let is_malformed = matches!(outcome, Err(FrameDecodeError::Malformed(_)));
         assert!(is_malformed, "{frame:?} {outcome:?}");
     }
 }
@@ -268,14 +271,14 @@ fn fields_out_of_bounds_are_malformed() {
 #[test]
 fn credit_is_given_in_quarters() {
     let mut meter = CreditMeter::default();
-    assert_eq!(meter.consumed(CREDIT_WINDOW / 4 - 1), None);
-    assert_eq!(meter.consumed(2), Some(CREDIT_WINDOW / 4 + 1));
-    assert_eq!(meter.consumed(1), None);
+    assert_eq!(meter.record_consumed(CREDIT_WINDOW / 4 - 1), None);
+    assert_eq!(meter.record_consumed(2), Some(CREDIT_WINDOW / 4 + 1));
+    assert_eq!(meter.record_consumed(1), None);
 }
 
 proptest! {
     #[test]
-    fn frames_round_trip_in_any_pieces(
+    fn frames_round_trip_in_any_fragments(
         frames in prop::collection::vec(frame(), 1..6), step in 1usize..3_000,
     ) {
         let bytes: Vec<u8> = frames.iter().flat_map(|frame| frame.encode().to_vec()).collect();
@@ -294,7 +297,7 @@ proptest! {
     }
 
     #[test]
-    fn bent_and_cut_frames_never_panic(frame in frame(), at: prop::sample::Index, bit in 0u32..8) {
+    fn corrupted_and_truncated_frames_never_panic(frame in frame(), at: prop::sample::Index, bit in 0u32..8) {
         let mut bytes = frame.encode().to_vec();
         let at = at.index(bytes.len());
         prop_assert_eq!(decode(&bytes[..at], 100), Ok(vec![]));

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use attic_p2p::buffered_log::BufferedLog;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, LogError, MemoryLog};
+use attic_p2p::log::{LogError, LogStore, MemoryLog};
 use bytes::Bytes;
 
 /// Has room for a number of segments.
@@ -14,7 +14,7 @@ struct SmallDisk {
     room: usize,
 }
 
-impl Log for SmallDisk {
+impl LogStore for SmallDisk {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if self.room == 0 {
             let source = ErrorKind::StorageFull.into();
@@ -48,8 +48,8 @@ impl Log for SmallDisk {
         self.log.range(node)
     }
 
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
-        self.log.first_from(node, seq)
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+        self.log.first_seq_from(node, seq)
     }
 
     fn len_bytes(&self, node: NodeId) -> u64 {

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use attic_p2p::directory::Directory;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{BuildTag, DelReason, Note, Notes, Presence, Promises, Record, Tombstones};
+use attic_p2p::record::{
+    MemberPresence, PromiseRecord, Record, RemovalReason, SignatureNote, SignatureNotes,
+    TombstoneRecord, VersionTag,
+};
 use attic_p2p::segment::Segment;
 
 use crate::cluster::{Cluster, Writer, del, node, path_hash, tag};
@@ -16,8 +19,8 @@ mod attachments;
 fn a_checkpoint_keeps_the_promises_that_stand() {
     for mut author in Author::public_and_private() {
         let cache = author.cluster.cache();
-        let build = |number| BuildTag::of(&path_hash(number), tag(number));
-        let promises = |builds| Promises { cache, builds };
+        let build = |number| VersionTag::new(&path_hash(number), tag(number));
+        let promises = |versions| PromiseRecord { cache, versions };
         author.append(Record::Promise(promises(vec![
             build(1),
             build(2),
@@ -39,10 +42,10 @@ fn a_checkpoint_keeps_a_signature_that_only_a_note_has() {
         let signed = author.cluster.path(7);
         let signatures = signed.info.signatures.clone();
         author.append(Record::Path(author.cluster.unsigned_path(7)));
-        author.append(Record::Notes(Notes {
+        author.append(Record::Notes(SignatureNotes {
             cache,
             ended_keys: Vec::new(),
-            paths: vec![Note { hash, signatures }],
+            paths: vec![SignatureNote { hash, signatures }],
         }));
         let (directory, log) = author.compacted();
         let found = directory.path(&log, cache, hash).unwrap();
@@ -57,10 +60,10 @@ fn a_checkpoint_keeps_a_signature_that_only_a_note_has() {
 
 #[test]
 fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
-    let lasts = Directory::REMOVALS_LAST.as_secs();
+    let lasts = Directory::TOMBSTONE_LIFETIME.as_secs();
     for (age, expected) in [
-        (0, Some(DelReason::Removed)),
-        (lasts, Some(DelReason::Removed)),
+        (0, Some(RemovalReason::Removed)),
+        (lasts, Some(RemovalReason::Removed)),
         (lasts + 1, None),
     ] {
         for mut author in Author::public_and_private() {
@@ -68,14 +71,14 @@ fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
             let hash = path_hash(7);
             let dot = author.writer.next_dot();
             author.append(Record::Path(author.cluster.path(7)));
-            author.append(Record::Tombstones(Tombstones {
-                builds: Vec::new(),
+            author.append(Record::Tombstones(TombstoneRecord {
+                versions: Vec::new(),
                 cache,
-                reason: DelReason::Removed,
+                reason: RemovalReason::Removed,
                 at: NOW,
                 paths: vec![hash],
             }));
-            let presence = Presence {
+            let presence = MemberPresence {
                 at: UnixTime(NOW.0 + age),
                 is_temporary: false,
                 abilities: Default::default(),
@@ -155,7 +158,7 @@ impl Author {
         let mut directory = Directory::new(self.cluster.genesis.clone(), keyring);
         let mut log = MemoryLog::default();
         for segment in segments {
-            directory.take(segment, &mut log).unwrap();
+            directory.add_segment(segment, &mut log).unwrap();
         }
         (directory, log)
     }

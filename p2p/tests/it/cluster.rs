@@ -2,27 +2,29 @@
 
 use std::sync::Arc;
 
-use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::directory::{Directory, KeylessUnsealer};
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{CacheId, Dot, ManifestId, NodeId};
+use attic_p2p::ids::{CacheId, ManifestId, NodeId, RecordId};
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
-use attic_p2p::membership::certificate::{Certificate, Holder, Issuer};
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::membership::revocation::{Revocation, Subject};
+use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject};
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::private::{EpochKey, Keyring, grant_read, put_into_escrow};
-use attic_p2p::record::{CacheConfig, CacheGenesis, Del, DelReason, NarTag, PathRecord, Record};
-use attic_p2p::segment::{BODY_LEN_MAX, Place, Segment, SegmentId};
-use attic_p2p::signed::{Signed, Signer};
+use attic_p2p::record::{
+    CacheConfig, CacheGenesis, NarTag, PathRecord, Record, RemovalReason, RemovalRecord,
+};
+use attic_p2p::segment::{BODY_LEN_MAX, Segment, SegmentId, SegmentPosition};
+use attic_p2p::signed::{Signed, StatementSigner};
 use attic_store::{FileHash, NarHash, PathInfo, SecretKey, StoreDir, StorePath, StorePathHash};
 
 /// The keys of a cluster and of its one cache.
 pub(crate) struct Cluster {
     pub(crate) key: ClusterKey,
-    pub(crate) genesis: Genesis,
+    pub(crate) genesis: ClusterGenesis,
     owner: Identity,
     cache_key: SecretKey,
 }
@@ -30,7 +32,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new() -> Cluster {
         let key = ClusterKey::from_seed([200; 32]);
-        let genesis = key.found("test".parse().unwrap(), [1; 16]);
+        let genesis = key.create_genesis("test".parse().unwrap(), [1; 16]);
         Cluster {
             key,
             genesis,
@@ -54,15 +56,15 @@ impl Cluster {
         scopes: Scopes,
     ) -> Signed<Certificate> {
         let identity = Cluster::identity(number);
-        let holder = Holder {
+        let holder = CertificateSubject {
             node: identity.node_id(),
-            sealing_key: OpeningKey::of(&identity).sealing_key(),
+            sealing_key: OpeningKey::from_identity(&identity).sealing_key(),
             role,
             scopes,
         };
         let cluster = self.genesis.cluster_id();
         let now = UnixTime(1_800_000_000);
-        let certificate = Certificate::new(cluster, holder, Issuer::Cluster, now, [number; 16]);
+        let certificate = Certificate::new(cluster, holder, CertIssuer::Cluster, now, [number; 16]);
         Signed::new(certificate, &self.key)
     }
 
@@ -74,14 +76,14 @@ impl Cluster {
     pub(crate) fn revocation(&self, node: NodeId, upto_seq: u64) -> Record {
         let cluster = self.genesis.cluster_id();
         let at = UnixTime(1_800_000_000);
-        let mut revocation = Revocation::new(cluster, Subject::Node(node), at);
+        let mut revocation = Revocation::new(cluster, RevokeTarget::Node(node), at);
         revocation.upto_seq = Some(upto_seq);
         Record::Revoke(Signed::new(revocation, &self.key))
     }
 
     pub(crate) fn end_of_cache(&self, key: &ClusterKey) -> Record {
         let cluster = self.genesis.cluster_id();
-        let subject = Subject::Cache(self.cache());
+        let subject = RevokeTarget::Cache(self.cache());
         let revocation = Revocation::new(cluster, subject, UnixTime(1_800_000_000));
         Record::Revoke(Signed::new(revocation, key))
     }
@@ -182,7 +184,7 @@ impl Cluster {
     }
 
     pub(crate) fn directory(&self) -> Directory {
-        Directory::new(self.genesis.clone(), Arc::new(NoKeys))
+        Directory::new(self.genesis.clone(), Arc::new(KeylessUnsealer))
     }
 
     /// The cache's configuration, marked private.
@@ -227,7 +229,7 @@ impl Cluster {
     }
 
     pub(crate) fn load(&self, log: &mut MemoryLog) -> Directory {
-        Directory::load(self.genesis.clone(), Arc::new(NoKeys), log).unwrap()
+        Directory::load(self.genesis.clone(), Arc::new(KeylessUnsealer), log).unwrap()
     }
 
     /// A log that begins with the certificate of node `number`, who may write everything.
@@ -242,7 +244,7 @@ impl Cluster {
         let cluster = self.genesis.cluster_id();
         Writer {
             identity: Cluster::identity(number),
-            place: Place {
+            place: SegmentPosition {
                 cluster,
                 seq: 1,
                 prev: SegmentId::before_first(&cluster),
@@ -266,20 +268,20 @@ pub(crate) fn tag(number: u32) -> NarTag {
     NarTag::of(&NarHash::of(&number.to_le_bytes()))
 }
 
-pub(crate) fn del(dots: Vec<Dot>) -> Record {
-    del_for(&dots, DelReason::Removed)
+pub(crate) fn del(dots: Vec<RecordId>) -> Record {
+    del_for(&dots, RemovalReason::Removed)
 }
 
-pub(crate) fn del_for(dots: &[Dot], reason: DelReason) -> Record {
+pub(crate) fn del_for(dots: &[RecordId], reason: RemovalReason) -> Record {
     let dots = dots.to_vec();
-    Record::Del(Del { dots, reason })
+    Record::Remove(RemovalRecord { dots, reason })
 }
 
 /// A log author, honest or not.
 #[derive(Clone)]
 pub(crate) struct Writer {
     pub(crate) identity: Identity,
-    pub(crate) place: Place,
+    pub(crate) place: SegmentPosition,
     pub(crate) segments: Vec<Segment>,
 }
 
@@ -289,8 +291,8 @@ impl Writer {
     }
 
     /// The dot of the next segment's first record.
-    pub(crate) fn next_dot(&self) -> Dot {
-        Dot {
+    pub(crate) fn next_dot(&self) -> RecordId {
+        RecordId {
             node: self.node(),
             seq: self.place.seq,
             index: 0,
@@ -327,7 +329,7 @@ impl Writer {
     pub(crate) fn checkpoint(&mut self, entries: &[(u64, u16, Record)]) {
         let parts = entries.len() as u32;
         for (part, (seq, index, record)) in (0..).zip(entries) {
-            let body = Segment::restate(*seq, *index, &record.encode().unwrap());
+            let body = Segment::checkpoint_entry(*seq, *index, &record.encode().unwrap());
             let segment =
                 Segment::checkpoint(&self.identity, self.place, (part, parts), &body).unwrap();
             self.push(segment);

@@ -5,13 +5,13 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use attic_p2p::directory::NoKeys;
+use attic_p2p::directory::KeylessUnsealer;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, LogError, MemoryLog};
+use attic_p2p::log::{LogError, LogStore, MemoryLog};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{RECORD_LEN_MAX, Record};
-use attic_p2p::replica::{Action, Event, Replica, Setup};
-use attic_p2p::time::Millis;
+use attic_p2p::replica::{Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
+use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
 use crate::cluster::{Cluster, path_hash};
@@ -32,7 +32,7 @@ fn what_was_confirmed_survives_a_crash() {
     for (id, _, mut log) in node.receipts {
         let directory = node.cluster.load(&mut log);
         for number in 0..id as u32 * PATHS {
-            let dots = directory.dots(node.cluster.cache(), path_hash(number));
+            let dots = directory.live_dots(node.cluster.cache(), path_hash(number));
             assert_eq!(dots.len(), 1, "path {number} at receipt {id}");
         }
     }
@@ -69,7 +69,7 @@ fn a_commit_with_a_rejected_record_is_refused_once() {
 struct Node {
     cluster: Cluster,
     replica: Replica<FailingLog>,
-    now: Millis,
+    now: UnixMillis,
     is_failing: Rc<Cell<bool>>,
     /// Each with the log that a crash at that moment would leave.
     receipts: Vec<(u64, bool, MemoryLog)>,
@@ -79,11 +79,11 @@ impl Node {
     fn new() -> Node {
         let cluster = Cluster::new();
         let is_failing = Rc::new(Cell::new(false));
-        let replica = Replica::new(Setup {
+        let replica = Replica::new(ReplicaSetup {
             identity: Cluster::identity(1),
             genesis: cluster.genesis.clone(),
             certificate: cluster.certificate(1, Scopes::all()),
-            unseal: Arc::new(NoKeys),
+            unseal: Arc::new(KeylessUnsealer),
             log: FailingLog {
                 stored: MemoryLog::default(),
                 is_failing: Rc::clone(&is_failing),
@@ -94,26 +94,26 @@ impl Node {
         Node {
             cluster,
             replica: replica.unwrap(),
-            now: Millis(1_800_000_000_000),
+            now: UnixMillis(1_800_000_000_000),
             is_failing,
             receipts: Vec::new(),
         }
     }
 
     fn commit(&mut self, id: u64, records: Vec<Record>) {
-        self.handle(Event::Commit { id, records });
+        self.handle(ReplicaEvent::Commit { id, records });
     }
 
     fn run(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             self.now.0 += 10;
-            self.handle(Event::Tick);
+            self.handle(ReplicaEvent::Tick);
         }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: ReplicaEvent) {
         for action in self.replica.handle(self.now, event) {
-            if let Action::Receipt { id, is_logged } = action {
+            if let ReplicaAction::Receipt { id, is_logged } = action {
                 self.receipts
                     .push((id, is_logged, self.replica.log().stored.clone()));
             }
@@ -133,7 +133,7 @@ struct FailingLog {
     is_failing: Rc<Cell<bool>>,
 }
 
-impl Log for FailingLog {
+impl LogStore for FailingLog {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if self.is_failing.get() {
             let source = io::ErrorKind::StorageFull.into();
@@ -166,8 +166,8 @@ impl Log for FailingLog {
         self.stored.range(node)
     }
 
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
-        self.stored.first_from(node, seq)
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+        self.stored.first_seq_from(node, seq)
     }
 
     fn len_bytes(&self, node: NodeId) -> u64 {

@@ -6,14 +6,18 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use attic_p2p::collector::Liveness;
-use attic_p2p::directory::{Change, Directory, LiveRecord, Refused, StaleRenewal, fallback_names};
-use attic_p2p::ids::{Dot, NodeId};
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::directory::{
+    Directory, LiveRecord, Rejection, StaleRenewal, ViewChange, fallback_names,
+};
+use attic_p2p::ids::{NodeId, RecordId};
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{DelReason, Left, PathRecord, PathTag, Pin, Record, RevokedToken, Touch};
+use attic_p2p::record::{
+    DepartureRecord, PathReads, PathRecord, PathTag, Pin, Record, RemovalReason, RevokedToken,
+};
 use attic_p2p::segment::Segment;
 use attic_store::CacheName;
 use proptest::prelude::*;
@@ -37,8 +41,8 @@ struct Fold {
 }
 
 impl Fold {
-    fn take(&mut self, segment: &Segment) -> Result<Vec<Change>, Refused> {
-        let folded = self.directory.take(segment, &mut self.log)?;
+    fn take(&mut self, segment: &Segment) -> Result<Vec<ViewChange>, Rejection> {
+        let folded = self.directory.add_segment(segment, &mut self.log)?;
         for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
         }
@@ -56,7 +60,7 @@ impl Fold {
             for segment in segments.clone() {
                 match self.take(segment) {
                     Ok(_) => progress = true,
-                    Err(Refused::Fork(proof)) => {
+                    Err(Rejection::Fork(proof)) => {
                         self.directory
                             .add_fork_proof(*proof, &mut self.log)
                             .unwrap();
@@ -68,7 +72,7 @@ impl Fold {
         }
     }
 
-    fn append(&mut self, writer: &mut Writer, record: Record) -> Vec<Change> {
+    fn append(&mut self, writer: &mut Writer, record: Record) -> Vec<ViewChange> {
         self.take(&writer.append(&[record])).unwrap()
     }
 
@@ -103,7 +107,7 @@ fn touch(hour: u32, numbers: &[u32]) -> Record {
     let tags = numbers.iter().map(|n| PathTag::of(&path_hash(*n)));
     let cache = CLUSTER.cache();
     let paths = tags.collect();
-    Record::Touch(Touch { cache, hour, paths })
+    Record::Touch(PathReads { cache, hour, paths })
 }
 
 fn live_touches(writer: &Writer) -> Vec<Record> {
@@ -114,7 +118,7 @@ fn live_touches(writer: &Writer) -> Vec<Record> {
         .collect()
 }
 
-fn removal_reason(writers: &[&Writer], number: u32) -> Option<DelReason> {
+fn removal_reason(writers: &[&Writer], number: u32) -> Option<RemovalReason> {
     let directory = fold(writers).directory;
     directory.removal_reason(CLUSTER.cache(), path_hash(number))
 }
@@ -124,12 +128,12 @@ fn a_signed_path_of_a_writer_is_found_by_path_and_by_nar() {
     let mut writer = CLUSTER.writer(1);
     let path = CLUSTER.path(7);
     writer.append(&[CLUSTER.config(1), Record::Path(path.clone())]);
-    writer.append(&[Record::Hold(vec![tag(7)])]);
+    writer.append(&[Record::Have(vec![tag(7)])]);
     let fold = fold(&[&writer]);
     let directory = &fold.directory;
     let found = directory.path(&fold.log, CLUSTER.cache(), path_hash(7));
     assert_eq!(found.unwrap().map(|(_, path)| path), Some(path.clone()));
-    let found = directory.nar(&fold.log, CLUSTER.cache(), &path.info.nar_hash);
+    let found = directory.path_by_nar(&fold.log, CLUSTER.cache(), &path.info.nar_hash);
     assert_eq!(found.unwrap().map(|(_, path)| path), Some(path));
     assert_eq!(directory.holders(tag(7)), [writer.node()]);
     assert_eq!(directory.paths(CLUSTER.cache(), None, 10), [path_hash(7)]);
@@ -223,16 +227,16 @@ fn renewals_of_removed_records_are_found() {
     let del = |dot, reason| del_for(&[dot], reason);
     let mut other = CLUSTER.writer(3);
     assert_eq!(stale_renewals(&[&one, &two, &other]), []);
-    other.append(&[del(pushed[0], DelReason::Quarantine)]);
+    other.append(&[del(pushed[0], RemovalReason::Quarantine)]);
     assert_eq!(
         stale_renewals(&[&one, &two, &other]),
         [],
         "a second push is live"
     );
-    other.append(&[del(pushed[1], DelReason::Removed)]);
+    other.append(&[del(pushed[1], RemovalReason::Removed)]);
     let found = StaleRenewal {
         dot: renewing,
-        reason: DelReason::Removed,
+        reason: RemovalReason::Removed,
     };
     for order in [[&one, &two, &other], [&other, &one, &two]] {
         assert_eq!(stale_renewals(&order), slice::from_ref(&found));
@@ -257,7 +261,9 @@ fn last_use_is_the_latest_report() {
     let touch = |hour| touch(hour, &[7]);
     let used_at = |writers: &[&Writer]| {
         let fold = fold(writers);
-        let uses = fold.directory.uses(&fold.log, CLUSTER.cache(), None, 9);
+        let uses = fold
+            .directory
+            .path_usages(&fold.log, CLUSTER.cache(), None, 9);
         let uses = uses.unwrap();
         assert_eq!(uses.len(), 1);
         assert_eq!(uses[0].hash, path_hash(7));
@@ -298,17 +304,17 @@ fn most_severe_removal_reason_wins() {
     let del = |reason| del_for(&[dot], reason);
     let why = |writers: &[&Writer]| removal_reason(writers, 7);
     assert_eq!(why(&[&one, &two]), None);
-    one.append(&[del(DelReason::Expired)]);
-    assert_eq!(why(&[&one, &two]), Some(DelReason::Expired));
-    two.append(&[del(DelReason::Removed)]);
-    assert_eq!(why(&[&one, &two]), Some(DelReason::Removed));
+    one.append(&[del(RemovalReason::Expired)]);
+    assert_eq!(why(&[&one, &two]), Some(RemovalReason::Expired));
+    two.append(&[del(RemovalReason::Removed)]);
+    assert_eq!(why(&[&one, &two]), Some(RemovalReason::Removed));
     // The node that removed one record may not have known the other.
     let mut three = CLUSTER.writer(3);
     let pushed_again = three.next_dot();
     three.append(&[Record::Path(CLUSTER.path(7))]);
     assert_eq!(why(&[&one, &two, &three]), None);
-    three.append(&[del_for(&[pushed_again], DelReason::Expired)]);
-    assert_eq!(why(&[&one, &two, &three]), Some(DelReason::Expired));
+    three.append(&[del_for(&[pushed_again], RemovalReason::Expired)]);
+    assert_eq!(why(&[&one, &two, &three]), Some(RemovalReason::Expired));
 }
 
 /// A touch that keeps nothing any more is not restated for ever.
@@ -420,7 +426,7 @@ fn removal_spares_a_concurrent_push() {
         for mut fold in [early, late] {
             let cache = CLUSTER.cache();
             assert!(fold.has(7));
-            assert_eq!(fold.directory.dots(cache, path_hash(7)), [new]);
+            assert_eq!(fold.directory.live_dots(cache, path_hash(7)), [new]);
             let announced_at =
                 |fold: &Fold| fold.directory.announced_at(new.node, cache, path_hash(7));
             assert_eq!(announced_at(&fold), Some(new.seq));
@@ -445,20 +451,23 @@ fn only_a_keeper_declares_a_record_durable() {
     one.append(&[CLUSTER.config(1)]);
     let first = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7)), Record::Path(CLUSTER.path(8))]);
-    let second = Dot { index: 1, ..first };
+    let second = RecordId { index: 1, ..first };
     two.append(&[Record::Durable(vec![first, second])]);
     let mut fold = fold(&[&one, &two, &keeper]);
-    let lacking = |fold: &Fold| fold.directory.not_durable(CLUSTER.cache(), None, 10);
+    let lacking = |fold: &Fold| fold.directory.non_durable_paths(CLUSTER.cache(), None, 10);
     assert_eq!(lacking(&fold).len(), 2, "a member is no keeper");
 
     let claim = Record::Durable(vec![first]);
     let changes = fold.append(&mut keeper, claim.clone());
-    assert_eq!(changes, [Change::Durable(keeper.node())]);
+    assert_eq!(changes, [ViewChange::Durable(keeper.node())]);
     let durable = |fold: &Fold| [first, second].map(|dot| fold.directory.is_durable(dot));
     assert_eq!(durable(&fold), [true, false]);
     assert_eq!(lacking(&fold), [(path_hash(8), vec![second])]);
     let after = Some(path_hash(8));
-    assert_eq!(fold.directory.not_durable(CLUSTER.cache(), after, 10), []);
+    assert_eq!(
+        fold.directory.non_durable_paths(CLUSTER.cache(), after, 10),
+        []
+    );
 
     // Republishing a path creates a new record.
     let again = one.next_dot();
@@ -491,14 +500,14 @@ fn a_record_is_dead_only_when_that_is_certain() {
     one.append(&[CLUSTER.config(1)]);
     let first = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7)), Record::Path(CLUSTER.path(8))]);
-    let second = Dot { index: 1, ..first };
+    let second = RecordId { index: 1, ..first };
     let unreceived = one.next_dot();
     let mut fold = fold(&[&one, &two]);
     let life = |fold: &Fold, dot| fold.directory.liveness(&fold.log, dot).unwrap();
     assert_eq!(life(&fold, first), Liveness::Live);
     assert_eq!(life(&fold, second), Liveness::Live);
     assert_eq!(life(&fold, unreceived), Liveness::Unknown);
-    let stranger = Dot {
+    let stranger = RecordId {
         node: node(9),
         ..first
     };
@@ -508,7 +517,7 @@ fn a_record_is_dead_only_when_that_is_certain() {
     assert_eq!(life(&fold, second), Liveness::Dead);
     let mut living = Vec::new();
     fold.directory
-        .each_live_path(|dot, is_durable| living.push((dot, is_durable)));
+        .for_each_live_path(|dot, is_durable| living.push((dot, is_durable)));
     assert_eq!(living, [(first, false)]);
     // A lost segment does not make the record dead.
     let damaged = MemoryLog::default();
@@ -535,7 +544,7 @@ fn records_dropped_by_a_checkpoint_are_dead() {
         let life = |seq| {
             let node = writer.node();
             let index = 0;
-            let dot = Dot { node, seq, index };
+            let dot = RecordId { node, seq, index };
             fold.directory.liveness(&fold.log, dot).unwrap()
         };
         let lives = [3, 4, 5, 6].map(life);
@@ -561,7 +570,7 @@ fn a_removal_waits_for_its_target() {
     let mut early = fold(&[]);
     early.take(&two.segments[0]).unwrap();
     let outcome = early.take(&removal);
-    assert!(matches!(outcome, Err(Refused::Waiting(f)) if f.node == one.node() && f.seq == 2));
+    assert!(matches!(outcome, Err(Rejection::Waiting(f)) if f.node == one.node() && f.seq == 2));
     early.take_all(one.segments.iter());
     assert!(early.take(&removal).is_ok());
 }
@@ -574,7 +583,7 @@ fn a_checkpoint_waits_for_its_removal_targets() {
     one.append(&[CLUSTER.config(1)]);
     let dot = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7))]);
-    two.append(&[Record::Hold(vec![tag(7)])]);
+    two.append(&[Record::Have(vec![tag(7)])]);
     let certificate = CLUSTER.member(2);
     two.checkpoint(&[(0, 0, certificate), (2, 0, del(vec![dot]))]);
     let mut early = fold(&[]);
@@ -592,17 +601,17 @@ fn a_checkpoint_waits_for_its_removal_targets() {
 #[test]
 fn strangers_and_other_clusters_are_refused() {
     let mut stranger = CLUSTER.newcomer(9);
-    let segment = stranger.append(&[Record::Hold(vec![tag(1)])]);
+    let segment = stranger.append(&[Record::Have(vec![tag(1)])]);
     let mut fold = fold(&[]);
-    assert!(matches!(fold.take(&segment), Err(Refused::NotMember)));
+    assert!(matches!(fold.take(&segment), Err(Rejection::NotMember)));
     // A certificate counts in its node's own log only.
     let mut thief = CLUSTER.newcomer(9);
     let segment = thief.append(&[CLUSTER.member(1)]);
-    assert!(matches!(fold.take(&segment), Err(Refused::NotMember)));
+    assert!(matches!(fold.take(&segment), Err(Rejection::NotMember)));
     let mut foreign = CLUSTER.newcomer(1);
     foreign.place.cluster = attic_p2p::ids::ClusterId::from_bytes([9; 16]);
     let segment = foreign.append(&[CLUSTER.member(1)]);
-    assert!(matches!(fold.take(&segment), Err(Refused::Cluster)));
+    assert!(matches!(fold.take(&segment), Err(Rejection::WrongCluster)));
 }
 
 #[test]
@@ -612,9 +621,9 @@ fn gaps_are_refused_and_named() {
     let third = writer.append(&[]);
     let mut fold = fold(&[]);
     fold.take(&writer.segments[0]).unwrap();
-    assert!(matches!(fold.take(&third), Err(Refused::Gap { next: 2 })));
+    assert!(matches!(fold.take(&third), Err(Rejection::Gap { next: 2 })));
     let again = fold.take(&writer.segments[0]);
-    assert!(matches!(again, Err(Refused::Known)));
+    assert!(matches!(again, Err(Rejection::Duplicate)));
 }
 
 #[test]
@@ -625,7 +634,7 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     left.append(&[Record::Path(CLUSTER.path(7))]);
     let mut right = left.clone();
     left.append(&[Record::Path(CLUSTER.path(8))]);
-    left.append(&[Record::Hold(vec![tag(8)])]);
+    left.append(&[Record::Have(vec![tag(8)])]);
     right.append(&[Record::Path(CLUSTER.path(9))]);
     let one = fold(&[&honest, &left, &right]);
     let two = fold(&[&right, &left, &honest]);
@@ -633,24 +642,28 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     assert!(one.has(1));
     assert!(!one.has(7));
     assert_eq!(one.directory.digest(), two.directory.digest());
-    assert_eq!(one.directory.uncarried().len(), 1, "not published yet");
+    assert_eq!(
+        one.directory.uncarried_records().len(),
+        1,
+        "not published yet"
+    );
     // A proof from another log has the same effect.
-    let proof = one.directory.uncarried().remove(0);
+    let proof = one.directory.uncarried_records().remove(0);
     let mut remote = fold(&[]);
     let mut carrier = CLUSTER.writer(3);
     carrier.append(&[proof]);
     remote.take_all(left.segments.iter().chain(&carrier.segments));
     assert!(remote.directory.has_forked(left.node()));
-    assert!(remote.directory.uncarried().is_empty());
+    assert!(remote.directory.uncarried_records().is_empty());
     let outcome = remote.take(&right.segments[0]);
-    assert!(matches!(outcome, Err(Refused::ForkedEarlier)));
+    assert!(matches!(outcome, Err(Rejection::ForkedEarlier)));
 }
 
 #[test]
 fn a_revocation_cuts_the_log_on_every_node_alike() {
     let mut bad = CLUSTER.writer(2);
     bad.append(&[CLUSTER.config(1), Record::Path(CLUSTER.path(7))]);
-    bad.append(&[Record::Path(CLUSTER.path(8)), Record::Hold(vec![tag(8)])]);
+    bad.append(&[Record::Path(CLUSTER.path(8)), Record::Have(vec![tag(8)])]);
     let mut admin = CLUSTER.writer(1);
     admin.append(&[CLUSTER.revocation(bad.node(), 2), CLUSTER.config(1)]);
     let late = fold(&[&bad, &admin]);
@@ -675,7 +688,7 @@ fn the_cluster_key_ends_a_cache_permanently() {
     let before = fold(&[&owner, &admin]);
     assert!(before.has(7));
     assert!(!before.directory.is_ended(CLUSTER.cache()));
-    let creators = before.directory.creators(CLUSTER.cache());
+    let creators = before.directory.config_authors(CLUSTER.cache());
     assert!(creators.into_iter().eq([owner.node()]));
 
     admin.append(&[CLUSTER.end_of_cache(&CLUSTER.key)]);
@@ -697,9 +710,9 @@ fn the_cluster_key_ends_a_cache_permanently() {
 fn node_has_left_until_its_next_certificate() {
     let mut goes = CLUSTER.writer(1);
     let mut stays = CLUSTER.writer(2);
-    let left = Record::Left(Left { at: UnixTime(7) });
-    goes.append(&[Record::Hold(vec![tag(1)])]);
-    stays.append(&[Record::Hold(vec![tag(1)])]);
+    let left = Record::Left(DepartureRecord { at: UnixTime(7) });
+    goes.append(&[Record::Have(vec![tag(1)])]);
+    stays.append(&[Record::Have(vec![tag(1)])]);
     let before = fold(&[&goes, &stays]);
     assert_eq!(before.directory.holders(tag(1)).len(), 2);
 
@@ -715,7 +728,7 @@ fn node_has_left_until_its_next_certificate() {
     assert!(is_restated(&gone));
 
     let changes = gone.append(&mut goes, CLUSTER.member(1));
-    assert!(changes.contains(&Change::Member(node)));
+    assert!(changes.contains(&ViewChange::Member(node)));
     assert_eq!(gone.directory.left_at(node), None);
     assert_eq!(gone.directory.holders(tag(1)).len(), 2);
     assert!(!is_restated(&gone));
@@ -777,7 +790,7 @@ fn checkpointed() -> Writer {
         (2, 0, CLUSTER.config(1)),
         (kept.seq, kept.index, Record::Path(CLUSTER.path(1))),
     ]);
-    writer.append(&[Record::Hold(vec![tag(1)])]);
+    writer.append(&[Record::Have(vec![tag(1)])]);
     writer
 }
 
@@ -786,13 +799,13 @@ fn a_late_joiner_needs_the_checkpoint_only() {
     let writer = checkpointed();
     let all = fold(&[&writer]);
     let mut late = fold(&[]);
-    let from = all.directory.first_needed(writer.node()) as usize - 1;
+    let from = all.directory.first_needed_seq(writer.node()) as usize - 1;
     late.take_all(writer.segments[from..].iter());
     assert_eq!(late.directory.digest(), all.directory.digest());
     assert!(late.has(1));
     assert!(!late.has(0));
     assert_eq!(all.log.range(writer.node()).unwrap().0, from as u64 + 1);
-    let dot = late.directory.dots(CLUSTER.cache(), path_hash(1));
+    let dot = late.directory.live_dots(CLUSTER.cache(), path_hash(1));
     assert_eq!(dot[0].seq, 4, "the dot is the first one");
     // And a restart folds the same.
     let digest = late.directory.digest();
@@ -807,17 +820,17 @@ fn a_checkpoint_counts_when_it_is_complete() {
     partial.take_all(writer.segments[..last_part].iter());
     let node = writer.node();
     assert_eq!(partial.directory.seq(node), last_part as u64);
-    assert_eq!(partial.directory.first_needed(node), 1);
+    assert_eq!(partial.directory.first_needed_seq(node), 1);
     assert!(partial.has(1));
 
     let mut late = fold(&[]);
     let parts = &writer.segments[last_part - 2..last_part];
     late.take_all(parts.iter());
     assert_eq!(late.directory.seq(node), 0);
-    assert_eq!(late.directory.next_wanted(node), last_part as u64 + 1);
+    assert_eq!(late.directory.next_missing_seq(node), last_part as u64 + 1);
     // An interrupted one survives a restart.
     let reloaded = CLUSTER.load(&mut late.log);
-    assert_eq!(reloaded.next_wanted(node), last_part as u64 + 1);
+    assert_eq!(reloaded.next_missing_seq(node), last_part as u64 + 1);
     late.take_all(writer.segments[last_part..].iter());
     assert!(late.has(1));
 }
@@ -834,7 +847,7 @@ fn an_abandoned_checkpoint_means_nothing() {
     writer.place = place;
     writer.place.seq += 1;
     writer.place.prev = writer.segments[segments].id();
-    writer.append(&[Record::Hold(vec![tag(3)])]);
+    writer.append(&[Record::Have(vec![tag(3)])]);
     let after = fold(&[&writer]);
     assert!(after.has(1));
     assert_eq!(after.directory.stats().paths, before.paths);
@@ -845,7 +858,7 @@ fn an_abandoned_checkpoint_means_nothing() {
 fn fold_stops_at_damage_and_resumes_after_repair() {
     let mut writer = CLUSTER.writer(1);
     for number in 0..5 {
-        writer.append(&[Record::Hold(vec![tag(number)])]);
+        writer.append(&[Record::Have(vec![tag(number)])]);
     }
     let mut log = MemoryLog::default();
     for (seq, segment) in (1..).zip(&writer.segments) {
@@ -858,7 +871,9 @@ fn fold_stops_at_damage_and_resumes_after_repair() {
     let mut directory = CLUSTER.load(&mut log);
     assert_eq!(directory.seq(writer.node()), 3);
     assert_eq!(log.range(writer.node()), Some((1, 6)), "the rest stays");
-    directory.take(&writer.segments[3], &mut log).unwrap();
+    directory
+        .add_segment(&writer.segments[3], &mut log)
+        .unwrap();
     assert_eq!(directory.seq(writer.node()), 6);
     let whole = CLUSTER.load(&mut log);
     assert_eq!(directory.digest(), whole.digest());
@@ -868,14 +883,14 @@ fn fold_stops_at_damage_and_resumes_after_repair() {
 #[test]
 fn a_log_with_a_gap_of_billions_is_loaded_at_once() {
     let mut writer = CLUSTER.writer(1);
-    writer.append(&[Record::Hold(vec![tag(1)])]);
+    writer.append(&[Record::Have(vec![tag(1)])]);
     writer.place.seq = u64::from(u32::MAX);
     let certificate = CLUSTER.member(1);
     writer.checkpoint(&[(0, 0, certificate)]);
     let mut log = MemoryLog::default();
     let mut directory = CLUSTER.directory();
     for segment in &writer.segments {
-        directory.take(segment, &mut log).unwrap();
+        directory.add_segment(segment, &mut log).unwrap();
     }
     let range = log.range(writer.node());
     assert_eq!(range, Some((1, u64::from(u32::MAX))));
@@ -916,11 +931,13 @@ fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
     for (who, operation) in operations {
         let record = match operation {
             Operation::Path(number) => Record::Path(CLUSTER.path(*number)),
-            Operation::Hold(number) => Record::Hold(vec![tag(*number)]),
+            Operation::Hold(number) => Record::Have(vec![tag(*number)]),
             Operation::Release(number) => Record::Release(vec![tag(*number)]),
             Operation::Remove { of, number } => {
                 let node = writers[*of].node();
-                let dots = fold.directory.dots(CLUSTER.cache(), path_hash(*number));
+                let dots = fold
+                    .directory
+                    .live_dots(CLUSTER.cache(), path_hash(*number));
                 del(dots.into_iter().filter(|dot| dot.node == node).collect())
             }
             Operation::Touch { number, hour } => touch(*hour, &[*number]),
@@ -971,7 +988,7 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
     ];
     let (writers, whole) = history(&operations);
     let is_needed = |segment: &&Segment| {
-        segment.head().seq >= whole.directory.first_needed(segment.head().node)
+        segment.head().seq >= whole.directory.first_needed_seq(segment.head().node)
     };
     let needed = |writer: &Writer| -> Vec<Segment> {
         let segments = writer.segments.iter().filter(is_needed);
@@ -992,7 +1009,7 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
             assert!(!late.has(3) && !late.has(6));
             assert_eq!(late.log.range(writers[0].node()), {
                 let last = writers[0].segments.len() as u64;
-                Some((whole.directory.first_needed(writers[0].node()), last))
+                Some((whole.directory.first_needed_seq(writers[0].node()), last))
             });
             let reloaded = CLUSTER.load(&mut late.log);
             assert_eq!(reloaded.digest(), whole.directory.digest());
@@ -1052,7 +1069,7 @@ proptest! {
         // A late joiner sees the newest checkpoints and their successors.
         let mut late = fold(&[]);
         let needed = all.iter().filter(|segment| {
-            segment.head().seq >= causal.directory.first_needed(segment.head().node)
+            segment.head().seq >= causal.directory.first_needed_seq(segment.head().node)
         });
         late.take_all(needed.copied());
         prop_assert_eq!(late.directory.digest(), causal.directory.digest());
@@ -1074,7 +1091,9 @@ fn memory_for_a_path_is_bounded() {
     // Bodies are not measured, so each goes to a log that is dropped at once.
     let mut take = |writer: &mut Writer| {
         let segment = writer.segments.pop().unwrap();
-        directory.take(&segment, &mut MemoryLog::default()).unwrap();
+        directory
+            .add_segment(&segment, &mut MemoryLog::default())
+            .unwrap();
     };
     let mut writers: Vec<Writer> = (1..=20).map(|number| CLUSTER.writer(number)).collect();
     writers.iter_mut().for_each(&mut take);
@@ -1109,14 +1128,14 @@ fn memory_for_a_path_is_bounded() {
             };
             let tags: Vec<_> = run.clone().filter(holds).map(tag).collect();
             let writer = &mut writers[number as usize];
-            writer.append(&[Record::Hold(tags)]);
+            writer.append(&[Record::Have(tags)]);
             take(writer);
         }
     }
     let used = resident_bytes().saturating_sub(before);
     let stats = directory.stats();
     assert_eq!(stats.paths, count as usize);
-    assert!(stats.held_nars > count as usize * 9 / 10);
+    assert!(stats.stored_nars > count as usize * 9 / 10);
     let each = used / u64::from(count);
     println!("{count} paths with 10 holders: {used} bytes, {each} each");
     if count >= 1_000_000 {

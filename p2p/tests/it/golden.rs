@@ -12,32 +12,40 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use attic_p2p::directory::FOLD_VERSION;
-use attic_p2p::ids::{CacheId, ClusterId, Dot, ManifestId, NodeId};
+use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId, RecordId};
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
-use attic_p2p::membership::address::Address;
-use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
+use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::certificate::{
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
+};
 use attic_p2p::membership::ended_jobs::EndedJobs;
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
-use attic_p2p::membership::invite::{Invite, InviteKey, Invites, Terms};
-use attic_p2p::membership::revocation::{Revocation, Subject};
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::membership::hello::{
+    Admission, Credential, Hello, HelloReply, JoinCredential, Refusal,
+};
+use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
+use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, RecordContext, ScopeKey, SecretContext};
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::private::{open_escrow, put_into_escrow};
-use attic_p2p::reconcile::{GROUPS, Range, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHint};
-use attic_p2p::record::{
-    Abilities, Attachment, BuildTag, CacheConfig, CacheGenesis, Contact, CopyPolicy, DelReason,
-    Frontier, Grant, Hub, Left, NarTag, Note, Notes, PathOrigin, PathRecord, PathTag, Pin,
-    Presence, Promises, Record, Right, SealedRecord, Tombstones, Touch,
+use attic_p2p::reconcile::{
+    AbbreviatedTip, GROUPS, SHARDS_PER_REQUEST, SegmentRange, SyncRequest, SyncResponse,
 };
-use attic_p2p::segment::{ForkProof, Place, Segment, SegmentId};
+use attic_p2p::record::{
+    Abilities, Attachment, CacheConfig, CacheGenesis, CopyPolicy, DepartureRecord, HubKind,
+    KeyGrant, LogFrontier, MemberContact, MemberPresence, NarTag, PathOrigin, PathReads,
+    PathRecord, PathTag, Pin, PromiseRecord, Record, RemovalReason, Right, SealedRecord,
+    SignatureNote, SignatureNotes, TombstoneRecord, VersionTag,
+};
+use attic_p2p::segment::{ForkProof, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::{
-    ChunkRange, Decoder, ErrorCode, Frame, Have, Hello as StreamHello, Object, Priority, SectionSet,
+    ChunkRange, Frame, Have, NarObject, RequestErrorCode, RequestPriority, SectionSet, StreamHello,
+    WireDecoder,
 };
 use attic_store::{NarHash, SecretKey, StoreDir};
 use bytes::Bytes;
@@ -131,8 +139,8 @@ fn cluster_key() -> ClusterKey {
     ClusterKey::from_seed([1; 32])
 }
 
-fn genesis() -> Genesis {
-    cluster_key().found("office".parse().unwrap(), [2; 16])
+fn genesis() -> ClusterGenesis {
+    cluster_key().create_genesis("office".parse().unwrap(), [2; 16])
 }
 
 fn cluster_id() -> ClusterId {
@@ -143,17 +151,23 @@ fn invite_key() -> InviteKey {
     InviteKey::from_seed([77; 32])
 }
 
-fn holder(number: u8) -> Holder {
-    Holder {
+fn holder(number: u8) -> CertificateSubject {
+    CertificateSubject {
         node: node(number),
-        sealing_key: OpeningKey::of(&Cluster::identity(number)).sealing_key(),
+        sealing_key: OpeningKey::from_identity(&Cluster::identity(number)).sealing_key(),
         role: Role::Keeper,
         scopes: Scopes::new(vec!["*".parse().unwrap()], vec!["team-*".parse().unwrap()]).unwrap(),
     }
 }
 
 fn certificate(number: u8) -> Signed<Certificate> {
-    let certificate = Certificate::new(cluster_id(), holder(number), Issuer::Cluster, NOW, [4; 16]);
+    let certificate = Certificate::new(
+        cluster_id(),
+        holder(number),
+        CertIssuer::Cluster,
+        NOW,
+        [4; 16],
+    );
     Signed::new(certificate, &cluster_key())
 }
 
@@ -172,31 +186,36 @@ fn delegation(usage: DelegationUse) -> Signed<Delegation> {
 }
 
 fn delegated(number: u8) -> Signed<Certificate> {
-    let issuer = Issuer::Delegate(Box::new(delegation(DelegationUse::Invite)));
+    let issuer = CertIssuer::Delegate(Box::new(delegation(DelegationUse::Invite)));
     let certificate = Certificate::new(cluster_id(), holder(number), issuer, NOW, [8; 16]);
     Signed::new(certificate, &invite_key())
 }
 
-fn revocation(subject: Subject) -> Signed<Revocation> {
+fn revocation(subject: RevokeTarget) -> Signed<Revocation> {
     Signed::new(Revocation::new(cluster_id(), subject, NOW), &cluster_key())
 }
 
-fn terms() -> Terms {
-    Terms {
+fn terms() -> InviteTerms {
+    InviteTerms {
         role: Role::Member,
         scopes: Scopes::read_all(),
         not_after: UnixTime(NOW.0 + 86_400),
     }
 }
 
-fn address() -> Address {
-    Address::new("/ip4/192.0.2.7/tcp/7746", node(1)).unwrap()
+fn address() -> NodeAddress {
+    NodeAddress::new("/ip4/192.0.2.7/tcp/7746", node(1)).unwrap()
 }
 
 #[test]
 fn golden_membership() {
     let mut golden = Golden::read();
-    golden.check("genesis", genesis(), Genesis::encode, Genesis::decode);
+    golden.check(
+        "genesis",
+        genesis(),
+        ClusterGenesis::encode,
+        ClusterGenesis::decode,
+    );
     let signed = [
         ("certificate", certificate(3)),
         ("certificate-delegated", delegated(3)),
@@ -212,14 +231,17 @@ fn golden_membership() {
         let name = format!("delegation-{name}");
         golden.check(&name, delegation(usage), Signed::encode, Signed::decode);
     }
-    let mut cut = Revocation::new(cluster_id(), Subject::Node(node(5)), NOW);
+    let mut cut = Revocation::new(cluster_id(), RevokeTarget::Node(node(5)), NOW);
     cut.upto_seq = Some(300);
     let invite = invite_key().id();
     let cache = CacheId::from_bytes([6; 16]);
     for (name, revocation) in [
-        ("revocation-node", revocation(Subject::Node(node(3)))),
-        ("revocation-invite", revocation(Subject::Invite(invite))),
-        ("revocation-cache", revocation(Subject::Cache(cache))),
+        ("revocation-node", revocation(RevokeTarget::Node(node(3)))),
+        (
+            "revocation-invite",
+            revocation(RevokeTarget::Invite(invite)),
+        ),
+        ("revocation-cache", revocation(RevokeTarget::Cache(cache))),
         ("revocation-node-cut", Signed::new(cut, &cluster_key())),
     ] {
         assert!(revocation.check(&genesis()).is_ok());
@@ -240,11 +262,11 @@ fn golden_membership() {
             |bytes| read(bytes).map(|ticket| ticket.to_text()),
         );
     }
-    let mut invites = Invites::default();
+    let mut invites = InviteTable::default();
     let invite = Invite::new(invite_key().id(), terms(), 3).unwrap();
     invites.add(invite, NOW).unwrap();
     invites.redeem(invite_key().id(), node(9), NOW).unwrap();
-    let encode = |invites: &Invites| postcard::to_stdvec(invites).unwrap();
+    let encode = |invites: &InviteTable| postcard::to_stdvec(invites).unwrap();
     golden.check("invites", invites, encode, |bytes| {
         postcard::from_bytes(bytes)
     });
@@ -255,7 +277,7 @@ fn golden_membership() {
 fn golden_handshake() {
     let mut golden = Golden::read();
     let sealing_key = holder(3).sealing_key;
-    let join = Join::new(&invite_key(), cluster_id(), node(3), node(1), sealing_key);
+    let join = JoinCredential::new(&invite_key(), cluster_id(), node(3), node(1), sealing_key);
     for (name, credential) in [
         ("hello-member", Credential::Member(certificate(3))),
         ("hello-join", Credential::Join(join)),
@@ -267,18 +289,18 @@ fn golden_handshake() {
         golden.check(name, hello, Hello::encode, Hello::decode);
     }
     let admission = |granted, revocations| {
-        Reply::Admitted(Box::new(Admission {
+        HelloReply::Admitted(Box::new(Admission {
             certificate: certificate(1),
             granted,
             revocations,
         }))
     };
-    let revoked = vec![revocation(Subject::Node(node(7)))];
+    let revoked = vec![revocation(RevokeTarget::Node(node(7)))];
     let not_after = NOW;
     let issuers = vec![address()];
     let mut check = |name: &str, reply| {
         let name = format!("reply-{name}");
-        golden.check(&name, reply, Reply::encode, Reply::decode);
+        golden.check(&name, reply, HelloReply::encode, HelloReply::decode);
     };
     check("admitted", admission(None, Vec::new()));
     check("admitted-granted", admission(Some(certificate(3)), revoked));
@@ -298,14 +320,22 @@ fn golden_handshake() {
         ("version-too-new", Refusal::VersionTooNew { known: 1 }),
         ("malformed", Refusal::Malformed),
     ] {
-        check(name, Reply::Refused(refusal));
+        check(name, HelloReply::Refused(refusal));
     }
-    let proven = revocation(Subject::Node(node(3)));
-    let bytes = Reply::encode_revoked(&proven);
-    let read = |bytes: &[u8]| Reply::revocation_in(bytes).ok_or("no revocation");
-    golden.check("reply-revoked-proven", proven, Reply::encode_revoked, read);
+    let proven = revocation(RevokeTarget::Node(node(3)));
+    let bytes = HelloReply::encode_revoked(&proven);
+    let read = |bytes: &[u8]| HelloReply::appended_revocation(bytes).ok_or("no revocation");
+    golden.check(
+        "reply-revoked-proven",
+        proven,
+        HelloReply::encode_revoked,
+        read,
+    );
     // A decoder that ignores the trailing revocation sees a plain refusal.
-    assert_eq!(Reply::decode(&bytes), Ok(Reply::Refused(Refusal::Revoked)));
+    assert_eq!(
+        HelloReply::decode(&bytes),
+        Ok(HelloReply::Refused(Refusal::Revoked))
+    );
     golden.finish("handshake");
 }
 
@@ -314,7 +344,7 @@ fn golden_records() {
     let mut golden = Golden::read();
     let test = Cluster::new();
     let tags = vec![NarTag::from_bytes([1; 8]), NarTag::from_bytes([2; 8])];
-    let dot = |number, seq, index| Dot {
+    let dot = |number, seq, index| RecordId {
         node: node(number),
         seq,
         index,
@@ -332,7 +362,7 @@ fn golden_records() {
     };
     let cache = CacheId::from_bytes([4; 16]);
     let grant = |right| {
-        let grant = Grant {
+        let grant = KeyGrant {
             cache,
             node: node(3),
             right,
@@ -362,7 +392,7 @@ fn golden_records() {
         nonce: [5; 24],
         ciphertext: vec![6; 30],
     };
-    let after = |node, seq| Record::After(vec![Frontier { node, seq }]);
+    let after = |node, seq| Record::DependsOn(vec![LogFrontier { node, seq }]);
     let body = [1, 2, 3].into();
     let mut rotated = config.clone();
     rotated.begin_history();
@@ -379,7 +409,10 @@ fn golden_records() {
     let fork = ForkProof::between(&segment(2, 1), &segment(2, 2)).unwrap();
     for (name, record) in [
         ("member", Record::Member(certificate(3))),
-        ("revoke", Record::Revoke(revocation(Subject::Node(node(3))))),
+        (
+            "revoke",
+            Record::Revoke(revocation(RevokeTarget::Node(node(3)))),
+        ),
         ("cache", Record::Cache(Signed::new(config, &owner))),
         (
             "cache-with-history",
@@ -393,9 +426,9 @@ fn golden_records() {
         ("path-used", Record::Path(used)),
         ("path-renewed", Record::Path(renewed)),
         ("path-content-addressed", Record::Path(addressed)),
-        ("hold", Record::Hold(tags.clone())),
+        ("hold", Record::Have(tags.clone())),
         ("release", Record::Release(tags)),
-        ("touch", Record::Touch(Touch { cache, hour, paths })),
+        ("touch", Record::Touch(PathReads { cache, hour, paths })),
         ("pin", Record::Pin(pin.clone())),
         (
             "pin-published",
@@ -405,12 +438,12 @@ fn golden_records() {
             }),
         ),
         ("unpin", Record::Unpin(dots.clone())),
-        ("del-expired", del_for(&dots, DelReason::Expired)),
-        ("del-removed", del_for(&dots, DelReason::Removed)),
-        ("del-quarantine", del_for(&dots, DelReason::Quarantine)),
+        ("del-expired", del_for(&dots, RemovalReason::Expired)),
+        ("del-removed", del_for(&dots, RemovalReason::Removed)),
+        ("del-quarantine", del_for(&dots, RemovalReason::Quarantine)),
         ("sealed", Record::Sealed(sealed)),
         ("fork", Record::Fork(fork)),
-        ("left", Record::Left(Left { at: NOW })),
+        ("left", Record::Left(DepartureRecord { at: NOW })),
         ("durable", Record::Durable(dots.clone())),
         ("after", after(node(3), 77)),
         ("unknown", Record::Unknown { kind: 200, body }),
@@ -433,22 +466,22 @@ fn golden_records_of_copies_and_removals() {
             ..test.path(1)
         })
     };
-    let tombstones = Tombstones {
+    let tombstones = TombstoneRecord {
         cache,
-        reason: DelReason::Quarantine,
+        reason: RemovalReason::Quarantine,
         at: NOW,
         paths: vec![hash, path_hash(2)],
-        builds: Vec::new(),
+        versions: Vec::new(),
     };
     let signatures = test.path(1).info.signatures;
-    let notes = Notes {
+    let notes = SignatureNotes {
         cache,
         ended_keys: vec!["cache-0".to_owned()],
-        paths: vec![Note { hash, signatures }],
+        paths: vec![SignatureNote { hash, signatures }],
     };
-    let builds = vec![BuildTag::of(&hash, NarTag::from_bytes([1; 8]))];
-    let promises = Promises { cache, builds };
-    let presence = Presence {
+    let versions = vec![VersionTag::new(&hash, NarTag::from_bytes([1; 8]))];
+    let promises = PromiseRecord { cache, versions };
+    let presence = MemberPresence {
         at: NOW,
         is_temporary: true,
         abilities: Default::default(),
@@ -467,14 +500,14 @@ fn golden_records_of_copies_and_removals() {
         ("presence", Record::Presence(presence)),
         (
             "presence-wireless",
-            Record::Presence(Presence {
+            Record::Presence(MemberPresence {
                 is_wireless: true,
                 ..presence
             }),
         ),
         (
             "presence-paused",
-            Record::Presence(Presence {
+            Record::Presence(MemberPresence {
                 is_paused: true,
                 ..presence
             }),
@@ -498,7 +531,7 @@ fn golden_records_of_policies_quarantines_and_attachments() {
         })
     };
     let presence = |policy| {
-        Record::Presence(Presence {
+        Record::Presence(MemberPresence {
             at: NOW,
             is_temporary: false,
             abilities: Abilities::ATTACHMENTS,
@@ -547,7 +580,7 @@ fn golden_record_of_ended_jobs() {
 fn golden_record_of_a_contact() {
     let mut golden = Golden::read();
     let address = "/ip4/10.0.0.1/tcp/7746".parse().unwrap();
-    let record = Record::Contact(Contact::new("desk", [address], Some(Hub::Public)));
+    let record = Record::Contact(MemberContact::new("desk", [address], Some(HubKind::Public)));
     golden.check(
         "record-contact",
         record,
@@ -568,9 +601,9 @@ fn a_presence_with_unknown_abilities_and_policy_is_read() {
     assert_eq!(presence.policy, CopyPolicy::Some);
 }
 
-fn place(seq: u64) -> Place {
+fn place(seq: u64) -> SegmentPosition {
     let cluster = cluster_id();
-    Place {
+    SegmentPosition {
         cluster,
         seq,
         prev: SegmentId::before_first(&cluster),
@@ -579,7 +612,7 @@ fn place(seq: u64) -> Place {
 }
 
 fn hold(byte: u8) -> Vec<u8> {
-    Record::Hold(vec![NarTag::from_bytes([byte; 8])])
+    Record::Have(vec![NarTag::from_bytes([byte; 8])])
         .encode()
         .unwrap()
 }
@@ -592,8 +625,8 @@ fn segment(seq: u64, byte: u8) -> Segment {
 fn golden_logs() {
     let mut golden = Golden::read();
     let body = [
-        Segment::restate(3, 7, &hold(1)),
-        Segment::restate(900, 0, &hold(2)),
+        Segment::checkpoint_entry(3, 7, &hold(1)),
+        Segment::checkpoint_entry(900, 0, &hold(2)),
     ]
     .concat();
     let checkpoint = Segment::checkpoint(&Cluster::identity(3), place(1000), (0, 2), &body);
@@ -606,7 +639,7 @@ fn golden_logs() {
         let encode = |segment: &Segment| segment.bytes().to_vec();
         golden.check(&format!("segment-{name}"), segment, encode, decode);
     }
-    let ranges = vec![Range {
+    let ranges = vec![SegmentRange {
         node: node(3),
         from: 1,
         to: 300,
@@ -627,7 +660,7 @@ fn golden_logs() {
         let encode = |ask: &SyncRequest| ask.encode().to_vec();
         golden.check(&format!("ask-{name}"), ask, encode, SyncRequest::decode);
     }
-    let tips = vec![TipHint {
+    let tips = vec![AbbreviatedTip {
         node: node(3),
         seq: 300,
         id: [8; 8],
@@ -659,12 +692,12 @@ fn golden_logs() {
 #[test]
 fn golden_frames() {
     let mut golden = Golden::read();
-    let object = Object {
+    let object = NarObject {
         nar: NarHash::from_bytes([1; 32]),
         manifest: ManifestId::from_bytes([2; 32]),
         cache: None,
     };
-    let of_cache = Object {
+    let of_cache = NarObject {
         cache: Some(CacheId::from_bytes([3; 16])),
         ..object
     };
@@ -685,11 +718,11 @@ fn golden_frames() {
         object,
         base,
         ranges: vec![ChunkRange { first: 3, count: 9 }],
-        priority: Priority::Background,
+        priority: RequestPriority::Background,
         deadline: Duration::from_millis(1500),
     };
     let base = attic_p2p::wire::BaseRegions {
-        name: attic_p2p::wire::BaseName {
+        name: attic_p2p::wire::DeltaBaseId {
             path: attic_store::StorePathHash::from_bytes([3; 20]),
             nar: NarHash::from_bytes([4; 32]),
         },
@@ -749,18 +782,18 @@ fn golden_frames() {
         ("not-found", not_found(None)),
         ("not-found-chunk", not_found(Some(9))),
         ("cancel", Frame::Cancel { req }),
-        ("error-expired", error(ErrorCode::Expired)),
-        ("error-forbidden", error(ErrorCode::Forbidden)),
-        ("error-malformed", error(ErrorCode::Malformed)),
-        ("error-internal", error(ErrorCode::Internal)),
-        ("error-other", error(ErrorCode::Other(700))),
+        ("error-expired", error(RequestErrorCode::Expired)),
+        ("error-forbidden", error(RequestErrorCode::Forbidden)),
+        ("error-malformed", error(RequestErrorCode::Malformed)),
+        ("error-internal", error(RequestErrorCode::Internal)),
+        ("error-other", error(RequestErrorCode::Other(700))),
         ("credit", Frame::Credit { bytes: 1 << 20 }),
         ("manifest-query", Frame::ManifestQuery { req, object }),
         ("manifest", manifest),
         ("others", Frame::Others { req, nodes }),
     ] {
         let decode = |bytes: &[u8]| {
-            let mut decoder = Decoder::new();
+            let mut decoder = WireDecoder::new();
             decoder.feed(bytes);
             decoder.next().transpose().ok_or(None)?.map_err(Some)
         };
@@ -779,7 +812,7 @@ fn golden_secrets() {
         cache,
         recipient: node(3),
     };
-    let opening = OpeningKey::of(&Cluster::identity(3));
+    let opening = OpeningKey::from_identity(&Cluster::identity(3));
     let sealing = opening.sealing_key();
     golden.check(
         "sealed-secret",
@@ -837,7 +870,7 @@ fn golden_names() {
     let same = |bytes: &Vec<u8>| bytes.clone();
     let read = |bytes: &[u8]| Ok::<_, ()>(bytes.to_vec());
     let cache = cache_genesis();
-    let sealing_key = OpeningKey::of(&Cluster::identity(3)).sealing_key();
+    let sealing_key = OpeningKey::from_identity(&Cluster::identity(3)).sealing_key();
     let hash = NarHash::of(b"nar");
     for (name, bytes) in [
         ("cluster", cluster_id().as_bytes().to_vec()),
@@ -861,11 +894,11 @@ fn golden_digests() {
     let test = Cluster::new();
     let mut writer = test.writer(1);
     writer.append(&[test.config(1), Record::Path(test.path(7))]);
-    writer.append(&[Record::Hold(vec![NarTag::from_bytes([1; 8])])]);
+    writer.append(&[Record::Have(vec![NarTag::from_bytes([1; 8])])]);
     let mut directory = test.directory();
     let mut log = MemoryLog::default();
     for segment in &writer.segments {
-        directory.take(segment, &mut log).unwrap();
+        directory.add_segment(segment, &mut log).unwrap();
     }
     let mut digests = Vec::new();
     for shard in 0..=u8::MAX {

@@ -1,10 +1,11 @@
 //! Tests the pure decisions on when a member takes a copy of a path, and when it deletes or hands over one.
 
 use attic_p2p::copies::{
-    Action, Answer, Difference, Holding, Knowledge, PathState, Rejoined, Replacement, Request,
-    Rival, Shortfall, Step, StoredPath, Trigger, plan,
+    CopyShortfall, EvaluatedKeepRequest, IndexMismatch, KeepReply, KeepStep, LocalCopyState,
+    LogSyncState, PathAction, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
+    RivalAvailability, StoredPath, plan,
 };
-use attic_p2p::directory::Standing;
+use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{Attachment, NarTag};
 use attic_store::NarHash;
 
@@ -13,11 +14,11 @@ use crate::cluster::Cluster;
 #[test]
 fn a_path_with_a_live_record_stays() {
     let record = Cluster::new().path(1);
-    let take = Action::TakeSignatures(Box::new(record.info.clone()));
+    let take = PathAction::TakeSignatures(Box::new(record.info.clone()));
     for (standing, actions) in [
         (None, &[][..]),
-        (Some(&Standing::Unverified), &[]),
-        (Some(&Standing::Alive(Box::new(record))), &[&take]),
+        (Some(&PathStatus::Unverified), &[]),
+        (Some(&PathStatus::Alive(Box::new(record))), &[&take]),
     ] {
         check(
             standing,
@@ -32,16 +33,16 @@ fn a_path_with_a_live_record_stays() {
 
 #[test]
 fn a_removed_path_goes_once_the_member_has_caught_up() {
-    let delete = Action::Delete(Standing::Removed);
+    let delete = PathAction::Delete(PathStatus::Removed);
     check(
-        Some(&Standing::Removed),
+        Some(&PathStatus::Removed),
         &[
             (&[], &[&delete]),
             (&[Fact::Pinned], &[&delete]),
             (&[Fact::AwaitsRecord], &[]),
             (&[Fact::HasLog], &[&delete]),
             (&[Fact::Unconfirmed], &[&delete]),
-            (&[Fact::CatchingUp], &[&Action::Wait]),
+            (&[Fact::CatchingUp], &[&PathAction::Wait]),
             (&[Fact::CatchingUp, Fact::Fetched], &[&delete]),
         ],
     );
@@ -49,37 +50,40 @@ fn a_removed_path_goes_once_the_member_has_caught_up() {
 
 #[test]
 fn an_expired_path_goes_unless_a_writer_knows_of_a_use() {
-    let delete = Action::Delete(Standing::Expired);
+    let delete = PathAction::Delete(PathStatus::Expired);
     check(
-        Some(&Standing::Expired),
+        Some(&PathStatus::Expired),
         &[
-            (&[], &[&Action::Announce]),
+            (&[], &[&PathAction::Announce]),
             (&[Fact::Reader], &[&delete]),
-            (&[Fact::Unused, Fact::Pinned], &[&Action::Announce]),
+            (&[Fact::Unused, Fact::Pinned], &[&PathAction::Announce]),
             (&[Fact::Unused], &[&delete]),
-            (&[Fact::Unused, Fact::CatchingUp], &[&Action::Wait]),
+            (&[Fact::Unused, Fact::CatchingUp], &[&PathAction::Wait]),
         ],
     );
 }
 
 #[test]
 fn a_missing_record_alone_deletes_no_promised_path() {
-    let delete = Action::Delete(Standing::Unrecorded);
+    let delete = PathAction::Delete(PathStatus::Unrecorded);
     check(
-        Some(&Standing::Unrecorded),
+        Some(&PathStatus::Unrecorded),
         &[
-            (&[], &[&Action::Announce]),
-            (&[Fact::Reader], &[&Action::Report, &Action::Wait]),
-            (&[Fact::CatchingUp], &[&Action::Wait]),
-            (&[Fact::Unconfirmed], &[&Action::Wait]),
-            (&[Fact::Unconfirmed, Fact::Unused], &[&Action::Wait]),
+            (&[], &[&PathAction::Announce]),
+            (
+                &[Fact::Reader],
+                &[&PathAction::ReportUnrecorded, &PathAction::Wait],
+            ),
+            (&[Fact::CatchingUp], &[&PathAction::Wait]),
+            (&[Fact::Unconfirmed], &[&PathAction::Wait]),
+            (&[Fact::Unconfirmed, Fact::Unused], &[&PathAction::Wait]),
             (&[Fact::Unused], &[&delete]),
-            (&[Fact::Unused, Fact::Pinned], &[&Action::Announce]),
+            (&[Fact::Unused, Fact::Pinned], &[&PathAction::Announce]),
             (&[Fact::Doubtful], &[&delete]),
             (&[Fact::Fetched, Fact::AwaitsRecord], &[]),
-            (&[Fact::Fetched, Fact::UnknownCache], &[&Action::Wait]),
+            (&[Fact::Fetched, Fact::UnknownCache], &[&PathAction::Wait]),
             (&[Fact::Fetched], &[&delete]),
-            (&[Fact::Fetched, Fact::Pinned], &[&Action::Announce]),
+            (&[Fact::Fetched, Fact::Pinned], &[&PathAction::Announce]),
         ],
     );
 }
@@ -88,46 +92,52 @@ fn a_missing_record_alone_deletes_no_promised_path() {
 fn a_losing_build_goes_only_if_the_winner_has_its_copies() {
     let cluster = Cluster::new();
     let dot = cluster.writer(1).next_dot();
-    let replaced = Standing::Replaced(dot, Box::new(cluster.path(1)));
-    let delete = Action::Delete(replaced.clone());
-    let fetch = Action::FetchRival(NarTag::of(&cluster.path(1).info.nar_hash));
+    let replaced = PathStatus::Replaced(dot, Box::new(cluster.path(1)));
+    let delete = PathAction::Delete(replaced.clone());
+    let fetch = PathAction::FetchRival(NarTag::of(&cluster.path(1).info.nar_hash));
     check(
         Some(&replaced),
         &[
             (&[], &[&fetch]),
             (&[Fact::Full], &[&fetch]),
             (&[Fact::Fetched], &[&fetch]),
-            (&[Fact::CatchingUp], &[&Action::Wait]),
+            (&[Fact::CatchingUp], &[&PathAction::Wait]),
             (&[Fact::RivalCopied], &[&fetch]),
             (&[Fact::RivalCopied, Fact::Full], &[&delete]),
             (&[Fact::RivalCopied, Fact::Fetched], &[&delete]),
-            (&[Fact::RivalOff], &[&Action::Wait]),
+            (&[Fact::RivalOff], &[&PathAction::Wait]),
             (
                 &[Fact::RivalOff, Fact::RivalCopied, Fact::Full],
-                &[&Action::Wait],
+                &[&PathAction::Wait],
             ),
-            (&[Fact::RivalLost], &[&Action::RemoveRival(dot)]),
-            (&[Fact::RivalLost, Fact::Unannounced], &[&Action::Announce]),
+            (&[Fact::RivalLost], &[&PathAction::RemoveRival(dot)]),
+            (
+                &[Fact::RivalLost, Fact::Unannounced],
+                &[&PathAction::Announce],
+            ),
             (
                 &[Fact::RivalLost, Fact::Unannounced, Fact::Unsigned],
-                &[&Action::Wait],
+                &[&PathAction::Wait],
             ),
-            (&[Fact::RivalLost, Fact::Reader], &[&Action::Wait]),
-            (&[Fact::RivalLost, Fact::Fetched], &[&Action::Wait]),
-            (&[Fact::RivalLost, Fact::Unconfirmed], &[&Action::Wait]),
+            (&[Fact::RivalLost, Fact::Reader], &[&PathAction::Wait]),
+            (&[Fact::RivalLost, Fact::Fetched], &[&PathAction::Wait]),
+            (&[Fact::RivalLost, Fact::Unconfirmed], &[&PathAction::Wait]),
         ],
     );
 }
 
 #[test]
 fn a_member_that_rejoins_loses_no_push() {
-    let old = Fact::Rejoined(Rejoined::StoredBefore);
-    let new = Fact::Rejoined(Rejoined::PushedWhileAway);
-    let keep = [&Action::Promise, &Action::Wait];
+    let old = Fact::Rejoined(RejoinOrigin::StoredBefore);
+    let new = Fact::Rejoined(RejoinOrigin::PushedWhileAway);
+    let keep = [&PathAction::Promise, &PathAction::Wait];
     check(
-        Some(&Standing::Unrecorded),
+        Some(&PathStatus::Unrecorded),
         &[
-            (&[old, Fact::Fetched, Fact::Unused], &[&Action::Announce]),
+            (
+                &[old, Fact::Fetched, Fact::Unused],
+                &[&PathAction::Announce],
+            ),
             (&[old, Fact::Reader], &keep),
             (&[new, Fact::Reader, Fact::Fetched], &keep),
             (&[new, Fact::Unsigned, Fact::Fetched], &keep),
@@ -138,7 +148,7 @@ fn a_member_that_rejoins_loses_no_push() {
 
 #[test]
 fn the_pusher_asks_for_copies_at_once_and_other_holders_after_a_sweep() {
-    let ask = Action::AskForCopies(own_nar());
+    let ask = PathAction::RequestCopies(own_nar());
     check(
         None,
         &[
@@ -159,8 +169,8 @@ fn a_promise_against_the_policy_is_handed_over() {
     check(
         None,
         &[
-            (&[Fact::Unwanted], &[&Action::HandOver(own_nar())]),
-            (&[Fact::Unwanted, Fact::OthersOff], &[&Action::Wait]),
+            (&[Fact::Unwanted], &[&PathAction::HandOver(own_nar())]),
+            (&[Fact::Unwanted, Fact::OthersOff], &[&PathAction::Wait]),
             (&[Fact::Unwanted, Fact::Fetched], &[]),
         ],
     );
@@ -168,7 +178,7 @@ fn a_promise_against_the_policy_is_handed_over() {
 
 #[test]
 fn attachments_go_where_their_path_is_promised() {
-    let announce = Action::AnnounceAttachments;
+    let announce = PathAction::AnnounceAttachments;
     let orphan = [Fact::HasLog, Fact::NotStored, Fact::Unannounced];
     check(
         None,
@@ -177,17 +187,17 @@ fn attachments_go_where_their_path_is_promised() {
             (&[Fact::HasLog, Fact::Reader], &[]),
             (
                 &[Fact::LacksLog],
-                &[&Action::FetchAttachments(vec![build_log()])],
+                &[&PathAction::FetchAttachments(vec![build_log()])],
             ),
             (&[Fact::LacksLog, Fact::Fetched], &[]),
             (
                 &[Fact::HasLog, Fact::NotStored],
-                &[&announce, &Action::HandOverAttachments],
+                &[&announce, &PathAction::HandOverAttachments],
             ),
-            (&orphan, &[&Action::DeleteAttachments]),
+            (&orphan, &[&PathAction::DeleteAttachments]),
             (
                 &[&orphan[..], &[Fact::Unconfirmed]].concat(),
-                &[&Action::Wait],
+                &[&PathAction::Wait],
             ),
         ],
     );
@@ -195,53 +205,53 @@ fn attachments_go_where_their_path_is_promised() {
 
 #[test]
 fn a_member_promises_only_what_it_has_checked_and_has_room_for() {
-    let new = Request {
-        is_due: true,
+    let new = EvaluatedKeepRequest {
+        should_keep: true,
         is_promised: false,
         is_handover: false,
         is_behind: false,
     };
-    let undue = Request {
-        is_due: false,
+    let undue = EvaluatedKeepRequest {
+        should_keep: false,
         ..new
     };
-    let repeated = Request {
+    let repeated = EvaluatedKeepRequest {
         is_promised: true,
         ..new
     };
-    let handover = Request {
+    let handover = EvaluatedKeepRequest {
         is_handover: true,
         ..repeated
     };
-    let behind = Request {
+    let behind = EvaluatedKeepRequest {
         is_behind: true,
         ..handover
     };
-    let declined = Step::Answer(Answer::Declined);
-    let working = Step::Answer(Answer::Working);
+    let declined = KeepStep::Reply(KeepReply::Declined);
+    let working = KeepStep::Reply(KeepReply::Working);
     for (request, holding, step, takes_room) in [
-        (undue, Holding::Checked, declined, false),
-        (undue, Holding::Record, declined, false),
-        (new, Holding::Nothing, declined, false),
-        (new, Holding::Busy, working, false),
-        (new, Holding::Record, Step::Fetch, true),
-        (new, Holding::Stored, Step::Check, true),
-        (new, Holding::Checked, Step::Promise, true),
-        (repeated, Holding::Nothing, declined, false),
-        (repeated, Holding::Record, Step::Fetch, true),
-        (repeated, Holding::Stored, Step::Promise, false),
-        (handover, Holding::Stored, Step::Check, false),
-        (handover, Holding::Checked, Step::Promise, false),
-        (behind, Holding::Record, Step::Fetch, true),
-        (behind, Holding::Stored, working, false),
-        (behind, Holding::Checked, working, false),
+        (undue, LocalCopyState::Checked, declined, false),
+        (undue, LocalCopyState::Fetchable, declined, false),
+        (new, LocalCopyState::Unavailable, declined, false),
+        (new, LocalCopyState::Busy, working, false),
+        (new, LocalCopyState::Fetchable, KeepStep::Fetch, true),
+        (new, LocalCopyState::Stored, KeepStep::Check, true),
+        (new, LocalCopyState::Checked, KeepStep::Promise, true),
+        (repeated, LocalCopyState::Unavailable, declined, false),
+        (repeated, LocalCopyState::Fetchable, KeepStep::Fetch, true),
+        (repeated, LocalCopyState::Stored, KeepStep::Promise, false),
+        (handover, LocalCopyState::Stored, KeepStep::Check, false),
+        (handover, LocalCopyState::Checked, KeepStep::Promise, false),
+        (behind, LocalCopyState::Fetchable, KeepStep::Fetch, true),
+        (behind, LocalCopyState::Stored, working, false),
+        (behind, LocalCopyState::Checked, working, false),
     ] {
         let when_full = if takes_room {
-            Step::Answer(Answer::NoRoom)
+            KeepStep::Reply(KeepReply::NoCapacity)
         } else {
             step
         };
-        let steps = [true, false].map(|has_room| request.step(holding, || has_room));
+        let steps = [true, false].map(|has_room| request.next_step(holding, || has_room));
         assert_eq!(steps, [step, when_full], "{request:?}, {holding:?}");
     }
 }
@@ -264,7 +274,7 @@ enum Fact {
     Unsigned,
     AwaitsRecord,
     UnknownCache,
-    Rejoined(Rejoined),
+    Rejoined(RejoinOrigin),
     Pusher,
     Damaged,
     NotStored,
@@ -279,29 +289,29 @@ enum Fact {
 
 /// Without a `status`, the stored path agrees with the directory.
 #[track_caller]
-fn check(standing: Option<&Standing>, rows: &[(&[Fact], &[&Action])]) {
+fn check(standing: Option<&PathStatus>, rows: &[(&[Fact], &[&PathAction])]) {
     for (facts, expected) in rows {
         let actions = plan(&state(standing, facts));
         assert_eq!(actions.iter().collect::<Vec<_>>(), *expected, "{facts:?}");
     }
 }
 
-fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
+fn state(standing: Option<&PathStatus>, facts: &[Fact]) -> PathState {
     let is = |fact| facts.contains(&fact);
     let mut path = PathState {
-        knows_cache: !is(Fact::UnknownCache),
+        is_cache_known: !is(Fact::UnknownCache),
         may_write: !is(Fact::Reader),
-        knowledge: Knowledge::CaughtUp,
-        trigger: Trigger::Change,
+        sync_state: LogSyncState::CaughtUp,
+        trigger: PlanTrigger::Change,
         is_announced: !is(Fact::Unannounced),
         has_own_record: is(Fact::Pusher),
         stored: Some(StoredPath {
             nar: own_nar(),
-            is_whole: !is(Fact::Damaged),
+            is_intact: !is(Fact::Damaged),
             is_promised: !is(Fact::Fetched),
             is_unwanted: is(Fact::Unwanted),
             has_successors: !is(Fact::OthersOff),
-            difference: standing.map(|standing| difference(standing, facts)),
+            mismatch: standing.map(|standing| difference(standing, facts)),
         }),
         shortfalls: Vec::new(),
         has_attachments: is(Fact::HasLog),
@@ -309,17 +319,17 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
     };
     for fact in facts {
         match fact {
-            Fact::CatchingUp => path.knowledge = Knowledge::CatchingUp,
-            Fact::Unconfirmed => path.knowledge = Knowledge::Unconfirmed,
-            Fact::Full => path.trigger = Trigger::NoRoom,
-            Fact::Swept => path.trigger = Trigger::Sweep,
+            Fact::CatchingUp => path.sync_state = LogSyncState::CatchingUp,
+            Fact::Unconfirmed => path.sync_state = LogSyncState::Unconfirmed,
+            Fact::Full => path.trigger = PlanTrigger::NoCapacity,
+            Fact::Swept => path.trigger = PlanTrigger::Sweep,
             Fact::NotStored => path.stored = None,
             Fact::LacksLog => path.missing_attachments.push(build_log()),
-            Fact::LacksCopies | Fact::KeepsAll => path.shortfalls.push(Shortfall {
+            Fact::LacksCopies | Fact::KeepsAll => path.shortfalls.push(CopyShortfall {
                 nar: own_nar(),
-                lacks_copies: is(Fact::LacksCopies),
+                is_under_replicated: is(Fact::LacksCopies),
                 is_missed_here: is(Fact::KeepsAll),
-                is_unattended: false,
+                is_only_on_legacy: false,
                 is_in_reach: !is(Fact::OthersOff),
             }),
             _ => {}
@@ -328,30 +338,30 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
     path
 }
 
-fn difference(standing: &Standing, facts: &[Fact]) -> Difference {
+fn difference(standing: &PathStatus, facts: &[Fact]) -> IndexMismatch {
     let is = |fact| facts.contains(&fact);
     let is_signed = !is(Fact::Unsigned);
     match (standing.clone(), facts.first()) {
-        (Standing::Alive(record), _) => Difference::Signatures(Box::new(record.info)),
-        (Standing::Unverified, _) => Difference::Unverified,
-        (Standing::Unrecorded, Some(&Fact::Rejoined(arrival))) => {
-            Difference::Rejoined { arrival, is_signed }
+        (PathStatus::Alive(record), _) => IndexMismatch::Signatures(Box::new(record.info)),
+        (PathStatus::Unverified, _) => IndexMismatch::Unverified,
+        (PathStatus::Unrecorded, Some(&Fact::Rejoined(origin))) => {
+            IndexMismatch::Rejoined { origin, is_signed }
         }
-        _ if is(Fact::AwaitsRecord) => Difference::AwaitsRecord,
-        (Standing::Removed, _) => Difference::Removed,
-        (Standing::Expired, _) => Difference::Expired {
+        _ if is(Fact::AwaitsRecord) => IndexMismatch::AwaitsRecord,
+        (PathStatus::Removed, _) => IndexMismatch::Removed,
+        (PathStatus::Expired, _) => IndexMismatch::Expired {
             is_needed: !is(Fact::Unused) || is(Fact::Pinned),
         },
-        (Standing::Unrecorded, _) => Difference::Unrecorded {
+        (PathStatus::Unrecorded, _) => IndexMismatch::Unrecorded {
             is_used: !is(Fact::Unused),
             is_pinned: is(Fact::Pinned),
             is_doubtful: is(Fact::Doubtful),
         },
-        (Standing::Replaced(dot, record), _) => Difference::Replaced(Replacement {
-            rival: Rival {
+        (PathStatus::Replaced(dot, record), _) => IndexMismatch::Replaced(ReplacedVersion {
+            rival: RivalAvailability {
                 is_kept: !is(Fact::RivalLost),
                 is_in_reach: !is(Fact::RivalLost) && !is(Fact::RivalOff),
-                has_copies: is(Fact::RivalCopied),
+                has_enough_copies: is(Fact::RivalCopied),
             },
             is_announced: !is(Fact::Unannounced),
             dot,

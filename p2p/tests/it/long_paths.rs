@@ -30,7 +30,7 @@ fn fold(writer: &Writer) -> (Directory, MemoryLog) {
     let mut directory = CLUSTER.directory();
     let mut log = MemoryLog::default();
     for segment in &writer.segments {
-        directory.take(segment, &mut log).unwrap();
+        directory.add_segment(segment, &mut log).unwrap();
     }
     (directory, log)
 }
@@ -95,7 +95,7 @@ fn a_path_of_any_length_near_the_limit_can_be_sealed() {
         }
         let (mut directory, mut log) = fold(&writer);
         let keys = Arc::new(keyring.clone());
-        directory.unseal_with(keys, &mut log).unwrap();
+        directory.set_unsealer(keys, &mut log).unwrap();
         assert!(path_7(&(directory, log)) == Some(path), "{count}");
     }
 }
@@ -115,7 +115,7 @@ fn a_version_without_parts_agrees_on_the_state_and_serves_nothing() {
     assert!(path_7(&old).is_none());
     let (old, log) = old;
     assert!((0..=u8::MAX).all(|shard| old.shard_digest(shard) == new.shard_digest(shard)));
-    let dot = new.dots(CLUSTER.cache(), path_hash(7))[0];
+    let dot = new.live_dots(CLUSTER.cache(), path_hash(7))[0];
     assert_eq!(old.liveness(&log, dot).unwrap(), Liveness::Live);
 }
 
@@ -127,7 +127,7 @@ fn a_checkpoint_keeps_the_parts_of_live_paths_only() {
     assert_eq!(compact(&mut writer), records.len() - 1);
     let folded = fold(&writer);
     assert!(path_7(&folded) == Some(path));
-    writer.append(&[del(folded.0.dots(CLUSTER.cache(), path_hash(7)))]);
+    writer.append(&[del(folded.0.live_dots(CLUSTER.cache(), path_hash(7)))]);
     assert_eq!(compact(&mut writer), 0);
     assert!(path_7(&fold(&writer)).is_none());
 }

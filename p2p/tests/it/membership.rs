@@ -4,18 +4,22 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::address::Address;
-use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
-use attic_p2p::membership::gate::{
-    GateState, GateView, MemberGate, Membership, RENEWAL_GRACE, RefusedBy, check_renewal,
-    check_renewed,
+use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::certificate::{
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
 };
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
-use attic_p2p::membership::invite::{Invite, InviteKey, Invites, Terms};
+use attic_p2p::membership::gate::{
+    GateSnapshot, GateState, LocalMembership, MemberGate, RENEWAL_GRACE, RefusingSide,
+    check_renewal, check_renewed,
+};
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::membership::hello::{
+    Admission, Credential, Hello, HelloReply, JoinCredential, Refusal,
+};
+use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
+use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::newcomer::NewcomerGate;
-use attic_p2p::membership::older::OlderPrograms;
-use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
+use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
@@ -23,7 +27,7 @@ use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::membership::{Role, VERSION};
 use attic_p2p::signed::Signed;
-use attic_p2p::transport::gate::{Gate, GateResponse};
+use attic_p2p::transport::gate::{AdmissionGate, GateResponse};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 
@@ -37,12 +41,12 @@ const NEWCOMER: u8 = 3;
 /// An in-memory node whose operations complete immediately.
 struct Node {
     now: UnixTime,
-    view: GateView,
-    invites: Invites,
+    view: GateSnapshot,
+    invites: InviteTable,
     disk_full: bool,
     met: Vec<Certificate>,
     refusals: Vec<Refusal>,
-    refused_by: Vec<RefusedBy>,
+    refused_by: Vec<RefusingSide>,
 }
 
 #[derive(Clone)]
@@ -53,7 +57,7 @@ impl GateState for Handle {
         self.lock().now
     }
 
-    fn view(&self) -> Arc<GateView> {
+    fn view(&self) -> Arc<GateSnapshot> {
         Arc::new(self.lock().view.clone())
     }
 
@@ -69,7 +73,7 @@ impl GateState for Handle {
         let now = self.now();
         let terms = self.lock().invites.redeem(invite, joiner, now).cloned();
         let certificate = terms.map(|terms| {
-            let holder = Holder {
+            let holder = CertificateSubject {
                 node: joiner,
                 sealing_key,
                 role: terms.role,
@@ -80,7 +84,7 @@ impl GateState for Handle {
         ready(certificate).boxed()
     }
 
-    fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
+    fn renew(&self, holder: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
         let able = !self.lock().disk_full;
         ready(able.then(|| by_cluster(holder, self.now()))).boxed()
     }
@@ -93,38 +97,38 @@ impl GateState for Handle {
     }
 
     fn adopt(&self, certificate: Signed<Certificate>) {
-        self.lock().view.membership = Membership::Member(certificate);
+        self.lock().view.membership = LocalMembership::Member(certificate);
     }
 
-    fn met(&self, certificate: &Certificate) {
+    fn record_peer(&self, certificate: &Certificate) {
         self.lock().met.push(certificate.clone());
     }
 
-    fn refused(&self, _: NodeId, refusal: &Refusal, by: RefusedBy) {
+    fn record_refusal(&self, _: NodeId, refusal: &Refusal, by: RefusingSide) {
         self.lock().refusals.push(refusal.clone());
         self.lock().refused_by.push(by);
     }
 }
 
 impl Handle {
-    fn new(number: u8, membership: Membership) -> Handle {
-        let view = GateView {
+    fn new(number: u8, membership: LocalMembership) -> Handle {
+        let view = GateSnapshot {
             node: node(number),
             sealing_key: sealing_key(number),
             genesis: genesis(),
             membership,
-            revocations: Revocations::default(),
-            issues: number == ISSUER,
+            revocations: RevocationSet::default(),
+            is_issuer: number == ISSUER,
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
             tickets: Default::default(),
-            older_programs: Default::default(),
+            legacy_nodes: Default::default(),
         };
         Handle(Arc::new(Mutex::new(Node {
             now: NOW,
             view,
-            invites: Invites::default(),
+            invites: InviteTable::default(),
             disk_full: false,
             met: Vec::new(),
             refusals: Vec::new(),
@@ -138,17 +142,17 @@ impl Handle {
 
     fn member(number: u8) -> Handle {
         let certificate = by_cluster(holder(number), NOW);
-        Handle::new(number, Membership::Member(certificate))
+        Handle::new(number, LocalMembership::Member(certificate))
     }
 
     fn newcomer(number: u8) -> Handle {
-        Handle::new(number, Membership::Joining(invite_key()))
+        Handle::new(number, LocalMembership::Joining(invite_key()))
     }
 
     /// An issuer that handed out a ticket with [`invite_key`].
     fn issuer(uses: u32) -> Handle {
         let issuer = Handle::member(ISSUER);
-        let terms = Terms {
+        let terms = InviteTerms {
             role: Role::Member,
             scopes: Scopes::read_all(),
             not_after: UnixTime(NOW.0 + DAY),
@@ -160,13 +164,13 @@ impl Handle {
 
     fn certificate(&self) -> Option<Certificate> {
         match &self.lock().view.membership {
-            Membership::Member(certificate) => Some(certificate.value().clone()),
-            Membership::Joining(_) => None,
+            LocalMembership::Member(certificate) => Some(certificate.value().clone()),
+            LocalMembership::Joining(_) => None,
         }
     }
 
-    fn knows(&self, subject: Subject) -> bool {
-        self.view().revocations.of(subject).is_some()
+    fn knows(&self, subject: RevokeTarget) -> bool {
+        self.view().revocations.get(subject).is_some()
     }
 
     fn at(self, now: UnixTime) -> Handle {
@@ -179,8 +183,8 @@ fn cluster_key() -> ClusterKey {
     ClusterKey::from_seed([100; 32])
 }
 
-fn genesis() -> Genesis {
-    cluster_key().found("office".parse().unwrap(), [0; 16])
+fn genesis() -> ClusterGenesis {
+    cluster_key().create_genesis("office".parse().unwrap(), [0; 16])
 }
 
 fn invite_key() -> InviteKey {
@@ -192,11 +196,11 @@ fn node(number: u8) -> NodeId {
 }
 
 fn sealing_key(number: u8) -> SealingKey {
-    OpeningKey::of(&Identity::from_seed([number; 32])).sealing_key()
+    OpeningKey::from_identity(&Identity::from_seed([number; 32])).sealing_key()
 }
 
-fn holder(number: u8) -> Holder {
-    Holder {
+fn holder(number: u8) -> CertificateSubject {
+    CertificateSubject {
         node: node(number),
         sealing_key: sealing_key(number),
         role: Role::Member,
@@ -204,13 +208,13 @@ fn holder(number: u8) -> Holder {
     }
 }
 
-fn by_cluster(holder: Holder, now: UnixTime) -> Signed<Certificate> {
+fn by_cluster(holder: CertificateSubject, now: UnixTime) -> Signed<Certificate> {
     let cluster = genesis().cluster_id();
-    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, now, [0; 16]);
+    let certificate = Certificate::new(cluster, holder, CertIssuer::Cluster, now, [0; 16]);
     Signed::new(certificate, &cluster_key())
 }
 
-fn revocation(subject: Subject) -> Signed<Revocation> {
+fn revocation(subject: RevokeTarget) -> Signed<Revocation> {
     let revocation = Revocation::new(genesis().cluster_id(), subject, NOW);
     Signed::new(revocation, &cluster_key())
 }
@@ -234,7 +238,7 @@ fn by_ticket(number: u8) -> Signed<Certificate> {
 }
 
 fn with_open_ticket(number: u8) -> Handle {
-    Handle::new(number, Membership::Member(by_ticket(number)))
+    Handle::new(number, LocalMembership::Member(by_ticket(number)))
 }
 
 fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> GateResponse {
@@ -262,11 +266,11 @@ fn meet(dialer: &Handle, listener: &Handle) -> Result<(), Refusal> {
 /// The response of `listener` to this hello from `remote`.
 fn reply_of(listener: &Handle, remote: u8, hello: &Hello) -> Result<(), Refusal> {
     let answer = answer(listener, node(remote), &hello.encode());
-    let reply = Reply::decode(&answer.reply).unwrap();
-    assert_eq!(answer.admit, matches!(reply, Reply::Admitted(_)));
+    let reply = HelloReply::decode(&answer.reply).unwrap();
+    assert_eq!(answer.admit, matches!(reply, HelloReply::Admitted(_)));
     match reply {
-        Reply::Admitted(_) => Ok(()),
-        Reply::Refused(refusal) => Err(refusal),
+        HelloReply::Admitted(_) => Ok(()),
+        HelloReply::Refused(refusal) => Err(refusal),
     }
 }
 
@@ -281,7 +285,7 @@ fn proving(key: &InviteKey, joiner: u8, listener: u8) -> Hello {
     let cluster = genesis().cluster_id();
     let from = node(joiner);
     let to = node(listener);
-    let join = Join::new(key, cluster, from, to, sealing_key(joiner));
+    let join = JoinCredential::new(key, cluster, from, to, sealing_key(joiner));
     Hello {
         credential: Credential::Join(join),
         revocations_digest: [0; 32],
@@ -373,7 +377,7 @@ fn an_issuer_that_cannot_write_promises_nothing() {
 #[test]
 fn a_member_sends_a_counted_ticket_to_the_issuers() {
     let member = Handle::member(MEMBER);
-    let issuer = Address::new("/ip4/192.0.2.1/tcp/4001", node(ISSUER)).unwrap();
+    let issuer = NodeAddress::new("/ip4/192.0.2.1/tcp/4001", node(ISSUER)).unwrap();
     member.lock().view.issuers = vec![issuer.clone(); 9];
     let outcome = meet(&Handle::newcomer(NEWCOMER), &member);
     let issuers = vec![issuer; Refusal::ISSUERS_MAX];
@@ -407,15 +411,15 @@ fn borrowed_and_self_signed_certificates_are_refused() {
 #[test]
 fn members_of_another_cluster_are_named() {
     let key = ClusterKey::from_seed([99; 32]);
-    let foreign = key.found("office".parse().unwrap(), [0; 16]);
+    let foreign = key.create_genesis("office".parse().unwrap(), [0; 16]);
     let id = foreign.cluster_id();
-    let certificate = Certificate::new(id, holder(NEWCOMER), Issuer::Cluster, NOW, [0; 16]);
+    let certificate = Certificate::new(id, holder(NEWCOMER), CertIssuer::Cluster, NOW, [0; 16]);
     let certificate = Signed::new(certificate, &key);
     let member = Handle::member(MEMBER);
     let outcome = reply_of(&member, NEWCOMER, &showing(certificate.clone()));
     assert_eq!(outcome, Err(Refusal::OtherCluster));
     // The refusal applies in both directions.
-    let stranger = Handle::new(NEWCOMER, Membership::Member(certificate));
+    let stranger = Handle::new(NEWCOMER, LocalMembership::Member(certificate));
     stranger.lock().view.genesis = foreign;
     assert_eq!(meet(&stranger, &member), Err(Refusal::OtherCluster));
     assert_eq!(meet(&member, &stranger), Err(Refusal::OtherCluster));
@@ -424,7 +428,8 @@ fn members_of_another_cluster_are_named() {
 #[test]
 fn a_ticket_of_another_cluster_is_named() {
     let newcomer = Handle::newcomer(NEWCOMER);
-    let foreign = ClusterKey::from_seed([99; 32]).found("office".parse().unwrap(), [0; 16]);
+    let foreign =
+        ClusterKey::from_seed([99; 32]).create_genesis("office".parse().unwrap(), [0; 16]);
     newcomer.lock().view.genesis = foreign;
     let outcome = meet(&newcomer, &Handle::issuer(1));
     assert_eq!(outcome, Err(Refusal::OtherCluster));
@@ -452,17 +457,17 @@ fn a_proof_is_valid_only_for_its_two_ends() {
 fn the_revoked_stay_out_on_both_sides() {
     let member = Handle::member(MEMBER);
     let revoked = Handle::member(NEWCOMER);
-    member.add_revocations(vec![revocation(Subject::Node(node(NEWCOMER)))]);
+    member.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
     assert_eq!(meet(&revoked, &member), Err(Refusal::Revoked));
     assert_eq!(meet(&member, &revoked), Err(Refusal::Revoked));
-    assert_eq!(revoked.lock().refused_by, [RefusedBy::Listener]);
-    assert_eq!(member.lock().refused_by, [RefusedBy::Us]);
+    assert_eq!(revoked.lock().refused_by, [RefusingSide::Listener]);
+    assert_eq!(member.lock().refused_by, [RefusingSide::Us]);
 }
 
 /// A refused node accepts its revocation only with a valid proof.
 #[test]
 fn revoked_node_receives_the_proof() {
-    let subject = Subject::Node(node(NEWCOMER));
+    let subject = RevokeTarget::Node(node(NEWCOMER));
     let member = Handle::member(MEMBER);
     member.add_revocations(vec![revocation(subject)]);
     let revoked = Handle::member(NEWCOMER);
@@ -477,26 +482,26 @@ fn revoked_node_receives_the_proof() {
     let of_cluster = Revocation::new(genesis().cluster_id(), subject, NOW);
     let forged = Signed::new(of_cluster, &InviteKey::from_seed([98; 32]));
     for reply in [
-        Reply::Refused(Refusal::Revoked).encode(),
-        Reply::encode_revoked(&forged),
+        HelloReply::Refused(Refusal::Revoked).encode(),
+        HelloReply::encode_revoked(&forged),
     ] {
         assert!(gate.accept(node(MEMBER), &reply).is_err());
         assert!(!lied_to.knows(subject));
     }
-    assert_eq!(lied_to.lock().refused_by, [RefusedBy::Listener; 2]);
+    assert_eq!(lied_to.lock().refused_by, [RefusingSide::Listener; 2]);
 }
 
 #[test]
 fn a_revoked_node_does_not_come_back_with_a_ticket() {
     let issuer = Handle::issuer(5);
-    issuer.add_revocations(vec![revocation(Subject::Node(node(NEWCOMER)))]);
+    issuer.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
     let outcome = meet(&Handle::newcomer(NEWCOMER), &issuer);
     assert_eq!(outcome, Err(Refusal::Revoked));
 }
 
 #[test]
 fn revoked_ticket_blocks_joiners_and_its_members() {
-    let revoked = vec![revocation(Subject::Invite(invite_key().id()))];
+    let revoked = vec![revocation(RevokeTarget::Invite(invite_key().id()))];
     let issuer = Handle::issuer(5);
     issuer.add_revocations(revoked.clone());
     let outcome = meet(&Handle::newcomer(NEWCOMER), &issuer);
@@ -508,7 +513,7 @@ fn revoked_ticket_blocks_joiners_and_its_members() {
 #[test]
 fn revocations_travel_with_the_answer() {
     let member = Handle::member(MEMBER);
-    let subject = Subject::Node(node(9));
+    let subject = RevokeTarget::Node(node(9));
     member.add_revocations(vec![revocation(subject)]);
     let dialer = Handle::member(NEWCOMER);
     assert_eq!(meet(&dialer, &member), Ok(()));
@@ -516,7 +521,7 @@ fn revocations_travel_with_the_answer() {
     // A dialer that has all revocations is sent no more.
     let hello = MemberGate::new(dialer).hello(node(MEMBER));
     let reply = answer(&member, node(NEWCOMER), &hello).reply;
-    let Reply::Admitted(admission) = Reply::decode(&reply).unwrap() else {
+    let HelloReply::Admitted(admission) = HelloReply::decode(&reply).unwrap() else {
         panic!("members are admitted");
     };
     assert_eq!(admission.revocations, []);
@@ -566,7 +571,7 @@ fn an_expired_open_ticket_is_refused_by_members_and_renewed_by_issuers() {
     let laptop = with_open_ticket(NEWCOMER).at(late);
     let fresh = |number| {
         let certificate = by_cluster(holder(number), late);
-        Handle::new(number, Membership::Member(certificate)).at(late)
+        Handle::new(number, LocalMembership::Member(certificate)).at(late)
     };
     let member = fresh(MEMBER);
     let issuer = fresh(ISSUER);
@@ -582,8 +587,8 @@ fn an_expired_open_ticket_is_refused_by_members_and_renewed_by_issuers() {
     assert_eq!(meet(&laptop, &issuer), Ok(()));
     assert_eq!(laptop.certificate().unwrap().issued_at, late);
     assert_eq!(
-        laptop.certificate().unwrap().holder(),
-        by_ticket(NEWCOMER).value().holder()
+        laptop.certificate().unwrap().subject(),
+        by_ticket(NEWCOMER).value().subject()
     );
     assert_eq!(meet(&laptop, &member), Ok(()));
 }
@@ -637,7 +642,7 @@ fn a_connected_member_is_renewed_by_the_rules_of_the_gate() {
     assert_eq!(ask(&member, due, MEMBER), Ok(None));
     assert_eq!(ask(&issuer, due, NEWCOMER), Err(Refusal::NotAMember));
     let mut revoking = issuer.clone();
-    let revocation = revocation(Subject::Node(node(MEMBER)));
+    let revocation = revocation(RevokeTarget::Node(node(MEMBER)));
     revoking.revocations.insert(revocation, &genesis()).unwrap();
     assert_eq!(ask(&revoking, due, MEMBER), Err(Refusal::Revoked));
 }
@@ -679,14 +684,14 @@ fn accepts(
         granted,
         revocations,
     };
-    let reply = Reply::Admitted(Box::new(admission)).encode();
+    let reply = HelloReply::Admitted(Box::new(admission)).encode();
     let gate = MemberGate::new(dialer.clone());
     gate.accept(node(MEMBER), &reply).is_ok()
 }
 
 #[test]
 fn invalid_granted_certificates_are_refused() {
-    let other_keys = Holder {
+    let other_keys = CertificateSubject {
         sealing_key: sealing_key(MEMBER),
         ..holder(NEWCOMER)
     };
@@ -698,7 +703,7 @@ fn invalid_granted_certificates_are_refused() {
     ] {
         let dialer = Handle::member(NEWCOMER);
         assert!(!accepts(&dialer, Some(granted), Vec::new()), "{what}");
-        assert_eq!(dialer.certificate().unwrap().holder(), holder(NEWCOMER));
+        assert_eq!(dialer.certificate().unwrap().subject(), holder(NEWCOMER));
     }
     let good = by_cluster(holder(NEWCOMER), NOW);
     assert!(accepts(&Handle::member(NEWCOMER), Some(good), Vec::new()));
@@ -711,7 +716,7 @@ fn a_newcomer_wants_a_certificate_for_its_ticket() {
 
 #[test]
 fn forged_revocations_end_the_connection_and_are_not_stored() {
-    let subject = Subject::Node(node(9));
+    let subject = RevokeTarget::Node(node(9));
     let forged = revocation(subject).value().clone();
     let forged = Signed::new(forged, &Identity::from_seed([MEMBER; 32]));
     let dialer = Handle::member(NEWCOMER);
@@ -722,21 +727,21 @@ fn forged_revocations_end_the_connection_and_are_not_stored() {
 #[test]
 fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
     for (rule, role, is_admitted) in [
-        (OlderPrograms::Admitted, Role::Keeper, true),
-        (OlderPrograms::NotAsKeepers, Role::Member, true),
-        (OlderPrograms::NotAsKeepers, Role::Keeper, false),
-        (OlderPrograms::Refused, Role::Member, false),
+        (LegacyNodePolicy::Admitted, Role::Keeper, true),
+        (LegacyNodePolicy::NotAsKeepers, Role::Member, true),
+        (LegacyNodePolicy::NotAsKeepers, Role::Keeper, false),
+        (LegacyNodePolicy::Refused, Role::Member, false),
     ] {
         let member = Handle::member(MEMBER);
-        member.lock().view.older_programs = rule;
+        member.lock().view.legacy_nodes = rule;
         let certificate = by_cluster(
-            Holder {
+            CertificateSubject {
                 role,
                 ..holder(NEWCOMER)
             },
             NOW,
         );
-        let current = Handle::new(NEWCOMER, Membership::Member(certificate.clone()));
+        let current = Handle::new(NEWCOMER, LocalMembership::Member(certificate.clone()));
         assert_eq!(meet(&current, &member), Ok(()));
         assert_eq!(meet(&member, &current), Ok(()));
 
@@ -746,7 +751,7 @@ fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
         };
         let response = answer(&member, node(NEWCOMER), &hello.encode());
         assert_eq!(response.admit, is_admitted, "{rule:?}, {role:?}");
-        let reply = Reply::Admitted(Box::new(Admission {
+        let reply = HelloReply::Admitted(Box::new(Admission {
             certificate,
             granted: None,
             revocations: Vec::new(),
@@ -770,7 +775,10 @@ fn garbage_and_newer_versions_are_answered() {
         (&longest, Refusal::Malformed),
     ] {
         let answer = answer(&member, node(NEWCOMER), hello);
-        assert_eq!(Reply::decode(&answer.reply), Ok(Reply::Refused(expected)));
+        assert_eq!(
+            HelloReply::decode(&answer.reply),
+            Ok(HelloReply::Refused(expected))
+        );
         assert!(!answer.admit);
     }
 }

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::bulk::{
-    BulkReceiver, BulkSender, BulkStream, FRAME_LEN_MAX, OpenError, STREAMS_OUT_MAX,
+    BulkReceiver, BulkSender, BulkStream, FRAME_LEN_MAX, OpenStreamError, STREAMS_OUT_MAX,
 };
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{
-    DialError, GOSSIP_LEN_MAX, GossipToken, Network, NetworkEvent, NetworkOptions, PublishError,
-    RequestError, StartError, Topic, Verdict,
+    DialError, GOSSIP_LEN_MAX, GossipDecision, GossipPublishError, GossipToken, GossipTopic,
+    Network, NetworkEvent, NetworkOptions, NetworkStartError, RequestError,
 };
-use attic_p2p::request_queue::Slot;
-use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
-use attic_p2p::transport::upgrade::with_streams;
+use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
+use attic_p2p::transport::upgrade::test_transport;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt, join, ready};
@@ -36,7 +36,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Admits peers that present the same word.
 pub(crate) struct PasswordGate(pub(crate) &'static str);
 
-impl Gate for PasswordGate {
+impl AdmissionGate for PasswordGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         self.0.into()
     }
@@ -48,11 +48,11 @@ impl Gate for PasswordGate {
         ready(GateResponse { reply, admit }).boxed()
     }
 
-    fn accept(&self, _: NodeId, reply: &[u8]) -> Result<(), Refusal> {
+    fn accept(&self, _: NodeId, reply: &[u8]) -> Result<(), RefusalReason> {
         match reply {
-            b"no" => Err(Refusal::new("they do not like our word")),
+            b"no" => Err(RefusalReason::new("they do not like our word")),
             reply if reply == self.0.as_bytes() => Ok(()),
-            _ => Err(Refusal::new("we do not like their word")),
+            _ => Err(RefusalReason::new("we do not like their word")),
         }
     }
 }
@@ -60,7 +60,7 @@ impl Gate for PasswordGate {
 /// A gate that panics as a listener and refuses every peer as a dialer.
 struct PanickingGate;
 
-impl Gate for PanickingGate {
+impl AdmissionGate for PanickingGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         b"word".into()
     }
@@ -69,8 +69,8 @@ impl Gate for PanickingGate {
         panic!("a gate that panics")
     }
 
-    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {
-        Err(Refusal::new("we like nobody"))
+    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), RefusalReason> {
+        Err(RefusalReason::new("we like nobody"))
     }
 }
 
@@ -82,8 +82,8 @@ pub(crate) struct Node {
     streams: mpsc::Receiver<BulkStream>,
 }
 
-fn topic() -> Topic {
-    Topic::new("test")
+fn topic() -> GossipTopic {
+    GossipTopic::new("test")
 }
 
 pub(crate) fn options() -> NetworkOptions {
@@ -99,7 +99,11 @@ impl Node {
         Node::with(seed, options(), Arc::new(PasswordGate("word"))).await
     }
 
-    pub(crate) async fn with(seed: u8, options: NetworkOptions, gate: Arc<dyn Gate>) -> Node {
+    pub(crate) async fn with(
+        seed: u8,
+        options: NetworkOptions,
+        gate: Arc<dyn AdmissionGate>,
+    ) -> Node {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
         let (network, mut inbox) = Network::start(options, gate, identity).unwrap();
@@ -171,7 +175,9 @@ impl Node {
         other: &mut Node,
         answer: Option<Bytes>,
     ) -> Result<Bytes, RequestError> {
-        let asked = self.network.request(other.id, Slot::Any, "hello".into());
+        let asked = self
+            .network
+            .request(other.id, SlotPolicy::Any, "hello".into());
         let answering = async {
             let (from, bytes, reply) = other.request().await;
             assert_eq!((from, bytes), (self.id, "hello".into()));
@@ -212,7 +218,7 @@ impl Node {
             let bytes = Bytes::from_static(text.as_bytes());
             match self.network.publish(&topic(), bytes).await {
                 Ok(()) => true,
-                Err(PublishError::NoPeers) => false,
+                Err(GossipPublishError::NoPeers) => false,
                 Err(error) => panic!("{error}"),
             }
         })
@@ -266,7 +272,7 @@ impl Gossiper {
     async fn meet(seed: u8, other: &mut Node) -> Gossiper {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
-        let transport = with_streams(&identity, Arc::new(PasswordGate("word")), 64).unwrap();
+        let transport = test_transport(&identity, Arc::new(PasswordGate("word")), 64).unwrap();
         let author = gossipsub::MessageAuthenticity::Signed(identity.keypair().clone());
         let config = gossipsub::Config::default();
         let mut gossip = gossipsub::Behaviour::new(author, config).unwrap();
@@ -392,7 +398,7 @@ async fn gossip_resumes_after_an_unnoticed_restart() {
 async fn a_refused_dialer_gets_the_reason_and_is_not_a_peer() {
     let mut a = Node::with(1, options(), Arc::new(PasswordGate("wort"))).await;
     let mut b = Node::start(2).await;
-    let refusal = Refusal::new("they do not like our word");
+    let refusal = RefusalReason::new("they do not like our word");
     let dialed = a.network.dial(b.address.clone()).await;
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
     eventually(async || b.network.status().counters.inbound_failed == 1).await;
@@ -405,7 +411,7 @@ async fn a_dialer_may_refuse_a_listener() {
     let a = Node::with(1, options(), Arc::new(PanickingGate)).await;
     let mut b = Node::start(2).await;
     let dialed = a.network.dial(b.address.clone()).await;
-    let refusal = Refusal::new("we like nobody");
+    let refusal = RefusalReason::new("we like nobody");
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
     eventually(async || b.network.status().counters.inbound_failed == 1).await;
     assert!(b.events.try_recv().is_err());
@@ -457,7 +463,7 @@ async fn a_stranger_at_the_address_of_a_node_is_no_refusal_by_that_node() {
     address.push(Protocol::P2p(Identity::from_seed([3; 32]).peer_id()));
     assert_eq!(
         dialer.network.dial(address).await,
-        Err(DialError::Other(stranger.id))
+        Err(DialError::WrongNode(stranger.id))
     );
 }
 
@@ -469,16 +475,22 @@ async fn dial_errors_name_the_cause() {
     let reason = a.fails_to_reach(b.address).await;
     assert!(reason.contains("refused"), "{reason}");
     let mine = a.address.clone();
-    assert_eq!(a.network.dial(mine.clone()).await, Err(DialError::Myself));
+    assert_eq!(
+        a.network.dial(mine.clone()).await,
+        Err(DialError::OwnAddress)
+    );
     let mut nameless = mine.clone();
     nameless.pop();
     let dialed = a.network.dial(nameless.clone()).await;
-    assert_eq!(dialed, Err(DialError::Myself));
+    assert_eq!(dialed, Err(DialError::OwnAddress));
     let c = Node::start(3).await;
     let wrong = nameless.with(Protocol::P2p(c.id.peer_id().unwrap()));
-    assert_eq!(c.network.dial(wrong.clone()).await, Err(DialError::Myself));
+    assert_eq!(
+        c.network.dial(wrong.clone()).await,
+        Err(DialError::OwnAddress)
+    );
     let d = Node::start(4).await;
-    assert_eq!(d.network.dial(wrong).await, Err(DialError::Other(a.id)));
+    assert_eq!(d.network.dial(wrong).await, Err(DialError::WrongNode(a.id)));
     let udp: Multiaddr = "/ip4/127.0.0.1/udp/1".parse().unwrap();
     let dialed = a.network.dial(udp.clone()).await;
     assert_eq!(dialed, Err(DialError::Address(udp)));
@@ -506,7 +518,7 @@ async fn an_address_in_use_fails_startup() {
     };
     let identity = Identity::from_seed([2; 32]);
     let started = Network::start(taken, Arc::new(PasswordGate("word")), identity);
-    assert!(matches!(started, Err(StartError::Listen { .. })));
+    assert!(matches!(started, Err(NetworkStartError::Listen { .. })));
 }
 
 #[tokio::test]
@@ -525,8 +537,12 @@ async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
     tokio::spawn(b.echo());
     let question = Bytes::from_static(b"still there?");
     // A request in flight on the closing connection fails and may be retried.
-    let echoes =
-        async || a_network.request(b_id, Slot::Any, question.clone()).await == Ok(question.clone());
+    let echoes = async || {
+        a_network
+            .request(b_id, SlotPolicy::Any, question.clone())
+            .await
+            == Ok(question.clone())
+    };
     eventually(&echoes).await;
     let one = |network: &Network| matches!(&network.peers()[..], [peer] if peer.connections == 1);
     eventually(async || one(&a_network) && one(&b_network)).await;
@@ -539,14 +555,14 @@ async fn gossip_goes_on_only_when_it_is_accepted() {
     let mut c = Node::start(3).await;
     c.meet(&mut b).await;
     for (text, verdict) in [
-        ("bad", Verdict::Reject),
-        ("odd", Verdict::Ignore),
-        ("good", Verdict::Accept),
+        ("bad", GossipDecision::Reject),
+        ("odd", GossipDecision::Ignore),
+        ("good", GossipDecision::Accept),
     ] {
         a.publish(text).await;
         let (from, bytes, token) = b.gossip().await;
         assert_eq!((from, &bytes[..]), (a.id, text.as_bytes()));
-        b.network.report(token, verdict).await;
+        b.network.report_validation(token, verdict).await;
     }
     let (from, bytes, _) = c.gossip().await;
     assert_eq!((from, &bytes[..]), (b.id, &b"good"[..]));
@@ -557,17 +573,20 @@ async fn gossip_has_bounds() {
     let mut a = Node::start(1).await;
     let topic = topic();
     let lonely = a.network.publish(&topic, Bytes::from_static(b"hello"));
-    assert_eq!(lonely.await, Err(PublishError::NoPeers));
+    assert_eq!(lonely.await, Err(GossipPublishError::NoPeers));
     let mut b = Node::start(2).await;
     a.meet(&mut b).await;
     let long = Bytes::from(vec![0; GOSSIP_LEN_MAX + 1]);
     let published = a.network.publish(&topic, long).await;
-    assert_eq!(published, Err(PublishError::Length(GOSSIP_LEN_MAX + 1)));
+    assert_eq!(
+        published,
+        Err(GossipPublishError::Length(GOSSIP_LEN_MAX + 1))
+    );
     let longest = Bytes::from(vec![7; GOSSIP_LEN_MAX]);
     eventually(async || a.network.publish(&topic, longest.clone()).await.is_ok()).await;
     assert!(b.gossip().await.1 == longest);
     let again = a.network.publish(&topic, longest.clone()).await;
-    assert_eq!(again, Err(PublishError::Duplicate));
+    assert_eq!(again, Err(GossipPublishError::Duplicate));
 }
 
 /// Regression: two consecutive long messages made the reader drop the stream and all further gossip
@@ -639,12 +658,15 @@ async fn a_bulk_stream_passes_a_full_queue_of_events() {
 async fn requests_are_answered_or_fail_in_time() {
     let mut a = Node::start(1).await;
     let mut b = Node::start(2).await;
-    let nobody = a.network.request(b.id, Slot::Any, "hello".into()).await;
+    let nobody = a
+        .network
+        .request(b.id, SlotPolicy::Any, "hello".into())
+        .await;
     assert_eq!(nobody, Err(RequestError::NotConnected));
     a.meet(&mut b).await;
 
     let long = vec![0; REQUEST_LEN_MAX + 1];
-    let asked = a.network.request(b.id, Slot::Any, long.into()).await;
+    let asked = a.network.request(b.id, SlotPolicy::Any, long.into()).await;
     assert_eq!(asked, Err(RequestError::Length(REQUEST_LEN_MAX + 1)));
 
     let answer = Bytes::from(vec![9; RESPONSE_LEN_MAX]);
@@ -661,7 +683,7 @@ async fn requests_to_one_peer_are_bounded_and_time_out() {
     let (a, b) = pair().await;
     let asks = (0..20).map(|_| {
         a.network
-            .request(b.id, Slot::IfFree, Bytes::from_static(b"well?"))
+            .request(b.id, SlotPolicy::IfFree, Bytes::from_static(b"well?"))
     });
     let outcomes = futures::future::join_all(asks).await;
     let count = |error| outcomes.iter().filter(|got| **got == Err(error)).count();
@@ -675,7 +697,7 @@ async fn requests_to_one_peer_are_bounded_and_time_out() {
 async fn requests_beyond_the_limits_of_a_peer_wait_for_their_turn() {
     let (a, b) = pair().await;
     let asks: Vec<_> = (0..5_000)
-        .map(|_| a.network.request(b.id, Slot::Any, "well?".into()))
+        .map(|_| a.network.request(b.id, SlotPolicy::Any, "well?".into()))
         .collect();
     tokio::spawn(b.echo());
     for outcome in futures::future::join_all(asks).await {
@@ -715,7 +737,8 @@ async fn on_a_slow_line_a_long_answer_arrives_and_short_ones_overtake_it() {
     let mut b = Node::start(2).await;
     a.network.dial(slow_way_to(&b.address).await).await.unwrap();
     let network = a.network.clone();
-    let long = tokio::spawn(async move { network.request(b.id, Slot::Any, "long".into()).await });
+    let long =
+        tokio::spawn(async move { network.request(b.id, SlotPolicy::Any, "long".into()).await });
     let answer = Bytes::from(vec![9; 800_000]);
     b.request().await.2.send(answer.clone()).unwrap();
     let mut overtaken = 0;
@@ -768,14 +791,14 @@ async fn bulk_streams_to_one_peer_are_bounded_and_given_back() {
     let mut a = Node::start(1).await;
     let mut b = Node::start(2).await;
     let nobody = a.network.open_bulk(b.id).await;
-    assert_eq!(nobody.unwrap_err(), OpenError::NotConnected);
+    assert_eq!(nobody.unwrap_err(), OpenStreamError::NotConnected);
     a.meet(&mut b).await;
     let mut held = Vec::new();
     for _ in 0..STREAMS_OUT_MAX {
         held.push(bulk_ends(&a, &mut b).await);
     }
     let more = a.network.open_bulk(b.id).await;
-    assert_eq!(more.unwrap_err(), OpenError::TooMany);
+    assert_eq!(more.unwrap_err(), OpenStreamError::TooMany);
     held.pop();
     assert!(a.network.open_bulk(b.id).await.is_ok());
 }

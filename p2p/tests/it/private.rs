@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use attic_p2p::directory::{Change, Directory, NoKeys};
-use attic_p2p::ids::{CacheId, Dot, NodeId};
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::directory::{Directory, KeylessUnsealer, ViewChange};
+use attic_p2p::ids::{CacheId, NodeId, RecordId};
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
@@ -37,13 +37,15 @@ impl Node {
         node
     }
 
-    fn get_keys(&mut self, keyring: Keyring) -> Vec<Change> {
-        let opened = self.directory.unseal_with(Arc::new(keyring), &mut self.log);
+    fn get_keys(&mut self, keyring: Keyring) -> Vec<ViewChange> {
+        let opened = self
+            .directory
+            .set_unsealer(Arc::new(keyring), &mut self.log);
         opened.unwrap()
     }
 
     fn take(&mut self, segment: &Segment) {
-        let folded = self.directory.take(segment, &mut self.log).unwrap();
+        let folded = self.directory.add_segment(segment, &mut self.log).unwrap();
         for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
         }
@@ -89,11 +91,11 @@ fn private_log(cluster: &Cluster) -> Writer {
         cluster.private_config(1),
         Record::Path(cluster.path(7)),
         Record::Path(cluster.path(8)),
-        Record::Hold(vec![tag(7), tag(8)]),
+        Record::Have(vec![tag(7), tag(8)]),
         Record::Pin(pin),
     ];
     writer.append_sealed(&keyring, cache, &records);
-    let eighth = Dot {
+    let eighth = RecordId {
         node: writer.node(),
         seq: 2,
         index: 2,
@@ -113,9 +115,9 @@ fn check_reader(node: &Node, cluster: &Cluster, writer: &Writer) {
     let name = "main".parse().unwrap();
     let found = node.directory.cache_by_name(&name);
     assert!(found.is_some_and(|view| view.id == cache && !view.config.public));
-    let held = node.directory.held_by_under(cache, writer.node());
+    let held = node.directory.stored_under(cache, writer.node());
     assert_eq!(held, [tag(7)]);
-    assert!(node.directory.held_by(writer.node()).is_empty());
+    assert!(node.directory.stored_by(writer.node()).is_empty());
 }
 
 #[test]
@@ -127,7 +129,7 @@ fn readers_see_a_private_cache_and_others_see_none() {
     let outsider = Node::new(&cluster).take_all(&[&writer]);
     assert!(!outsider.has(&cluster, 7));
     assert!(outsider.directory.caches().is_empty());
-    let unopened = |node: &Node| node.directory.unopened_caches().into_iter().collect();
+    let unopened = |node: &Node| node.directory.undecrypted_caches().into_iter().collect();
     let (shut, open): (Vec<_>, Vec<_>) = (unopened(&outsider), unopened(&reader));
     assert_eq!((shut, open), (vec![cluster.cache()], Vec::new()));
     assert!(outsider.directory.holders(tag(7)).is_empty());
@@ -155,7 +157,7 @@ fn removal_spares_a_republished_sealed_path() {
     one.append_sealed(&keyring, cache, &[path]);
     let reader = Node::with_keys(&cluster, 1).take_all(&[&one, &two]);
     assert!(reader.has(&cluster, 7));
-    assert_eq!(reader.directory.dots(cache, path_hash(7)), [new]);
+    assert_eq!(reader.directory.live_dots(cache, path_hash(7)), [new]);
     let outsider = Node::new(&cluster).take_all(&[&one, &two]);
     assert_eq!(outsider.directory.digest(), reader.directory.digest());
     let directory = outsider.directory;
@@ -210,7 +212,7 @@ fn an_outsiders_log_has_no_name_and_no_hash() {
     open.append(&[
         cluster.private_config(1),
         Record::Path(path.clone()),
-        Record::Hold(vec![tag]),
+        Record::Have(vec![tag]),
     ]);
     let open = open.segments[1].bytes();
     for secret in secrets {
@@ -243,7 +245,7 @@ fn later_epoch_opens_earlier_epochs() {
     let mut writer = private_log(&cluster);
     let second = cluster.keyring(2);
     let cache = cluster.cache();
-    let records = [Record::Path(cluster.path(9)), Record::Hold(vec![tag(9)])];
+    let records = [Record::Path(cluster.path(9)), Record::Have(vec![tag(9)])];
     writer.append_sealed(&second, cache, &records);
     let current = Node::with_keys(&cluster, 2).take_all(&[&writer]);
     assert!(current.has(&cluster, 7) && current.has(&cluster, 9));
@@ -262,7 +264,7 @@ fn sealed_record_is_invalid_in_another_log() {
     let writer = private_log(&cluster);
     let entries: Vec<Record> = writer.segments[1]
         .entries()
-        .map(|entry| entry.record.read())
+        .map(|entry| entry.record.decode())
         .collect();
     let mut thief = cluster.newcomer(3);
     let certificate = cluster.certificate(3, Scopes::all());
@@ -297,7 +299,7 @@ fn reader_ignores_forged_grants() {
     liar.append(&[cluster.read_grant(2, 4000, &other)]);
     let mut node = Node::new(&cluster).take_all(&[&owner, &liar]);
     let identity = Cluster::identity(2);
-    let opening = OpeningKey::of(&identity);
+    let opening = OpeningKey::from_identity(&identity);
     let id = cluster.genesis.cluster_id();
     let grants = node.directory.grants_to(identity.node_id(), Right::Read);
     let opened: Vec<_> = grants
@@ -352,14 +354,14 @@ fn node_without_key_restates_removals_of_sealed_records() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let mut remover = cluster.writer(2);
-    let seventh = Dot {
+    let seventh = RecordId {
         node: writer.node(),
         seq: 2,
         index: 1,
     };
     remover.append(&[del(vec![seventh])]);
     let blind = Node::new(&cluster).take_all(&[&writer, &remover]);
-    let dels = blind.restates(remover.node(), |record| matches!(record, Record::Del(_)));
+    let dels = blind.restates(remover.node(), |record| matches!(record, Record::Remove(_)));
     assert_eq!(dels, 1, "or the path would come back");
 }
 
@@ -405,8 +407,8 @@ fn known(node: &Node, cluster: &Cluster, writer: &Writer) -> Known {
     (
         directory.paths(cluster.cache(), None, 100),
         holders,
-        directory.held_by(writer.node()),
-        directory.held_by_under(cluster.cache(), writer.node()),
+        directory.stored_by(writer.node()),
+        directory.stored_under(cluster.cache(), writer.node()),
     )
 }
 
@@ -436,12 +438,12 @@ proptest! {
             match operation {
                 Operation::Config => seal(cluster.private_config(1)),
                 Operation::Path(number) => seal(Record::Path(cluster.path(number))),
-                Operation::Hold(numbers) => seal(Record::Hold(tags(numbers))),
+                Operation::Hold(numbers) => seal(Record::Have(tags(numbers))),
                 Operation::Release(numbers) => seal(Record::Release(tags(numbers))),
                 Operation::Remove(number) => {
-                    writer.append(&[del(author.directory.dots(cache, path_hash(number)))]);
+                    writer.append(&[del(author.directory.live_dots(cache, path_hash(number)))]);
                 }
-                Operation::OpenHold(nar) => drop(writer.append(&[Record::Hold(vec![tag(nar)])])),
+                Operation::OpenHold(nar) => drop(writer.append(&[Record::Have(vec![tag(nar)])])),
                 Operation::OpenRelease(nar) => drop(writer.append(&[Record::Release(vec![tag(nar)])])),
                 Operation::Epoch => {
                     epoch += 1;
@@ -471,11 +473,11 @@ proptest! {
         let late = known(&outsider, &cluster, &writer);
         prop_assert_eq!(&late, &known(&author, &cluster, &writer));
         let mut reader = Node::with_keys(&cluster, epoch);
-        let needed = author.directory.first_needed(writer.node());
+        let needed = author.directory.first_needed_seq(writer.node());
         let needed = writer.segments.iter().filter(|segment| segment.head().seq >= needed);
         needed.for_each(|segment| reader.take(segment));
         prop_assert_eq!(&late, &known(&reader, &cluster, &writer));
-        let unkeyed = reader.directory.unseal_with(Arc::new(NoKeys), &mut reader.log);
+        let unkeyed = reader.directory.set_unsealer(Arc::new(KeylessUnsealer), &mut reader.log);
         prop_assert!(unkeyed.unwrap().is_empty(), "nothing was shut, so nothing is looked at");
     }
 }

@@ -7,8 +7,8 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions, PeerInfo};
-use attic_p2p::request_queue::Slot;
-use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
+use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
 use libp2p::Multiaddr;
@@ -19,7 +19,7 @@ use crate::network::{Node, PasswordGate, eventually, options};
 /// Admits every peer and echoes its hello.
 struct EchoGate;
 
-impl Gate for EchoGate {
+impl AdmissionGate for EchoGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         b"word".into()
     }
@@ -29,7 +29,7 @@ impl Gate for EchoGate {
         ready(GateResponse { reply, admit: true }).boxed()
     }
 
-    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {
+    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), RefusalReason> {
         Ok(())
     }
 }
@@ -43,7 +43,7 @@ async fn relay(seed: u8) -> Node {
 }
 
 /// A node that only `relay` reaches, and its circuit address.
-async fn behind(relay: &Node, seed: u8, gate: impl Gate) -> (Node, Multiaddr) {
+async fn behind(relay: &Node, seed: u8, gate: impl AdmissionGate) -> (Node, Multiaddr) {
     let options = NetworkOptions {
         listen: Vec::new(),
         relays: vec![relay.address.clone()],
@@ -104,7 +104,7 @@ async fn a_stranger_gets_no_further_through_a_relay_than_without() {
     let (mut a, address) = behind(&relay, 2, PasswordGate("word")).await;
     let (stranger, _) = behind(&relay, 3, PasswordGate("wort")).await;
     let dialed = stranger.network.dial(address).await;
-    let refusal = Refusal::new("they do not like our word");
+    let refusal = RefusalReason::new("they do not like our word");
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
     eventually(async || relay.network.status().counters.circuits_carried >= 1).await;
     eventually(async || a.network.status().counters.inbound_failed >= 1).await;
@@ -127,7 +127,7 @@ async fn nodes_that_met_through_a_relay_do_without_it_when_they_can() {
     let b = Node::with(3, options, Arc::new(PasswordGate("word"))).await;
     b.network.dial(address).await.unwrap();
     eventually(async || is_relayed(&a, b.id) == Some(true)).await;
-    a.network.suggest(vec![b.address.clone()]).await;
+    a.network.suggest_addresses(vec![b.address.clone()]).await;
     for (node, peer) in [(&a, b.id), (&b, a.id)] {
         eventually(async || is_relayed(node, peer) == Some(false)).await;
     }
@@ -161,7 +161,7 @@ async fn a_spared_relay_is_left_but_carries_a_request_on_when_the_other_ends() {
         let has_moved = |info: &PeerInfo| info.relay == Some(second.id) && info.connections == 1;
         eventually(async || node.network.status().peer(&peer).is_some_and(has_moved)).await;
     }
-    let asking = b.network.request(a.id, Slot::Any, "hello".into());
+    let asking = b.network.request(a.id, SlotPolicy::Any, "hello".into());
     let answering = async {
         let _unanswered = a.request().await;
         second.network.shutdown().await;

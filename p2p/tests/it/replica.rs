@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::directory::NoKeys;
-use attic_p2p::ids::{Dot, NodeId};
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::directory::KeylessUnsealer;
+use attic_p2p::ids::{NodeId, RecordId};
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::reconcile::SyncRequest;
 use attic_p2p::record::Record;
-use attic_p2p::replica::{Action, Event, Lag, Replica, Setup, Verdict};
-use attic_p2p::time::Millis;
+use attic_p2p::replica::{
+    GossipDecision, PeerLag, Replica, ReplicaAction, ReplicaEvent, ReplicaSetup,
+};
+use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
 use crate::cluster::{Cluster, del, node, path_hash, tag};
@@ -21,12 +23,12 @@ mod slow_lines;
 /// Nodes 1 to N, all connected unless cut, with messages in flight.
 struct World {
     cluster: Cluster,
-    now: Millis,
+    now: UnixMillis,
     nodes: BTreeMap<u8, Replica<MemoryLog>>,
     names: BTreeMap<NodeId, u8>,
     /// Recipient and event, ordered by arrival time and send order.
-    flying: BTreeMap<(Millis, u64), (u8, Event)>,
-    wakes: BTreeMap<u8, Millis>,
+    flying: BTreeMap<(UnixMillis, u64), (u8, ReplicaEvent)>,
+    wakes: BTreeMap<u8, UnixMillis>,
     sent: u64,
     /// Links that are cut.
     cut: BTreeSet<(u8, u8)>,
@@ -36,7 +38,7 @@ struct World {
     failing: u32,
     /// Bytes a second at which these nodes' responses pass one shared line.
     rates: BTreeMap<u8, u64>,
-    line_free_at: Millis,
+    line_free_at: UnixMillis,
     /// Nodes that boot as newcomers.
     newcomers: BTreeSet<u8>,
     random: u64,
@@ -52,7 +54,7 @@ impl World {
     fn new(count: u8, gossip_loss: u64, seed: u64) -> World {
         let mut world = World {
             cluster: Cluster::new(),
-            now: Millis(1_800_000_000_000),
+            now: UnixMillis(1_800_000_000_000),
             nodes: BTreeMap::new(),
             names: BTreeMap::new(),
             flying: BTreeMap::new(),
@@ -62,7 +64,7 @@ impl World {
             gossip_loss,
             failing: 0,
             rates: BTreeMap::new(),
-            line_free_at: Millis(0),
+            line_free_at: UnixMillis(0),
             newcomers: BTreeSet::new(),
             random: seed | 1,
             log_len_max: u64::MAX,
@@ -80,11 +82,11 @@ impl World {
     fn boot(&mut self, number: u8, log: MemoryLog) {
         let identity = Cluster::identity(number);
         let node = identity.node_id();
-        let replica = Replica::new(Setup {
+        let replica = Replica::new(ReplicaSetup {
             identity,
             genesis: self.cluster.genesis.clone(),
             certificate: self.cluster.certificate(number, Scopes::all()),
-            unseal: Arc::new(NoKeys),
+            unseal: Arc::new(KeylessUnsealer),
             log,
             log_len_max: self.log_len_max,
             seed: u64::from(number),
@@ -98,7 +100,7 @@ impl World {
         for other in self.others(number) {
             self.connect(number, other);
         }
-        self.event(number, Event::Tick);
+        self.event(number, ReplicaEvent::Tick);
     }
 
     fn others(&self, number: u8) -> Vec<u8> {
@@ -109,19 +111,19 @@ impl World {
     fn connect(&mut self, one: u8, other: u8) {
         self.cut.remove(&(one, other));
         self.cut.remove(&(other, one));
-        self.event(one, Event::PeerUp(node(other)));
-        self.event(other, Event::PeerUp(node(one)));
+        self.event(one, ReplicaEvent::PeerUp(node(other)));
+        self.event(other, ReplicaEvent::PeerUp(node(one)));
     }
 
     fn disconnect(&mut self, one: u8, other: u8) {
         self.cut.extend([(one, other), (other, one)]);
-        self.event(one, Event::PeerDown(node(other)));
-        self.event(other, Event::PeerDown(node(one)));
+        self.event(one, ReplicaEvent::PeerDown(node(other)));
+        self.event(other, ReplicaEvent::PeerDown(node(one)));
     }
 
     fn stop(&mut self, number: u8) -> MemoryLog {
         for other in self.others(number) {
-            self.event(other, Event::PeerDown(node(number)));
+            self.event(other, ReplicaEvent::PeerDown(node(number)));
         }
         self.flying.retain(|_, (to, _)| *to != number);
         self.wakes.remove(&number);
@@ -136,7 +138,7 @@ impl World {
     }
 
     fn publish(&mut self, number: u8, records: Vec<Record>) {
-        self.event(number, Event::Local(records));
+        self.event(number, ReplicaEvent::Local(records));
     }
 
     /// Node 1 publishes `count` paths, numbered by `path`, in bursts of fifty.
@@ -158,7 +160,7 @@ impl World {
         self.publish(1, vec![self.cluster.config(1)]);
     }
 
-    fn event(&mut self, number: u8, event: Event) {
+    fn event(&mut self, number: u8, event: ReplicaEvent) {
         let Some(replica) = self.nodes.get_mut(&number) else {
             return;
         };
@@ -168,21 +170,21 @@ impl World {
         }
     }
 
-    fn act(&mut self, number: u8, action: Action) {
+    fn act(&mut self, number: u8, action: ReplicaAction) {
         let me = node(number);
         match action {
-            Action::Publish(bytes) => {
+            ReplicaAction::Publish(bytes) => {
                 for other in self.others(number) {
                     // Now and then a message comes twice.
                     for _ in 0..1 + usize::from(self.random(10) == 0) {
                         if self.random(100) >= self.gossip_loss {
                             let bytes = bytes.clone();
-                            self.send(other, bytes.len(), Event::Gossip { from: me, bytes });
+                            self.send(other, bytes.len(), ReplicaEvent::Gossip { from: me, bytes });
                         }
                     }
                 }
             }
-            Action::Request { to, id, bytes } => {
+            ReplicaAction::Request { to, id, bytes } => {
                 let is_hello = matches!(SyncRequest::decode(&bytes), Ok(SyncRequest::Hello { .. }));
                 self.hellos += u32::from(is_hello);
                 let other = self.names[&to];
@@ -192,28 +194,34 @@ impl World {
                 {
                     let from = to;
                     let bytes = None;
-                    self.send(number, 0, Event::Response { from, id, bytes });
+                    self.send(number, 0, ReplicaEvent::Response { from, id, bytes });
                     return;
                 }
                 // The caller chooses ids. Here they encode the requester.
                 let (from, id) = (me, id << 8 | u64::from(number));
-                self.send(other, bytes.len(), Event::Request { from, id, bytes });
+                self.send(
+                    other,
+                    bytes.len(),
+                    ReplicaEvent::Request { from, id, bytes },
+                );
             }
-            Action::Respond { id, bytes } => {
+            ReplicaAction::Respond { id, bytes } => {
                 let asker = (id & 0xff) as u8;
                 let id = id >> 8;
                 if !self.cut.contains(&(number, asker)) {
                     self.respond(number, asker, id, bytes);
                 }
             }
-            Action::Wake(at) => {
+            ReplicaAction::Wake(at) => {
                 self.wakes.insert(number, at);
             }
-            Action::Misbehaved { node, why } => self.misbehaved.push(format!("{node}: {why}")),
-            Action::Rejected(records) => self.rejected += records.len(),
-            Action::LogFailed(error) => panic!("{error}"),
-            Action::Report(verdict) => assert_ne!(verdict, Verdict::Reject),
-            Action::Changed(_) | Action::Receipt { .. } => {}
+            ReplicaAction::Misbehaved { node, why } => {
+                self.misbehaved.push(format!("{node}: {why}"))
+            }
+            ReplicaAction::Rejected(records) => self.rejected += records.len(),
+            ReplicaAction::LogFailed(error) => panic!("{error}"),
+            ReplicaAction::Report(verdict) => assert_ne!(verdict, GossipDecision::Reject),
+            ReplicaAction::Changed(_) | ReplicaAction::Receipt { .. } => {}
         }
     }
 
@@ -223,9 +231,9 @@ impl World {
         let len = bytes.len();
         let mut bytes = Some(bytes);
         let Some(rate) = self.rates.get(&number) else {
-            return self.send(asker, len, Event::Response { from, id, bytes });
+            return self.send(asker, len, ReplicaEvent::Response { from, id, bytes });
         };
-        let at = Millis(self.line_free_at.max(self.now).0 + len as u64 * 1000 / rate);
+        let at = UnixMillis(self.line_free_at.max(self.now).0 + len as u64 * 1000 / rate);
         if len > 256 << 10 && at.0 > self.now.0 + 5_000 {
             bytes = None;
         }
@@ -234,19 +242,19 @@ impl World {
         self.sent += 1;
         self.flying.insert(
             (at, self.sent),
-            (asker, Event::Response { from, id, bytes }),
+            (asker, ReplicaEvent::Response { from, id, bytes }),
         );
     }
 
-    fn send(&mut self, to: u8, len: usize, event: Event) {
+    fn send(&mut self, to: u8, len: usize, event: ReplicaEvent) {
         self.bytes_on_wire += len;
         self.sent += 1;
-        let at = Millis(self.now.0 + 1 + self.random(40));
+        let at = UnixMillis(self.now.0 + 1 + self.random(40));
         self.flying.insert((at, self.sent), (to, event));
     }
 
     fn run(&mut self, millis: u64) {
-        let end = Millis(self.now.0 + millis);
+        let end = UnixMillis(self.now.0 + millis);
         loop {
             let message = self.flying.keys().next().map(|(at, _)| *at);
             let wake = self.wakes.iter().map(|(number, at)| (*at, *number)).min();
@@ -261,7 +269,7 @@ impl World {
                 self.event(to, event);
             } else if let Some((_, number)) = wake {
                 self.wakes.remove(&number);
-                self.event(number, Event::Tick);
+                self.event(number, ReplicaEvent::Tick);
             }
         }
     }
@@ -316,7 +324,7 @@ fn a_full_queue_takes_no_head_without_its_parts() {
     assert!(world.rejected > 0 && world.knows(1, 0));
     for number in 0..12 {
         let directory = world.nodes[&1].directory();
-        let dots = directory.dots(world.cluster.cache(), path_hash(number));
+        let dots = directory.live_dots(world.cluster.cache(), path_hash(number));
         assert_eq!(world.knows(1, number), !dots.is_empty(), "{number}");
     }
 }
@@ -327,7 +335,7 @@ fn it_converges_when_gossip_delivers_nothing() {
     world.run(5_000);
     for number in 1..=6 {
         let path = world.path(u32::from(number));
-        let hold = Record::Hold(vec![tag(u32::from(number))]);
+        let hold = Record::Have(vec![tag(u32::from(number))]);
         world.publish(number, vec![world.cluster.config(1), path, hold]);
     }
     world.run(10 * 60_000);
@@ -360,7 +368,7 @@ fn missed_gossip_triggers_an_immediate_sync() {
     for path in 1..=50 {
         world.publish(1, vec![world.path(path)]);
         world.run(300);
-        world.event(1, Event::Unsent(slow));
+        world.event(1, ReplicaEvent::GossipDropped(slow));
         world.run(1_000);
         assert!(world.knows(2, path), "path {path}");
     }
@@ -373,7 +381,7 @@ fn missed_gossip_triggers_one_sync_per_second() {
     let slow = node(2);
     let before = world.hellos;
     for _ in 0..1000 {
-        world.event(1, Event::Unsent(slow));
+        world.event(1, ReplicaEvent::GossipDropped(slow));
         world.run(10);
     }
     let asked = world.hellos - before;
@@ -391,7 +399,7 @@ fn it_converges_through_loss_partition_and_restarts() {
             for _ in 0..world.random(4) {
                 path += 1;
                 let number = 1 + world.random(5) as u8;
-                let records = vec![world.path(path % 40), Record::Hold(vec![tag(path)])];
+                let records = vec![world.path(path % 40), Record::Have(vec![tag(path)])];
                 world.publish(number, records);
             }
             match world.random(6) {
@@ -412,7 +420,8 @@ fn it_converges_through_loss_partition_and_restarts() {
                     let number = 1 + world.random(5) as u8;
                     let gone = world.random(40) as u32;
                     let directory = world.nodes[&number].directory();
-                    let dots: Vec<Dot> = directory.dots(world.cluster.cache(), path_hash(gone));
+                    let dots: Vec<RecordId> =
+                        directory.live_dots(world.cluster.cache(), path_hash(gone));
                     world.publish(number, vec![del(dots)]);
                 }
                 _ => {}
@@ -506,7 +515,7 @@ fn bucket_segments_are_folded_in_any_order_and_replicated() {
     let garbage = Bytes::from_static(b"garbage");
     let found = segments.chain([garbage]).collect();
     assert!(!world.knows(2, 1));
-    world.event(2, Event::FromBucket(found));
+    world.event(2, ReplicaEvent::FromBucket(found));
     assert!(world.knows(2, 1) && world.knows(2, 5));
     world.run(120_000);
     assert!(world.knows(3, 5));
@@ -532,7 +541,7 @@ fn a_cloned_node_is_excluded_by_all_and_knows_it() {
     let (_, last) = forged.range(node).unwrap();
     let bytes: Bytes = forged.read(node, last).unwrap().unwrap();
     let from = self::node(3);
-    world.event(2, Event::Gossip { from, bytes });
+    world.event(2, ReplicaEvent::Gossip { from, bytes });
     world.run(5 * 60_000);
     world.assert_converged();
     for (number, replica) in &world.nodes {
@@ -550,7 +559,7 @@ fn an_own_log_that_is_mostly_obsolete_is_compacted_and_late_joiners_fetch_little
     // The same few paths again and again: the newest of each counts.
     world.publish_paths(6_000, |number| number % 100);
     world.run(60_000);
-    let first = world.nodes[&1].directory().first_needed(node(1));
+    let first = world.nodes[&1].directory().first_needed_seq(node(1));
     assert!(first > 1, "no checkpoint");
     let len = log_bytes(&world, 1);
     assert!(len < 2_000_000, "{len} bytes are left of 2.9 MB");
@@ -582,8 +591,8 @@ fn log_has_room_for_republished_paths() {
     world.publish_paths(paths, |number| number);
     world.run(120_000);
     assert_eq!(world.rejected, 0);
-    assert!(world.nodes[&1].directory().first_needed(node) > 1);
-    assert_eq!(world.nodes[&2].too_long(), 0);
+    assert!(world.nodes[&1].directory().first_needed_seq(node) > 1);
+    assert_eq!(world.nodes[&2].too_long_count(), 0);
     world.assert_converged();
     for path in [0, paths / 2, paths - 1] {
         assert!(world.knows(2, path), "path {path}");
@@ -604,7 +613,7 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
         let replica = &world.nodes[&number];
         let len = replica.log().len_bytes(flooder);
         assert!((MAX - 20_000..=MAX).contains(&len), "{len}");
-        assert!(replica.is_too_long(flooder) && replica.too_long() == 1);
+        assert!(replica.is_too_long(flooder) && replica.too_long_count() == 1);
         assert!(world.knows(number, 1_000) && !world.knows(number, PATHS - 1));
     }
     // Other logs still sync, and refusing the oversized log is cheap.
@@ -616,8 +625,12 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
     assert!(used < 8 << 20, "{used} bytes in ten minutes");
 
     let cache = world.cluster.cache();
-    let dots: Vec<Dot> = (1..PATHS)
-        .flat_map(|number| world.nodes[&1].directory().dots(cache, path_hash(number)))
+    let dots: Vec<RecordId> = (1..PATHS)
+        .flat_map(|number| {
+            world.nodes[&1]
+                .directory()
+                .live_dots(cache, path_hash(number))
+        })
         .collect();
     for dots in dots.chunks(64) {
         world.publish(1, vec![del(dots.to_vec())]);
@@ -625,7 +638,7 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
     }
     // The log is scanned for compaction once it has grown enough.
     let mut published = 0;
-    while world.nodes[&1].directory().first_needed(flooder) == 1 {
+    while world.nodes[&1].directory().first_needed_seq(flooder) == 1 {
         assert!(published < 10_000, "no checkpoint");
         for _ in 0..50 {
             world.publish(1, vec![world.path(0)]);
@@ -635,7 +648,7 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
     }
     world.run(600_000);
     for number in 2..=3 {
-        assert_eq!(world.nodes[&number].too_long(), 0);
+        assert_eq!(world.nodes[&number].too_long_count(), 0);
         assert!(world.knows(number, 0) && !world.knows(number, 1_000));
     }
     world.assert_converged();
@@ -652,11 +665,11 @@ fn an_honest_node_stops_before_its_log_is_too_long() {
     world.rejected = 0;
     // There is still room for removals.
     let cache = world.cluster.cache();
-    let dots = world.nodes[&1].directory().dots(cache, path_hash(3));
+    let dots = world.nodes[&1].directory().live_dots(cache, path_hash(3));
     world.publish(1, vec![del(dots)]);
     world.run(60_000);
     assert!(world.knows(2, 2) && !world.knows(2, 3));
-    assert_eq!(world.nodes[&2].too_long(), 0);
+    assert_eq!(world.nodes[&2].too_long_count(), 0);
     world.assert_converged();
 }
 
@@ -668,18 +681,20 @@ fn garbage_and_forgeries_are_blamed_on_the_sender() {
     let replica = world.nodes.get_mut(&1).unwrap();
     let mut segment = world.cluster.writer(2).segments[0].bytes().to_vec();
     *segment.last_mut().unwrap() ^= 1;
-    let blames = |one: &Action| matches!(one, Action::Misbehaved { node, .. } if *node == from);
+    let blames = |one: &ReplicaAction| matches!(one, ReplicaAction::Misbehaved { node, .. } if *node == from);
     for bytes in [
         Bytes::from_static(b"garbage"),
         segment.into(),
         vec![0; 20_000].into(),
     ] {
-        let actions = replica.handle(world.now, Event::Gossip { from, bytes });
-        let rejects = |action: &Action| matches!(action, Action::Report(Verdict::Reject));
+        let actions = replica.handle(world.now, ReplicaEvent::Gossip { from, bytes });
+        let rejects = |action: &ReplicaAction| {
+            matches!(action, ReplicaAction::Report(GossipDecision::Reject))
+        };
         assert!(actions.iter().any(rejects) && actions.iter().any(blames));
     }
     let bytes = Bytes::from_static(b"garbage");
-    let actions = replica.handle(world.now, Event::Request { from, id: 1, bytes });
+    let actions = replica.handle(world.now, ReplicaEvent::Request { from, id: 1, bytes });
     assert!(actions.iter().any(blames));
 }
 
@@ -689,7 +704,7 @@ fn a_lag_is_seen_and_goes_away() {
     let mut world = World::new(2, 0, 10);
     world.run(5_000);
     let [one, two] = [1, 2].map(node);
-    assert_eq!(world.nodes[&1].lag(two), Some(Lag::default()));
+    assert_eq!(world.nodes[&1].lag(two), Some(PeerLag::default()));
     world.disconnect(1, 2);
     assert_eq!(world.nodes[&1].lag(two), None);
     world.publish(1, vec![world.cluster.config(1)]);
@@ -698,19 +713,19 @@ fn a_lag_is_seen_and_goes_away() {
         world.run(300);
     }
     world.connect(1, 2);
-    assert!(!world.nodes[&2].has_all_of_a_peer());
+    assert!(!world.nodes[&2].is_in_sync_with_any());
     let mut behind = 0;
     let mut lacks = 0;
     for _ in 0..5_000 {
         world.run(1);
-        if world.nodes[&2].has_all_of_a_peer() {
+        if world.nodes[&2].is_in_sync_with_any() {
             let seq = |node: u8| world.nodes[&node].directory().seq(one);
             assert_eq!(seq(2), seq(1), "it has all earlier segments");
         }
         let lag = world.nodes[&2].lag(one).unwrap_or_default();
         behind = lag.behind.max(behind);
         let lag = world.nodes[&1].lag(two).unwrap_or_default();
-        lacks = lag.lacks.max(lacks);
+        lacks = lag.peer_missing.max(lacks);
     }
     let segments = world.nodes[&1].directory().seq(one);
     assert!(segments > 10, "{segments}");
@@ -718,9 +733,9 @@ fn a_lag_is_seen_and_goes_away() {
     assert!(lacks <= segments, "{lacks} of {segments}");
     world.run(120_000);
     world.assert_converged();
-    assert_eq!(world.nodes[&1].lag(two), Some(Lag::default()));
-    assert_eq!(world.nodes[&2].lag(one), Some(Lag::default()));
-    assert!(world.nodes[&2].has_all_of_a_peer());
+    assert_eq!(world.nodes[&1].lag(two), Some(PeerLag::default()));
+    assert_eq!(world.nodes[&2].lag(one), Some(PeerLag::default()));
+    assert!(world.nodes[&2].is_in_sync_with_any());
 }
 
 #[test]

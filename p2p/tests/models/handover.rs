@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_p2p::handover::Handover;
+use attic_p2p::handover::PathHandover;
 use attic_p2p::ids::NodeId;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -34,7 +34,7 @@ struct Node {
     holds: bool,
     /// The node pushed the path.
     is_own: bool,
-    handover: Handover,
+    handover: PathHandover,
     has_left: bool,
     /// The pending request, until it is answered or times out.
     pending: Option<u8>,
@@ -171,7 +171,7 @@ impl Model for Cluster {
             Action::SyncRequest(node, other) => {
                 state.requests.insert((state.requests_left, node, other));
                 let requester = &mut state.nodes[node];
-                requester.handover.request();
+                requester.handover.begin_request();
                 requester.pending = Some(state.requests_left);
                 requester.is_late = false;
                 state.requests_left -= 1;
@@ -187,14 +187,14 @@ impl Model for Cluster {
                         let successor = responder.handover.successor();
                         let is_leaving = responder.handover.is_leaving();
                         responder.handover.cancel();
-                        let promises = responder.handover.promise();
+                        let promises = responder.handover.try_promise();
                         if is_leaving {
-                            responder.handover.request();
-                            responder.handover.responded(successor);
+                            responder.handover.begin_request();
+                            responder.handover.record_reply(successor);
                         }
                         promises
                     } else {
-                        responder.handover.promise()
+                        responder.handover.try_promise()
                     };
                 state.responses.insert((request, other, node, promises));
             }
@@ -207,24 +207,24 @@ impl Model for Cluster {
                 }
                 requester.pending = None;
                 if self.is(Mutant::TakesLateAnswers) && requester.is_late {
-                    requester.handover.request();
+                    requester.handover.begin_request();
                 }
-                requester.handover.responded(promises.then(|| id(other)));
+                requester.handover.record_reply(promises.then(|| id(other)));
             }
             Action::GiveUp(node) => {
                 let node = &mut state.nodes[node];
                 node.pending = None;
-                node.handover.responded(None);
+                node.handover.record_reply(None);
             }
             Action::Evict(node) if self.is_bound(last, node) => return None,
             Action::Evict(node) => state.nodes[node].holds = false,
             Action::Forget(node) => {
                 let node = &mut state.nodes[node];
                 // A pending request still needs the handover.
-                if node.pending.is_some() || node.handover == Handover::default() {
+                if node.pending.is_some() || node.handover == PathHandover::default() {
                     return None;
                 }
-                node.handover = Handover::default();
+                node.handover = PathHandover::default();
             }
             Action::Fetch(node) => {
                 state.fetches -= 1;
@@ -242,7 +242,7 @@ impl Model for Cluster {
                 state.crashes -= 1;
                 let node = &mut state.nodes[node];
                 let is_promised = node.handover.is_promised() && !self.is(Mutant::ForgetsPromises);
-                node.handover = Handover::restored(is_promised);
+                node.handover = PathHandover::restored(is_promised);
                 node.pending = None;
             }
             Action::Leave(node) => {

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::membership::Role;
-use attic_p2p::membership::rights::{KeyStep, MemberRights};
+use attic_p2p::membership::rights::{ClusterKeyAction, MemberRights};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, Del, DelReason, Record};
+use attic_p2p::record::{CacheConfig, Record, RemovalReason, RemovalRecord};
 use attic_p2p::signed::Signed;
 use attic_store::{SecretKey, StorePathHash};
 
@@ -123,9 +123,11 @@ impl World {
             .filter(|_| self.random.chance(0.3))
         {
             Some(hash) => {
-                let dots = member.logs.directory.dots(cache, *hash);
-                let reason = DelReason::Removed;
-                member.logs.append(&[Record::Del(Del { dots, reason })]);
+                let dots = member.logs.directory.live_dots(cache, *hash);
+                let reason = RemovalReason::Removed;
+                member
+                    .logs
+                    .append(&[Record::Remove(RemovalRecord { dots, reason })]);
                 self.expected.paths.remove(hash);
             }
             None => {
@@ -245,15 +247,15 @@ impl World {
         let has_other_admin = me.admins().iter().any(|id| *id != me.id);
         let is_handed_over = peer.is_admin() && me.admins().contains(&peer.id);
         let is_given = peer.has_key && peer.admins().contains(&me.id);
-        match KeyStep::of(me.has_key, me.rights(me.id), has_other_admin) {
-            Some(KeyStep::Release | KeyStep::Claim)
+        match ClusterKeyAction::of(me.has_key, me.rights(me.id), has_other_admin) {
+            Some(ClusterKeyAction::Release | ClusterKeyAction::Claim)
                 if self.mutant == Some(Mutant::ReleasesUnasked) && me.rights(me.id).is_some() =>
             {
                 self.members[at].has_key = false;
             }
-            Some(KeyStep::Fetch) => self.members[at].has_key = is_given,
-            Some(KeyStep::Release) => self.members[at].has_key = !is_handed_over,
-            Some(KeyStep::Claim) => self.sign_rights(at, at, Scopes::all(), true),
+            Some(ClusterKeyAction::Fetch) => self.members[at].has_key = is_given,
+            Some(ClusterKeyAction::Release) => self.members[at].has_key = !is_handed_over,
+            Some(ClusterKeyAction::Claim) => self.sign_rights(at, at, Scopes::all(), true),
             None => {}
         }
         self.renew(at, other);
@@ -275,7 +277,7 @@ impl World {
             return;
         };
         let holder = rights.widen(old);
-        if holder != old.holder() {
+        if holder != old.subject() {
             self.members[at].logs.renew(holder, &self.credentials);
         }
     }
@@ -296,7 +298,7 @@ impl World {
         let is_certified = |member: &Member| {
             member
                 .rights(member.id)
-                .is_none_or(|rights| !rights.exceed(member.logs.certificate.value()))
+                .is_none_or(|rights| !rights.exceeds(member.logs.certificate.value()))
         };
         [
             (

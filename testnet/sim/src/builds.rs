@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use attic_p2p::builds::claims::{Claim, LEASE, Report, Stage};
+use attic_p2p::builds::claims::{BuildClaim, ClaimReport, ClaimStage, LEASE};
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::NodeId;
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 
 use crate::builds::graph::Graph;
 use crate::builds::machine::{CACHE, Machine};
@@ -65,8 +65,8 @@ pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
     let mut world = World {
         machines: machines.collect(),
         events: EventQueue::default(),
-        asleep_at: Millis(1000 + random.below(8000)),
-        last_report: Millis(0),
+        asleep_at: UnixMillis(1000 + random.below(8000)),
+        last_report: UnixMillis(0),
         random,
         graph,
         fault,
@@ -108,9 +108,9 @@ struct World {
     machines: Vec<Machine>,
     events: EventQueue<Event>,
     fault: Fault,
-    asleep_at: Millis,
+    asleep_at: UnixMillis,
     /// The time of the last report by a machine without a fault.
-    last_report: Millis,
+    last_report: UnixMillis,
 }
 
 enum Event {
@@ -118,18 +118,18 @@ enum Event {
     Report {
         from: usize,
         to: usize,
-        report: Report,
+        report: ClaimReport,
     },
     Reply {
         from: usize,
         to: usize,
-        reply: Option<Report>,
+        reply: Option<ClaimReport>,
     },
 }
 
 impl World {
-    fn now(&self) -> Millis {
-        Millis(0).plus(self.events.now())
+    fn now(&self) -> UnixMillis {
+        UnixMillis(0).plus(self.events.now())
     }
 
     fn healthy(&self) -> impl Iterator<Item = &Machine> {
@@ -168,7 +168,7 @@ impl World {
             }
             Event::Reply { from, to, reply } => {
                 let sender = self.machines[from].id;
-                self.machines[to].claims.replied(sender, reply, now);
+                self.machines[to].claims.record_reply(sender, reply, now);
             }
         }
     }
@@ -194,7 +194,7 @@ impl World {
                     self.machines[at].end_fetch(&self.graph, derivation, arrives);
                 }
                 self.machines[at].step(&self.graph, &audience, now);
-                self.machines[at].claims.due(&audience, now)
+                self.machines[at].claims.take_due_recipients(&audience, now)
             }
             Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll if now.0.is_multiple_of(500) => {
                 audience
@@ -224,15 +224,15 @@ impl World {
         }
     }
 
-    fn report_of(&self, at: usize) -> Option<Report> {
+    fn report_of(&self, at: usize) -> Option<ClaimReport> {
         let now = self.now();
         let lie = |stage, count| {
-            let claim = |number| Claim {
+            let claim = |number| BuildClaim {
                 build: self.graph.id(number),
                 stage,
                 millis: 5000,
             };
-            Report {
+            ClaimReport {
                 version: now.0,
                 cache: Some(CACHE),
                 claims: (0..count).map(claim).collect(),
@@ -243,9 +243,9 @@ impl World {
                 self.machines[at].claims.report(now)
             }
             Fault::Silent => return None,
-            Fault::Flaps if now.0 % 8000 >= 6500 => lie(Stage::Running, 0),
-            Fault::ClaimsAll | Fault::Flaps => lie(Stage::Running, self.graph.len()),
-            Fault::OffersAll => lie(Stage::Built, self.graph.len()),
+            Fault::Flaps if now.0 % 8000 >= 6500 => lie(ClaimStage::Running, 0),
+            Fault::ClaimsAll | Fault::Flaps => lie(ClaimStage::Running, self.graph.len()),
+            Fault::OffersAll => lie(ClaimStage::Built, self.graph.len()),
         })
     }
 

@@ -18,9 +18,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use attic_p2p::ids::Dot;
+use attic_p2p::ids::RecordId;
 use attic_p2p::journal::JOURNALS;
-use attic_p2p::record::{Del, DelReason, Record};
+use attic_p2p::record::{Record, RemovalReason, RemovalRecord};
 
 use crate::batch::in_parallel;
 use crate::collection::bucket::{Bucket, Request};
@@ -355,10 +355,10 @@ impl World {
         let record = &self.nars[nar].record;
         let cache = record.cache;
         let hash = *record.info.path.hash();
-        let dots = self.members[who].directory.dots(cache, hash);
+        let dots = self.members[who].directory.live_dots(cache, hash);
         if !dots.is_empty() {
-            let reason = DelReason::Removed;
-            self.publish(who, Record::Del(Del { dots, reason }));
+            let reason = RemovalReason::Removed;
+            self.publish(who, Record::Remove(RemovalRecord { dots, reason }));
         }
     }
 
@@ -373,10 +373,13 @@ impl World {
     }
 
     /// Appends a record to a member's log and to the oracle.
-    fn publish(&mut self, who: Index, record: Record) -> Dot {
+    fn publish(&mut self, who: Index, record: Record) -> RecordId {
         let clock = self.own_time(who) * 1000;
         let segment = self.members[who].write(clock, &record);
-        let taken = self.oracle.directory.take(&segment, &mut self.oracle.log);
+        let taken = self
+            .oracle
+            .directory
+            .add_segment(&segment, &mut self.oracle.log);
         taken.expect("all dependencies were published");
         let entry = segment.entries().next().expect("one record");
         entry.dot(segment.head().node)

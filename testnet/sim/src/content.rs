@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use attic_p2p::ids::Dot;
+use attic_p2p::ids::RecordId;
 use attic_p2p::record::{NarTag, PathRecord};
-use attic_p2p::wire::{Layout, Object};
+use attic_p2p::wire::{NarLayout, NarObject};
 use attic_store::StorePathHash;
 
 use crate::credentials::Credentials;
@@ -18,8 +18,8 @@ pub(crate) type NarIndex = usize;
 #[derive(Clone, Debug)]
 pub(crate) struct Nar {
     pub(crate) path: PathRecord,
-    pub(crate) object: Object,
-    pub(crate) layout: Arc<Layout>,
+    pub(crate) object: NarObject,
+    pub(crate) layout: Arc<NarLayout>,
     pub(crate) hash: StorePathHash,
     pub(crate) tag: NarTag,
 }
@@ -42,8 +42,8 @@ impl Content {
     ) -> NarIndex {
         let index = self.nars.len();
         let path = credentials.path(index, len);
-        let layout = Layout::new(chunk_lens(random, len)).expect("chunks are not empty");
-        let object = Object {
+        let layout = NarLayout::new(chunk_lens(random, len)).expect("chunks are not empty");
+        let object = NarObject {
             nar: path.info.nar_hash,
             manifest: path.manifest,
             cache: Some(path.cache),
@@ -69,7 +69,7 @@ impl Content {
         self.by_tag.get(tag).copied()
     }
 
-    pub(crate) fn by_object(&self, object: &Object) -> Option<NarIndex> {
+    pub(crate) fn by_object(&self, object: &NarObject) -> Option<NarIndex> {
         let index = self.by_tag(&NarTag::of(&object.nar))?;
         (self.nars[index].object == *object).then_some(index)
     }
@@ -100,7 +100,7 @@ pub(crate) enum ChunkIdentity {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The records announcing each path.
-    pub(crate) announced: BTreeMap<StorePathHash, Vec<Dot>>,
+    pub(crate) announced: BTreeMap<StorePathHash, Vec<RecordId>>,
     /// The removals of each removed record.
-    pub(crate) removed: BTreeMap<Dot, Vec<Dot>>,
+    pub(crate) removed: BTreeMap<RecordId, Vec<RecordId>>,
 }

@@ -21,11 +21,11 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use attic_p2p::copies::{Answer, Goal, Search};
+use attic_p2p::copies::{KeepReply, PromiseSearch, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, CopyPolicy, Frontier, Record};
+use attic_p2p::record::{CacheConfig, CopyPolicy, LogFrontier, Record};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
@@ -208,11 +208,11 @@ struct World {
 struct Errand {
     at: usize,
     build: Build,
-    goal: Goal,
-    search: Search,
-    frontiers: Vec<Frontier>,
+    goal: SearchGoal,
+    search: PromiseSearch,
+    frontiers: Vec<LogFrontier>,
     /// A reply that is on its way back.
-    answer: Option<(NodeId, Answer)>,
+    answer: Option<(NodeId, KeepReply)>,
 }
 
 /// All signing keys that were ever generated.
@@ -273,7 +273,7 @@ impl World {
         let logs = &mut world.members[OWNER].logs;
         logs.append(&records);
         if world.has_troubles {
-            let mut holder = logs.certificate.value().holder();
+            let mut holder = logs.certificate.value().subject();
             holder.role = Role::Keeper;
             logs.renew(holder, &world.credentials);
         }

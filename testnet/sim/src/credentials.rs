@@ -3,9 +3,9 @@
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::Role;
-use attic_p2p::membership::certificate::{Certificate, Holder, Issuer};
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::membership::revocation::{Revocation, Subject};
+use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject};
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
@@ -21,7 +21,7 @@ pub struct Credentials {
     seed: u64,
     pub(crate) key: ClusterKey,
     /// The record that founds the cluster.
-    pub genesis: Genesis,
+    pub genesis: ClusterGenesis,
     pub(crate) owner: Identity,
     cache_key: SecretKey,
     /// A forger's key with the same name as the cache's.
@@ -40,7 +40,7 @@ impl Credentials {
         };
         Credentials {
             seed,
-            genesis: key.found(name, nonce),
+            genesis: key.create_genesis(name, nonce),
             key,
             owner: Identity::from_seed(derive(seed, "owner", 0)),
             cache_key: cache_key("cache"),
@@ -64,15 +64,15 @@ impl Credentials {
         scopes: Scopes,
         role: Role,
     ) -> Signed<Certificate> {
-        let holder = Holder {
+        let holder = CertificateSubject {
             node: of.node_id(),
-            sealing_key: OpeningKey::of(of).sealing_key(),
+            sealing_key: OpeningKey::from_identity(of).sealing_key(),
             role,
             scopes,
         };
         let cluster = self.genesis.cluster_id();
         let serial = *of.node_id().as_bytes().first_chunk().expect("16 of 32");
-        let issuer = Issuer::Cluster;
+        let issuer = CertIssuer::Cluster;
         let certificate = Certificate::new(cluster, holder, issuer, UnixTime(EPOCH), serial);
         Signed::new(certificate, &self.key)
     }
@@ -80,7 +80,7 @@ impl Credentials {
     /// Revokes `node`, invalidating its log beyond `upto_seq`.
     pub(crate) fn revocation(&self, node: NodeId, upto_seq: u64) -> Signed<Revocation> {
         let cluster = self.genesis.cluster_id();
-        let mut revocation = Revocation::new(cluster, Subject::Node(node), UnixTime(EPOCH));
+        let mut revocation = Revocation::new(cluster, RevokeTarget::Node(node), UnixTime(EPOCH));
         revocation.upto_seq = Some(upto_seq);
         Signed::new(revocation, &self.key)
     }

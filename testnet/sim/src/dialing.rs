@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use attic_p2p::dialer::Dialer;
 use attic_p2p::ids::NodeId;
-use attic_p2p::member_list::{Member, MemberList};
+use attic_p2p::member_list::{ListedMember, MemberList};
 
 pub(crate) struct Dialing {
     pub(crate) dialer: Dialer,
@@ -32,10 +32,10 @@ impl Dialing {
 
 /// A cluster that is too large for a full mesh, however few these are.
 pub(crate) fn member_list(nodes: impl Iterator<Item = NodeId>) -> Arc<MemberList> {
-    let member = Member {
+    let member = ListedMember {
         // Hosts are dialed by their ids.
         addresses: vec!["/ip4/10.0.0.1/tcp/7746".parse().expect("an address")],
-        ..Member::default()
+        ..ListedMember::default()
     };
     let mut list = MemberList {
         members: nodes.map(|node| (node, member.clone())).collect(),
@@ -43,7 +43,7 @@ pub(crate) fn member_list(nodes: impl Iterator<Item = NodeId>) -> Arc<MemberList
     };
     if !list.is_large() {
         list.limits.full_mesh = list.members.len() / 2;
-        list.limits.standing = FEW_STANDING;
+        list.limits.persistent = FEW_STANDING;
     }
     Arc::new(list)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, LogError, MemoryLog};
+use attic_p2p::log::{LogError, LogStore, MemoryLog};
 use bytes::Bytes;
 
 use crate::seed::TestRng;
@@ -65,7 +65,7 @@ fn no_room(node: NodeId, seq: u64) -> LogError {
     LogError { node, seq, source }
 }
 
-impl Log for Disk {
+impl LogStore for Disk {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if self.is_at_reserve && node != self.own {
             return Err(no_room(node, seq));
@@ -125,8 +125,8 @@ impl Log for Disk {
         self.log.len_bytes(node)
     }
 
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
-        self.log.first_from(node, seq)
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+        self.log.first_seq_from(node, seq)
     }
 }
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::fetch::Fetch;
-use attic_p2p::wire::Priority;
+use attic_p2p::fetch::FetchScheduler;
+use attic_p2p::wire::RequestPriority;
 
 use crate::index::Index;
 
 /// The download of one NAR.
 pub(crate) struct Download {
-    pub(crate) fetch: Fetch,
+    pub(crate) fetch: FetchScheduler,
     /// Chunks that are in the store.
     pub(crate) chunks: Vec<bool>,
     /// Whether requests name a base. A wrong delta ends that.
@@ -21,7 +21,7 @@ pub(crate) struct Download {
     pub(crate) unanswered_since: Option<Duration>,
     /// The scheduled wake-up.
     pub(super) wake: Option<Duration>,
-    pub(super) priority: Priority,
+    pub(super) priority: RequestPriority,
     /// The chunk a sequential reader is waiting for, since when, and its longest wait.
     pub(super) reader: u32,
     pub(super) reader_since: Duration,

@@ -7,15 +7,17 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use attic_p2p::directory::Directory;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::certificate::{Certificate, Holder};
-use attic_p2p::membership::gate::{GateState, GateView, MemberGate, Membership, RefusedBy};
-use attic_p2p::membership::genesis::Genesis;
+use attic_p2p::membership::certificate::{Certificate, CertificateSubject};
+use attic_p2p::membership::gate::{
+    GateSnapshot, GateState, LocalMembership, MemberGate, RefusingSide,
+};
+use attic_p2p::membership::genesis::ClusterGenesis;
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
+use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
-use attic_p2p::transport::gate::Gate;
+use attic_p2p::transport::gate::AdmissionGate;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -27,7 +29,7 @@ pub(crate) struct HostGate {
 
 struct GateData {
     now: AtomicU64,
-    view: Mutex<Arc<GateView>>,
+    view: Mutex<Arc<GateSnapshot>>,
 }
 
 /// Implements `GateState`.
@@ -36,21 +38,21 @@ struct SharedState(Arc<GateData>);
 impl HostGate {
     pub(crate) fn new(
         identity: &Identity,
-        genesis: &Genesis,
+        genesis: &ClusterGenesis,
         certificate: &Signed<Certificate>,
     ) -> HostGate {
-        let view = GateView {
+        let view = GateSnapshot {
             node: identity.node_id(),
-            sealing_key: OpeningKey::of(identity).sealing_key(),
+            sealing_key: OpeningKey::from_identity(identity).sealing_key(),
             genesis: genesis.clone(),
-            membership: Membership::Member(certificate.clone()),
-            revocations: Revocations::default(),
-            issues: false,
+            membership: LocalMembership::Member(certificate.clone()),
+            revocations: RevocationSet::default(),
+            is_issuer: false,
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
             tickets: Default::default(),
-            older_programs: Default::default(),
+            legacy_nodes: Default::default(),
         };
         let data = Arc::new(GateData {
             now: AtomicU64::new(0),
@@ -72,7 +74,7 @@ impl HostGate {
 
     pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
         let view = self.data.view();
-        view.revocations.of(Subject::Node(node)).is_some()
+        view.revocations.get(RevokeTarget::Node(node)).is_some()
     }
 
     /// Whether this gate, dialing, and `listener` admit each other.
@@ -90,13 +92,13 @@ impl HostGate {
 }
 
 impl GateData {
-    fn view(&self) -> MutexGuard<'_, Arc<GateView>> {
+    fn view(&self) -> MutexGuard<'_, Arc<GateSnapshot>> {
         self.view.lock().expect("no panic under this lock")
     }
 
     fn revoke(&self, revocations: impl Iterator<Item = Signed<Revocation>>) {
         let mut place = self.view();
-        let mut view = GateView::clone(&place);
+        let mut view = GateSnapshot::clone(&place);
         for revocation in revocations {
             let inserted = view.revocations.insert(revocation, &view.genesis);
             inserted.expect("only checked ones are handed in");
@@ -110,7 +112,7 @@ impl GateState for SharedState {
         UnixTime(self.0.now.load(Ordering::Relaxed))
     }
 
-    fn view(&self) -> Arc<GateView> {
+    fn view(&self) -> Arc<GateSnapshot> {
         Arc::clone(&self.0.view())
     }
 
@@ -123,7 +125,7 @@ impl GateState for SharedState {
         Box::pin(ready(Err(Refusal::TicketUnknown)))
     }
 
-    fn renew(&self, _holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
+    fn renew(&self, _holder: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
         Box::pin(ready(None))
     }
 
@@ -133,7 +135,7 @@ impl GateState for SharedState {
 
     fn adopt(&self, _certificate: Signed<Certificate>) {}
 
-    fn met(&self, _remote: &Certificate) {}
+    fn record_peer(&self, _remote: &Certificate) {}
 
-    fn refused(&self, _remote: NodeId, _refusal: &Refusal, _by: RefusedBy) {}
+    fn record_refusal(&self, _remote: NodeId, _refusal: &Refusal, _by: RefusingSide) {}
 }

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::directory::{Directory, KeylessUnsealer};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::peer_stats::PeerTable;
-use attic_p2p::provider::Provider;
-use attic_p2p::replica::{Replica, Setup};
+use attic_p2p::provider::ProviderScheduler;
+use attic_p2p::replica::{Replica, ReplicaSetup};
 use attic_p2p::signed::Signed;
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 use attic_store::StorePathHash;
 
 use crate::content::NarIndex;
@@ -72,7 +72,7 @@ pub(crate) struct Host {
     /// The replica's most recently requested wake-up.
     pub(crate) wake: Option<Duration>,
     pub(crate) was_starting: bool,
-    pub(crate) provider: Provider,
+    pub(crate) provider: ProviderScheduler,
     pub(crate) sweeping: bool,
     pub(crate) peers: PeerTable,
     /// When `peers` last got the state of the links.
@@ -131,14 +131,14 @@ pub(crate) struct Clock {
 
 impl Clock {
     /// The replica's clock.
-    pub(crate) fn millis(&self, now: Duration) -> Millis {
+    pub(crate) fn millis(&self, now: Duration) -> UnixMillis {
         let awake = now.saturating_sub(self.slept).as_millis() as i64;
         let start = EPOCH as i64 * 1_000 + self.started_with;
-        Millis((start + awake).max(0) as u64)
+        UnixMillis((start + awake).max(0) as u64)
     }
 
     /// The virtual time at which the replica's clock reads `at`.
-    pub(crate) fn when(&self, now: Duration, at: Millis) -> Duration {
+    pub(crate) fn when(&self, now: Duration, at: UnixMillis) -> Duration {
         let after = at.0.saturating_sub(self.millis(now).0);
         now + Duration::from_millis(after.min(WAKE_MAX))
     }
@@ -193,7 +193,7 @@ impl Host {
             open_requests: BTreeMap::new(),
             wake: None,
             was_starting: true,
-            provider: Provider::new(),
+            provider: ProviderScheduler::new(),
             sweeping: false,
             peers: PeerTable::new(),
             observed_at: Duration::ZERO,
@@ -224,11 +224,11 @@ impl Host {
             started_with: self.clock.skew,
             slept: Duration::ZERO,
         };
-        let replica = Replica::new(Setup {
+        let replica = Replica::new(ReplicaSetup {
             identity: self.identity.clone(),
             genesis: credentials.genesis.clone(),
             certificate: self.certificate.clone(),
-            unseal: Arc::new(NoKeys),
+            unseal: Arc::new(KeylessUnsealer),
             log: disk,
             log_len_max: LOG_LEN_MAX,
             seed,
@@ -255,7 +255,7 @@ impl Host {
         self.pending_requests.clear();
         self.open_requests.clear();
         self.wake = None;
-        self.provider = Provider::new();
+        self.provider = ProviderScheduler::new();
         self.sweeping = false;
         self.peers = PeerTable::new();
         let interrupted = std::mem::take(&mut self.downloads).into_keys();

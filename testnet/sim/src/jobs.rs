@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::thread;
 
-use attic_p2p::directory::Repeats;
+use attic_p2p::directory::RecordsToRepeat;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    BuildTag, Del, DelReason, Grant, Left, NarTag, PathOrigin, PathTag, Promises, Record, Right,
-    Tombstones, Touch,
+    DepartureRecord, KeyGrant, NarTag, PathOrigin, PathReads, PathTag, PromiseRecord, Record,
+    RemovalReason, RemovalRecord, Right, TombstoneRecord, VersionTag,
 };
 use attic_p2p::signed::Signed;
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 use attic_store::StorePathHash;
 
 use crate::credentials::{Credentials, EPOCH};
@@ -135,12 +135,12 @@ impl Year {
                     used_on: self.day,
                 },
             ));
-            let mut records = vec![Record::Hold(vec![nar]), Record::Path(path)];
+            let mut records = vec![Record::Have(vec![nar]), Record::Path(path)];
             if !job.is_multiple_of(KILLED_EVERY) {
-                records.push(Record::Left(Left { at: now }));
+                records.push(Record::Left(DepartureRecord { at: now }));
             }
             segments.extend(log_of(&self.credentials, &identity, now, &records));
-            let grant = Grant {
+            let grant = KeyGrant {
                 cache,
                 node: identity.node_id(),
                 right: Right::Sign,
@@ -157,7 +157,7 @@ impl Year {
             }
         });
         self.write(ADMIN, grants);
-        self.write_copies(&pushed, Record::Hold, Record::Promise);
+        self.write_copies(&pushed, Record::Have, Record::Promise);
         self.paths.extend(pushed);
     }
 
@@ -169,7 +169,7 @@ impl Year {
                 paths.push(PathTag::of(hash));
             }
         }
-        let touch = Touch {
+        let touch = PathReads {
             cache: self.credentials.cache(),
             hour: (self.now().0 / 3600) as u32,
             paths,
@@ -184,15 +184,15 @@ impl Year {
         let mut gone = Vec::new();
         for (&hash, &path) in &self.paths {
             let reason = if self.day > path.used_on + RETENTION_DAYS {
-                DelReason::Expired
+                RemovalReason::Expired
             } else if path.job.is_multiple_of(REMOVED_EVERY) && self.day == path.pushed_on + 10 {
-                DelReason::Removed
+                RemovalReason::Removed
             } else {
                 continue;
             };
             let known = member
                 .directory()
-                .path_use(member.replica.log(), cache, hash)
+                .path_usage(member.replica.log(), cache, hash)
                 .expect(IN_MEMORY)
                 .expect("no path is lost");
             assert_eq!(
@@ -200,16 +200,16 @@ impl Year {
                 path.used_on,
                 "a repeat is no use"
             );
-            if reason == DelReason::Removed {
-                records.push(Record::Tombstones(Tombstones {
-                    builds: Vec::new(),
+            if reason == RemovalReason::Removed {
+                records.push(Record::Tombstones(TombstoneRecord {
+                    versions: Vec::new(),
                     cache,
                     reason,
                     at: self.now(),
                     paths: vec![hash],
                 }));
             }
-            records.push(Record::Del(Del {
+            records.push(Record::Remove(RemovalRecord {
                 dots: known.dots,
                 reason,
             }));
@@ -227,19 +227,19 @@ impl Year {
         &mut self,
         paths: &[(StorePathHash, LivePath)],
         of_nars: fn(Vec<NarTag>) -> Record,
-        of_builds: fn(Promises) -> Record,
+        of_builds: fn(PromiseRecord) -> Record,
     ) {
         let cache = self.credentials.cache();
         let keepers = self.size.members - 1;
         for member in 0..keepers {
-            let (nars, builds) = paths
+            let (nars, versions) = paths
                 .iter()
                 .filter(|(_, path)| (path.job + member) % keepers < 2)
-                .map(|(hash, path)| (path.nar, BuildTag::of(hash, path.nar)))
+                .map(|(hash, path)| (path.nar, VersionTag::new(hash, path.nar)))
                 .unzip();
             self.write(
                 member,
-                vec![of_nars(nars), of_builds(Promises { cache, builds })],
+                vec![of_nars(nars), of_builds(PromiseRecord { cache, versions })],
             );
         }
     }
@@ -255,7 +255,7 @@ impl Year {
             let paths = repeats.paths.into_iter().filter_map(|(cache, hash)| {
                 admin
                     .directory()
-                    .repeat_of(admin.replica.log(), cache, hash)
+                    .merged_path_record(admin.replica.log(), cache, hash)
                     .expect(IN_MEMORY)
             });
             let records = paths.map(Record::Path).collect();
@@ -267,9 +267,9 @@ impl Year {
         }
     }
 
-    fn review(&self, jobs: &[NodeId]) -> (Vec<NodeId>, Repeats) {
+    fn review(&self, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
         let admin = &self.members[ADMIN];
-        let mut repeats = Repeats::default();
+        let mut repeats = RecordsToRepeat::default();
         let mut inherited = jobs.to_vec();
         inherited.retain(|job| {
             admin
@@ -308,7 +308,7 @@ impl Year {
         let stats = self.members[ADMIN].directory().stats();
         Cost {
             logs: stats.logs as u64,
-            rows: (stats.paths + stats.held_nars + stats.removals + stats.touches) as u64,
+            rows: (stats.paths + stats.stored_nars + stats.removals + stats.touches) as u64,
             log_bytes: self.members.iter().map(Member::log_bytes).fold(0, u64::max),
             download_bytes,
         }
@@ -353,8 +353,8 @@ impl Year {
         UnixTime(EPOCH + self.day * DAY)
     }
 
-    fn millis(&self) -> Millis {
-        Millis(self.now().0 * 1000)
+    fn millis(&self) -> UnixMillis {
+        UnixMillis(self.now().0 * 1000)
     }
 }
 

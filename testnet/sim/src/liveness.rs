@@ -1,9 +1,9 @@
-//! Tracks when each peer of a simulated host last sent data. The node's own [`Progress`] detects stalls from that.
+//! Tracks when each peer of a simulated host last sent data. The node's own [`LinkProgress`] detects stalls from that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use attic_p2p::progress::Progress;
+use attic_p2p::progress::LinkProgress;
 
 use crate::index::Index;
 use crate::message::Stream;
@@ -16,7 +16,7 @@ pub(crate) struct Liveness {
 
 #[derive(Default)]
 struct PeerLink {
-    progress: Progress,
+    progress: LinkProgress,
     next_ping: Duration,
 }
 
@@ -24,8 +24,8 @@ impl Liveness {
     pub(crate) fn hear(&mut self, now: Duration, peer: Index, stream: Stream, len: u64) {
         let progress = &mut self.links.entry(peer).or_default().progress;
         match stream {
-            Stream::Response(_) | Stream::BulkAnswers => progress.answered(now, len),
-            Stream::Gossip | Stream::Requests => progress.received(now, len),
+            Stream::Response(_) | Stream::BulkAnswers => progress.record_reply_bytes(now, len),
+            Stream::Gossip | Stream::Requests => progress.record_raw_bytes(now, len),
         }
     }
 
@@ -34,7 +34,7 @@ impl Liveness {
         let link = self.links.entry(peer).or_default();
         if now >= link.next_ping {
             link.next_ping = now + PING_EVERY;
-            link.progress.pinged(round_trip);
+            link.progress.record_ping(round_trip);
         }
     }
 
@@ -43,14 +43,14 @@ impl Liveness {
     }
 
     /// A snapshot, which takes the host's other links into account.
-    pub(crate) fn progress(&self, peer: Index) -> Progress {
+    pub(crate) fn progress(&self, peer: Index) -> LinkProgress {
         let mut progress = self
             .links
             .get(&peer)
-            .map_or_else(Progress::default, |link| link.progress);
+            .map_or_else(LinkProgress::default, |link| link.progress);
         if progress.is_far() {
             for (_, link) in self.links.iter().filter(|(other, _)| **other != peer) {
-                progress.beside(&link.progress);
+                progress.account_for_other(&link.progress);
             }
         }
         progress

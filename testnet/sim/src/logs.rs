@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use attic_p2p::buffered_log::BufferedLog;
-use attic_p2p::directory::{Change, Directory, NoKeys};
+use attic_p2p::directory::{Directory, KeylessUnsealer, ViewChange};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, MemoryLog};
-use attic_p2p::membership::certificate::{Certificate, Holder, Issuer};
+use attic_p2p::log::{LogStore, MemoryLog};
+use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
-use attic_p2p::segment::{Place, Segment};
+use attic_p2p::segment::{Segment, SegmentPosition};
 use attic_p2p::signed::Signed;
 
 use crate::credentials::Credentials;
@@ -29,7 +29,7 @@ pub(crate) struct Logs {
     /// The time that new segments carry.
     pub(crate) now: UnixTime,
     /// What the directory has reported, until a caller takes it.
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<ViewChange>,
 }
 
 /// A deliberate bug in the handling of logs.
@@ -52,7 +52,7 @@ impl Logs {
         let mut logs = Logs {
             id,
             certificate: credentials.certificate(&identity, scopes),
-            directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
+            directory: Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer)),
             log: BufferedLog::new(Disk::new(id, MemoryLog::default()), id),
             flaw: None,
             changes: Vec::new(),
@@ -63,10 +63,10 @@ impl Logs {
         logs
     }
 
-    pub(crate) fn renew(&mut self, holder: Holder, credentials: &Credentials) {
+    pub(crate) fn renew(&mut self, holder: CertificateSubject, credentials: &Credentials) {
         let old = self.certificate.value();
         let at = UnixTime(old.issued_at.0 + 1);
-        let next = Certificate::new(old.cluster, holder, Issuer::Cluster, at, old.serial);
+        let next = Certificate::new(old.cluster, holder, CertIssuer::Cluster, at, old.serial);
         self.certificate = Signed::new(next, &credentials.key);
         self.append(&[Record::Member(self.certificate.clone())]);
     }
@@ -80,7 +80,7 @@ impl Logs {
         let segment = Segment::append(&self.identity, self.next_place(), &body).expect("it fits");
         let removes = records
             .iter()
-            .any(|record| matches!(record, Record::Del(_)));
+            .any(|record| matches!(record, Record::Remove(_)));
         if (removes || self.log.has_unwritten()) && self.flaw != Some(Flaw::WritesUnsynced) {
             let staged = self.log.stage(&segment, true);
             assert!(
@@ -113,10 +113,10 @@ impl Logs {
         }
         let mut body = Vec::new();
         for (index, record) in (0..).zip(own) {
-            body.extend(Segment::restate(0, index, &encode(&record)));
+            body.extend(Segment::checkpoint_entry(0, index, &encode(&record)));
         }
         for record in live.read(&self.log, ..).expect("logs are in memory") {
-            body.extend(record.restated());
+            body.extend(record.to_checkpoint_entry());
         }
         let segment = Segment::checkpoint(&self.identity, self.next_place(), (0, 1), &body);
         self.write(&segment.expect("it fits"));
@@ -132,16 +132,19 @@ impl Logs {
     pub(crate) fn reload(&mut self, credentials: &Credentials) {
         self.log = BufferedLog::new(self.log.disk.clone(), self.id);
         self.changes.clear();
-        self.directory =
-            Directory::load(credentials.genesis.clone(), Arc::new(NoKeys), &mut self.log)
-                .expect("logs are in memory");
+        self.directory = Directory::load(
+            credentials.genesis.clone(),
+            Arc::new(KeylessUnsealer),
+            &mut self.log,
+        )
+        .expect("logs are in memory");
     }
 
     /// The segments that `other` lacks.
     pub(crate) fn segments_for(&self, other: &Logs) -> Vec<Segment> {
         let mut segments = Vec::new();
         for node in self.log.nodes() {
-            for seq in other.directory.next_wanted(node)..=self.log.last_seq(node) {
+            for seq in other.directory.next_missing_seq(node)..=self.log.last_seq(node) {
                 segments.extend(self.log.segment(node, seq).expect("logs are in memory"));
             }
         }
@@ -163,9 +166,9 @@ impl Logs {
     /// Returns whether the directory took the segment.
     fn fold(&mut self, segment: &Segment) -> bool {
         let taken = if self.flaw == Some(Flaw::DropsUnwritten) {
-            self.directory.take(segment, &mut self.log.disk)
+            self.directory.add_segment(segment, &mut self.log.disk)
         } else {
-            self.directory.take(segment, &mut self.log)
+            self.directory.add_segment(segment, &mut self.log)
         };
         let Ok(folded) = taken else {
             return false;
@@ -186,9 +189,9 @@ impl Logs {
         assert!(self.fold(segment), "a member takes its own segments");
     }
 
-    fn next_place(&self) -> Place {
+    fn next_place(&self) -> SegmentPosition {
         let tip = self.directory.tip(self.id);
-        Place {
+        SegmentPosition {
             cluster: self.directory.cluster(),
             seq: tip.seq + 1,
             prev: tip.id,

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::record::Record;
-use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 
 use crate::content::{Content, Ledger};
 use crate::credentials::{Credentials, EPOCH};
@@ -113,7 +113,7 @@ fn first_logs(
         }
         let encode = |record: &Record| record.encode().expect("short records");
         let body: Vec<u8> = records.iter().flat_map(encode).collect();
-        let place = Place {
+        let place = SegmentPosition {
             cluster,
             seq: 1,
             prev: SegmentId::before_first(&cluster),
@@ -129,7 +129,11 @@ fn first_logs(
 fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome {
     let traffic: Vec<_> = world.hosts.iter().map(|host| host.traffic).collect();
     let links = world.hosts.iter().map(|host| host.links.len()).sum();
-    let lens = world.content.nars.iter().map(|nar| nar.layout.bytes());
+    let lens = world
+        .content
+        .nars
+        .iter()
+        .map(|nar| nar.layout.total_bytes());
     let sums = Sums {
         now: world.now(),
         traffic: &traffic,

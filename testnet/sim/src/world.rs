@@ -91,7 +91,7 @@ pub(crate) enum Timer {
     Dialed(Index),
     Replica,
     Fetch(NarIndex),
-    Provider(provider::Event),
+    Provider(provider::ProviderEvent),
     Sweep,
     Retry,
     GossipRound,
@@ -251,7 +251,7 @@ impl World {
         {
             let peer = self.hosts[to].node;
             let bytes = bytes.len() as u64;
-            self.drive_provider(from, provider::Event::Sent { peer, bytes });
+            self.drive_provider(from, provider::ProviderEvent::Sent { peer, bytes });
         }
     }
 

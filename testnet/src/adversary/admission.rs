@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::certificate::{Certificate, Holder};
-use attic_p2p::membership::gate::{GateState, GateView, Membership, RefusedBy};
+use attic_p2p::membership::certificate::{Certificate, CertificateSubject};
+use attic_p2p::membership::gate::{GateSnapshot, GateState, LocalMembership, RefusingSide};
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::revocation::{Revocation, Revocations};
+use attic_p2p::membership::revocation::{Revocation, RevocationSet};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::membership::time::UnixTime;
@@ -19,22 +19,22 @@ use crate::sys::unix_time;
 
 /// Gate state that tracks only the adversary's certificate.
 #[derive(Clone)]
-pub(super) struct Admission(watch::Sender<Arc<GateView>>);
+pub(super) struct Admission(watch::Sender<Arc<GateSnapshot>>);
 
 impl Admission {
     pub(super) fn new(identity: &Identity, ticket: &Ticket) -> Admission {
-        let view = GateView {
+        let view = GateSnapshot {
             node: identity.node_id(),
-            sealing_key: OpeningKey::of(identity).sealing_key(),
+            sealing_key: OpeningKey::from_identity(identity).sealing_key(),
             genesis: ticket.genesis().clone(),
-            membership: Membership::Joining(ticket.key().clone()),
-            revocations: Revocations::default(),
-            issues: false,
+            membership: LocalMembership::Joining(ticket.key().clone()),
+            revocations: RevocationSet::default(),
+            is_issuer: false,
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
             tickets: Default::default(),
-            older_programs: Default::default(),
+            legacy_nodes: Default::default(),
         };
         Admission(watch::Sender::new(Arc::new(view)))
     }
@@ -43,7 +43,7 @@ impl Admission {
     pub(super) async fn certificate(&self) -> Signed<Certificate> {
         let mut views = self.0.subscribe();
         loop {
-            if let Membership::Member(certificate) = &self.view().membership {
+            if let LocalMembership::Member(certificate) = &self.view().membership {
                 return certificate.clone();
             }
             views.changed().await.expect("`self` is a sender");
@@ -56,7 +56,7 @@ impl GateState for Admission {
         UnixTime(unix_time().as_secs())
     }
 
-    fn view(&self) -> Arc<GateView> {
+    fn view(&self) -> Arc<GateSnapshot> {
         Arc::clone(&self.0.borrow())
     }
 
@@ -69,21 +69,21 @@ impl GateState for Admission {
         Box::pin(ready(Err(Refusal::TicketUnknown)))
     }
 
-    fn renew(&self, _: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
+    fn renew(&self, _: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
         Box::pin(ready(None))
     }
 
     fn add_revocations(&self, _: Vec<Signed<Revocation>>) {}
 
     fn adopt(&self, certificate: Signed<Certificate>) {
-        let membership = Membership::Member(certificate);
+        let membership = LocalMembership::Member(certificate);
         self.0
             .send_modify(|view| Arc::make_mut(view).membership = membership);
     }
 
-    fn met(&self, _: &Certificate) {}
+    fn record_peer(&self, _: &Certificate) {}
 
-    fn refused(&self, remote: NodeId, refusal: &Refusal, _: RefusedBy) {
+    fn record_refusal(&self, remote: NodeId, refusal: &Refusal, _: RefusingSide) {
         eprintln!("{remote}: {refusal}");
     }
 }

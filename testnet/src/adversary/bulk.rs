@@ -8,7 +8,8 @@ use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::wire::{
-    CREDIT_WINDOW, ChunkRange, Decoder, Frame, Have, Hello, Layout, Object, PROTOCOL,
+    CREDIT_WINDOW, ChunkRange, Frame, Have, NarLayout, NarObject, PROTOCOL, StreamHello,
+    WireDecoder,
 };
 use attic_store::manifest::Manifest;
 use bytes::{Bytes, BytesMut};
@@ -22,7 +23,7 @@ pub(super) struct Server {
     cluster: ClusterId,
     mode: Mode,
     /// Manifests from honest nodes. Peers need the manifest before they request chunks.
-    manifests: Mutex<BTreeMap<Object, Bytes>>,
+    manifests: Mutex<BTreeMap<NarObject, Bytes>>,
 }
 
 impl Server {
@@ -78,7 +79,7 @@ impl Server {
         &self,
         frames: &mut FrameStream,
         req: u32,
-        object: Object,
+        object: NarObject,
         ranges: &[ChunkRange],
     ) -> Result<(), BulkError> {
         match self.mode {
@@ -91,7 +92,7 @@ impl Server {
         let chunks = |range: &ChunkRange| range.first..range.first + range.count;
         for chunk in ranges.iter().flat_map(chunks) {
             let len = layout.as_ref().map_or(1 << 16, |layout| match chunk {
-                chunk if chunk < layout.chunks() => layout.chunk_len(chunk),
+                chunk if chunk < layout.chunk_count() => layout.chunk_len(chunk),
                 _ => 1,
             });
             let len = match self.mode {
@@ -115,16 +116,16 @@ impl Server {
         Ok(())
     }
 
-    fn manifests(&self) -> MutexGuard<'_, BTreeMap<Object, Bytes>> {
+    fn manifests(&self) -> MutexGuard<'_, BTreeMap<NarObject, Bytes>> {
         self.manifests.lock().expect("no panic under this lock")
     }
 
-    fn layout(&self, object: &Object) -> Option<Layout> {
-        Layout::of(&Manifest::decode(self.manifests().get(object)?).ok()?).ok()
+    fn layout(&self, object: &NarObject) -> Option<NarLayout> {
+        NarLayout::from_manifest(&Manifest::decode(self.manifests().get(object)?).ok()?).ok()
     }
 
     /// Gets an object's manifest from a peer other than `asker`.
-    async fn manifest(&self, object: Object, asker: NodeId) -> Option<Bytes> {
+    async fn manifest(&self, object: NarObject, asker: NodeId) -> Option<Bytes> {
         if let Some(manifest) = self.manifests().get(&object) {
             return Some(manifest.clone());
         }
@@ -140,7 +141,7 @@ impl Server {
         None
     }
 
-    async fn fetch(&self, from: NodeId, object: Object) -> Option<Bytes> {
+    async fn fetch(&self, from: NodeId, object: NarObject) -> Option<Bytes> {
         let mut frames = FrameStream::new(self.network.open_bulk(from).await.ok()?);
         frames.send(self.greeting()).await.ok()?;
         let req = 1;
@@ -166,7 +167,7 @@ impl Server {
     }
 
     fn greeting(&self) -> Frame {
-        Frame::Hello(Hello {
+        Frame::Hello(StreamHello {
             protocol: PROTOCOL,
             capabilities: 0,
             window: CREDIT_WINDOW,
@@ -179,7 +180,7 @@ impl Server {
 struct FrameStream {
     sender: BulkSender,
     receiver: BulkReceiver,
-    decoder: Decoder,
+    decoder: WireDecoder,
 }
 
 impl FrameStream {
@@ -188,7 +189,7 @@ impl FrameStream {
         FrameStream {
             sender,
             receiver,
-            decoder: Decoder::new(),
+            decoder: WireDecoder::new(),
         }
     }
 

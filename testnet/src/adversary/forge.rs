@@ -2,10 +2,10 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, ManifestId};
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::record::{NarTag, PathRecord, Record};
 use attic_p2p::replica::Replica;
-use attic_p2p::segment::{Place, Segment, SegmentHead, SegmentId};
+use attic_p2p::segment::{Segment, SegmentHead, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_store::NarHash;
 use bytes::Bytes;
@@ -55,7 +55,7 @@ impl Forger {
         let tag = |number: u64| NarTag::of(&NarHash::of(&number.to_be_bytes()));
         let from = self.made;
         self.made += HELD;
-        Record::Hold((from..self.made).map(tag).collect())
+        Record::Have((from..self.made).map(tag).collect())
     }
 
     /// An existing path with different, unsigned contents.
@@ -95,7 +95,7 @@ impl Forger {
     }
 
     fn append(&self, signer: &Identity, seq: u64) -> Option<Segment> {
-        let place = Place {
+        let place = SegmentPosition {
             cluster: self.cluster,
             seq,
             prev: SegmentId::before_first(&self.cluster),
@@ -106,7 +106,7 @@ impl Forger {
 
     fn body(&self) -> Vec<u8> {
         let tag = NarTag::from_bytes(self.made.to_be_bytes());
-        Record::Hold(vec![tag]).encode().expect("a short record")
+        Record::Have(vec![tag]).encode().expect("a short record")
     }
 }
 

@@ -5,18 +5,18 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::{Change, NoKeys};
+use attic_p2p::directory::{KeylessUnsealer, ViewChange};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{Inbox, Network, NetworkEvent, Topic, Verdict};
+use attic_p2p::network::{GossipDecision, GossipTopic, Network, NetworkEvent, NetworkInbox};
 use attic_p2p::record::{NarTag, Record};
-use attic_p2p::replica::{Action, Event, Replica, Setup};
-use attic_p2p::request_queue::Slot;
+use attic_p2p::replica::{Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
+use attic_p2p::request_queue::SlotPolicy;
 use attic_p2p::signed::Signed;
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -32,16 +32,16 @@ pub(super) struct Member {
     identity: Identity,
     certificate: Signed<Certificate>,
     pub(super) network: Network,
-    inbox: Inbox,
-    topic: Topic,
+    inbox: NetworkInbox,
+    topic: GossipTopic,
     replica: Replica<MemoryLog>,
-    answers: (mpsc::Sender<Event>, mpsc::Receiver<Event>),
+    answers: (mpsc::Sender<ReplicaEvent>, mpsc::Receiver<ReplicaEvent>),
     asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
     next_id: u64,
     wake: Option<Instant>,
     next_attack: Option<Instant>,
     /// The replica's decision on the current gossip message.
-    verdict: Option<Verdict>,
+    verdict: Option<GossipDecision>,
     server: Arc<Server>,
     forger: Forger,
 }
@@ -51,16 +51,16 @@ impl Member {
         identity: &Identity,
         ticket: &Ticket,
         certificate: Signed<Certificate>,
-        (network, inbox): (Network, Inbox),
-        topic: Topic,
+        (network, inbox): (Network, NetworkInbox),
+        topic: GossipTopic,
         mode: Mode,
     ) -> Result<Member, Box<dyn Error>> {
         let cluster = ticket.genesis().cluster_id();
-        let replica = Replica::new(Setup {
+        let replica = Replica::new(ReplicaSetup {
             identity: identity.clone(),
             genesis: ticket.genesis().clone(),
             certificate: certificate.clone(),
-            unseal: Arc::new(NoKeys),
+            unseal: Arc::new(KeylessUnsealer),
             log: MemoryLog::default(),
             log_len_max: u64::MAX,
             seed: 1,
@@ -100,7 +100,7 @@ impl Member {
 
     async fn introduce(&mut self) {
         let certificate = Record::Member(self.certificate.clone());
-        self.handle(Event::Local(vec![certificate])).await;
+        self.handle(ReplicaEvent::Local(vec![certificate])).await;
     }
 
     /// Does one thing; `false` when the network has ended.
@@ -118,7 +118,7 @@ impl Member {
             Some(answer) = self.answers.1.recv() => self.handle(answer).await,
             () = sleep_until(wake) => {
                 self.wake = None;
-                self.handle(Event::Tick).await;
+                self.handle(ReplicaEvent::Tick).await;
             }
             () = sleep_until(self.next_attack.unwrap_or(wake)), if self.next_attack.is_some() => {
                 self.attack().await;
@@ -133,22 +133,22 @@ impl Member {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
                 println!("up {node}");
-                self.handle(Event::PeerUp(node)).await;
+                self.handle(ReplicaEvent::PeerUp(node)).await;
             }
             NetworkEvent::PeerDown { node } => {
                 println!("down {node}");
-                self.handle(Event::PeerDown(node)).await;
+                self.handle(ReplicaEvent::PeerDown(node)).await;
             }
             NetworkEvent::Gossip {
                 from, bytes, token, ..
             } => {
-                self.handle(Event::Gossip { from, bytes }).await;
+                self.handle(ReplicaEvent::Gossip { from, bytes }).await;
                 // Forwarding another node's forgeries would get this node banned.
-                let verdict = self.verdict.take().unwrap_or(Verdict::Ignore);
-                self.network.report(token, verdict).await;
+                let verdict = self.verdict.take().unwrap_or(GossipDecision::Ignore);
+                self.network.report_validation(token, verdict).await;
             }
             NetworkEvent::Request { from, bytes, reply } => self.request(from, &bytes, reply).await,
-            NetworkEvent::Reached { .. }
+            NetworkEvent::AddressLearned { .. }
             | NetworkEvent::Listening(_)
             | NetworkEvent::GossipUnsent { .. }
             | NetworkEvent::Misbehaved { .. } => {}
@@ -174,10 +174,10 @@ impl Member {
         let id = self.next_id;
         self.asked.insert(id, reply);
         let bytes = ask;
-        self.handle(Event::Request { from, id, bytes }).await;
+        self.handle(ReplicaEvent::Request { from, id, bytes }).await;
     }
 
-    async fn handle(&mut self, event: Event) {
+    async fn handle(&mut self, event: ReplicaEvent) {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             for action in self.replica.handle(now(), event) {
@@ -187,34 +187,34 @@ impl Member {
     }
 
     /// Performs a replica action and returns any follow-up event.
-    async fn act(&mut self, action: Action) -> Option<Event> {
+    async fn act(&mut self, action: ReplicaAction) -> Option<ReplicaEvent> {
         match action {
             // There may be no peers yet.
-            Action::Publish(bytes) => drop(self.network.publish(&self.topic, bytes).await),
-            Action::Request { to, id, bytes } => self.ask(to, id, &bytes),
-            Action::Respond { id, bytes } => {
+            ReplicaAction::Publish(bytes) => drop(self.network.publish(&self.topic, bytes).await),
+            ReplicaAction::Request { to, id, bytes } => self.ask(to, id, &bytes),
+            ReplicaAction::Respond { id, bytes } => {
                 if let Some(reply) = self.asked.remove(&id) {
                     let _ = reply.send(sync::wrap(&bytes));
                 }
             }
-            Action::Changed(changes) => return self.claim(&changes),
-            Action::Wake(at) => {
+            ReplicaAction::Changed(changes) => return self.claim(&changes),
+            ReplicaAction::Wake(at) => {
                 let left = Duration::from_millis(at.0.saturating_sub(now().0) + 1);
                 self.wake = Some(Instant::now() + left.min(IDLE));
             }
-            Action::Report(verdict) => self.verdict = Some(verdict),
-            Action::Misbehaved { .. }
-            | Action::Rejected(_)
-            | Action::Receipt { .. }
-            | Action::LogFailed(_) => {}
+            ReplicaAction::Report(verdict) => self.verdict = Some(verdict),
+            ReplicaAction::Misbehaved { .. }
+            | ReplicaAction::Rejected(_)
+            | ReplicaAction::Receipt { .. }
+            | ReplicaAction::LogFailed(_) => {}
         }
         None
     }
 
     /// Claims to hold the NAR of every changed path.
-    fn claim(&self, changes: &[Change]) -> Option<Event> {
+    fn claim(&self, changes: &[ViewChange]) -> Option<ReplicaEvent> {
         let tags = changes.iter().filter_map(|change| {
-            let Change::Path { cache, hash } = change else {
+            let ViewChange::Path { cache, hash } = change else {
                 return None;
             };
             let directory = self.replica.directory();
@@ -223,7 +223,7 @@ impl Member {
             Some(NarTag::of(&record.info.nar_hash))
         });
         let tags: Vec<NarTag> = tags.collect();
-        (!tags.is_empty()).then(|| Event::Local(vec![Record::Hold(tags)]))
+        (!tags.is_empty()).then(|| ReplicaEvent::Local(vec![Record::Have(tags)]))
     }
 
     fn ask(&mut self, to: NodeId, id: u64, bytes: &Bytes) {
@@ -231,10 +231,12 @@ impl Member {
         let answers = self.answers.0.clone();
         let query = sync::wrap(bytes);
         tokio::spawn(async move {
-            let answer = network.request(to, Slot::Any, query).await.ok();
+            let answer = network.request(to, SlotPolicy::Any, query).await.ok();
             let bytes = answer.and_then(|answer| sync::unwrap(&answer));
             let from = to;
-            let _ = answers.send(Event::Response { from, id, bytes }).await;
+            let _ = answers
+                .send(ReplicaEvent::Response { from, id, bytes })
+                .await;
         });
     }
 
@@ -248,7 +250,10 @@ impl Member {
             Mode::WrongStore | Mode::EmptyStore => {
                 for peer in others {
                     let changed = Bytes::from_static(&store::CHANGED);
-                    let _ = self.network.request(peer.node, Slot::Any, changed).await;
+                    let _ = self
+                        .network
+                        .request(peer.node, SlotPolicy::Any, changed)
+                        .await;
                 }
             }
             Mode::FloodGossip => {
@@ -264,7 +269,9 @@ impl Member {
                         let query = query.clone();
                         tokio::spawn(async move {
                             for _ in 0..FLOOD {
-                                let _ = network.request(peer.node, Slot::Any, query.clone()).await;
+                                let _ = network
+                                    .request(peer.node, SlotPolicy::Any, query.clone())
+                                    .await;
                             }
                         });
                     }
@@ -276,18 +283,18 @@ impl Member {
                     let query = sync::wrap(&sync::hello());
                     let network = self.network.clone();
                     tokio::spawn(async move {
-                        drop(network.request(peer.node, Slot::Any, query).await)
+                        drop(network.request(peer.node, SlotPolicy::Any, query).await)
                     });
                 }
             }
             Mode::ForgedPath => {
                 if let Some(record) = self.forger.path(&self.replica) {
-                    self.handle(Event::Local(vec![record])).await;
+                    self.handle(ReplicaEvent::Local(vec![record])).await;
                 }
             }
             Mode::Chatter => {
                 let records = (0..CHATTER).map(|_| self.forger.holding()).collect();
-                self.handle(Event::Local(records)).await;
+                self.handle(ReplicaEvent::Local(records)).await;
             }
             mode => {
                 if let Some(bytes) = self.forger.segment(mode, &self.replica) {
@@ -298,8 +305,8 @@ impl Member {
     }
 }
 
-fn now() -> Millis {
-    Millis(unix_time().as_millis() as u64)
+fn now() -> UnixMillis {
+    UnixMillis(unix_time().as_millis() as u64)
 }
 
 const ATTACK_PAUSE: Duration = Duration::from_millis(100);

@@ -8,8 +8,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use attic_p2p::identity::Identity;
-use attic_p2p::transport::gate::Gate;
-use attic_p2p::transport::upgrade::with_streams;
+use attic_p2p::transport::gate::AdmissionGate;
+use attic_p2p::transport::upgrade::test_transport;
 use futures::AsyncWrite;
 use futures::future::{join, join_all};
 use libp2p::Multiaddr;
@@ -26,7 +26,7 @@ use super::mode::Mode;
 pub(super) async fn run(
     mode: Mode,
     identity: &Identity,
-    gate: Arc<dyn Gate>,
+    gate: Arc<dyn AdmissionGate>,
     addresses: &[Multiaddr],
 ) -> Result<(), Box<dyn Error>> {
     let address = addresses.first().ok_or("no address")?;
@@ -40,7 +40,7 @@ pub(super) async fn run(
 async fn attack(
     mode: Mode,
     identity: &Identity,
-    gate: Arc<dyn Gate>,
+    gate: Arc<dyn AdmissionGate>,
     address: &Multiaddr,
 ) -> Result<(), Box<dyn Error>> {
     loop {
@@ -58,10 +58,10 @@ async fn attack(
 
 async fn connect(
     identity: &Identity,
-    gate: Arc<dyn Gate>,
+    gate: Arc<dyn AdmissionGate>,
     address: &Multiaddr,
 ) -> Result<StreamMuxerBox, Box<dyn Error>> {
-    let mut transport = with_streams(identity, gate, STREAMS + 1)?;
+    let mut transport = test_transport(identity, gate, STREAMS + 1)?;
     let opts = DialOpts {
         role: Endpoint::Dialer,
         port_use: PortUse::New,

@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::Network;
-use attic_p2p::request_queue::Slot;
+use attic_p2p::request_queue::SlotPolicy;
 use bytes::Bytes;
 
 use super::mode::Mode;
@@ -23,7 +23,7 @@ pub(super) async fn relay(
     }
     let owner = network.peers().into_iter().find(|peer| peer.node != from)?;
     let mut reply = network
-        .request(owner.node, Slot::Any, query)
+        .request(owner.node, SlotPolicy::Any, query)
         .await
         .ok()?
         .to_vec();

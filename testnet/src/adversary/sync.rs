@@ -1,8 +1,8 @@
 //! Log sync messages and false responses.
 
 use attic_p2p::identity::Identity;
-use attic_p2p::log::{Log, MemoryLog};
-use attic_p2p::reconcile::{GROUPS, SyncRequest, SyncResponse, TipHint};
+use attic_p2p::log::{LogStore, MemoryLog};
+use attic_p2p::reconcile::{AbbreviatedTip, GROUPS, SyncRequest, SyncResponse};
 use bytes::Bytes;
 
 use super::mode::Mode;
@@ -69,7 +69,7 @@ fn differs() -> Bytes {
 /// Advertises tips beyond the real end of other nodes' logs.
 fn inflated_tips(log: &MemoryLog, me: &Identity) -> Bytes {
     let others = log.nodes().into_iter().filter(|node| *node != me.node_id());
-    let tips = others.map(|node| TipHint {
+    let tips = others.map(|node| AbbreviatedTip {
         node,
         seq: log.range(node).map_or(1, |(_, last)| last) + 1000,
         id: [0xbd; 8],

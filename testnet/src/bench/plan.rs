@@ -5,15 +5,17 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_p2p::collector::{Clocks, Limits, ListedPack, Liveness, Plan, PlanInput, References};
-use attic_p2p::directory::{Directory, NoKeys};
-use attic_p2p::ids::Dot;
-use attic_p2p::journal::Reference;
+use attic_p2p::collector::{
+    ClockReadings, CollectionPlan, ListedPack, Liveness, PlanInput, ReferenceIndex, SafetyLimits,
+};
+use attic_p2p::directory::{Directory, KeylessUnsealer};
+use attic_p2p::ids::RecordId;
+use attic_p2p::journal::PackReference;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
-use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_store::PackId;
 use attic_store::liveness::{GcScope, PathUseGraph};
 use testnet_sim::credentials::Credentials;
@@ -35,8 +37,8 @@ pub(super) fn plan() -> Vec<Row> {
     let identity = credentials.identity(1);
     let cluster = credentials.genesis.cluster_id();
     let mut log = MemoryLog::default();
-    let mut directory = Directory::new(credentials.genesis.clone(), Arc::new(NoKeys));
-    let mut place = Place {
+    let mut directory = Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer));
+    let mut place = SegmentPosition {
         cluster,
         seq: 1,
         prev: SegmentId::before_first(&cluster),
@@ -49,7 +51,7 @@ pub(super) fn plan() -> Vec<Row> {
         let segment = Segment::append(&identity, place, &body).expect("it fits");
         for (index, record) in (0u16..).zip(records) {
             if matches!(record, Record::Path(_)) {
-                dots.push(Dot {
+                dots.push(RecordId {
                     node: identity.node_id(),
                     seq: place.seq,
                     index,
@@ -59,7 +61,9 @@ pub(super) fn plan() -> Vec<Row> {
         place.seq += 1;
         place.prev = segment.id();
         place.hlc += 1;
-        directory.take(&segment, &mut log).expect("a segment");
+        directory
+            .add_segment(&segment, &mut log)
+            .expect("a segment");
     };
     let certificate = credentials.certificate(&identity, Scopes::all());
     append(&[Record::Member(certificate), credentials.config()]);
@@ -78,7 +82,7 @@ pub(super) fn plan() -> Vec<Row> {
     let mut after = None;
     loop {
         let page = directory
-            .uses(&log, credentials.cache(), after, 4096)
+            .path_usages(&log, credentials.cache(), after, 4096)
             .expect("the log");
         let Some(last) = page.last() else {
             break;
@@ -99,17 +103,17 @@ pub(super) fn plan() -> Vec<Row> {
     progress("see which packs go");
     let finish = measure("which packs go, of a million paths with twenty million references");
     let pack = |number: u128| PackId::from_bytes((number + 1).to_be_bytes());
-    let mut references = References::default();
+    let mut references = ReferenceIndex::default();
     for (number, dot) in (0u128..).zip(&dots) {
         let packs = (0..NEEDED).map(|next| (pack((number * 7 + next * 31) % PACKS), 50_000));
-        let reference = Reference {
+        let reference = PackReference {
             dot: *dot,
             packs: packs.collect(),
         };
         references.add(&reference).expect("room");
     }
     let mut living = HashMap::new();
-    directory.each_live_path(|dot, is_durable| {
+    directory.for_each_live_path(|dot, is_durable| {
         living.insert(dot, is_durable);
     });
     let listed: Vec<ListedPack> = (0..PACKS * 11 / 10)
@@ -120,7 +124,7 @@ pub(super) fn plan() -> Vec<Row> {
         })
         .collect();
     let now = UnixTime(10_000_000);
-    let plan = Plan::new(
+    let plan = CollectionPlan::new(
         PlanInput {
             listed: &listed,
             references: &references,
@@ -128,11 +132,11 @@ pub(super) fn plan() -> Vec<Row> {
             damaged_packs: &[],
             condemned: &[],
             allowed: &[],
-            now: Clocks {
+            now: ClockReadings {
                 server: now,
                 own: now,
             },
-            limits: Limits::default(),
+            limits: SafetyLimits::default(),
         },
         |dot| {
             if living.contains_key(dot) {

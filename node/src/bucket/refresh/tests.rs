@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{ClusterId, Dot};
-use attic_p2p::journal::{Entry, Reference, entry_key};
+use attic_p2p::ids::{ClusterId, RecordId};
+use attic_p2p::journal::{JournalEntry, PackReference, entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
@@ -165,13 +165,13 @@ impl World {
         builder.add_manifest(&self.entries.to_le_bytes());
         let pack = builder.finish();
         self.bucket.insert_object(&pack.id.object_key(), pack.bytes);
-        let dot = Dot {
+        let dot = RecordId {
             node: self.keeper.node_id(),
             seq: 1,
             index: 0,
         };
         let packs = vec![(pack.id, 8)];
-        self.journal(vec![Reference { dot, packs }], 1);
+        self.journal(vec![PackReference { dot, packs }], 1);
         pack.id
     }
 
@@ -180,9 +180,9 @@ impl World {
         self.journal(Vec::new(), pushes);
     }
 
-    fn journal(&mut self, references: Vec<Reference>, times: u64) {
+    fn journal(&mut self, references: Vec<PackReference>, times: u64) {
         let keeper = self.keeper.node_id();
-        let entry = Entry {
+        let entry = JournalEntry {
             cluster: CLUSTER,
             keeper,
             references,

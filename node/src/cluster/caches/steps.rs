@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use attic_p2p::directory::Change;
+use attic_p2p::directory::ViewChange;
 use attic_p2p::ids::CacheId;
 
 /// One idempotent step that brings a part of this node in line with the directory. Steps run in variant order.
@@ -42,7 +42,7 @@ pub(crate) enum Step {
 pub(crate) type Steps = BTreeSet<Step>;
 
 /// Returns the steps that a change makes due. A change of a single path needs none, since the planner handles it.
-pub(crate) fn steps_for(change: &Change) -> Steps {
+pub(crate) fn steps_for(change: &ViewChange) -> Steps {
     let settings = [
         Step::SyncLogs,
         Step::ReaderKeys,
@@ -53,24 +53,24 @@ pub(crate) fn steps_for(change: &Change) -> Steps {
     let grants = [Step::MergeConfigs, Step::Grants];
     let mut steps = Steps::new();
     match change {
-        Change::Path { .. }
-        | Change::Attachment { .. }
-        | Change::Holders(_)
-        | Change::Withdrawn(_)
-        | Change::Durable(_) => {}
-        Change::Pins(cache) => steps.extend([Step::Pins(*cache)]),
-        Change::Grant(_) => steps.extend(settings),
-        Change::Member(_) => {
+        ViewChange::Path { .. }
+        | ViewChange::Attachment { .. }
+        | ViewChange::Holders(_)
+        | ViewChange::PromiseWithdrawn(_)
+        | ViewChange::Durable(_) => {}
+        ViewChange::Pins(cache) => steps.extend([Step::Pins(*cache)]),
+        ViewChange::Grant(_) => steps.extend(settings),
+        ViewChange::Member(_) => {
             steps.extend(settings);
             steps.extend(grants);
             steps.insert(Step::Members);
         }
-        Change::Cache(cache) => {
+        ViewChange::Cache(cache) => {
             steps.extend(settings);
             steps.extend(grants);
             steps.extend([Step::PrivateHistory, Step::Pins(*cache)]);
         }
-        Change::Everything => {
+        ViewChange::Everything => {
             steps.extend(settings);
             steps.extend(grants);
             steps.extend([
@@ -134,16 +134,16 @@ mod tests {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         let node = NodeId::from_bytes([3; 32]);
-        let rows: [(Change, &[Step]); 6] = [
-            (Change::Path { cache, hash }, &[]),
-            (Change::Durable(node), &[]),
-            (Change::Pins(cache), &[Pins(cache)]),
+        let rows: [(ViewChange, &[Step]); 6] = [
+            (ViewChange::Path { cache, hash }, &[]),
+            (ViewChange::Durable(node), &[]),
+            (ViewChange::Pins(cache), &[Pins(cache)]),
             (
-                Change::Grant(node),
+                ViewChange::Grant(node),
                 &[SyncLogs, ReaderKeys, Caches, SigningKeys],
             ),
             (
-                Change::Member(node),
+                ViewChange::Member(node),
                 &[
                     SyncLogs,
                     Members,
@@ -155,7 +155,7 @@ mod tests {
                 ],
             ),
             (
-                Change::Cache(cache),
+                ViewChange::Cache(cache),
                 &[
                     SyncLogs,
                     ReaderKeys,
@@ -168,7 +168,7 @@ mod tests {
                 ],
             ),
         ];
-        let everything = steps_for(&Change::Everything);
+        let everything = steps_for(&ViewChange::Everything);
         for (change, expected) in rows {
             let steps: Vec<Step> = steps_for(&change).into_iter().collect();
             assert_eq!(steps, expected, "{change:?}");

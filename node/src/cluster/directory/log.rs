@@ -20,7 +20,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, LogError};
+use attic_p2p::log::{LogError, LogStore};
 use attic_p2p::segment::{Segment, SegmentKind};
 use bytes::Bytes;
 
@@ -32,7 +32,7 @@ mod file;
 pub(crate) mod reserve;
 mod sync;
 
-/// The on-disk implementation of [`Log`]. The replica owns it, and `DirectoryView` reads and syncs it.
+/// The on-disk implementation of [`LogStore`]. The replica owns it, and `DirectoryView` reads and syncs it.
 ///
 /// Its methods read and write files, but only `open` and `sync` wait for an fsync.
 pub(crate) struct LogFiles {
@@ -199,7 +199,7 @@ fn at(node: NodeId, seq: u64) -> impl Fn(io::Error) -> LogError {
     move |source| LogError { node, seq, source }
 }
 
-impl Log for LogFiles {
+impl LogStore for LogFiles {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if node != self.own {
             self.reserve.spare(bytes.len()).map_err(at(node, seq))?;
@@ -263,7 +263,7 @@ impl Log for LogFiles {
     }
 
     fn segment(&self, node: NodeId, seq: u64) -> Result<Option<Segment>, LogError> {
-        if self.first_from(node, seq) != Some(seq) {
+        if self.first_seq_from(node, seq) != Some(seq) {
             return Ok(None);
         }
         let now = Instant::now();
@@ -339,7 +339,7 @@ impl Log for LogFiles {
         self.logs.get(&node).map_or(0, |log| log.len)
     }
 
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
         let entries = &self.logs.get(&node)?.entries;
         entries.range(seq..).next().map(|(seq, _)| *seq)
     }

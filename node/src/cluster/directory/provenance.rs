@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::record::{NarTag, PathOrigin, PathRecord};
-use attic_p2p::wire::Object;
+use attic_p2p::wire::NarObject;
 use attic_store::{PathInfo, TrustedKeys};
 use parking_lot::Mutex;
 
@@ -37,7 +37,7 @@ use crate::sys::recent::{Recent, recent};
 /// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
 pub(crate) trait Permission: Send + Sync + 'static {
     /// This is called for every request, on a blocking thread.
-    fn access(&self, peer: NodeId, object: &Object) -> Access;
+    fn access(&self, peer: NodeId, object: &NarObject) -> Access;
 }
 
 /// How much of a requested NAR (an [`NarObject`]) a peer may read.
@@ -57,7 +57,7 @@ pub(crate) struct Provenance {
     local: Arc<Local>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
-    supplied: Mutex<Recent<Object, ()>>,
+    supplied: Mutex<Recent<NarObject, ()>>,
 }
 
 impl Provenance {
@@ -71,12 +71,12 @@ impl Provenance {
     }
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
-    pub(crate) fn note(&self, object: Object) {
+    pub(crate) fn note(&self, object: NarObject) {
         self.supplied.lock().keep(object, (), 1, Instant::now());
     }
 
     /// Whether `mark_supplied` was recently called for the object.
-    pub(crate) fn was_supplied(&self, object: &Object) -> bool {
+    pub(crate) fn was_supplied(&self, object: &NarObject) -> bool {
         self.supplied.lock().find(object, Instant::now()).is_some()
     }
 
@@ -122,10 +122,10 @@ impl Provenance {
     /// Whether a trusted member has announced the record's manifest first-hand.
     fn is_pushed_to(&self, record: &PathRecord, is_trusted: impl Fn(NodeId) -> bool) -> bool {
         let nar = NarTag::of(&record.info.nar_hash);
-        let dots = self
-            .view
-            .directory()
-            .dots_of_build(record.cache, *record.info.path.hash(), nar);
+        let dots =
+            self.view
+                .directory()
+                .dots_of_version(record.cache, *record.info.path.hash(), nar);
         dots.into_iter().any(|dot| {
             is_trusted(dot.node)
                 && self.view.path_of(dot).is_some_and(|signed| {
@@ -147,7 +147,7 @@ impl Provenance {
 
     /// Whether an announcer of the object may read all data available to this node, or no data is
     /// private, or a keeper has checked the object.
-    fn is_announcer_trusted(&self, cache: CacheId, object: &Object) -> bool {
+    fn is_announcer_trusted(&self, cache: CacheId, object: &NarObject) -> bool {
         if self.is_all_public() {
             return true;
         }
@@ -167,8 +167,8 @@ impl Provenance {
 
     /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
     /// can read it here through another cache. This call blocks.
-    fn belongs_to(&self, cache: CacheId, object: &Object) -> bool {
-        let object = &Object {
+    fn belongs_to(&self, cache: CacheId, object: &NarObject) -> bool {
+        let object = &NarObject {
             cache: Some(cache),
             ..*object
         };
@@ -195,7 +195,7 @@ impl Provenance {
 }
 
 impl Permission for Provenance {
-    fn access(&self, peer: NodeId, object: &Object) -> Access {
+    fn access(&self, peer: NodeId, object: &NarObject) -> Access {
         let snapshot = self.local.caches.snapshot();
         let local = snapshot.values();
         let shared = local.filter_map(|local| local.settings.shared_as);
@@ -232,7 +232,7 @@ fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
 
 /// Whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary
 /// chunks, which would be served before the NAR hash is checked.
-fn has_manifest(local: &Local, object: &Object) -> bool {
+fn has_manifest(local: &Local, object: &NarObject) -> bool {
     let manifest = local.store.manifest(&object.nar).ok().flatten();
     manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
 }

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::starts::Starts;
-use attic_p2p::network::{Network, Status};
-use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
+use attic_p2p::membership::clone_detection::StartTracker;
+use attic_p2p::network::{Network, NetworkStatus};
+use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
@@ -30,7 +30,7 @@ pub(crate) struct Clones {
 }
 
 struct CloneState {
-    starts: Starts,
+    starts: StartTracker,
     /// When the latest proof arrived. It is cleared when the clone is gone.
     proven_at: Option<Instant>,
     was_proven: bool,
@@ -41,7 +41,7 @@ struct CloneState {
 impl Clones {
     pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> Clones {
         let state = Mutex::new(CloneState {
-            starts: Starts::new(identity.clone(), u64::from_le_bytes(random())),
+            starts: StartTracker::new(identity.clone(), u64::from_le_bytes(random())),
             proven_at: None,
             was_proven: false,
             has_met: false,
@@ -146,7 +146,7 @@ pub(crate) struct CloneGate<G> {
     pub(crate) clones: Arc<Clones>,
 }
 
-impl<G: Gate> Gate for CloneGate<G> {
+impl<G: AdmissionGate> AdmissionGate for CloneGate<G> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         let mut hello = self.inner.hello(remote);
         self.clones.state.lock().starts.append(remote, &mut hello);
@@ -167,7 +167,7 @@ impl<G: Gate> Gate for CloneGate<G> {
         })
     }
 
-    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), Refusal> {
+    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), RefusalReason> {
         self.inner.accept(remote, reply)?;
         self.clones.receive(remote, reply);
         Ok(())
@@ -196,7 +196,7 @@ fn remember(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
 }
 
 /// Returns whether neither this machine nor a connected peer has the IP address of `address`.
-fn is_vacated(address: &Multiaddr, status: &Status) -> bool {
+fn is_vacated(address: &Multiaddr, status: &NetworkStatus) -> bool {
     let of_peers = status.peers.iter().flat_map(|peer| &peer.addresses);
     let mut taken = status.listen_addresses.iter().chain(of_peers);
     taken.all(|other| ip_of(other) != ip_of(address))

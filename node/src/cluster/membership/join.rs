@@ -10,13 +10,13 @@ use std::time::Duration;
 use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::address::Address;
-use attic_p2p::membership::gate::Membership;
+use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::gate::LocalMembership;
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::newcomer::NewcomerGate;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::{Ticket, TicketError};
-use attic_p2p::network::{DialError, Network, NetworkOptions, StartError};
+use attic_p2p::network::{DialError, Network, NetworkOptions, NetworkStartError};
 use attic_store::Backoff;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -127,11 +127,11 @@ fn newcomer(
     ticket: &Ticket,
 ) -> Result<Arc<Members>, JoinError> {
     ticket.check(now())?;
-    let sealing_key = OpeningKey::of(identity).sealing_key();
+    let sealing_key = OpeningKey::from_identity(identity).sealing_key();
     let own = ticket.certify(identity.node_id(), sealing_key, now(), random());
     let membership = own.map_or_else(
-        || Membership::Joining(ticket.key().clone()),
-        Membership::Member,
+        || LocalMembership::Joining(ticket.key().clone()),
+        LocalMembership::Member,
     );
     let genesis = ticket.genesis().clone();
     let members = Members::new(identity, files.clone(), genesis, membership, None);
@@ -156,9 +156,9 @@ fn admitted(members: &Members, ticket: &Ticket, by: NodeId) -> Result<Admitted, 
 async fn dial_all(
     network: &Network,
     members: &Members,
-    addresses: &[Address],
+    addresses: &[NodeAddress],
 ) -> Result<NodeId, JoinError> {
-    let mut queue: Vec<Address> = addresses.to_vec();
+    let mut queue: Vec<NodeAddress> = addresses.to_vec();
     let mut dials = FuturesUnordered::new();
     let mut dialed = 0;
     let mut refusal = None;
@@ -203,7 +203,7 @@ async fn dial_all(
 }
 
 /// Dials again for a while if the member is too busy for the handshake.
-async fn dial(network: &Network, address: Address) -> (Address, Result<NodeId, DialError>) {
+async fn dial(network: &Network, address: NodeAddress) -> (NodeAddress, Result<NodeId, DialError>) {
     let deadline = Instant::now() + RETRY_FOR;
     let mut failures = 0;
     loop {
@@ -223,7 +223,7 @@ async fn dial(network: &Network, address: Address) -> (Address, Result<NodeId, D
     }
 }
 
-async fn dial_once(network: &Network, address: &Address) -> Result<NodeId, DialError> {
+async fn dial_once(network: &Network, address: &NodeAddress) -> Result<NodeId, DialError> {
     let unreachable = |why: &str| DialError::Unreachable(why.to_owned());
     let target = dialable(address).ok_or_else(|| unreachable("not an address of a node"))?;
     timeout(DIAL_TIMEOUT, network.dial(target))
@@ -232,7 +232,7 @@ async fn dial_once(network: &Network, address: &Address) -> Result<NodeId, DialE
 }
 
 /// Describes why a dial failed, without naming the address.
-async fn cause(address: &Address, error: &DialError) -> String {
+async fn cause(address: &NodeAddress, error: &DialError) -> String {
     match error {
         DialError::Unreachable(text) | DialError::TurnedAway(text) => {
             if text != TIMED_OUT
@@ -243,12 +243,12 @@ async fn cause(address: &Address, error: &DialError) -> String {
             }
             text.rsplit(": ").next().unwrap_or(text).to_owned()
         }
-        DialError::Other(_) => "another node answers there".to_owned(),
+        DialError::WrongNode(_) => "another node answers there".to_owned(),
         other => other.to_string(),
     }
 }
 
-fn dialable(address: &Address) -> Option<Multiaddr> {
+fn dialable(address: &NodeAddress) -> Option<Multiaddr> {
     with_peer_id(address.multiaddr(), &address.node())
 }
 
@@ -293,5 +293,5 @@ pub(crate) enum JoinError {
     )]
     DialedByOther,
     #[error(transparent)]
-    Network(#[from] StartError),
+    Network(#[from] NetworkStartError),
 }

@@ -8,23 +8,25 @@ use attic_p2p::directory::Directory;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::membership::Role;
-use attic_p2p::membership::address::Address;
-use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
-use attic_p2p::membership::gate::{
-    GateState, GateView, Membership, RefusedBy, check_renewal, check_renewed,
+use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::certificate::{
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
 };
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
+use attic_p2p::membership::gate::{
+    GateSnapshot, GateState, LocalMembership, RefusingSide, check_renewal, check_renewed,
+};
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, Invites, Terms};
-use attic_p2p::membership::older::OlderPrograms;
-use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
+use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, InviteTable, InviteTerms};
+use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
+use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::ticket::{Ticket, TicketError, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
-use attic_p2p::signed::{Signed, Signer};
+use attic_p2p::signed::{Signed, StatementSigner};
 use attic_store::CacheName;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
@@ -47,12 +49,12 @@ pub(crate) struct Members {
     pub(crate) files: ClusterFiles,
     pub(crate) clones: Arc<Clones>,
     cluster_key: RwLock<Option<ClusterKey>>,
-    view: RwLock<Arc<GateView>>,
-    invites: RwLock<Invites>,
+    view: RwLock<Arc<GateSnapshot>>,
+    invites: RwLock<InviteTable>,
     /// The records that arose in handshakes and are not in the log yet.
     unlogged: Mutex<Vec<Record>>,
     /// The refusals of outgoing dials, each with the side that refused, newest last.
-    refusals: Mutex<VecDeque<(NodeId, Refusal, RefusedBy)>>,
+    refusals: Mutex<VecDeque<(NodeId, Refusal, RefusingSide)>>,
     met: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
@@ -74,7 +76,7 @@ impl Members {
         credentials: Credentials,
     ) -> Result<Members, ClusterFileError> {
         let invites = RwLock::new(files.invites()?);
-        let membership = Membership::Member(credentials.certificate);
+        let membership = LocalMembership::Member(credentials.certificate);
         let key = credentials.cluster_key;
         let members = Members::new(identity, files, credentials.genesis, membership, key);
         Ok(Members { invites, ..members })
@@ -84,23 +86,23 @@ impl Members {
     pub(crate) fn new(
         identity: &Identity,
         files: ClusterFiles,
-        genesis: Genesis,
-        membership: Membership,
+        genesis: ClusterGenesis,
+        membership: LocalMembership,
         cluster_key: Option<ClusterKey>,
     ) -> Members {
         Members {
-            view: RwLock::new(Arc::new(GateView {
+            view: RwLock::new(Arc::new(GateSnapshot {
                 node: identity.node_id(),
-                sealing_key: OpeningKey::of(identity).sealing_key(),
+                sealing_key: OpeningKey::from_identity(identity).sealing_key(),
                 genesis,
                 membership,
-                revocations: Revocations::default(),
-                issues: cluster_key.is_some(),
+                revocations: RevocationSet::default(),
+                is_issuer: cluster_key.is_some(),
                 issuers: Vec::new(),
                 rights: BTreeMap::new(),
                 departed: BTreeSet::new(),
                 tickets: BTreeMap::new(),
-                older_programs: OlderPrograms::Admitted,
+                legacy_nodes: LegacyNodePolicy::Admitted,
             })),
             clones: Arc::new(Clones::new(identity, files.clone())),
             files,
@@ -115,7 +117,7 @@ impl Members {
     }
 
     /// Returns the record that founded the cluster.
-    pub(crate) fn genesis(&self) -> Genesis {
+    pub(crate) fn genesis(&self) -> ClusterGenesis {
         self.view().genesis.clone()
     }
 
@@ -123,7 +125,7 @@ impl Members {
         self.view().genesis.cluster_id()
     }
 
-    pub(crate) fn view(&self) -> Arc<GateView> {
+    pub(crate) fn view(&self) -> Arc<GateSnapshot> {
         Arc::clone(&self.view.read())
     }
 
@@ -136,8 +138,8 @@ impl Members {
     /// Returns this node's certificate, or `None` while it is joining.
     pub(crate) fn certificate(&self) -> Option<Signed<Certificate>> {
         match &self.view().membership {
-            Membership::Member(certificate) => Some(certificate.clone()),
-            Membership::Joining(_) => None,
+            LocalMembership::Member(certificate) => Some(certificate.clone()),
+            LocalMembership::Joining(_) => None,
         }
     }
 
@@ -167,16 +169,16 @@ impl Members {
     pub(crate) fn is_keyless(&self, directory: &Directory, node: NodeId) -> bool {
         let view = self.view();
         if let Some(rights) = view.rights_of(&node) {
-            return rights.scopes.is_keyless() || directory.is_keyless_in_logs(node);
+            return rights.scopes.is_keyless() || directory.is_keyless_member(node);
         }
         let is_certified_so = self
             .certificate()
             .is_some_and(|own| own.value().scopes.is_keyless());
-        (node == view.node && is_certified_so) || directory.is_keyless_in_logs(node)
+        (node == view.node && is_certified_so) || directory.is_keyless_member(node)
     }
 
     pub(crate) fn issues(&self) -> bool {
-        self.view.read().issues
+        self.view.read().is_issuer
     }
 
     /// Returns the cluster key. A former administrator still has it until it has handed it over.
@@ -243,12 +245,12 @@ impl Members {
         })
     }
 
-    fn change_view<T>(&self, change: impl FnOnce(&mut GateView) -> T) -> T {
+    fn change_view<T>(&self, change: impl FnOnce(&mut GateSnapshot) -> T) -> T {
         let key = self.cluster_key.read();
         let mut view = self.view.write();
         let view = Arc::make_mut(&mut view);
         let outcome = change(view);
-        view.issues = key.is_some() && view.rights_of(&view.node).is_none_or(|own| own.admin);
+        view.is_issuer = key.is_some() && view.rights_of(&view.node).is_none_or(|own| own.admin);
         outcome
     }
 
@@ -271,7 +273,7 @@ impl Members {
     /// Returns the nodes whose latest refusal claimed that this node is revoked. They are not checked to be members.
     pub(crate) fn revocation_reporters(&self) -> Vec<NodeId> {
         let mut refusals = self.refusals.lock().clone();
-        refusals.retain(|(_, why, by)| *by == RefusedBy::Listener && *why == Refusal::Revoked);
+        refusals.retain(|(_, why, by)| *by == RefusingSide::Listener && *why == Refusal::Revoked);
         let nodes = refusals.into_iter().map(|(node, ..)| node);
         nodes.collect::<BTreeSet<_>>().into_iter().collect()
     }
@@ -280,7 +282,7 @@ impl Members {
     pub(crate) fn own_revocation(&self) -> Option<Revocation> {
         let view = self.view();
         let certificate = self.certificate()?;
-        let found = view.revocations.concerning(certificate.value());
+        let found = view.revocations.for_certificate(certificate.value());
         found.map(|revocation| revocation.value().clone())
     }
 
@@ -347,9 +349,9 @@ impl Members {
             let members = directory.members().map(|member| member.node);
             view.departed = members
                 .filter(|node| directory.left_at(*node).is_some())
-                .chain(directory.forgotten())
+                .chain(directory.forgotten_jobs())
                 .collect();
-            view.older_programs = directory.older_programs();
+            view.legacy_nodes = directory.legacy_node_policy();
             view.tickets = directory
                 .members()
                 .filter(|member| !view.departed.contains(&member.node))
@@ -358,7 +360,10 @@ impl Members {
         });
     }
 
-    pub(crate) fn sign_revocation(&self, of: Subject) -> Result<Signed<Revocation>, IssueError> {
+    pub(crate) fn sign_revocation(
+        &self,
+        of: RevokeTarget,
+    ) -> Result<Signed<Revocation>, IssueError> {
         Ok(Signed::new(
             Revocation::new(self.cluster(), of, now()),
             &self.admin_key()?,
@@ -368,7 +373,7 @@ impl Members {
     /// Changes the invitations on disk and in memory, or not at all if `change` or the disk fails.
     fn change_invites<T, E>(
         &self,
-        change: impl FnOnce(&mut Invites) -> Result<T, E>,
+        change: impl FnOnce(&mut InviteTable) -> Result<T, E>,
     ) -> Result<Result<T, E>, ClusterFileError> {
         let invites = self.invites.upgradable_read();
         let mut next = invites.clone();
@@ -384,7 +389,7 @@ impl Members {
     /// it cannot rejoin under another key. Returns their number. Blocks on the disk.
     pub(crate) fn withdraw_tickets_of_revoked(&self) -> Result<u64, ClusterFileError> {
         let view = self.view();
-        let is_revoked = |node: &NodeId| view.revocations.of(Subject::Node(*node)).is_some();
+        let is_revoked = |node: &NodeId| view.revocations.get(RevokeTarget::Node(*node)).is_some();
         self.change_invites(|invites| {
             let of_node = invites.list().filter(|invite| {
                 let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
@@ -409,9 +414,9 @@ impl Members {
     /// which any number of nodes can redeem at any member. Blocks on the disk.
     pub(crate) fn invite(
         &self,
-        terms: Terms,
+        terms: InviteTerms,
         uses: Option<u32>,
-        addresses: Vec<Address>,
+        addresses: Vec<NodeAddress>,
     ) -> Result<Ticket, IssueError> {
         let cluster_key = &self.admin_key()?;
         let Some(uses) = uses else {
@@ -436,7 +441,11 @@ impl Members {
 
     /// Counts the use of a ticket by `node`. Returns its terms, and whether the use is the node's
     /// first. Blocks on the disk.
-    pub(crate) fn count_use(&self, invite: NodeId, node: NodeId) -> Result<(Terms, bool), Refusal> {
+    pub(crate) fn count_use(
+        &self,
+        invite: NodeId,
+        node: NodeId,
+    ) -> Result<(InviteTerms, bool), Refusal> {
         let counted = self.change_invites(|invites| {
             let is_first_use = !invites
                 .list()
@@ -476,7 +485,7 @@ impl Members {
             );
             self.log_soon(Record::Rights(rights));
         }
-        let holder = Holder {
+        let holder = CertificateSubject {
             node: joiner,
             sealing_key,
             role: terms.role,
@@ -485,7 +494,7 @@ impl Members {
         self.certify(holder).ok_or(Refusal::TicketUnknown)
     }
 
-    fn certify(&self, holder: Holder) -> Option<Signed<Certificate>> {
+    fn certify(&self, holder: CertificateSubject) -> Option<Signed<Certificate>> {
         Some(certify(
             holder,
             self.cluster(),
@@ -513,8 +522,8 @@ impl Members {
         let old = old.value();
         let view = self.view();
         let rights = view.rights_of(&view.node);
-        if due_at >= old.renew_after() || rights.is_some_and(|rights| rights.exceed(old)) {
-            let holder = rights.map_or_else(|| old.holder(), |rights| rights.widen(old));
+        if due_at >= old.renew_after() || rights.is_some_and(|rights| rights.exceeds(old)) {
+            let holder = rights.map_or_else(|| old.subject(), |rights| rights.widen(old));
             // The directory prefers the certificate that was issued last, so the time must increase.
             let issued_at = now().max(UnixTime(old.issued_at.0.saturating_add(1)));
             let next = certify(holder, self.cluster(), &key, issued_at);
@@ -526,8 +535,8 @@ impl Members {
 
     fn set_certificate(&self, certificate: Signed<Certificate>) {
         let mut view = self.view.write();
-        let was_member = matches!(view.membership, Membership::Member(_));
-        Arc::make_mut(&mut view).membership = Membership::Member(certificate);
+        let was_member = matches!(view.membership, LocalMembership::Member(_));
+        Arc::make_mut(&mut view).membership = LocalMembership::Member(certificate);
         if was_member {
             self.renewed.notify_one();
         }
@@ -542,7 +551,7 @@ impl GateState for Admission {
         now()
     }
 
-    fn view(&self) -> Arc<GateView> {
+    fn view(&self) -> Arc<GateSnapshot> {
         self.0.view()
     }
 
@@ -557,7 +566,7 @@ impl GateState for Admission {
         Box::pin(async move { redeemed.await.unwrap_or(Err(Refusal::Unavailable)) })
     }
 
-    fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
+    fn renew(&self, holder: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
         Box::pin(std::future::ready(self.0.certify(holder)))
     }
 
@@ -578,7 +587,7 @@ impl GateState for Admission {
         }
     }
 
-    fn met(&self, certificate: &Certificate) {
+    fn record_peer(&self, certificate: &Certificate) {
         let mut met = self.0.met.lock();
         if met.len() >= MET_MAX && !met.contains_key(&certificate.node) {
             met.pop_first();
@@ -591,7 +600,7 @@ impl GateState for Admission {
         refusals.retain(|(node, ..)| *node != certificate.node);
     }
 
-    fn refused(&self, remote: NodeId, refusal: &Refusal, by: RefusedBy) {
+    fn record_refusal(&self, remote: NodeId, refusal: &Refusal, by: RefusingSide) {
         let mut refusals = self.0.refusals.lock();
         refusals.retain(|(node, ..)| *node != remote);
         if refusals.len() == REFUSALS_MAX {
@@ -602,21 +611,21 @@ impl GateState for Admission {
 }
 
 fn certify(
-    holder: Holder,
+    holder: CertificateSubject,
     cluster: ClusterId,
     key: &ClusterKey,
     at: UnixTime,
 ) -> Signed<Certificate> {
-    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, at, random());
+    let certificate = Certificate::new(cluster, holder, CertIssuer::Cluster, at, random());
     Signed::new(certificate, key)
 }
 
 /// Creates an open ticket, which any number of nodes can redeem at any member.
 pub(crate) fn open_ticket(
     cluster_key: &ClusterKey,
-    genesis: Genesis,
-    terms: Terms,
-    addresses: Vec<Address>,
+    genesis: ClusterGenesis,
+    terms: InviteTerms,
+    addresses: Vec<NodeAddress>,
 ) -> Result<Ticket, TicketError> {
     let key = InviteKey::from_seed(random());
     let delegation = Delegation {
@@ -634,10 +643,14 @@ pub(crate) fn open_ticket(
 }
 
 /// Creates the credentials of a cluster's founder, which is a keeper with all scopes.
-pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) -> Credentials {
-    let holder = Holder {
+pub(crate) fn founder(
+    identity: &Identity,
+    genesis: ClusterGenesis,
+    key: ClusterKey,
+) -> Credentials {
+    let holder = CertificateSubject {
         node: identity.node_id(),
-        sealing_key: OpeningKey::of(identity).sealing_key(),
+        sealing_key: OpeningKey::from_identity(identity).sealing_key(),
         role: Role::Keeper,
         scopes: Scopes::all(),
     };
@@ -687,7 +700,7 @@ mod tests {
     fn founded() -> (tempfile::TempDir, Admission, ClusterKey) {
         let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::from_seed([1; 32]);
-        let genesis = key.found("office".parse().unwrap(), [2; 16]);
+        let genesis = key.create_genesis("office".parse().unwrap(), [2; 16]);
         let identity = Identity::from_seed([3; 32]);
         let credentials = founder(&identity, genesis, key.clone());
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
@@ -700,22 +713,22 @@ mod tests {
     fn a_refusal_does_not_prove_revocation_and_clears_on_admission() {
         let (_dir, door, key) = founded();
         let members = &door.0;
-        door.refused(node(7), &Refusal::Revoked, RefusedBy::Listener);
-        door.refused(node(8), &Refusal::Revoked, RefusedBy::Listener);
+        door.record_refusal(node(7), &Refusal::Revoked, RefusingSide::Listener);
+        door.record_refusal(node(8), &Refusal::Revoked, RefusingSide::Listener);
         // Here the remote node is the revoked one.
-        door.refused(node(9), &Refusal::Revoked, RefusedBy::Us);
+        door.record_refusal(node(9), &Refusal::Revoked, RefusingSide::Us);
         let mut wanted = [node(7), node(8)];
         wanted.sort();
         assert_eq!(members.revocation_reporters(), wanted);
         assert_eq!(members.own_revocation(), None);
 
-        door.refused(node(7), &Refusal::NotJoined, RefusedBy::Listener);
+        door.record_refusal(node(7), &Refusal::NotJoined, RefusingSide::Listener);
         let identity = Identity::from_seed([8; 32]);
         let other = founder(&identity, members.genesis(), key.clone());
-        door.met(other.certificate.value());
+        door.record_peer(other.certificate.value());
         assert_eq!(members.revocation_reporters(), []);
 
-        let own = Revocation::new(members.cluster(), Subject::Node(node(3)), UnixTime(5));
+        let own = Revocation::new(members.cluster(), RevokeTarget::Node(node(3)), UnixTime(5));
         door.add_revocations(vec![Signed::new(own.clone(), &key)]);
         assert_eq!(members.own_revocation(), Some(own));
     }
@@ -724,7 +737,7 @@ mod tests {
     fn stored_refusals_are_bounded() {
         let (_dir, door, _) = founded();
         for seed in 10..200 {
-            door.refused(node(seed), &Refusal::Revoked, RefusedBy::Listener);
+            door.record_refusal(node(seed), &Refusal::Revoked, RefusingSide::Listener);
         }
         assert_eq!(door.0.revocation_reporters().len(), REFUSALS_MAX);
     }
@@ -734,7 +747,7 @@ mod tests {
         let (_dir, door, _) = founded();
         let members = &door.0;
         let ticket = |uses| {
-            let terms = Terms {
+            let terms = InviteTerms {
                 role: Role::Member,
                 scopes: attic_p2p::membership::scopes::Scopes::read_all(),
                 not_after: now().plus(Duration::from_secs(3600)),
@@ -745,11 +758,15 @@ mod tests {
         let shared = ticket(3);
         let other = ticket(3);
         let used = ticket(1);
-        let key = OpeningKey::of(&Identity::from_seed([8; 32])).sealing_key();
+        let key = OpeningKey::from_identity(&Identity::from_seed([8; 32])).sealing_key();
         for (invite, joiner) in [(shared, 7), (shared, 8), (other, 8), (used, 7)] {
             members.redeem_now(invite, node(joiner), key).unwrap();
         }
-        members.revoke_known(&members.sign_revocation(Subject::Node(node(7))).unwrap());
+        members.revoke_known(
+            &members
+                .sign_revocation(RevokeTarget::Node(node(7)))
+                .unwrap(),
+        );
         assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 1);
         assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 0);
         let refused = members.redeem_now(shared, node(9), key);

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::log::LogError;
-use attic_p2p::membership::revocation::Subject;
+use attic_p2p::membership::revocation::RevokeTarget;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::private::{
     EpochKey, Keyring, SealRecordError, grant_read, open_escrow, open_read_grant,
 };
-use attic_p2p::record::{CacheGenesis, Grant, Record, Right};
-use attic_p2p::signed::{Signed, Signer};
+use attic_p2p::record::{CacheGenesis, KeyGrant, Record, Right};
+use attic_p2p::signed::{Signed, StatementSigner};
 use attic_store::CacheName;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use thiserror::Error;
@@ -106,7 +106,7 @@ impl PrivateKeys {
         for grant in &self.newer_grants(self.view.me, Right::Read) {
             if let Some((genesis, key)) = open_read_grant(grant, &self.opening_key, cluster)
                 && let Some(own) = self.members.in_force()
-                && own.scopes.may_know(&genesis.name)
+                && own.scopes.may_decrypt(&genesis.name)
             {
                 tracing::debug!(cache = %genesis.name, "received the key to read a private cache");
                 has_unsealed |= self.take(genesis.cache_id(), key)?;
@@ -116,7 +116,7 @@ impl PrivateKeys {
     }
 
     /// Returns the grants to the recipient `to` whose epoch is newer than this node's key.
-    fn newer_grants(&self, to: NodeId, right: Right) -> Vec<Signed<Grant>> {
+    fn newer_grants(&self, to: NodeId, right: Right) -> Vec<Signed<KeyGrant>> {
         let mut grants: Vec<_> = self
             .view
             .directory()
@@ -145,7 +145,7 @@ impl PrivateKeys {
             let has_key = node == self.view.me
                 || given.contains(&node)
                 || self.view.has_grant(cache, node, Right::Read, key.epoch());
-            if has_key || !reader.scopes.may_know(name) || self.is_excluded(node, name) {
+            if has_key || !reader.scopes.may_decrypt(name) || self.is_excluded(node, name) {
                 continue;
             }
             match grant_read(&owner, genesis, &key, &reader, random()) {
@@ -215,12 +215,12 @@ impl PrivateKeys {
     /// log may not have arrived yet.
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
         let known = self.members.view();
-        known.revocations.of(Subject::Node(node)).is_some()
+        known.revocations.get(RevokeTarget::Node(node)).is_some()
             || known
                 .rights_of(&node)
-                .is_some_and(|rights| !rights.scopes.may_know(name))
+                .is_some_and(|rights| !rights.scopes.may_decrypt(name))
             || self.view.is_excluded(node)
-            || matches!(self.view.member(node), Some(member) if !member.scopes.may_know(name))
+            || matches!(self.view.member(node), Some(member) if !member.scopes.may_decrypt(name))
     }
 }
 

@@ -8,7 +8,7 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{PeerInfo, is_circuit, is_named, is_public};
-use attic_p2p::record::{Contact, Hub};
+use attic_p2p::record::{HubKind, MemberContact};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -135,17 +135,17 @@ fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
 }
 
 /// Returns this node's current name and addresses, as a record for its log.
-pub(crate) fn own_contact(context: &ClusterContext) -> Contact {
+pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
     let config = &context.local.config.cluster;
     let addresses = own_addresses(context);
     let hub = match config.relay_server {
-        Some(true) => Some(Hub::Configured),
+        Some(true) => Some(HubKind::Configured),
         None if !config.announce.is_empty() || addresses.iter().any(looks_public) => {
-            Some(Hub::Public)
+            Some(HubKind::Public)
         }
         Some(false) | None => None,
     };
-    Contact::new(&agent(config.name.as_deref()), addresses, hub)
+    MemberContact::new(&agent(config.name.as_deref()), addresses, hub)
 }
 
 /// Returns the addresses for a ticket: this node's best ones, those of other members, and this node's remaining ones.

@@ -35,7 +35,7 @@ impl ClusterContext {
         status
             .peers
             .iter()
-            .filter(|peer| peer.carries_paths)
+            .filter(|peer| peer.supports_bulk)
             .map(|peer| peer.node)
             .collect()
     }
@@ -51,7 +51,7 @@ impl ClusterContext {
 
     /// Counts the members that this node should always be connected to, but is not. Returns `None` in a full mesh.
     pub(crate) fn standing_away(&self) -> Option<u64> {
-        let standing = self.network.status().standing.clone()?;
+        let standing = self.network.status().persistent_peers.clone()?;
         let away = standing
             .iter()
             .filter(|node| **node != self.me && !self.answers(node));
@@ -63,7 +63,7 @@ impl ClusterContext {
         let status = self.network.status();
         status
             .peer(node)
-            .filter(|peer| peer.carries_paths)
+            .filter(|peer| peer.supports_bulk)
             .map(|peer| peer.tier)
     }
 
@@ -163,14 +163,14 @@ impl ClusterContext {
         cache.id.is_some()
             && directory
                 .scopes(node)
-                .is_some_and(|scopes| scopes.may_know(&cache.name))
+                .is_some_and(|scopes| scopes.may_decrypt(&cache.name))
     }
 
     /// Keeps the members that may read every private cache that this node may read.
     pub(crate) fn retain_trusted(&self, nodes: &mut Vec<NodeId>) {
         let directory = self.view.directory();
         match directory.scopes(self.me) {
-            Some(own) => nodes.retain(|node| directory.reads_private_caches_of(*node, own)),
+            Some(own) => nodes.retain(|node| directory.may_read_private_caches(*node, own)),
             None => nodes.clear(),
         }
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
-use attic_p2p::member_list::{Member, MemberList, PeerLimits};
+use attic_p2p::member_list::{ListedMember, MemberList, PeerLimits};
 use attic_p2p::membership::Role;
-use attic_p2p::record::{Contact, CopyPolicy};
+use attic_p2p::record::{CopyPolicy, MemberContact};
 use tokio::time::sleep;
 
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
@@ -82,21 +82,21 @@ pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
         let node = certificate.node;
         let is_temporary = view.is_temporary(node);
         let directory = view.directory();
-        let Contact {
+        let MemberContact {
             mut addresses, hub, ..
         } = directory.contact(node).cloned().unwrap_or_default();
         addresses.retain(|address| is_on_one_host || is_routed(address));
         let policy = directory.presence(node).map(|presence| presence.policy);
         let has_own_rights = own
             .as_ref()
-            .is_some_and(|own| own.scopes.within(&certificate.scopes));
-        let member = Member {
+            .is_some_and(|own| own.scopes.is_within(&certificate.scopes));
+        let member = ListedMember {
             is_temporary,
             addresses,
             hub,
             is_keeper: certificate.role == Role::Keeper,
             keeps_all: policy == Some(CopyPolicy::All),
-            can_succeed: has_own_rights && policy != Some(CopyPolicy::Own),
+            may_take_over: has_own_rights && policy != Some(CopyPolicy::Own),
         };
         list.members.insert(node, member);
     }
@@ -109,7 +109,7 @@ pub(crate) fn peer_limits() -> PeerLimits {
     if cfg!(feature = "testing") && env::var_os("ATTIC_NODE_TEST_FEW_PEERS").is_some() {
         return PeerLimits {
             full_mesh: 4,
-            standing: 1,
+            persistent: 1,
             linger: Duration::from_secs(3),
         };
     }

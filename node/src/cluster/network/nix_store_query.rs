@@ -3,7 +3,7 @@
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;
-use attic_p2p::wire::BaseName;
+use attic_p2p::wire::DeltaBaseId;
 use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
@@ -33,7 +33,7 @@ pub(crate) enum StoreQuery {
         piece: u64,
         /// A base allows the reply [`StoreReply::Delta`]. Older versions ignore the fields from here on.
         #[serde(default, deserialize_with = "or_default")]
-        base: Option<(BaseName, BaseRegion)>,
+        base: Option<(DeltaBaseId, BaseRegion)>,
         /// [`CheckLevel::Size`] allows the reply [`StoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
         check: Check,

@@ -1,6 +1,6 @@
 //! Identifies one particular NAR of a store path, for the requests in which members promise or confirm copies.
 
-use attic_p2p::record::{BuildTag, NarTag};
+use attic_p2p::record::{NarTag, VersionTag};
 use attic_store::{PathInfo, StorePathHash};
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ impl Build {
         }
     }
 
-    pub(crate) fn tag(self) -> BuildTag {
-        BuildTag::of(&self.hash, self.nar)
+    pub(crate) fn tag(self) -> VersionTag {
+        VersionTag::new(&self.hash, self.nar)
     }
 }

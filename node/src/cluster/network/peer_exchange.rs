@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::{PeerInfo, Status, is_circuit};
+use attic_p2p::network::{NetworkStatus, PeerInfo, is_circuit};
 use attic_store::Backoff;
 use tokio::time::sleep;
 
@@ -95,7 +95,7 @@ pub(crate) async fn meet_members(context: &ClusterContext) {
     sought.retain(|node| !context.view.is_temporary(*node));
     context
         .network
-        .until(move |status: &Status| {
+        .until(move |status: &NetworkStatus| {
             !status.is_seeking || sought.iter().all(|node| status.peer(node).is_some())
         })
         .await;
@@ -122,7 +122,7 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
     if !seen.is_empty() {
         context
             .network
-            .suggest(received.take(peer, &listed, &missing))
+            .suggest_addresses(received.take(peer, &listed, &missing))
             .await;
         context.network.seek(seen.clone()).await;
     }
@@ -262,7 +262,7 @@ const FROM_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
 mod tests {
     use attic_p2p::fetch::Tier;
     use attic_p2p::identity::Identity;
-    use attic_p2p::network::Direction;
+    use attic_p2p::network::ConnectionDirection;
 
     use super::*;
 
@@ -270,20 +270,20 @@ mod tests {
         Identity::from_seed([seed; 32]).node_id()
     }
 
-    fn peer(seed: u8, direction: Direction, addresses: &[&str]) -> PeerInfo {
+    fn peer(seed: u8, direction: ConnectionDirection, addresses: &[&str]) -> PeerInfo {
         PeerInfo {
             node: node(seed),
             addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
             direction,
             since: Instant::now(),
             rtt: None,
-            least_rtt: None,
+            min_rtt: None,
             agent: String::new(),
             connections: 1,
             relay: None,
-            is_dialable: direction == Direction::Outbound,
+            is_dialable: direction == ConnectionDirection::Outbound,
             tier: Tier::Lan,
-            carries_paths: true,
+            supports_bulk: true,
         }
     }
 
@@ -300,10 +300,26 @@ mod tests {
     fn a_reply_lists_dialable_addresses_except_the_requesters() {
         let listens = "/ip4/10.0.0.2/tcp/7746";
         let peers = [
-            peer(1, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]),
-            peer(2, Direction::Inbound, &["/ip4/10.0.0.2/tcp/40000", listens]),
-            peer(3, Direction::Outbound, &["/ip4/10.0.0.3/tcp/7746"]),
-            peer(4, Direction::Inbound, &["/ip4/10.0.0.4/tcp/40000"]),
+            peer(
+                1,
+                ConnectionDirection::Outbound,
+                &["/ip4/10.0.0.1/tcp/7746"],
+            ),
+            peer(
+                2,
+                ConnectionDirection::Inbound,
+                &["/ip4/10.0.0.2/tcp/40000", listens],
+            ),
+            peer(
+                3,
+                ConnectionDirection::Outbound,
+                &["/ip4/10.0.0.3/tcp/7746"],
+            ),
+            peer(
+                4,
+                ConnectionDirection::Inbound,
+                &["/ip4/10.0.0.4/tcp/40000"],
+            ),
         ];
         let received = peers_for(node(1), &peers, 0);
         let wanted = [named(2, listens), named(3, "/ip4/10.0.0.3/tcp/7746")];
@@ -317,7 +333,7 @@ mod tests {
         let real = "/ip4/10.0.0.2/tcp/7746";
         let peer = peer(
             2,
-            Direction::Inbound,
+            ConnectionDirection::Inbound,
             &["/ip4/10.0.0.2/tcp/40000", bridge, real],
         );
         let received = peers_for(node(1), &[peer], 0);
@@ -326,7 +342,13 @@ mod tests {
 
     #[test]
     fn replies_rotate_through_all_peers() {
-        let dialed = |seed| peer(seed, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]);
+        let dialed = |seed| {
+            peer(
+                seed,
+                ConnectionDirection::Outbound,
+                &["/ip4/10.0.0.1/tcp/7746"],
+            )
+        };
         let peers: Vec<_> = (0..200).map(dialed).collect();
         let mut received = BTreeSet::new();
         for index in [0, 50, 100, 150] {
@@ -344,7 +366,7 @@ mod tests {
         let direct = (1..20).map(|port| format!("/ip4/10.0.0.1/tcp/{port}"));
         let all: Vec<String> = direct.chain([circuit.clone()]).collect();
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
-        let received = peers_for(node(2), &[peer(1, Direction::Outbound, &all)], 0);
+        let received = peers_for(node(2), &[peer(1, ConnectionDirection::Outbound, &all)], 0);
         let received = addresses(&received);
         assert_eq!(received.len(), PEER_ADDRESSES_MAX);
         assert_eq!(received.last(), Some(&named(1, &circuit)));
@@ -352,8 +374,8 @@ mod tests {
 
     #[test]
     fn new_peers_are_asked_first_then_a_random_one() {
-        let one = peer(1, Direction::Inbound, &[]);
-        let two = peer(2, Direction::Inbound, &[]);
+        let one = peer(1, ConnectionDirection::Inbound, &[]);
+        let two = peer(2, ConnectionDirection::Inbound, &[]);
         let mut asked = BTreeMap::new();
         let mut ask = |peers: &[PeerInfo], index| -> Vec<NodeId> {
             let to_ask = to_ask(&mut asked, peers, index);
@@ -387,7 +409,7 @@ mod tests {
             ("/ip4/127.0.0.2/tcp/1", false, texts.len()),
             ("/ip4/127.0.0.2/tcp/1", true, 1),
         ] {
-            let mut sender = peer(9, Direction::Inbound, &[place]);
+            let mut sender = peer(9, ConnectionDirection::Inbound, &[place]);
             sender.relay = relayed.then(|| node(8));
             let tried = Received::default().take(&sender, &peers, &missing);
             let tried: Vec<_> = tried.iter().map(ToString::to_string).collect();
@@ -399,7 +421,7 @@ mod tests {
     #[test]
     fn nodes_that_come_and_go_use_up_no_share() {
         let mut received = Received::default();
-        let sender = peer(0, Direction::Inbound, &[]);
+        let sender = peer(0, ConnectionDirection::Inbound, &[]);
         for (port, job) in (1..=RECEIVED_MAX + 1).zip([node(1), node(2)].into_iter().cycle()) {
             let address = format!("/ip4/10.0.0.1/tcp/{port}").parse().unwrap();
             let peers = [PeerAddresses::new(job, &[address])];
@@ -417,7 +439,7 @@ mod tests {
         let mut receive = |sender: u8, port: usize| {
             let address = format!("/ip4/10.0.0.{sender}/tcp/{port}").parse().unwrap();
             let peers = [PeerAddresses::new(node(1), &[address])];
-            let sender = peer(sender, Direction::Inbound, &[]);
+            let sender = peer(sender, ConnectionDirection::Inbound, &[]);
             received.take(&sender, &peers, &missing).len()
         };
         for sender in 2..=5 {

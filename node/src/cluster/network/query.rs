@@ -6,13 +6,13 @@
 use std::fmt::Display;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::builds::claims::Report;
+use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
-use attic_p2p::copies::Answer;
+use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::network::is_node_address;
-use attic_p2p::record::{Frontier, PathRecord};
+use attic_p2p::record::{LogFrontier, PathRecord};
 use attic_store::{NarHash, PackId, PublicKey, StorePathHash};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ pub(crate) enum Query {
     /// Queries whether the peer is about to leave the cluster.
     IsLeaving,
     /// Reports what the sender is building. The reply reports what the peer is building.
-    Claims(Report),
+    Claims(ClaimReport),
     /// Requests that the peer keeps paths, and fetches those that it is missing.
     Keep(KeepRequest),
     /// Requests that the peer keeps build logs and realisations, if it has that ability. The reply is a `Keep`.
@@ -129,7 +129,7 @@ pub(crate) struct KeepRequest {
     /// Whether the sender is about to give up its copies, so that the peer must check its own.
     pub(crate) is_handover: bool,
     /// In a handover, the peer must have the logs up to these positions, so that it knows of the pushes.
-    pub(crate) frontiers: Vec<Frontier>,
+    pub(crate) frontiers: Vec<LogFrontier>,
 }
 
 /// The reply to the [`PeerQuery`] of the same name.
@@ -169,9 +169,9 @@ pub(crate) enum Reply {
     /// Whether the rights were changed. A ticket that the sender has used before does not change them.
     Redeem(Result<bool, Refusal>),
     IsLeaving(bool),
-    Claims(Report),
+    Claims(ClaimReport),
     /// The peer's decision for each path.
-    Keep(Vec<Answer>),
+    Keep(Vec<KeepReply>),
     /// The value is `None` if the peer cannot tell.
     Private(Option<PrivateFacts>),
     /// The health is JSON, so that it can gain fields. It has at most [`HEALTH_LEN_MAX`] bytes.
@@ -390,7 +390,7 @@ pub(crate) const PEER_ADDRESSES_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests {
-    use attic_p2p::builds::claims::{Claim, Stage};
+    use attic_p2p::builds::claims::{BuildClaim, ClaimStage};
     use attic_p2p::identity::Identity;
     use attic_p2p::ids::BuildId;
     use attic_p2p::network::ADDRESS_LEN_MAX;
@@ -464,11 +464,11 @@ mod tests {
         let pack = PackId::from_bytes([1; 16]);
         query(Query::Damaged(vec![pack]), &format!("0a01{one}"));
         let build = BuildId::from_bytes([1; 16]);
-        let stage = Stage::Built;
-        let report = Report {
+        let stage = ClaimStage::Built;
+        let report = ClaimReport {
             version: 300,
             cache: Some(cache),
-            claims: vec![Claim {
+            claims: vec![BuildClaim {
                 build,
                 stage,
                 millis: 5,
@@ -631,7 +631,7 @@ mod tests {
             (Reply::IsAdmin(true), "0f01"),
             (Reply::Redeem(Ok(true)), "100001"),
             (Reply::IsLeaving(true), "1101"),
-            (Reply::Keep(vec![Answer::Promised]), "130100"),
+            (Reply::Keep(vec![KeepReply::Promised]), "130100"),
             (Reply::WatchPushes(true), "1801"),
             (Reply::Pushing, "19"),
             (

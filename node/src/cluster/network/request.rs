@@ -2,12 +2,12 @@
 //!
 //! [`call`](super::call) sends the requests, and [`query`](super::query) defines their wire format.
 
-use attic_p2p::builds::claims::Report;
-use attic_p2p::copies::Answer;
+use attic_p2p::builds::claims::ClaimReport;
+use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::record::PathRecord;
-use attic_p2p::request_queue::Slot;
+use attic_p2p::request_queue::SlotPolicy;
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
@@ -37,7 +37,7 @@ pub(crate) trait Request {
 pub(crate) struct Class {
     /// Whether the member is dialed first. This matters only in a large cluster, since a small one is fully connected.
     pub(super) dials: bool,
-    pub(super) slot: Slot,
+    pub(super) slot: SlotPolicy,
     pub(super) retry: Retry,
 }
 
@@ -54,7 +54,7 @@ impl Class {
     /// This policy is for a command or a job that needs this particular member.
     const ERRAND: Class = Class {
         dials: true,
-        slot: Slot::Any,
+        slot: SlotPolicy::Any,
         retry: Retry::Never,
     };
     /// This policy is for a caller that has a deadline, or that queries only connected members.
@@ -64,7 +64,7 @@ impl Class {
     };
     /// This policy is for a path that probably does not exist. Nix requests many, so they must not fill a queue.
     const MISS: Class = Class {
-        slot: Slot::IfFree,
+        slot: SlotPolicy::IfFree,
         ..Class::PROMPT
     };
     /// This policy is for a path that a member probably has, where a failure would make Nix build it.
@@ -73,11 +73,11 @@ impl Class {
         ..Class::PROMPT
     };
     const PIECE: Class = Class {
-        slot: Slot::Transfer,
+        slot: SlotPolicy::Transfer,
         ..Class::HIT
     };
     const PULL: Class = Class {
-        slot: Slot::Poll,
+        slot: SlotPolicy::Poll,
         retry: Retry::Twice,
         ..Class::PROMPT
     };
@@ -260,7 +260,7 @@ request! {
 }
 
 request! {
-    Report => Report, PROMPT;
+    ClaimReport => ClaimReport, PROMPT;
     send report => Query::Claims(report);
     receive Reply::Claims(report) => report;
 }
@@ -294,13 +294,13 @@ impl Request for StoreQuery {
 }
 
 request! {
-    KeepRequest => Vec<Answer>, PROMPT;
+    KeepRequest => Vec<KeepReply>, PROMPT;
     send request => Query::Keep(request);
     receive Reply::Keep(answers) => answers;
 }
 
 request! {
-    AttachmentRequest => Vec<Answer>, PROMPT;
+    AttachmentRequest => Vec<KeepReply>, PROMPT;
     send request => Query::KeepAttachments(request);
     receive Reply::Keep(answers) => answers;
 }

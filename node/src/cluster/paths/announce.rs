@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use attic_p2p::copies::Depth;
-use attic_p2p::directory::Standing;
+use attic_p2p::copies::SweepDepth;
+use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{BuildTag, NarTag, PathOrigin, PathRecord, Record};
+use attic_p2p::record::{NarTag, PathOrigin, PathRecord, Record, VersionTag};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -202,13 +202,15 @@ impl PathAnnouncer {
             .view
             .standing((cache.id, *hash), &record.info.nar_hash, pushed_at)
         {
-            Standing::Expired | Standing::Unrecorded => return Ok(Some(record)),
-            Standing::Alive(_) | Standing::Unverified => self.hold(cache, &record.info.nar_hash),
-            Standing::Replaced(_, rival) if !self.promises.rival(&rival).is_kept => {
+            PathStatus::Expired | PathStatus::Unrecorded => return Ok(Some(record)),
+            PathStatus::Alive(_) | PathStatus::Unverified => {
+                self.hold(cache, &record.info.nar_hash)
+            }
+            PathStatus::Replaced(_, rival) if !self.promises.rival(&rival).is_kept => {
                 record.used_at = record.used_at.max(rival.used_at);
                 return Ok(Some(record));
             }
-            Standing::Removed | Standing::Replaced(..) => {}
+            PathStatus::Removed | PathStatus::Replaced(..) => {}
         }
         let outbox = self.outbox.lock();
         if outbox.read().cause(cache.id, hash) == Some(Cause::Repeated) {
@@ -237,21 +239,21 @@ impl PathAnnouncer {
             if self
                 .view
                 .directory()
-                .builds(cache.id, hash)
+                .versions(cache.id, hash)
                 .iter()
                 .any(|other| *other != nar)
             {
                 // The push may have replaced another version of the path that this node has promised.
-                self.promises.queue.request_sweep(Depth::Store);
+                self.promises.queue.request_sweep(SweepDepth::Store);
             }
             nars.push(nar);
-            builds.push(BuildTag::of(&hash, nar));
+            builds.push(VersionTag::new(&hash, nar));
             records.push(parts);
         }
         if records.is_empty() {
             return;
         }
-        let mut batch = vec![Record::Hold(nars)];
+        let mut batch = vec![Record::Have(nars)];
         batch.extend(self.promises.for_own_paths(cache.id, builds));
         for parts in records {
             let is_long = parts.len() > 1;
@@ -303,13 +305,13 @@ impl PathAnnouncer {
         }
         let quarantine = self.view.directory().quarantined_at(cache, *hash);
         match quarantine {
-            Some(at) if self.standing(cache, row) != Standing::Removed => at,
+            Some(at) if self.standing(cache, row) != PathStatus::Removed => at,
             Some(_) | None => UnixTime(0),
         }
     }
 
     /// Compares a stored path with the cluster's records and removals.
-    pub(crate) fn standing(&self, cache: CacheId, row: &PathRow) -> Standing {
+    pub(crate) fn standing(&self, cache: CacheId, row: &PathRow) -> PathStatus {
         let key = (cache, *row.info.path.hash());
         self.view
             .standing(key, &row.info.nar_hash, UnixTime(row.pushed_at))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::reconcile::{SyncRequest, SyncResponse, group_of};
+use attic_p2p::reconcile::{SyncRequest, SyncResponse, group_mask};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -117,7 +117,7 @@ fn confirmations(
 /// Waits until a peer has this node's log up to `seq`. Returns false if a request fails, or if the peer makes no
 /// progress for `time_limit` and for at least [`POLLS_MIN`] polls.
 async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64, patience: Duration) -> bool {
-    let groups = group_of(&context.me);
+    let groups = group_mask(&context.me);
     let request = SyncLogs(SyncRequest::Tips { groups }.encode());
     let link = context.network.link(peer);
     let mut reached = 0;

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_p2p::copies::{Action, Depth, Trigger, plan};
+use attic_p2p::copies::{PathAction, PlanTrigger, SweepDepth, plan};
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::DelReason;
+use attic_p2p::record::RemovalReason;
 use attic_store::StorePathHash;
 use attic_store::record::PathRow;
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ pub(crate) struct Planner {
 }
 
 /// The planned actions that the planner has not executed, and that a background job must handle.
-pub(crate) type Remaining = Vec<(StorePathHash, Action)>;
+pub(crate) type Remaining = Vec<(StorePathHash, PathAction)>;
 
 /// The paths of a batch that could not be planned, and the last error.
 pub(crate) struct PlanFailure {
@@ -84,21 +84,29 @@ impl Planner {
             self.expected.remove((id, *hash));
             self.promises.older.forget((id, *hash));
         }
-        self.enqueue(id, self.act(id, &pushed, Trigger::Change), Cause::Pushed);
+        self.enqueue(
+            id,
+            self.act(id, &pushed, PlanTrigger::Change),
+            Cause::Pushed,
+        );
         self.follow(id, &others);
     }
 
     /// Plans paths that may differ from their records, and queues those that need a job.
     pub(crate) fn follow(&self, id: CacheId, hashes: &[StorePathHash]) {
-        self.enqueue(id, self.act(id, hashes, Trigger::Change), Cause::Repeated);
+        self.enqueue(
+            id,
+            self.act(id, hashes, PlanTrigger::Change),
+            Cause::Repeated,
+        );
     }
 
     /// Plans all stored paths that differ from the directory, and queues those whose attachments differ.
     ///
     /// **Errors**: the store or a log fails. Changes that were already made remain.
-    pub(crate) fn sweep(&self, depth: Depth) -> Result<(), ShareError> {
+    pub(crate) fn sweep(&self, depth: SweepDepth) -> Result<(), ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
-        if depth == Depth::Records {
+        if depth == SweepDepth::Records {
             self.expected.clear();
         }
         for cache in local.caches.shared() {
@@ -108,7 +116,7 @@ impl Planner {
                 for row in rows {
                     let push = (&row.info, UnixTime(row.pushed_at));
                     if view
-                        .read(|directory, log| members.is_out_of_order(directory, log, push, depth))
+                        .read(|directory, log| members.needs_planning(directory, log, push, depth))
                     {
                         found.push(*row.info.path.hash());
                     }
@@ -126,7 +134,7 @@ impl Planner {
         let local = &self.context.local;
         let mut remaining = Remaining::new();
         each_page(local, cache, |rows| {
-            let survey = self.survey(cache, Trigger::Rejoin);
+            let survey = self.survey(cache, PlanTrigger::Rejoin);
             let mut actions = Remaining::new();
             for row in rows {
                 actions.extend(self.act_on(&survey, *row.info.path.hash())?);
@@ -138,13 +146,18 @@ impl Planner {
         self.retention.announce_pins(cache)?;
         local.caches.finish_resharing(&cache.name)?;
         self.enqueue(cache.id, remaining, Cause::Repeated);
-        self.promises.queue.request_sweep(Depth::Store);
-        self.promises.queue.request_sweep(Depth::Copies);
+        self.promises.queue.request_sweep(SweepDepth::Store);
+        self.promises.queue.request_sweep(SweepDepth::Copies);
         Ok(())
     }
 
     /// Like [`try_plan_paths`](Self::try_plan_paths), but only logs a failure. The caller must retry the paths.
-    pub(crate) fn act(&self, id: CacheId, hashes: &[StorePathHash], trigger: Trigger) -> Remaining {
+    pub(crate) fn act(
+        &self,
+        id: CacheId,
+        hashes: &[StorePathHash],
+        trigger: PlanTrigger,
+    ) -> Remaining {
         let (remaining, failure) = self.try_act(id, hashes, trigger);
         if let Some(PlanFailure { error, .. }) = failure {
             tracing::error!(cause = chain(&error), "plan a path");
@@ -157,7 +170,7 @@ impl Planner {
         &self,
         id: CacheId,
         hashes: &[StorePathHash],
-        trigger: Trigger,
+        trigger: PlanTrigger,
     ) -> (Remaining, Option<PlanFailure>) {
         let mut remaining = Remaining::new();
         if hashes.is_empty() {
@@ -174,7 +187,7 @@ impl Planner {
             match self.act_on(&survey, hash) {
                 Ok(actions) => remaining.extend(actions),
                 Err(error) => {
-                    remaining.push((hash, Action::Wait));
+                    remaining.push((hash, PathAction::Wait));
                     paths.push(hash);
                     last_error = Some(error);
                 }
@@ -228,7 +241,7 @@ impl Planner {
         Some(cache)
     }
 
-    fn survey<'a>(&'a self, cache: &'a SharedCache, trigger: Trigger) -> Survey<'a> {
+    fn survey<'a>(&'a self, cache: &'a SharedCache, trigger: PlanTrigger) -> Survey<'a> {
         let knows_cache = self.context.view.directory().cache(cache.id).is_some();
         Survey {
             announcer: &self.announcer,
@@ -249,13 +262,13 @@ impl Planner {
         let row = store.listed_path(&cache.name, &hash)?;
         let state = survey.state(hash, row.as_ref())?;
         if let Some(stored) = &state.stored
-            && stored.difference.is_none()
+            && stored.mismatch.is_none()
         {
             // The store hides a path whose deletion has failed, but the path may have been pushed again since.
             store.stop_withholding(&cache.name, &hash);
         }
         let actions = plan(&state);
-        if !actions.contains(&Action::Report) {
+        if !actions.contains(&PathAction::ReportUnrecorded) {
             self.unrecorded.lock().remove(&(cache.id, hash));
         }
         let mut remaining = Remaining::new();
@@ -273,35 +286,39 @@ impl Planner {
         cache: &SharedCache,
         hash: StorePathHash,
         row: Option<&PathRow>,
-        action: Action,
-    ) -> Result<Option<Action>, ShareError> {
+        action: PathAction,
+    ) -> Result<Option<PathAction>, ShareError> {
         let local = &self.context.local;
         match (action, row) {
-            (Action::TakeSignatures(info), _) => local.publisher.follow(cache, &info)?,
-            (Action::Promise, Some(row)) => {
+            (PathAction::TakeSignatures(info), _) => local.publisher.follow(cache, &info)?,
+            (PathAction::Promise, Some(row)) => {
                 drop(self.promises.promise(cache, &[Build::of(&row.info)])?);
             }
-            (Action::Report, _) => _ = self.unrecorded.lock().insert((cache.id, hash)),
-            (Action::RemoveRival(dot), _) => {
-                let removal = self.announcer.remove_records(&[dot], DelReason::Expired);
+            (PathAction::ReportUnrecorded, _) => {
+                _ = self.unrecorded.lock().insert((cache.id, hash))
+            }
+            (PathAction::RemoveRival(dot), _) => {
+                let removal = self
+                    .announcer
+                    .remove_records(&[dot], RemovalReason::Expired);
                 removal.detach();
             }
-            (Action::Delete(standing), Some(row)) => {
+            (PathAction::Delete(standing), Some(row)) => {
                 if !self.announcer.delete_row(cache, row, &standing)? {
-                    return Ok(Some(Action::Wait));
+                    return Ok(Some(PathAction::Wait));
                 }
             }
-            (Action::DeleteAttachments, _) => local.store.detach(&cache.name, &[hash])?,
-            (Action::Promise | Action::Delete(_), None) => {}
+            (PathAction::DeleteAttachments, _) => local.store.detach(&cache.name, &[hash])?,
+            (PathAction::Promise | PathAction::Delete(_), None) => {}
             (
-                action @ (Action::Announce
-                | Action::AskForCopies(_)
-                | Action::FetchRival(_)
-                | Action::HandOver(_)
-                | Action::AnnounceAttachments
-                | Action::FetchAttachments(_)
-                | Action::HandOverAttachments
-                | Action::Wait),
+                action @ (PathAction::Announce
+                | PathAction::RequestCopies(_)
+                | PathAction::FetchRival(_)
+                | PathAction::HandOver(_)
+                | PathAction::AnnounceAttachments
+                | PathAction::FetchAttachments(_)
+                | PathAction::HandOverAttachments
+                | PathAction::Wait),
                 _,
             ) => return Ok(Some(action)),
         }
@@ -313,7 +330,7 @@ impl Planner {
         let hashes = to_announce(actions);
         if !hashes.is_empty() {
             self.announcer.repeat(cache, &hashes)?;
-            actions.retain(|(_, action)| *action != Action::Announce);
+            actions.retain(|(_, action)| *action != PathAction::Announce);
         }
         Ok(())
     }
@@ -322,7 +339,7 @@ impl Planner {
         let queue = &self.promises.queue;
         for (hash, action) in remaining {
             match action {
-                Action::AskForCopies(_) => queue.add_for_copies((id, hash), cause),
+                PathAction::RequestCopies(_) => queue.add_for_copies((id, hash), cause),
                 _ => queue.paths.add((id, hash)),
             }
         }
@@ -332,7 +349,7 @@ impl Planner {
 fn to_announce(actions: &Remaining) -> Vec<StorePathHash> {
     actions
         .iter()
-        .filter(|(_, action)| *action == Action::Announce)
+        .filter(|(_, action)| *action == PathAction::Announce)
         .map(|(hash, _)| *hash)
         .collect()
 }

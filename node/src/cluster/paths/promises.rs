@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{CacheMembers, Copies, Depth, Rival, Viewpoint};
+use attic_p2p::copies::{
+    CacheMembers, LocalNodeState, PromisedCopies, RivalAvailability, SweepDepth,
+};
 use attic_p2p::directory::Directory;
-use attic_p2p::handover::Handover;
+use attic_p2p::handover::PathHandover;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::{self, BuildTag, PathRecord, Record};
+use attic_p2p::record::{self, PathRecord, Record, VersionTag};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 use futures::future::BoxFuture;
@@ -76,10 +78,10 @@ pub(crate) struct Promises {
 #[derive(Default)]
 struct InFlight {
     /// Each promise, with the number of calls that still wait for the log to take it.
-    promised: BTreeMap<(CacheId, BuildTag), usize>,
+    promised: BTreeMap<(CacheId, VersionTag), usize>,
     /// Promises that are being handed over.
-    handovers: BTreeMap<PathKey, Handover>,
-    withdrawn: BTreeSet<(CacheId, BuildTag)>,
+    handovers: BTreeMap<PathKey, PathHandover>,
+    withdrawn: BTreeSet<(CacheId, VersionTag)>,
 }
 
 /// Resolves when the log has a record, or has refused it. Dropping it does not cancel the write.
@@ -94,12 +96,17 @@ pub(crate) struct CopyCounter<'a> {
 }
 
 impl CopyCounter<'_> {
-    pub(crate) fn copies(&self, directory: &Directory, build: Build) -> Copies {
+    pub(crate) fn copies(&self, directory: &Directory, build: Build) -> PromisedCopies {
         self.copies_within(directory, build, RECONFIRM_AFTER)
     }
 
     /// Legacy members log no promises, so they are queried instead. A connected one's reply counts for `age_max`.
-    fn copies_within(&self, directory: &Directory, build: Build, age_max: Duration) -> Copies {
+    fn copies_within(
+        &self,
+        directory: &Directory,
+        build: Build,
+        age_max: Duration,
+    ) -> PromisedCopies {
         let path = (self.cache, build.hash);
         let older = self.older.confirmed(path, &self.connected, age_max);
         self.members
@@ -132,7 +139,7 @@ impl Promises {
         let ClusterContext { local, view, .. } = &self.context;
         let peers = &self.context.network.status().peers;
         let bucket = view.bucket.get();
-        let viewpoint = Viewpoint {
+        let viewpoint = LocalNodeState {
             me: self.context.me,
             connected: connected.clone(),
             tiers: peers.iter().map(|peer| (peer.node, peer.tier)).collect(),
@@ -179,7 +186,7 @@ impl Promises {
     }
 
     /// How available the version in `record` is, which wins over the version stored here.
-    pub(crate) fn rival(&self, record: &PathRecord) -> Rival {
+    pub(crate) fn rival(&self, record: &PathRecord) -> RivalAvailability {
         let build = Build::of(&record.info);
         let members = self.copy_counter(record.cache).members;
         members.rival(&self.context.view.directory(), build.hash, build.nar)
@@ -197,8 +204,11 @@ impl Promises {
     }
 
     /// The promise record to log with the announcement of paths. Until then, the outbox protects them from eviction.
-    pub(crate) fn for_own_paths(&self, cache: CacheId, builds: Vec<BuildTag>) -> Option<Record> {
-        (!self.is_temporary).then_some(Record::Promise(record::Promises { cache, builds }))
+    pub(crate) fn for_own_paths(&self, cache: CacheId, builds: Vec<VersionTag>) -> Option<Record> {
+        (!self.is_temporary).then_some(Record::Promise(record::PromiseRecord {
+            cache,
+            versions: builds,
+        }))
     }
 
     /// Promises those `versions` that are stored intact and are not being handed over or withdrawn. Returns them, and a
@@ -224,7 +234,7 @@ impl Promises {
                 let key = (cache.id, build.tag());
                 if row.is_some_and(|row| Build::of(&row.info) == *build)
                     && !self.is_leaving()
-                    && handover.promise()
+                    && handover.try_promise()
                     && !unlogged.withdrawn.contains(&key)
                 {
                     *unlogged.promised.entry(key).or_default() += 1;
@@ -233,7 +243,7 @@ impl Promises {
             }
             Ok::<_, StoreError>(())
         })?;
-        let tags: Vec<BuildTag> = given.iter().map(|build| build.tag()).collect();
+        let tags: Vec<VersionTag> = given.iter().map(|build| build.tag()).collect();
         let mut new = tags.clone();
         let directory = self.context.view.directory();
         new.retain(|tag| !directory.has_promised(self.context.me, cache.id, *tag));
@@ -261,7 +271,7 @@ impl Promises {
             drop(self.promise(cache, &[build])?);
         }
         // The sweep retracts this node's announcement that it has the replaced NAR.
-        self.queue.request_sweep(Depth::Store);
+        self.queue.request_sweep(SweepDepth::Store);
         self.withdraw_deleted(cache, &[replaced])
     }
 
@@ -271,8 +281,8 @@ impl Promises {
         let mut unlogged = self.unlogged.lock();
         builds.retain(|build| !unlogged.handovers.contains_key(&(cache, build.hash)));
         for build in &builds {
-            let mut handover = Handover::restored(true);
-            handover.request();
+            let mut handover = PathHandover::restored(true);
+            handover.begin_request();
             unlogged.handovers.insert((cache, build.hash), handover);
         }
         builds
@@ -301,8 +311,8 @@ impl Promises {
             let Some(mut handover) = unlogged.handovers.remove(&(cache.id, build.hash)) else {
                 continue;
             };
-            handover.responded(*successor);
-            if !handover.must_keep(false, |node| members.counts(node))
+            handover.record_reply(*successor);
+            if !handover.must_keep(false, |node| members.is_counted(node))
                 && unlogged.withdraw(cache.id, build.tag())
             {
                 tags.push(build.tag());
@@ -330,7 +340,7 @@ impl Promises {
         }
         if tags.len() < rows.len() {
             // A promise may be on its way into the log. The sweep withdraws it.
-            self.queue.request_sweep(Depth::Store);
+            self.queue.request_sweep(SweepDepth::Store);
         }
         drop(self.withdraw(cache, tags));
         Ok(())
@@ -363,7 +373,7 @@ impl Promises {
     }
 
     /// Appends the withdrawals that [`UnloggedChanges::withdraw`] has allowed.
-    fn withdraw(&self, cache: &SharedCache, tags: Vec<BuildTag>) -> Settled {
+    fn withdraw(&self, cache: &SharedCache, tags: Vec<VersionTag>) -> Settled {
         let commit = self.append(cache, &tags, Record::Withdraw);
         let id = cache.id;
         self.once_settled(commit, move |unlogged| {
@@ -376,14 +386,14 @@ impl Promises {
     fn append(
         &self,
         cache: &SharedCache,
-        tags: &[BuildTag],
-        record: fn(record::Promises) -> Record,
+        tags: &[VersionTag],
+        record: fn(record::PromiseRecord) -> Record,
     ) -> Commit {
         let mut commit = Commit::default();
         for builds in tags.chunks(BUILDS_MAX) {
-            let promises = record::Promises {
+            let promises = record::PromiseRecord {
                 cache: cache.id,
-                builds: builds.to_vec(),
+                versions: builds.to_vec(),
             };
             commit.add(self.writer.append_for(cache, vec![record(promises)]));
         }
@@ -408,7 +418,7 @@ impl Promises {
 
 impl InFlight {
     /// Registers a withdrawal. Returns false if a withdrawal or a new promise is already in flight for this version.
-    fn withdraw(&mut self, cache: CacheId, tag: BuildTag) -> bool {
+    fn withdraw(&mut self, cache: CacheId, tag: VersionTag) -> bool {
         !self.promised.contains_key(&(cache, tag)) && self.withdrawn.insert((cache, tag))
     }
 }

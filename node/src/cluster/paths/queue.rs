@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::copies::Depth;
+use attic_p2p::copies::SweepDepth;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use crate::sys::work_queue::WorkQueue;
 /// The in-memory work list of the workers in `jobs/copies`. Any code that changes a path may add to it.
 pub(crate) struct PathQueue {
     pub(crate) paths: WorkQueue<PathKey>,
-    sweeps: Mutex<BTreeSet<Depth>>,
+    sweeps: Mutex<BTreeSet<SweepDepth>>,
     pub(crate) sweep_requested: Notify,
 }
 
@@ -41,7 +41,7 @@ impl PathQueue {
             Cause::Repeated => REPEATED_MAX,
         };
         if self.paths.untried() >= len_max {
-            self.request_sweep(Depth::Copies);
+            self.request_sweep(SweepDepth::Copies);
             return;
         }
         let due = match self.paths.first_due() {
@@ -54,18 +54,18 @@ impl PathQueue {
         self.paths.add_at(path, due);
     }
 
-    pub(crate) fn request_sweep(&self, depth: Depth) {
+    pub(crate) fn request_sweep(&self, depth: SweepDepth) {
         if self.sweeps.lock().insert(depth) {
             self.sweep_requested.notify_one();
         }
     }
 
     /// Requests a failed sweep again, without waking the worker from its pause after the failure.
-    pub(crate) fn repeat_sweep(&self, depth: Depth) {
+    pub(crate) fn repeat_sweep(&self, depth: SweepDepth) {
         self.sweeps.lock().insert(depth);
     }
 
-    pub(crate) fn take_sweep(&self, depth: Depth) -> bool {
+    pub(crate) fn take_sweep(&self, depth: SweepDepth) -> bool {
         self.sweeps.lock().remove(&depth)
     }
 }
@@ -97,7 +97,7 @@ mod tests {
         for number in 1..100 {
             queue.add_for_copies(path(number), Cause::Repeated);
         }
-        assert!(queue.take_sweep(Depth::Copies));
+        assert!(queue.take_sweep(SweepDepth::Copies));
         tokio::time::advance(3 * GOSSIP_TAKES).await;
         queue.add_for_copies(path(0), Cause::Pushed);
         assert_eq!(queue.paths.take_due(2), [(path(0), 0), (path(1), 0)]);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_p2p::copies::{CacheMembers, Whereabouts};
+use attic_p2p::copies::{CacheMembers, CopyStatus};
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
@@ -39,22 +39,22 @@ impl SoleCopies<'_> {
 
     /// Whether the paths should have a copy on another member.
     pub(crate) fn wants_copies(&self) -> bool {
-        self.members.wanted() > 1
+        self.members.target_copies() > 1
     }
 
     /// Where the other copies of a path are. A path in the bucket counts as safe without this node.
-    pub(crate) fn whereabouts(&self, hash: StorePathHash) -> Whereabouts {
+    pub(crate) fn whereabouts(&self, hash: StorePathHash) -> CopyStatus {
         let view = &self.promises.context.view;
-        let promised = view.with_directory(|directory| self.members.whereabouts(directory, hash));
-        if promised != Whereabouts::WithTeam && view.is_durable(self.cache.id, hash) {
-            return Whereabouts::WithTeam;
+        let promised = view.with_directory(|directory| self.members.copy_status(directory, hash));
+        if promised != CopyStatus::WithTeam && view.is_durable(self.cache.id, hash) {
+            return CopyStatus::WithTeam;
         }
         promised
     }
 
     /// Whether neither another member nor the bucket keeps a path.
     pub(crate) fn is_only_here(&self, hash: StorePathHash) -> bool {
-        self.whereabouts(hash) == Whereabouts::OnlyHere
+        self.whereabouts(hash) == CopyStatus::OnlyHere
     }
 
     pub(crate) fn is_upstream(&self, info: &PathInfo) -> bool {
@@ -91,7 +91,7 @@ impl SoleCopies<'_> {
 
     /// The stored paths among these that are only here.
     pub(crate) fn only_here(&self, hashes: &[StorePathHash]) -> Sample {
-        self.sample(hashes, Whereabouts::OnlyHere, Self::stored)
+        self.sample(hashes, CopyStatus::OnlyHere, Self::stored)
     }
 
     /// The paths among these that other members keep, but no server.
@@ -99,14 +99,14 @@ impl SoleCopies<'_> {
         if self.members.servers().is_empty() {
             return Sample::default();
         }
-        self.sample(hashes, Whereabouts::NotOnServer, Self::known)
+        self.sample(hashes, CopyStatus::NotOnServer, Self::known)
     }
 
     /// Samples the paths with this `status`. It skips paths that an upstream has, and those that `find` does not find.
     fn sample(
         &self,
         hashes: &[StorePathHash],
-        wanted: Whereabouts,
+        wanted: CopyStatus,
         find: impl Fn(&Self, &StorePathHash) -> Option<PathInfo>,
     ) -> Sample {
         let mut sample = Sample::default();

@@ -1,7 +1,9 @@
 //! Gathers a path's state from the store and the directory, as the input of [`attic_p2p::copies::plan()`].
 
-use attic_p2p::copies::{Difference, PathState, Rejoined, Replacement, StoredPath, Trigger};
-use attic_p2p::directory::{Directory, Standing};
+use attic_p2p::copies::{
+    IndexMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
+};
+use attic_p2p::directory::{Directory, PathStatus};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
@@ -29,7 +31,7 @@ pub(crate) struct Survey<'a> {
     pub(crate) counter: CopyCounter<'a>,
     pub(crate) knows_cache: bool,
     pub(crate) may_write: bool,
-    pub(crate) trigger: Trigger,
+    pub(crate) trigger: PlanTrigger,
 }
 
 impl Survey<'_> {
@@ -49,7 +51,7 @@ impl Survey<'_> {
             missing_attachments.retain(|record| attached.iter().all(|blob| blob.key != record.key));
         }
         let shortfalls = view.read(|directory, log| {
-            let builds = directory.builds(id, hash).into_iter();
+            let builds = directory.versions(id, hash).into_iter();
             builds
                 .map(|nar| self.counter.copies(directory, Build { hash, nar }))
                 .filter_map(|copies| self.counter.members.shortfall(directory, log, &copies))
@@ -57,9 +59,9 @@ impl Survey<'_> {
         });
         let dots = view.dots(id, &hash);
         Ok(PathState {
-            knows_cache: self.knows_cache,
+            is_cache_known: self.knows_cache,
             may_write: self.may_write,
-            knowledge: view.knowledge(),
+            sync_state: view.knowledge(),
             trigger: self.trigger,
             is_announced: !dots.is_empty(),
             has_own_record: dots.iter().any(|dot| dot.node == view.me),
@@ -82,39 +84,39 @@ impl Survey<'_> {
         let copies = self.counter.copies(&view.directory(), Build { hash, nar });
         Ok(StoredPath {
             has_successors: members.has_successors(&copies),
-            is_whole: !local.store.is_damaged(&row.info.nar_hash),
+            is_intact: !local.store.is_damaged(&row.info.nar_hash),
             is_promised: self.announcer.promises.has_given(self.cache.id, row),
             is_unwanted: view.read(|directory, log| members.is_unwanted(directory, log, hash)),
             nar,
-            difference,
+            mismatch: difference,
         })
     }
 
-    fn difference(&self, row: &PathRow, standing: Standing) -> Result<Difference, StoreError> {
+    fn difference(&self, row: &PathRow, standing: PathStatus) -> Result<IndexMismatch, StoreError> {
         let cache = self.cache;
         let Build { hash, nar } = Build::of(&row.info);
         let is_needed = |needed| self.retention.is_needed_here(cache, &hash, needed);
         let awaits_record = awaits_record(self.announcer, self.expected, (cache.id, hash));
         Ok(match (standing, self.rejoined(row)) {
-            (Standing::Alive(record), _) => Difference::Signatures(Box::new(record.info)),
-            (Standing::Unverified, _) => Difference::Unverified,
-            (Standing::Unrecorded, Some(arrival)) => Difference::Rejoined {
-                arrival,
+            (PathStatus::Alive(record), _) => IndexMismatch::Signatures(Box::new(record.info)),
+            (PathStatus::Unverified, _) => IndexMismatch::Unverified,
+            (PathStatus::Unrecorded, Some(arrival)) => IndexMismatch::Rejoined {
+                origin: arrival,
                 is_signed: is_signed(cache, &row.info),
             },
-            _ if awaits_record => Difference::AwaitsRecord,
-            (Standing::Removed, _) => Difference::Removed,
+            _ if awaits_record => IndexMismatch::AwaitsRecord,
+            (PathStatus::Removed, _) => IndexMismatch::Removed,
             // A pin counts as a use here.
-            (Standing::Expired, _) => Difference::Expired {
+            (PathStatus::Expired, _) => IndexMismatch::Expired {
                 is_needed: is_needed(Needed::ByUse)?,
             },
-            (Standing::Unrecorded, None) => Difference::Unrecorded {
+            (PathStatus::Unrecorded, None) => IndexMismatch::Unrecorded {
                 is_used: self.retention.is_read_elsewhere(cache, &hash)
                     || is_needed(Needed::ByUse)?,
                 is_pinned: is_needed(Needed::ByPins)?,
                 is_doubtful: self.announcer.was_absent_since(row.pushed_at),
             },
-            (Standing::Replaced(dot, record), _) => Difference::Replaced(Replacement {
+            (PathStatus::Replaced(dot, record), _) => IndexMismatch::Replaced(ReplacedVersion {
                 rival: self.announcer.promises.rival(&record),
                 is_announced: self.context().view.build(cache.id, &hash, nar).is_some(),
                 is_signed: is_signed(cache, &row.info),
@@ -124,13 +126,13 @@ impl Survey<'_> {
         })
     }
 
-    fn rejoined(&self, row: &PathRow) -> Option<Rejoined> {
-        if self.trigger != Trigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
+    fn rejoined(&self, row: &PathRow) -> Option<RejoinOrigin> {
+        if self.trigger != PlanTrigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
             None
         } else if left_at(self.cache) <= Some(row.pushed_at) {
-            Some(Rejoined::PushedWhileAway)
+            Some(RejoinOrigin::PushedWhileAway)
         } else {
-            Some(Rejoined::StoredBefore)
+            Some(RejoinOrigin::StoredBefore)
         }
     }
 
@@ -141,7 +143,7 @@ impl Survey<'_> {
 
 /// The time at which this node left a cache's cluster, if that is so long ago that removals may have been forgotten.
 pub(crate) fn left_long_ago(cache: &SharedCache) -> Option<u64> {
-    left_at(cache).filter(|at| Directory::is_too_long_ago(UnixTime(*at), now()))
+    left_at(cache).filter(|at| Directory::is_past_tombstone_lifetime(UnixTime(*at), now()))
 }
 
 fn left_at(cache: &SharedCache) -> Option<u64> {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use attic_p2p::copies::PRESENCE_EVERY;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, Left, Presence, Record, RevokedToken};
+use attic_p2p::record::{Abilities, DepartureRecord, MemberPresence, Record, RevokedToken};
 
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
@@ -72,7 +72,7 @@ impl MemberRecords {
             Some(_) => Abilities::CURRENT.with(Abilities::SHARES_BUCKET),
             None => Abilities::CURRENT.with(Abilities::NO_BUCKET),
         };
-        let presence = Presence {
+        let presence = MemberPresence {
             at: now(),
             is_temporary: self.is_temporary,
             abilities,
@@ -82,7 +82,7 @@ impl MemberRecords {
             is_wireless,
         };
         let is_current = directory.presence(me).is_some_and(|last| {
-            last.agrees_with(&presence)
+            last.matches_except_time(&presence)
                 && last.at.0.abs_diff(presence.at.0) < PRESENCE_EVERY.as_secs()
         });
         if !is_current && !directory.has_forked(me) {
@@ -95,7 +95,8 @@ impl MemberRecords {
     /// Publishes that this node has left the cluster.
     pub(crate) fn announce_departure(&self) -> Commit {
         self.has_left.store(true, Ordering::Relaxed);
-        self.writer.append(vec![Record::Left(Left { at: now() })])
+        self.writer
+            .append(vec![Record::Left(DepartureRecord { at: now() })])
     }
 
     /// Announces local token revocations that this node has not announced yet.

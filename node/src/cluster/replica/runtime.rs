@@ -7,13 +7,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use attic_p2p::directory::Change;
+use attic_p2p::directory::ViewChange;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{
-    GossipToken, NetworkEvent, PublishError, Topic, Verdict as GossipVerdict,
+    GossipDecision as GossipVerdict, GossipPublishError, GossipToken, GossipTopic, NetworkEvent,
 };
 use attic_p2p::record::Record;
-use attic_p2p::replica::{Action, Backlog, Event, Repairs, Verdict};
+use attic_p2p::replica::{
+    GossipDecision, RepairStats, ReplicaAction, ReplicaBacklog, ReplicaEvent,
+};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -34,7 +36,7 @@ use crate::sys::task::{blocking, joined};
 #[derive(Debug)]
 pub(crate) enum RuntimeEvent {
     /// The directory changed.
-    Changed(Vec<Change>),
+    Changed(Vec<ViewChange>),
     PeerUp(NodeId),
     PeerDown(NodeId),
     /// A node was reached at this address.
@@ -80,7 +82,7 @@ pub(crate) struct FoundSegments {
 pub(crate) struct Runtime {
     context: ClusterContext,
     exchange: Exchange,
-    topic: Topic,
+    topic: GossipTopic,
     pending: Pending,
     reads: mpsc::Sender<RuntimeEvent>,
     /// The reply channels of the peers' requests that the replica has not replied to yet.
@@ -89,14 +91,14 @@ pub(crate) struct Runtime {
     receipts: BTreeMap<u64, oneshot::Sender<bool>>,
     next_id: u64,
     /// The replica's requests in flight. Each task returns the response as an event.
-    requests: JoinSet<Event>,
+    requests: JoinSet<ReplicaEvent>,
     /// The flush of the logs to disk that is under way, if any.
     syncing: JoinSet<()>,
     wake: Option<Instant>,
     was_starting: bool,
     /// The bytes of the records that are queued in the replica.
     unwritten: usize,
-    repairs: Repairs,
+    repairs: RepairStats,
     clock: Clock,
     counters: watch::Sender<Counters>,
 }
@@ -111,8 +113,8 @@ impl Pending {
         match (self.0.back_mut(), news) {
             (Some(RuntimeEvent::Changed(last)), RuntimeEvent::Changed(next)) => {
                 if last.len() + next.len() > CHANGES_MAX {
-                    *last = vec![Change::Everything];
-                } else if *last != [Change::Everything] {
+                    *last = vec![ViewChange::Everything];
+                } else if *last != [ViewChange::Everything] {
                     last.extend(next);
                 }
             }
@@ -141,7 +143,7 @@ impl Runtime {
     pub(crate) fn new(
         context: &ClusterContext,
         exchange: Exchange,
-        topic: Topic,
+        topic: GossipTopic,
         counters: watch::Sender<Counters>,
         reads: mpsc::Sender<RuntimeEvent>,
     ) -> Runtime {
@@ -159,7 +161,7 @@ impl Runtime {
             wake: None,
             was_starting: true,
             unwritten: 0,
-            repairs: Repairs::default(),
+            repairs: RepairStats::default(),
             clock: Clock::new(),
             counters,
         }
@@ -173,7 +175,7 @@ impl Runtime {
         mut found: mpsc::Receiver<FoundSegments>,
         news: mpsc::Sender<RuntimeEvent>,
     ) {
-        self.handle(Event::Tick).await;
+        self.handle(ReplicaEvent::Tick).await;
         loop {
             let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE);
             tokio::select! {
@@ -186,14 +188,14 @@ impl Runtime {
                     None => return,
                 },
                 Some(FoundSegments { segments, folded }) = found.recv() => {
-                    self.handle(Event::FromBucket(segments)).await;
+                    self.handle(ReplicaEvent::FromBucket(segments)).await;
                     // The caller may be gone.
                     let _ = folded.send(());
                 }
                 Some(response) = self.requests.join_next() => self.handle(joined(response)).await,
                 Some(synced) = self.syncing.join_next() => {
                     joined(synced);
-                    self.handle(Event::Tick).await;
+                    self.handle(ReplicaEvent::Tick).await;
                 }
                 room = news.reserve(), if !self.pending.0.is_empty() => match room {
                     Ok(room) => room.send(self.pending.0.pop_front().expect("it is not empty")),
@@ -202,7 +204,7 @@ impl Runtime {
                 },
                 () = sleep_until(wake.into()) => {
                     self.wake = None;
-                    self.handle(Event::Tick).await;
+                    self.handle(ReplicaEvent::Tick).await;
                 }
             }
         }
@@ -229,7 +231,7 @@ impl Runtime {
             let id = self.next_id;
             self.receipts.insert(id, receipt);
             len += records.len();
-            commits.push(Event::Commit { id, records });
+            commits.push(ReplicaEvent::Commit { id, records });
             if len < BATCH_LEN {
                 next = queue.try_recv().ok();
             }
@@ -240,27 +242,29 @@ impl Runtime {
     async fn network_event(&mut self, event: NetworkEvent) {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
-                self.handle(Event::PeerUp(node)).await;
+                self.handle(ReplicaEvent::PeerUp(node)).await;
                 self.context.events.send(ClusterEvent::HoldersChanged);
                 self.context.events.send(ClusterEvent::OfferChanged);
                 self.pending.push(RuntimeEvent::PeerUp(node));
             }
             NetworkEvent::PeerDown { node } => {
-                self.handle(Event::PeerDown(node)).await;
+                self.handle(ReplicaEvent::PeerDown(node)).await;
                 self.context.events.send(ClusterEvent::HoldersChanged);
                 self.pending.push(RuntimeEvent::PeerDown(node));
             }
-            NetworkEvent::Reached { node, address } => {
+            NetworkEvent::AddressLearned { node, address } => {
                 self.pending.push(RuntimeEvent::Reached(node, address))
             }
             NetworkEvent::Gossip {
                 from, bytes, token, ..
             } => {
                 self.count(|counters| counters.gossip_received += 1);
-                let gossip = Event::Gossip { from, bytes };
+                let gossip = ReplicaEvent::Gossip { from, bytes };
                 self.handle_all(vec![gossip], Some(token)).await;
             }
-            NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node)).await,
+            NetworkEvent::GossipUnsent { node } => {
+                self.handle(ReplicaEvent::GossipDropped(node)).await
+            }
             NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
             NetworkEvent::Misbehaved { node, what } => {
                 self.count(|counters| counters.misbehaved += 1);
@@ -277,7 +281,7 @@ impl Runtime {
                 self.next_id += 1;
                 let id = self.next_id;
                 self.responders.insert(id, reply);
-                self.handle(Event::Request { from, id, bytes }).await;
+                self.handle(ReplicaEvent::Request { from, id, bytes }).await;
             }
             Some(query) if !follows_changes(&query) => {
                 let asked = RuntimeEvent::Asked { from, query, reply };
@@ -293,12 +297,12 @@ impl Runtime {
         }
     }
 
-    async fn handle(&mut self, event: Event) {
+    async fn handle(&mut self, event: ReplicaEvent) {
         self.handle_all(vec![event], None).await;
     }
 
     /// Passes events to the replica and performs the resulting actions.
-    async fn handle_all(&mut self, events: Vec<Event>, mut token: Option<GossipToken>) {
+    async fn handle_all(&mut self, events: Vec<ReplicaEvent>, mut token: Option<GossipToken>) {
         let now = self.clock.now();
         let view = self.context.view.clone();
         let handled = blocking(move || {
@@ -310,7 +314,7 @@ impl Runtime {
             let unwritten = replica.backlog().queued_bytes;
             let is_sync_due = replica.log().disk.is_sync_due();
             let is_starting = replica.is_starting();
-            let repairs = replica.repairs();
+            let repairs = replica.repair_stats();
             (actions, is_starting, repairs, unwritten, is_sync_due)
         });
         let (actions, is_starting, repairs, unwritten, is_sync_due) = handled.await;
@@ -326,7 +330,7 @@ impl Runtime {
         if let Some(token) = token {
             self.context
                 .network
-                .report(token, GossipVerdict::Ignore)
+                .report_validation(token, GossipVerdict::Ignore)
                 .await;
         }
         if self.was_starting && !is_starting {
@@ -335,7 +339,7 @@ impl Runtime {
         }
     }
 
-    fn log_repairs(&mut self, repairs: Repairs) {
+    fn log_repairs(&mut self, repairs: RepairStats) {
         let before = std::mem::replace(&mut self.repairs, repairs);
         if repairs.damaged > before.damaged {
             let segments = repairs.damaged;
@@ -352,47 +356,47 @@ impl Runtime {
         }
     }
 
-    async fn act(&mut self, action: Action, token: &mut Option<GossipToken>) {
+    async fn act(&mut self, action: ReplicaAction, token: &mut Option<GossipToken>) {
         match action {
-            Action::Publish(bytes) => {
+            ReplicaAction::Publish(bytes) => {
                 match self.context.network.publish(&self.topic, bytes).await {
                     Ok(()) => self.count(|counters| counters.gossip_sent += 1),
                     // Peers that connect later fetch the segment when they compare logs.
-                    Err(PublishError::NoPeers | PublishError::Duplicate) => {}
+                    Err(GossipPublishError::NoPeers | GossipPublishError::Duplicate) => {}
                     Err(error) => tracing::debug!(%error, "gossip not sent"),
                 }
             }
-            Action::Report(verdict) => {
-                if verdict == Verdict::Reject {
+            ReplicaAction::Report(verdict) => {
+                if verdict == GossipDecision::Reject {
                     self.count(|counters| counters.gossip_rejected += 1);
                 }
                 if let Some(token) = token.take() {
-                    self.context.network.report(token, verdict).await;
+                    self.context.network.report_validation(token, verdict).await;
                 }
             }
-            Action::Request { to, id, bytes } => self.send(to, id, bytes),
-            Action::Respond { id, bytes } => {
+            ReplicaAction::Request { to, id, bytes } => self.send(to, id, bytes),
+            ReplicaAction::Respond { id, bytes } => {
                 if let Some(reply) = self.responders.remove(&id) {
                     self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
                     // The requester may be gone.
                     let _ = reply.send(Reply::Sync(bytes).encode());
                 }
             }
-            Action::Changed(changes) => {
+            ReplicaAction::Changed(changes) => {
                 // Downloads learn of new holders here, because the reactor may be waiting for the disk.
                 if changes
                     .iter()
-                    .any(|change| matches!(change, Change::Holders(_) | Change::Everything))
+                    .any(|change| matches!(change, ViewChange::Holders(_) | ViewChange::Everything))
                 {
                     self.context.events.send(ClusterEvent::HoldersChanged);
                 }
                 self.pending.push(RuntimeEvent::Changed(changes));
             }
-            Action::Misbehaved { node, why } => {
+            ReplicaAction::Misbehaved { node, why } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Records, &why);
             }
-            Action::Rejected(records) => {
+            ReplicaAction::Rejected(records) => {
                 let count = records.len();
                 self.count(|counters| counters.rejected_records += count as u64);
                 tracing::error!(
@@ -401,16 +405,16 @@ impl Runtime {
                      or one is longer than a record may be"
                 );
             }
-            Action::Receipt { id, is_logged } => {
+            ReplicaAction::Receipt { id, is_logged } => {
                 if let Some(receipt) = self.receipts.remove(&id) {
                     // A background job may have dropped its receiver.
                     let _ = receipt.send(is_logged);
                 }
             }
-            Action::LogFailed(error) => {
+            ReplicaAction::LogFailed(error) => {
                 tracing::error!(cause = chain(&error), "the log cannot be used");
             }
-            Action::Wake(at) => self.wake = Some(self.clock.instant(at)),
+            ReplicaAction::Wake(at) => self.wake = Some(self.clock.instant(at)),
         }
     }
 
@@ -424,7 +428,7 @@ impl Runtime {
             let from = to;
             let len = bytes.as_ref().map_or(0, Bytes::len);
             counters.send_modify(|counters| counters.sync_received_bytes += len as u64);
-            Event::Response { from, id, bytes }
+            ReplicaEvent::Response { from, id, bytes }
         });
     }
 
@@ -453,7 +457,7 @@ fn follows_changes(query: &Query) -> bool {
 /// When more changes than this are queued, they collapse into `ViewChange::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
 /// Producers wait once this many bytes of records are queued. Any one batch fits into the rest of the replica's queue.
-pub(crate) const UNWRITTEN_MAX: usize = Backlog::QUEUED_BYTES_MAX / 4;
+pub(crate) const UNWRITTEN_MAX: usize = ReplicaBacklog::QUEUED_BYTES_MAX / 4;
 /// During a flush to disk, this many bytes of records are accepted, which is enough to fill the next segments.
 const AHEAD_OF_DISK_MAX: usize = 32 << 10;
 /// Queued batches are handed to the replica together, until they have this many records.
@@ -472,7 +476,7 @@ mod tests {
 
     #[test]
     fn undelivered_changes_are_coalesced() {
-        let change = |number: u8| Change::Path {
+        let change = |number: u8| ViewChange::Path {
             cache: CacheId::from_bytes([1; 16]),
             hash: StorePathHash::from_bytes([number; 20]),
         };
@@ -494,6 +498,6 @@ mod tests {
             panic!("{queued:?}");
         };
         assert_eq!(first[..], [change(1), change(2)]);
-        assert_eq!(last[..], [Change::Everything]);
+        assert_eq!(last[..], [ViewChange::Everything]);
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::{CacheId, Dot};
+use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::record::Record;
 use bytes::Bytes;
 use thiserror::Error;
@@ -73,7 +73,7 @@ impl LogWriter {
 
     /// Announces that the bucket has the paths of the records that `dots` identify. It does not wait, because the
     /// keeper repeats a lost announcement.
-    pub(crate) fn append_durable(&self, dots: &[Dot]) {
+    pub(crate) fn append_durable(&self, dots: &[RecordId]) {
         for dots in dots.chunks(DURABLE_MAX) {
             self.append(vec![Record::Durable(dots.to_vec())]).detach();
         }

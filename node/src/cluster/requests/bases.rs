@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::wire::BaseName;
+use attic_p2p::wire::DeltaBaseId;
 use attic_store::{PathInfo, StorePath};
 use tokio::time::sleep;
 
@@ -24,11 +24,11 @@ use crate::sys::task::blocking;
 /// Opens the base that a member names in a delta request, if the member may read it. `provider/deltas.rs` calls it.
 pub(crate) trait BaseSource: Send + Sync + 'static {
     /// This call blocks.
-    fn open(&self, member: NodeId, cache: CacheId, name: BaseName) -> Result<Base, NoBase>;
+    fn open(&self, member: NodeId, cache: CacheId, name: DeltaBaseId) -> Result<Base, NoBase>;
 }
 
 impl BaseSource for ClusterContext {
-    fn open(&self, member: NodeId, id: CacheId, name: BaseName) -> Result<Base, NoBase> {
+    fn open(&self, member: NodeId, id: CacheId, name: DeltaBaseId) -> Result<Base, NoBase> {
         let local = &self.local;
         let cache = local.caches.find_shared(&id).ok_or(NoBase::Unusable)?;
         if !self.view.may_read(member, id) {

@@ -5,7 +5,7 @@
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::BuildTag;
+use attic_p2p::record::VersionTag;
 use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::timeout;
@@ -19,7 +19,7 @@ impl ClusterContext {
     /// Returns the blob from the first member that has it. The lookup may take longer than `mesh.deadline` only if the
     /// blob was announced.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
-        if self.network.dials_on_demand() {
+        if self.network.is_dialing_on_demand() {
             let context = self.clone();
             let key = key.clone();
             let promisers = blocking(move || context.promisers_of_blob(cache, &key)).await;
@@ -70,8 +70,8 @@ impl ClusterContext {
             for record in
                 log_failure(directory.attachments_by_key(log, cache, key)).unwrap_or_default()
             {
-                for nar in directory.builds(cache, record.path) {
-                    nodes.extend(directory.promisers(cache, BuildTag::of(&record.path, nar)));
+                for nar in directory.versions(cache, record.path) {
+                    nodes.extend(directory.promisers(cache, VersionTag::new(&record.path, nar)));
                 }
             }
             nodes.retain(|node| *node != self.me);

@@ -76,7 +76,7 @@ impl ClusterContext {
         let link = self.network.link(node);
         let Ok(reply) = link.wait(PATIENCE, self.call(node, request)).await else {
             // This marks the member as unresponsive, so that further lookups do not wait for it.
-            link.failed_client();
+            link.record_client_failure();
             return None;
         };
         (reply == Ok(true)).then_some(node)

@@ -6,9 +6,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::builds::claims::{Claims, OBJECTION_TIME, Report};
+use attic_p2p::builds::claims::{ClaimReport, ClaimTable, OBJECTION_TIME};
 use attic_p2p::ids::{BuildId, CacheId, NodeId};
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -23,7 +23,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 pub(crate) struct ClaimExchange {
     context: ClusterContext,
     clock: Clock,
-    claims: Mutex<Claims>,
+    claims: Mutex<ClaimTable>,
     /// This wakes the [`BuildClaimSender`], because a report may be due.
     changed: Notify,
     replies: watch::Sender<()>,
@@ -33,7 +33,7 @@ impl ClaimExchange {
     pub(crate) fn new(context: ClusterContext) -> ClaimExchange {
         let clock = Clock::new();
         ClaimExchange {
-            claims: Mutex::new(Claims::new(context.me, clock.now())),
+            claims: Mutex::new(ClaimTable::new(context.me, clock.now())),
             changed: Notify::new(),
             replies: watch::Sender::new(()),
             context,
@@ -41,11 +41,11 @@ impl ClaimExchange {
         }
     }
 
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&Claims, Millis) -> T) -> T {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&ClaimTable, UnixMillis) -> T) -> T {
         read(&self.claims.lock(), self.clock.now())
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Claims, Millis) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClaimTable, UnixMillis) -> T) -> T {
         let outcome = change(&mut self.claims.lock(), self.clock.now());
         self.changed.notify_one();
         outcome
@@ -58,7 +58,7 @@ impl ClaimExchange {
         let version = self.change(|claims, now| claims.propose(build, cache, now));
         let objections = async {
             let audience = self.audience(cache).await;
-            while !self.read(|claims, now| claims.is_heard(version, &audience, now)) {
+            while !self.read(|claims, now| claims.is_acknowledged(version, &audience, now)) {
                 // This cannot fail, because `self` owns the sender.
                 let _ = replies.changed().await;
             }
@@ -67,32 +67,32 @@ impl ClaimExchange {
     }
 
     /// Processes a member's report, and returns this node's report as the reply. This call blocks.
-    pub(crate) fn respond(&self, from: NodeId, report: Report) -> Report {
+    pub(crate) fn respond(&self, from: NodeId, report: ClaimReport) -> ClaimReport {
         let report = self.checked(from, report);
         let own = self.change(|claims, now| {
             claims.receive(from, report, now);
             claims.report(now)
         });
         match own.cache {
-            Some(cache) if !self.context.view.may_read(from, cache) => Report::default(),
+            Some(cache) if !self.context.view.may_read(from, cache) => ClaimReport::default(),
             Some(_) | None => own,
         }
     }
 
-    async fn send(self: Arc<Self>, node: NodeId, report: Report) {
+    async fn send(self: Arc<Self>, node: NodeId, report: ClaimReport) {
         let reply = self.context.call(node, report).await;
         blocking(move || {
             let reply = reply.ok().map(|report| self.checked(node, report));
-            self.change(|claims, now| claims.replied(node, reply, now));
+            self.change(|claims, now| claims.record_reply(node, reply, now));
             self.replies.send_replace(());
         })
         .await;
     }
 
     /// Replaces the report with an empty one if its sender may not write its cache. This call blocks.
-    fn checked(&self, from: NodeId, report: Report) -> Report {
+    fn checked(&self, from: NodeId, report: ClaimReport) -> ClaimReport {
         match report.cache {
-            Some(cache) if !self.context.view.may_write(from, cache) => Report::default(),
+            Some(cache) if !self.context.view.may_write(from, cache) => ClaimReport::default(),
             Some(_) | None => report,
         }
     }
@@ -142,7 +142,7 @@ impl Worker for ClaimSender {
             return Ok(Duration::ZERO);
         }
         let now = exchange.clock.now();
-        let due = claims.due(&audience, now);
+        let due = claims.take_due_recipients(&audience, now);
         let report = claims.report(now);
         drop(claims);
         for node in due {

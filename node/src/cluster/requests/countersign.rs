@@ -46,7 +46,7 @@ pub(crate) async fn with_newest_signature(
     };
     let cache = record.cache;
     let hash = *info.path.hash();
-    if context.network.dials_on_demand() {
+    if context.network.is_dialing_on_demand() {
         let _ = timeout(PATIENCE, reach_signer(context, cache)).await;
     }
     let signers = signers(context, cache, hash).await;

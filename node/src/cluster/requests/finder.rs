@@ -273,7 +273,7 @@ impl Finder {
             undelivered.insert((node, *nar), Instant::now());
             let link = self.context.network.link(node);
             if link.silence() >= STALLED_AFTER {
-                link.failed_client();
+                link.record_client_failure();
             }
         }
     }
@@ -452,14 +452,14 @@ impl QuerySender {
             tokio::select! {
                 Some((from, reply)) = requests.next() => {
                     if reply.is_ok() && !is_late {
-                        context.network.link(from).was_prompt();
+                        context.network.link(from).record_prompt_lookup();
                     }
                     self.take_reply(&mut batch, from, reply.unwrap_or_default()).await;
                 }
                 () = &mut timer, if !is_late => {
                     is_late = true;
                     for node in open {
-                        context.network.link(node).was_late(self.late_after);
+                        context.network.link(node).record_late_lookup(self.late_after);
                     }
                 }
             }
@@ -508,7 +508,7 @@ impl QuerySender {
 /// Assigns to each query the nearest peers that may be told about its path. This call blocks.
 fn with_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
     let mut peers = context.network.peers();
-    peers.retain(|peer| peer.carries_paths);
+    peers.retain(|peer| peer.supports_bulk);
     peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
     for query in &mut batch {
         query.open = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());

@@ -1,7 +1,7 @@
 //! Decides which members may learn of a path in a shared Nix store, and which paths must not come from one.
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::DelReason;
+use attic_p2p::record::RemovalReason;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::cluster::directory::view::{DirectoryView, PathKey};
@@ -50,7 +50,7 @@ pub(crate) fn is_barred_from_stores(
 /// Whether a user has removed the path from the cache on purpose. This call blocks.
 pub(crate) fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> bool {
     match view.removal_reason(cache, hash) {
-        Some(DelReason::Removed | DelReason::Quarantine) => true,
-        Some(DelReason::Expired) | None => false,
+        Some(RemovalReason::Removed | RemovalReason::Quarantine) => true,
+        Some(RemovalReason::Expired) | None => false,
     }
 }

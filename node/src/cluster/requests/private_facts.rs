@@ -4,7 +4,7 @@
 //! A path is named only to a member that may read everything that the requester may. A reply covers only the
 //! caches that the requester may read, so a member without that right learns nothing from it.
 
-use attic_p2p::copies::Knowledge;
+use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::NodeId;
 use attic_p2p::record::Abilities;
 use attic_store::StorePathHash;
@@ -62,7 +62,7 @@ impl ClusterContext {
         let knowledge = self.local.privacy.for_client(&[]);
         // Without the member's certificate, the reply would wrongly say that nothing is private.
         let knows_rights = self.view.member(member).is_some();
-        if !knows_rights || self.view.knowledge() == Knowledge::CatchingUp {
+        if !knows_rights || self.view.knowledge() == LogSyncState::CatchingUp {
             return None;
         }
         let mut facts = PrivateFacts::default();

@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use attic_p2p::network::Status;
+use attic_p2p::network::NetworkStatus;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -48,7 +48,7 @@ pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
     // Members whose addresses changed are discovered, or dial in, a moment later.
     let synced = async {
         network
-            .until(move |status: &Status| {
+            .until(move |status: &NetworkStatus| {
                 status.tried_all && (is_alone || !status.peers.is_empty())
             })
             .await;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use attic_p2p::collector::References;
+use attic_p2p::collector::ReferenceIndex;
 use attic_p2p::ids::NodeId;
 
 use crate::durable::missing_segments::MissingSegments;
@@ -12,7 +12,7 @@ use crate::durable::missing_segments::MissingSegments;
 #[derive(Default)]
 pub(super) struct Journals {
     /// The packs that each path record needs.
-    pub(super) references: References,
+    pub(super) references: ReferenceIndex,
     /// The object keys of the entries that were read.
     pub(super) read: HashSet<String>,
     /// The keys of the objects in the journals that are not valid entries.

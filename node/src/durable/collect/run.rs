@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::collector::{
-    AbortReason, Clocks, Collector, KeepReason, Limits, Liveness, PackState, Plan, PlanInput,
-    ReferencesFull, Repack, outdated,
+    AbortReason, ClockReadings, CollectionPlan, Collector, KeepReason, Liveness, PackState,
+    PlanInput, ReferenceOverflow, RepackReason, SafetyLimits, outdated_keys,
 };
-use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{
-    CONDEMNATIONS, Condemnations, Entry, JOURNALS, newest_condemnations, read_entry_key,
+    CONDEMNATIONS, Condemnations, JOURNALS, JournalEntry, newest_condemnations, parse_entry_key,
 };
 use attic_p2p::segment::Segment;
 use attic_p2p::signed::Signed;
@@ -56,7 +56,7 @@ pub(crate) enum CollectError {
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
-    Full(#[from] ReferencesFull),
+    Full(#[from] ReferenceOverflow),
     #[error("write the list of dead packs")]
     Noted(#[from] FileError),
     #[error("{0} packs are still there after they were deleted")]
@@ -68,7 +68,7 @@ pub(super) async fn collect(
     writer: &Arc<WriteBehind>,
     journals: &mut Journals,
     request: CollectRequest,
-    gone: HashSet<Dot>,
+    gone: HashSet<RecordId>,
 ) -> Result<CollectReply, CollectError> {
     let shared = &writer.bucket;
     let is_ready = writer.context.am_keeper() && (request.dry_run || writer.journal_logs().await?);
@@ -153,14 +153,14 @@ fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
                 "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
             )
         }
-        AbortReason::Damaged { .. } | AbortReason::Clocks { .. } | AbortReason::Lost { .. } => {
+        AbortReason::Damaged { .. } | AbortReason::ClockSkew { .. } | AbortReason::Lost { .. } => {
             stop.to_string()
         }
     }
 }
 
 /// Returns whether a durable record needs packs that are gone.
-fn is_lost(plan: &Plan) -> bool {
+fn is_lost(plan: &CollectionPlan) -> bool {
     let mut stops = plan.abort_reasons.iter();
     stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
 }
@@ -171,7 +171,7 @@ struct Run<'a> {
     shared: &'a Arc<SharedBucket>,
     request: CollectRequest,
     /// The records that count as dead even if the directory has them.
-    gone: HashSet<Dot>,
+    gone: HashSet<RecordId>,
 }
 
 impl Run<'_> {
@@ -202,7 +202,7 @@ impl Run<'_> {
         // Some tools create placeholder objects for directories.
         keys.retain(|key| !journals.read.contains(key) && !key.ends_with('/'));
         let mut entries = at_once(self.shared, keys, |shared, key| async move {
-            match read_entry_key(&key) {
+            match parse_entry_key(&key) {
                 Some((keeper, _)) => shared.entry(&keeper, &key).await,
                 None => Ok(None),
             }
@@ -224,7 +224,7 @@ impl Run<'_> {
     }
 
     /// Records an entry's log positions and keeps the segments missing locally.
-    fn note_logs(&self, journals: &mut Journals, entry: Entry) {
+    fn note_logs(&self, journals: &mut Journals, entry: JournalEntry) {
         // A non-keeper could forge logs to block collection.
         let counts = self.writer.context.view.is_keeper(entry.keeper);
         let segments = entry.segments.into_iter();
@@ -239,12 +239,16 @@ impl Run<'_> {
         }
     }
 
-    async fn plan(&self, journals: &Journals, condemned: &[PackId]) -> Result<Plan, CollectError> {
+    async fn plan(
+        &self,
+        journals: &Journals,
+        condemned: &[PackId],
+    ) -> Result<CollectionPlan, CollectError> {
         let listed = self.shared.list_packs().await?;
         // The damage marks are read after the listing, because damage is marked before a replacement pack is written.
         self.shared.read_marks().await?;
         let server = server_time(self.shared).await?;
-        let mut limits = Limits::default();
+        let mut limits = SafetyLimits::default();
         if self.request.force {
             limits.share_max_percent = 100;
         }
@@ -262,17 +266,17 @@ impl Run<'_> {
             damaged_packs: &damaged_packs,
             condemned,
             allowed: &allowed,
-            now: Clocks { server, own: now() },
+            now: ClockReadings { server, own: now() },
             limits,
         };
-        Ok(block_in_place(|| Plan::new(input, liveness)))
+        Ok(block_in_place(|| CollectionPlan::new(input, liveness)))
     }
 
     /// Returns a function that tells whether a record is live. Fails if the local logs are behind the journals.
     async fn liveness(
         &self,
         journals: &Journals,
-    ) -> Result<impl Fn(&Dot) -> Liveness, CollectError> {
+    ) -> Result<impl Fn(&RecordId) -> Liveness, CollectError> {
         let view = &self.writer.context.view;
         let mut journaled = journals.journaled.iter();
         if let Some((node, _)) = journaled.find(|(node, seq)| view.lacks(**node, **seq)) {
@@ -283,7 +287,7 @@ impl Run<'_> {
             .blocking(|writer| writer.context.view.live_records())
             .await;
         let are_durable = live_records.values().all(|is_durable| *is_durable);
-        Ok(move |dot: &Dot| match live_records.get(dot) {
+        Ok(move |dot: &RecordId| match live_records.get(dot) {
             _ if self.gone.contains(dot) => Liveness::Dead,
             Some(true) => Liveness::Durable,
             Some(false) => Liveness::Live,
@@ -299,7 +303,7 @@ impl Run<'_> {
     /// each pack died and whether it is exempt from the safety limit.
     fn past_grace(
         &self,
-        plan: &Plan,
+        plan: &CollectionPlan,
         reply: &mut CollectReply,
     ) -> Result<BTreeSet<PackId>, FileError> {
         let files = &self.writer.files;
@@ -339,7 +343,7 @@ impl Run<'_> {
         &self,
         mut collector: Collector,
         going: BTreeSet<PackId>,
-        plan: &Plan,
+        plan: &CollectionPlan,
         journals: &mut Journals,
         reply: &mut CollectReply,
     ) -> Result<(), CollectError> {
@@ -417,13 +421,17 @@ impl Run<'_> {
 
     /// Repacks the live data of sparse packs, and of small packs if there are many. A later run
     /// deletes the old packs. Returns the number of paths written.
-    async fn rewrite_sparse(&self, plan: &Plan, journals: &Journals) -> Result<u64, CollectError> {
-        let small = plan.repack().filter(|(_, why)| *why == Repack::Small);
+    async fn rewrite_sparse(
+        &self,
+        plan: &CollectionPlan,
+        journals: &Journals,
+    ) -> Result<u64, CollectError> {
+        let small = plan.repack().filter(|(_, why)| *why == RepackReason::Small);
         // Replacing one small pack with another would never end.
         let are_small_many = small.count() >= SMALL_MIN;
         let without: BTreeSet<PackId> = plan
             .repack()
-            .filter(|(_, why)| *why == Repack::Sparse || are_small_many)
+            .filter(|(_, why)| *why == RepackReason::Sparse || are_small_many)
             .map(|(pack, _)| pack)
             .take(REPACKED_MAX)
             .collect();
@@ -449,7 +457,7 @@ impl Run<'_> {
 
     /// Uploads durable paths that lost data again, if any node has them. Returns the number written
     /// and the paths still lost.
-    async fn repair(&self, plan: &Plan) -> Result<(u64, Vec<StorePath>), CollectError> {
+    async fn repair(&self, plan: &CollectionPlan) -> Result<(u64, Vec<StorePath>), CollectError> {
         let broken = Vec::from_iter(plan.broken.clone());
         let mut left = self.paths(broken, &[Liveness::Durable], REPAIRED_MAX).await;
         let mut written = 0;
@@ -474,7 +482,7 @@ impl Run<'_> {
     /// Returns the paths of the first `count_max` records in `dots` whose state is among `liveness`.
     async fn paths(
         &self,
-        dots: Vec<Dot>,
+        dots: Vec<RecordId>,
         liveness: &'static [Liveness],
         most: usize,
     ) -> BTreeMap<PathKey, StorePath> {
@@ -509,14 +517,14 @@ impl Run<'_> {
     async fn delete_outdated(&self) -> Result<(), CollectError> {
         let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-        for key in outdated(&self.writer.context.me, &keys) {
+        for key in outdated_keys(&self.writer.context.me, &keys) {
             self.shared.remote.delete(key).await?;
         }
         Ok(self.shared.clear_marks().await?)
     }
 }
 
-fn summary(plan: &Plan) -> CollectReply {
+fn summary(plan: &CollectionPlan) -> CollectReply {
     let packs = |count, bytes| Packs { count, bytes };
     let count = |wanted| plan.packs.iter().filter(|(_, of)| *of == wanted).count() as u64;
     CollectReply {

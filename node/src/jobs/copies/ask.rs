@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{Answer, CacheMembers, Goal, Search};
+use attic_p2p::copies::{CacheMembers, KeepReply, PromiseSearch, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use futures::future::join_all;
@@ -26,12 +26,12 @@ use crate::sys::task::blocking;
 pub(crate) struct Asker {
     promiser: Arc<Promiser>,
     cache: CacheId,
-    goal: Goal,
-    refusing: Mutex<BTreeMap<NodeId, (Answer, Instant)>>,
+    goal: SearchGoal,
+    refusing: Mutex<BTreeMap<NodeId, (KeepReply, Instant)>>,
 }
 
 impl Asker {
-    pub(crate) fn new(promiser: Arc<Promiser>, cache: CacheId, goal: Goal) -> Asker {
+    pub(crate) fn new(promiser: Arc<Promiser>, cache: CacheId, goal: SearchGoal) -> Asker {
         Asker {
             promiser,
             cache,
@@ -41,7 +41,7 @@ impl Asker {
     }
 
     /// Runs the search for each version to its end. `versions` must fit into one request (`HASHES_MAX`).
-    pub(crate) async fn search(&self, builds: &[Build]) -> Vec<Search> {
+    pub(crate) async fn search(&self, builds: &[Build]) -> Vec<PromiseSearch> {
         let promises = &self.promiser.promises;
         let (members, searches) =
             begin_searches(promises, self.cache, builds.to_vec(), self.goal).await;
@@ -51,7 +51,12 @@ impl Asker {
         .await
     }
 
-    async fn ask(&self, members: &CacheMembers, node: NodeId, builds: Vec<Build>) -> Vec<Answer> {
+    async fn ask(
+        &self,
+        members: &CacheMembers,
+        node: NodeId,
+        builds: Vec<Build>,
+    ) -> Vec<KeepReply> {
         let count = builds.len();
         if let Some((answer, at)) = self.refusing.lock().get(&node)
             && at.elapsed() < REFUSAL_LASTS
@@ -60,7 +65,7 @@ impl Asker {
         }
         let context = &self.promiser.context;
         let cache = self.cache;
-        let is_handover = self.goal != Goal::Repair;
+        let is_handover = self.goal != SearchGoal::Repair;
         // The member that takes over must have the logs up to these positions, or it would miss the paths' records.
         let mut frontiers = Vec::new();
         if is_handover {
@@ -79,17 +84,17 @@ impl Asker {
         };
         let answers = if node == context.me {
             Some(self.promiser.answer(node, request).await)
-        } else if members.is_older(node) {
+        } else if members.is_legacy(node) {
             self.ask_older(members, node, &request).await
         } else {
             context.call(node, request).await.ok()
         };
         let answers = answers.filter(|answers| answers.len() == count);
         tracing::debug!(%node, count, has_answered = answers.is_some(), "asked for promises");
-        let answers = answers.unwrap_or_else(|| vec![Answer::Declined; count]);
+        let answers = answers.unwrap_or_else(|| vec![KeepReply::Declined; count]);
         let takes_none = answers
             .iter()
-            .all(|answer| matches!(answer, Answer::NoRoom | Answer::Declined));
+            .all(|answer| matches!(answer, KeepReply::NoCapacity | KeepReply::Declined));
         if !is_handover && count >= LARGE_REQUEST && takes_none {
             self.refusing
                 .lock()
@@ -104,7 +109,7 @@ impl Asker {
         members: &CacheMembers,
         node: NodeId,
         request: &KeepRequest,
-    ) -> Option<Vec<Answer>> {
+    ) -> Option<Vec<KeepReply>> {
         let Promises { context, older, .. } = &*self.promiser.promises;
         let cache = self.cache;
         if request.is_handover && context.call(node, IsLeaving).await == Ok(true) {
@@ -117,15 +122,15 @@ impl Asker {
             let key = (cache, build.hash);
             if kept.contains(&build.hash) {
                 older.confirm(key, node);
-                answers.push(Answer::Promised);
+                answers.push(KeepReply::Promised);
                 continue;
             }
             answers.push(match older.deny(key, node) {
-                Some(ago) if ago < OLDER_FETCH_MAX => Answer::Working,
-                Some(_) => Answer::NoRoom,
+                Some(ago) if ago < OLDER_FETCH_MAX => KeepReply::Working,
+                Some(_) => KeepReply::NoCapacity,
                 None => {
                     to_fetch.push((place, build.hash));
-                    Answer::Declined
+                    KeepReply::Declined
                 }
             });
         }
@@ -139,7 +144,7 @@ impl Asker {
                 if count < accepted as usize {
                     older.asked((cache, hash), node);
                 }
-                answers[place] = Answer::Working;
+                answers[place] = KeepReply::Working;
             }
         }
         Some(answers)
@@ -155,7 +160,7 @@ impl Asker {
         let cache = self.cache;
         let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
         let context = &self.promiser.context;
-        if members.both_write(node) {
+        if members.may_both_write(node) {
             let given = context.call(node, Promise { cache, hashes }).await.ok()?;
             let promised = builds.iter().zip(given).filter(|(_, is_given)| *is_given);
             return Some(promised.map(|(build, _)| build.hash).collect());
@@ -172,15 +177,15 @@ pub(super) async fn begin_searches(
     promises: &Arc<Promises>,
     cache: CacheId,
     builds: Vec<Build>,
-    goal: Goal,
-) -> (CacheMembers, Vec<Search>) {
+    goal: SearchGoal,
+) -> (CacheMembers, Vec<PromiseSearch>) {
     let begun = promises.blocking(move |promises| {
         let counter = promises.copy_counter(cache);
         let mut searches = Vec::new();
         for build in builds {
             searches.push(promises.context.view.read(|directory, log| {
                 let copies = counter.copies(directory, build);
-                counter.members.search(directory, log, &copies, goal)
+                counter.members.start_search(directory, log, &copies, goal)
             }));
         }
         (counter.members, searches)
@@ -189,15 +194,15 @@ pub(super) async fn begin_searches(
 }
 
 /// Runs the search for each item to its end. `send_request` sends one member its items, and returns one reply for each.
-pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<Answer>>>(
-    mut searches: Vec<Search>,
+pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<KeepReply>>>(
+    mut searches: Vec<PromiseSearch>,
     items: &[Item],
     ask: impl Fn(NodeId, Vec<Item>) -> Answers,
-) -> Vec<Search> {
+) -> Vec<PromiseSearch> {
     loop {
         let mut places: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (place, search) in searches.iter().enumerate() {
-            for node in search.to_ask() {
+            for node in search.next_members() {
                 places.entry(node).or_default().push(place);
             }
         }
@@ -211,7 +216,7 @@ pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<Answe
         }
         for ((node, places), answers) in places.into_iter().zip(join_all(requests).await) {
             for (place, answer) in places.into_iter().zip(answers) {
-                searches[place].answered(node, answer);
+                searches[place].record_reply(node, answer);
             }
         }
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{Answer, CacheMembers, Goal};
+use attic_p2p::copies::{CacheMembers, KeepReply, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{Attachment, CopyPolicy};
 use attic_store::StorePathHash;
@@ -119,7 +119,7 @@ impl AttachmentCopier {
         mut hashes: Vec<StorePathHash>,
     ) -> Result<Vec<StorePathHash>, ShareError> {
         let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
-        let untaken = self.hand_over(&paths, Goal::Evict).await?;
+        let untaken = self.hand_over(&paths, SearchGoal::Evict).await?;
         hashes.retain(|hash| untaken.iter().all(|untaken| untaken.path != (id, *hash)));
         if let Some(cache) = self.context.local.caches.find_shared(&id) {
             self.blocking(move |copier| copier.context.local.store.detach(&cache.name, &hashes))
@@ -189,7 +189,7 @@ impl AttachmentCopier {
     pub(crate) async fn hand_over(
         self: &Arc<Self>,
         paths: &[PathKey],
-        goal: Goal,
+        goal: SearchGoal,
     ) -> Result<Vec<Untaken>, ShareError> {
         let paths = paths.to_vec();
         let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
@@ -204,7 +204,7 @@ impl AttachmentCopier {
                     let request = AttachmentRequest {
                         cache: id,
                         attachments: attachments.collect(),
-                        is_parting: goal == Goal::Leave,
+                        is_parting: goal == SearchGoal::Leave,
                     };
                     self.ask(&members, node, request)
                 });
@@ -213,7 +213,7 @@ impl AttachmentCopier {
                         untaken.push(Untaken {
                             path: (id, build.hash),
                             key: key.clone(),
-                            is_moving: search.has(Answer::Working),
+                            is_moving: search.has(KeepReply::Working),
                         });
                     }
                 }
@@ -260,15 +260,15 @@ impl AttachmentCopier {
         members: &CacheMembers,
         node: NodeId,
         request: AttachmentRequest,
-    ) -> Vec<Answer> {
+    ) -> Vec<KeepReply> {
         let count = request.attachments.len();
-        if members.keeps_attachments(node)
+        if members.supports_attachments(node)
             && let Ok(answers) = self.context.call(node, request).await
             && answers.len() == count
         {
             return answers;
         }
-        vec![Answer::Declined; count]
+        vec![KeepReply::Declined; count]
     }
 
     /// Handles a member's request to take over attachments. It confirms those that are on disk with their records, and
@@ -277,9 +277,9 @@ impl AttachmentCopier {
         self: &Arc<Self>,
         from: NodeId,
         request: AttachmentRequest,
-    ) -> Result<Vec<Answer>, ShareError> {
+    ) -> Result<Vec<KeepReply>, ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
-        let mut answers = vec![Answer::Declined; request.attachments.len()];
+        let mut answers = vec![KeepReply::Declined; request.attachments.len()];
         let Some(cache) = local.caches.find_shared(&request.cache) else {
             return Ok(answers);
         };
@@ -302,22 +302,22 @@ impl AttachmentCopier {
         cache: &SharedCache,
         hash: StorePathHash,
         key: String,
-    ) -> Result<Answer, ShareError> {
+    ) -> Result<KeepReply, ShareError> {
         let mut records = self.attachments.announced(cache, &hash)?;
         records.retain(|record| record.key == key);
         if records.is_empty() {
             // The record has not arrived yet.
-            return Ok(Answer::Working);
+            return Ok(KeepReply::Working);
         }
         let store = &self.context.local.store;
         let attached = store.attachments(&cache.name, &hash)?;
         let is_attached = attached.iter().any(|blob| blob.key == key);
         if is_attached && store.blob(&cache.name, &key)?.is_some() {
-            return Ok(Answer::Promised);
+            return Ok(KeepReply::Promised);
         }
         let item = ((cache.id, hash), key);
         if self.failed.lock().find(&item, Instant::now()).is_some() {
-            return Ok(Answer::Declined);
+            return Ok(KeepReply::Declined);
         }
         let mut working = self.working.lock();
         if working.len() < WORKING_MAX && working.insert(item.clone()) {
@@ -331,7 +331,7 @@ impl AttachmentCopier {
                 copier.working.lock().remove(&item);
             });
         }
-        Ok(Answer::Working)
+        Ok(KeepReply::Working)
     }
 }
 

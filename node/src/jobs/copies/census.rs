@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_p2p::copies::Depth;
+use attic_p2p::copies::SweepDepth;
 use attic_p2p::directory::Directory;
 use attic_p2p::ids::NodeId;
 use tokio::sync::oneshot;
@@ -52,7 +52,7 @@ impl Census {
         let is_repairing = self.running_repair.is_some();
         if is_repairing {
             self.schedule.count_for_progress();
-        } else if self.promises.queue.take_sweep(Depth::Copies) {
+        } else if self.promises.queue.take_sweep(SweepDepth::Copies) {
             self.schedule.bring_forward();
         }
         if !self.schedule.until_count().is_zero() {

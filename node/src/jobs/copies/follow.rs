@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Action, Answer, Depth, Goal, Trigger};
+use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, SearchGoal, SweepDepth};
 use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StorePathHash};
 use tokio::time::{Instant, sleep};
@@ -63,7 +63,7 @@ impl Worker for PathFollower {
             }
             let (remaining, failure) = self
                 .planner
-                .blocking(move |planner| planner.try_act(id, &hashes, Trigger::Queue))
+                .blocking(move |planner| planner.try_act(id, &hashes, PlanTrigger::Queue))
                 .await;
             if let Some(PlanFailure { paths, error }) = failure {
                 self.failing
@@ -85,7 +85,7 @@ impl Worker for PathFollower {
             }
         }
         if queue.paths.take_scan() {
-            queue.request_sweep(Depth::Records);
+            queue.request_sweep(SweepDepth::Records);
         }
         if queue.paths.len() == 0 {
             self.rest = Duration::ZERO;
@@ -134,26 +134,26 @@ impl PathFollower {
         let mut retries = Retries::new();
         for (hash, action) in remaining {
             match action {
-                Action::AskForCopies(nar) => batch.lacking_copies.push(Build { hash, nar }),
-                Action::FetchRival(nar) => batch.rivals.push(Build { hash, nar }),
-                Action::HandOver(nar) => unwanted.push(Build { hash, nar }),
-                Action::AnnounceAttachments => batch.with_attachments.push(hash),
-                Action::HandOverAttachments => batch.only_attachments.push(hash),
-                Action::FetchAttachments(records) => {
+                PathAction::RequestCopies(nar) => batch.lacking_copies.push(Build { hash, nar }),
+                PathAction::FetchRival(nar) => batch.rivals.push(Build { hash, nar }),
+                PathAction::HandOver(nar) => unwanted.push(Build { hash, nar }),
+                PathAction::AnnounceAttachments => batch.with_attachments.push(hash),
+                PathAction::HandOverAttachments => batch.only_attachments.push(hash),
+                PathAction::FetchAttachments(records) => {
                     let has_started = self.copier.start_fetch((id, hash), records);
                     retries
                         .entry(hash)
                         .or_insert(if has_started { &SELDOM } else { &SOON });
                 }
                 // The planner does these itself and returns only those that failed. Like `Wait`, they are retried.
-                Action::Wait
-                | Action::Announce
-                | Action::TakeSignatures(_)
-                | Action::Promise
-                | Action::Report
-                | Action::RemoveRival(_)
-                | Action::Delete(_)
-                | Action::DeleteAttachments => _ = retries.insert(hash, &SOON),
+                PathAction::Wait
+                | PathAction::Announce
+                | PathAction::TakeSignatures(_)
+                | PathAction::Promise
+                | PathAction::ReportUnrecorded
+                | PathAction::RemoveRival(_)
+                | PathAction::Delete(_)
+                | PathAction::DeleteAttachments => _ = retries.insert(hash, &SOON),
             }
         }
         for hash in self.ask_members(id, batch).await {
@@ -169,11 +169,14 @@ impl PathFollower {
     async fn ask_members(&self, id: CacheId, batch: Batch) -> Vec<StorePathHash> {
         let mut unfinished = Vec::new();
         if !batch.lacking_copies.is_empty() {
-            let asker = Asker::new(Arc::clone(&self.promiser), id, Goal::Repair);
+            let asker = Asker::new(Arc::clone(&self.promiser), id, SearchGoal::Repair);
             for builds in batch.lacking_copies.chunks(HASHES_MAX) {
                 asker.search(builds).await;
             }
-            self.planner.promises.queue.request_sweep(Depth::Copies);
+            self.planner
+                .promises
+                .queue
+                .request_sweep(SweepDepth::Copies);
         }
         if !batch.with_attachments.is_empty() {
             unfinished.extend(self.copier.announce(id, batch.with_attachments).await);
@@ -182,7 +185,7 @@ impl PathFollower {
             unfinished.extend(batch.rivals.iter().map(|build| build.hash));
             let too_large = self.promiser.fetch_copies(id, batch.rivals).await;
             self.planner
-                .blocking(move |planner| planner.act(id, &too_large, Trigger::NoRoom))
+                .blocking(move |planner| planner.act(id, &too_large, PlanTrigger::NoCapacity))
                 .await;
         }
         if !batch.only_attachments.is_empty() {
@@ -196,10 +199,11 @@ impl PathFollower {
     async fn hand_over(&self, id: CacheId, builds: Vec<Build>) -> Retries {
         let mut retries: Retries = builds.iter().map(|build| (build.hash, &SOON)).collect();
         let mut taken = Vec::new();
-        for (build, search) in hand_over_batch(&self.promiser, id, builds, Goal::Yield).await {
+        for (build, search) in hand_over_batch(&self.promiser, id, builds, SearchGoal::Yield).await
+        {
             if search.successor_of_handover().is_some() {
                 taken.push(build.hash);
-            } else if search.has(Answer::Working) {
+            } else if search.has(KeepReply::Working) {
                 retries.insert(build.hash, &WHILE_MOVING);
             } else if search.successor().is_some() {
                 retries.insert(build.hash, &SELDOM);

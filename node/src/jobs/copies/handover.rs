@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Goal, Search};
+use attic_p2p::copies::{KeepReply, PromiseSearch, SearchGoal};
 use attic_p2p::ids::CacheId;
 use attic_store::{CapThreshold, CollectionOptions, Store, StoreError, StorePathHash};
 
@@ -63,15 +63,15 @@ impl HandoverJob {
                 let lens: BTreeMap<Build, u64> =
                     paths.iter().map(|path| (path.build, path.len)).collect();
                 let builds = lens.keys().copied().collect();
-                let searched = hand_over_batch(&self.promiser, id, builds, Goal::Evict).await;
+                let searched = hand_over_batch(&self.promiser, id, builds, SearchGoal::Evict).await;
                 for (build, search) in searched {
                     if search.successor_of_handover().is_some() {
                         round.freed_bytes += lens[&build];
-                    } else if search.has(Answer::Working) {
+                    } else if search.has(KeepReply::Working) {
                         round.moving_bytes += lens[&build];
                     }
                     // A read-only member cannot be the successor of a writer.
-                    round.lacks_writer |= search.lacks_writer();
+                    round.lacks_writer |= search.is_missing_writer();
                 }
             }
         }
@@ -198,8 +198,8 @@ pub(super) async fn hand_over_batch(
     promiser: &Arc<Promiser>,
     id: CacheId,
     builds: Vec<Build>,
-    goal: Goal,
-) -> Vec<(Build, Search)> {
+    goal: SearchGoal,
+) -> Vec<(Build, PromiseSearch)> {
     let promises = &promiser.promises;
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
@@ -208,7 +208,7 @@ pub(super) async fn hand_over_batch(
     let builds = promises.begin_handover(id, builds);
     let asker = Asker::new(Arc::clone(promiser), id, goal);
     let searches = asker.search(&builds).await;
-    let searched: Vec<(Build, Search)> = builds.into_iter().zip(searches).collect();
+    let searched: Vec<(Build, PromiseSearch)> = builds.into_iter().zip(searches).collect();
     let successors: Vec<_> = searched
         .iter()
         .map(|(build, search)| (*build, search.successor_of_handover()))

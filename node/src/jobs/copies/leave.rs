@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
-use attic_p2p::copies::{Answer, Goal};
+use attic_p2p::copies::{KeepReply, SearchGoal};
 use attic_p2p::ids::CacheId;
-use attic_p2p::progress::{QUOTA, RATE_SPAN};
+use attic_p2p::progress::{QUOTA_BYTES, RATE_SPAN};
 use attic_store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -73,7 +73,7 @@ pub(crate) async fn hand_over_all(
     let mut outcome = HandOver::default();
     while !duties.is_empty() && patience.is_left() && !promises.context.connected().is_empty() {
         for (id, paths) in &mut duties {
-            let asker = Asker::new(Arc::clone(promiser), *id, Goal::Leave);
+            let asker = Asker::new(Arc::clone(promiser), *id, SearchGoal::Leave);
             let mut waiting = Vec::new();
             for batch in paths.chunks(HASHES_MAX) {
                 if !patience.is_left() {
@@ -93,7 +93,7 @@ pub(crate) async fn hand_over_all(
                     if search.successor().is_some() {
                         outcome.handed_off += u64::from(duty.is_sole);
                         patience.renew();
-                    } else if search.has(Answer::Working) || patience.asks_again() {
+                    } else if search.has(KeepReply::Working) || patience.asks_again() {
                         waiting.push(duty);
                     } else {
                         outcome.left += 1;
@@ -121,7 +121,7 @@ pub(crate) async fn hand_over_attachments(
     let mut patience = Patience::new(exchange);
     let mut refused = BTreeSet::new();
     loop {
-        let untaken = copier.hand_over(&paths, Goal::Leave).await?;
+        let untaken = copier.hand_over(&paths, SearchGoal::Leave).await?;
         let moving: BTreeSet<PathKey> = untaken
             .iter()
             .filter(|untaken| untaken.is_moving)
@@ -211,9 +211,11 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
             let is_noted = announcer.is_noted(cache.id, &build.hash);
             let (is_announced, promised_by) = context.view.read(|directory, log| {
                 if !is_noted {
-                    build.nar = members.build_to_copy(directory, log, build.hash, build.nar);
+                    build.nar = members.version_to_copy(directory, log, build.hash, build.nar);
                 }
-                let is_announced = directory.builds(cache.id, build.hash).contains(&build.nar);
+                let is_announced = directory
+                    .versions(cache.id, build.hash)
+                    .contains(&build.nar);
                 (is_announced, counter.copies(directory, build).promised_by)
             });
             if !is_noted && !is_announced {
@@ -232,7 +234,7 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
     Ok((duties, unrecorded))
 }
 
-/// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA`) was sent, and
+/// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA_BYTES`) was sent, and
 /// no link was congested.
 struct Patience<'a> {
     exchange: &'a Exchange,
@@ -268,7 +270,7 @@ impl Patience<'_> {
 
     fn is_left(&mut self) -> bool {
         let sent = self.exchange.traffic().all().sent;
-        if sent >= self.sent + QUOTA || self.exchange.links().is_congested() {
+        if sent >= self.sent + QUOTA_BYTES || self.exchange.links().is_congested() {
             self.sent = sent;
             self.renew();
         }

@@ -1,8 +1,8 @@
 //! Finds the paths that have no copy left anywhere, for `status`. An offline member still counts as having its copies.
 //! All functions here block.
 
-use attic_p2p::copies::Knowledge;
-use attic_p2p::record::BuildTag;
+use attic_p2p::copies::LogSyncState;
+use attic_p2p::record::VersionTag;
 use attic_store::{StorePath, StorePathHash};
 
 use crate::api::cluster::{LostPath, LostPaths};
@@ -38,7 +38,7 @@ pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
     let context = &promises.context;
     let Lost { named, unnamed } = promises.shortage.lost();
     // While the logs are catching up, the next segment may show that a member keeps the path.
-    if named.is_empty() || context.view.knowledge() == Knowledge::CatchingUp {
+    if named.is_empty() || context.view.knowledge() == LogSyncState::CatchingUp {
         return LostPaths::default();
     }
     let mut paths = Vec::new();
@@ -87,8 +87,8 @@ fn is_on_a_member(context: &ClusterContext, cache: &SharedCache, hash: StorePath
     let directory = context.view.directory();
     let is_member =
         |node| directory.is_current(node) && directory.gone_since(node, now()).is_none();
-    directory.builds(cache.id, hash).into_iter().any(|nar| {
-        let mut promisers = directory.promisers(cache.id, BuildTag::of(&hash, nar));
+    directory.versions(cache.id, hash).into_iter().any(|nar| {
+        let mut promisers = directory.promisers(cache.id, VersionTag::new(&hash, nar));
         promisers.any(is_member) || directory.holders(nar).into_iter().any(is_member)
     })
 }

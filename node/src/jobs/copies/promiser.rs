@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, CacheMembers, Depth, Holding, Request, Step};
+use attic_p2p::copies::{
+    CacheMembers, EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState, SweepDepth,
+};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
@@ -53,7 +55,7 @@ struct PromiserState {
 
 #[derive(Clone)]
 struct FailedFetch {
-    answer: Answer,
+    answer: KeepReply,
     nar: NarHash,
     /// The members with the NAR that were connected when the fetch began.
     holders: Vec<NodeId>,
@@ -61,7 +63,7 @@ struct FailedFetch {
 
 /// The work that is needed to handle the request for one path.
 enum Task {
-    Answer(Answer),
+    Answer(KeepReply),
     /// The path is stored and verified, so it only has to be promised.
     Promise,
     Check(Work, NarHash),
@@ -105,10 +107,10 @@ impl Promiser {
         self: &Arc<Self>,
         from: NodeId,
         request: KeepRequest,
-    ) -> Vec<Answer> {
+    ) -> Vec<KeepReply> {
         let deadline = Instant::now() + ANSWER_WITHIN;
         let id = request.cache;
-        let declined = vec![Answer::Declined; request.builds.len()];
+        let declined = vec![KeepReply::Declined; request.builds.len()];
         let Some(cache) = self.context.local.caches.find_shared(&id) else {
             return declined;
         };
@@ -127,25 +129,25 @@ impl Promiser {
         for task in tasks {
             answers.push(match task {
                 Task::Answer(answer) => answer,
-                Task::Promise => Answer::Promised,
+                Task::Promise => KeepReply::Promised,
                 Task::Check(work, nar) => {
                     self.tasks.spawn(work.check(cache.clone(), nar));
-                    Answer::Working
+                    KeepReply::Working
                 }
                 Task::Fetch(work, record) => {
                     let (begins, has_begun) = oneshot::channel();
                     self.tasks.spawn(work.fetch(cache.clone(), record, begins));
                     begun.push(has_begun);
-                    Answer::Working
+                    KeepReply::Working
                 }
             });
         }
         let unless_logged = match timeout_at(deadline + LOGGED_WITHIN, logged).await {
-            Ok(Ok(())) => Answer::Promised,
-            Ok(Err(_)) | Err(_) => Answer::Declined,
+            Ok(Ok(())) => KeepReply::Promised,
+            Ok(Err(_)) | Err(_) => KeepReply::Declined,
         };
         for answer in &mut answers {
-            if *answer == Answer::Promised {
+            if *answer == KeepReply::Promised {
                 *answer = unless_logged;
             }
         }
@@ -169,7 +171,7 @@ impl Promiser {
         builds
             .into_iter()
             .zip(answers)
-            .filter(|(_, answer)| *answer == Answer::NoRoom)
+            .filter(|(_, answer)| *answer == KeepReply::NoCapacity)
             .map(|(build, _)| build.hash)
             .collect()
     }
@@ -181,8 +183,8 @@ impl Promiser {
         from: NodeId,
         (id, hashes): (CacheId, Vec<StorePathHash>),
         is_handover: bool,
-    ) -> Vec<Answer> {
-        let mut answers = vec![Answer::Declined; hashes.len()];
+    ) -> Vec<KeepReply> {
+        let mut answers = vec![KeepReply::Declined; hashes.len()];
         if !self.context.view.may_write(from, id) {
             return answers;
         }
@@ -207,7 +209,7 @@ impl Promiser {
             answers[place] = answer;
         }
         // Such a member requests no further copies, so this node's sweep has to.
-        self.promises.queue.request_sweep(Depth::Copies);
+        self.promises.queue.request_sweep(SweepDepth::Copies);
         answers
     }
 
@@ -244,13 +246,13 @@ impl Promiser {
             let request = self.context.view.read(|directory, log| {
                 let copies = counter.copies(directory, *build);
                 let stored = stored.map(Build::tag);
-                members.request(directory, log, &copies, from, handover, stored)
+                members.evaluate_request(directory, log, &copies, from, handover, stored)
             });
             let task = match row {
                 Some(row) if stored == Some(*build) => {
                     self.task_for_stored(cache, &request, &row, deadline)?
                 }
-                _ if !self.can_fetch(members, from, *build) => Task::Answer(Answer::Declined),
+                _ if !self.can_fetch(members, from, *build) => Task::Answer(KeepReply::Declined),
                 other => self.task_for_missing(cache, &request, *build, other)?,
             };
             if matches!(task, Task::Promise) {
@@ -261,7 +263,7 @@ impl Promiser {
         let (given, logged) = self.promise(cache, &ready)?;
         for (task, build) in tasks.iter_mut().zip(&request.builds) {
             if matches!(task, Task::Promise) && !given.contains(build) {
-                *task = Task::Answer(Answer::Declined);
+                *task = Task::Answer(KeepReply::Declined);
             }
         }
         Ok((tasks, logged))
@@ -278,7 +280,7 @@ impl Promiser {
     fn task_for_stored(
         self: &Arc<Self>,
         cache: &SharedCache,
-        request: &Request,
+        request: &EvaluatedKeepRequest,
         row: &PathRow,
         deadline: Instant,
     ) -> Result<Task, StoreError> {
@@ -286,12 +288,12 @@ impl Promiser {
         let mut work = self.begin(cache.id, Build::of(&row.info));
         let is_checked = self.state.lock().checked.find(&nar, now()).is_some();
         let holding = match work {
-            None => Holding::Busy,
-            Some(_) if is_checked => Holding::Checked,
-            Some(_) => Holding::Stored,
+            None => LocalCopyState::Busy,
+            Some(_) if is_checked => LocalCopyState::Checked,
+            Some(_) => LocalCopyState::Stored,
         };
         let len = self.file_size(row)?;
-        let step = request.step(holding, || {
+        let step = request.next_step(holding, || {
             is_safe_elsewhere(&self.promises, cache, &row.info)
                 || work
                     .as_mut()
@@ -300,12 +302,12 @@ impl Promiser {
         let takes_long = row.info.nar_size > CHECKED_AT_ONCE_MAX
             || Instant::now() + ANSWER_WITHIN / 2 > deadline;
         Ok(match (step, work) {
-            (Step::Answer(answer), _) => Task::Answer(answer),
-            (Step::Promise, _) => Task::Promise,
-            (Step::Check, Some(work)) if takes_long => Task::Check(work, nar),
-            (Step::Check, _) if self.check(&nar)? => Task::Promise,
+            (KeepStep::Reply(answer), _) => Task::Answer(answer),
+            (KeepStep::Promise, _) => Task::Promise,
+            (KeepStep::Check, Some(work)) if takes_long => Task::Check(work, nar),
+            (KeepStep::Check, _) if self.check(&nar)? => Task::Promise,
             // The next request finds the path damaged, and fetches it.
-            (Step::Check | Step::Fetch, _) => Task::Answer(Answer::Working),
+            (KeepStep::Check | KeepStep::Fetch, _) => Task::Answer(KeepReply::Working),
         })
     }
 
@@ -313,11 +315,11 @@ impl Promiser {
     fn task_for_missing(
         self: &Arc<Self>,
         cache: &SharedCache,
-        request: &Request,
+        request: &EvaluatedKeepRequest,
         build: Build,
         other: Option<PathRow>,
     ) -> Result<Task, StoreError> {
-        if request.is_due
+        if request.should_keep
             && let Some(answer) = self.recent_refusal(cache.id, build)
         {
             return Ok(Task::Answer(answer));
@@ -337,11 +339,11 @@ impl Promiser {
         };
         let mut work = self.begin(cache.id, build);
         let holding = match (&work, &record) {
-            (None, _) => Holding::Busy,
-            (Some(_), Some(_)) => Holding::Record,
-            (Some(_), None) => Holding::Nothing,
+            (None, _) => LocalCopyState::Busy,
+            (Some(_), Some(_)) => LocalCopyState::Fetchable,
+            (Some(_), None) => LocalCopyState::Unavailable,
         };
-        let step = request.step(holding, || {
+        let step = request.next_step(holding, || {
             let (Some(work), Some(record)) = (&mut work, &record) else {
                 return false;
             };
@@ -353,15 +355,15 @@ impl Promiser {
             work.reserve(record.file_size.saturating_sub(freed), need)
         });
         Ok(match (step, work, record) {
-            (Step::Answer(answer), ..) => Task::Answer(answer),
-            (Step::Fetch, Some(work), Some(record)) => Task::Fetch(work, record),
-            _ => Task::Answer(Answer::Declined),
+            (KeepStep::Reply(answer), ..) => Task::Answer(answer),
+            (KeepStep::Fetch, Some(work), Some(record)) => Task::Fetch(work, record),
+            _ => Task::Answer(KeepReply::Declined),
         })
     }
 
     /// The reply for a version whose fetch has just failed. A new holder makes this `None`, because it may be a CI job,
     /// which cannot wait for the failure to expire.
-    fn recent_refusal(&self, id: CacheId, build: Build) -> Option<Answer> {
+    fn recent_refusal(&self, id: CacheId, build: Build) -> Option<KeepReply> {
         let failed = self.state.lock().failed.find(&(id, build), now())?.clone();
         let holders = self.paths.finder.holders(&failed.nar);
         let has_tried_all = holders.iter().all(|node| failed.holders.contains(node));
@@ -460,9 +462,9 @@ impl Work {
         }
         let key = (self.id, self.build);
         let answer = if has_room {
-            Answer::Declined
+            KeepReply::Declined
         } else {
-            Answer::NoRoom
+            KeepReply::NoCapacity
         };
         let failed = FailedFetch {
             answer,

@@ -95,10 +95,16 @@ pub(crate) fn evict_pulled(planner: &Planner) -> Result<u64, ShareError> {
                 let is_pulled = caches
                     .iter()
                     .filter(|other| other.id != cache.id)
-                    .any(|other| directory.builds(other.id, build.hash).contains(&build.nar));
+                    .any(|other| {
+                        directory
+                            .versions(other.id, build.hash)
+                            .contains(&build.nar)
+                    });
                 is_pulled
                     && (counter.members.is_kept_by_server(directory, build.hash)
-                        || !counter.members.lacks(&counter.copies(directory, build)))
+                        || !counter
+                            .members
+                            .needs_copy(&counter.copies(directory, build)))
             });
             if is_spare && let Some(nar) = store.nar(&row.info.nar_hash)? {
                 spare.push((build.hash, nar.file_size));

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Action, Answer, Goal, Search, Trigger};
+use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, PromiseSearch, SearchGoal};
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CopyPolicy;
 use attic_store::StorePathHash;
@@ -78,7 +78,7 @@ impl Repair {
     }
 
     fn asker(&self, id: CacheId) -> Asker {
-        Asker::new(Arc::clone(&self.promiser), id, Goal::Repair)
+        Asker::new(Arc::clone(&self.promiser), id, SearchGoal::Repair)
     }
 
     /// Plans the paths and requests their copies, leaving other actions to the queue. Returns whether any is in
@@ -93,17 +93,17 @@ impl Repair {
         let hashes = hashes.to_vec();
         let planned = self
             .planner
-            .blocking(move |planner| planner.act(id, &hashes, Trigger::Sweep));
+            .blocking(move |planner| planner.act(id, &hashes, PlanTrigger::Sweep));
         let mut builds = Vec::new();
         for (hash, action) in planned.await {
-            if let Action::AskForCopies(nar) = action {
+            if let PathAction::RequestCopies(nar) = action {
                 builds.push(Build { hash, nar });
             }
         }
         let mut is_moving = false;
         for builds in builds.chunks(HASHES_MAX) {
             let searches = asker.search(builds).await;
-            is_moving |= searches.iter().any(|search| search.has(Answer::Working));
+            is_moving |= searches.iter().any(|search| search.has(KeepReply::Working));
             self.count_stuck(id, builds, &searches, stuck).await;
         }
         is_moving
@@ -114,26 +114,27 @@ impl Repair {
         &self,
         id: CacheId,
         builds: &[Build],
-        searches: &[Search],
+        searches: &[PromiseSearch],
         stuck: &mut Stuck,
     ) {
         let keeps_all = self.planner.context.local.config.cluster.copies == CopyPolicy::All;
         let mut single = Vec::new();
         let mut without_room = Vec::new();
         for (build, search) in builds.iter().zip(searches) {
-            if keeps_all && search.answer_of(self.planner.context.me) == Some(Answer::NoRoom) {
+            if keeps_all && search.reply_of(self.planner.context.me) == Some(KeepReply::NoCapacity)
+            {
                 without_room.push(build.hash);
             }
-            if search.is_complete() || search.has(Answer::Working) {
+            if search.is_complete() || search.has(KeepReply::Working) {
                 continue;
             }
-            let because = if search.has(Answer::NoRoom) {
+            let because = if search.has(KeepReply::NoCapacity) {
                 CopiesLack::NoRoom
             } else {
                 CopiesLack::NoMember
             };
             stuck.because = stuck.because.max(Some(because));
-            if search.promises() <= 1 {
+            if search.count_promises() <= 1 {
                 single.push(build.hash);
             }
         }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::Depth;
+use attic_p2p::copies::SweepDepth;
 
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::planner::Planner;
@@ -54,7 +54,7 @@ impl Worker for Scans {
         let mut swept = Ok(());
         if let Some(depth) = self.sweeper.take_due() {
             swept = self.sweeper.run(depth).await;
-            if depth == Depth::Records {
+            if depth == SweepDepth::Records {
                 self.census.schedule.bring_forward();
             }
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::copies::{Shortfall, Whereabouts, asks_for_copies};
+use attic_p2p::copies::{CopyShortfall, CopyStatus, should_request_copies};
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
@@ -47,9 +47,9 @@ pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
         if found.spread == Spread::SolePush {
             pushes.entry(cache).or_default().push(build.hash);
         }
-        shortfalls.lacking += u64::from(found.is_stored && found.shortfall.lacks_copies);
+        shortfalls.lacking += u64::from(found.is_stored && found.shortfall.is_under_replicated);
         shortfalls.missed += u64::from(found.shortfall.is_missed_here);
-        if asks_for_copies(&found.shortfall, found.is_stored) {
+        if should_request_copies(&found.shortfall, found.is_stored) {
             shortfalls.due.entry(cache).or_default().push(build.hash);
         }
     }
@@ -78,7 +78,7 @@ fn sole_pushes(
     }
     pushes.dedup();
     // Copies are made in the order of this list, so a sample of all pushes would mislead.
-    pushes.retain(|hash| copies.whereabouts(*hash) == Whereabouts::NotOnServer);
+    pushes.retain(|hash| copies.whereabouts(*hash) == CopyStatus::NotOnServer);
     let not_on_server = copies.not_on_server(&pushes);
     let sampled = only_here.paths.iter().chain(&not_on_server.paths);
     SolePushes {
@@ -98,7 +98,7 @@ pub(super) fn sole_paths(promises: &Promises) -> ByCache {
         return paths;
     }
     let sole = scan(promises)
-        .filter(|found| found.is_stored && found.shortfall.lacks_copies)
+        .filter(|found| found.is_stored && found.shortfall.is_under_replicated)
         .filter(|found| found.spread != Spread::OnAnotherMember)
         .filter(|found| !view.is_durable(found.cache, found.build.hash));
     for found in sole.take(SOLE_MAX) {
@@ -111,7 +111,7 @@ pub(super) fn sole_paths(promises: &Promises) -> ByCache {
 struct Found {
     cache: CacheId,
     build: Build,
-    shortfall: Shortfall,
+    shortfall: CopyShortfall,
     /// Whether this node stores the version.
     is_stored: bool,
     spread: Spread,
@@ -150,14 +150,14 @@ fn page(
     let counter = promises.copy_counter(cache.id);
     let mut page = Vec::new();
     let next = view.read(|directory, log| {
-        directory.scan(cache.id, after, SCAN_PAGE, |hash, nar| {
+        directory.scan_paths(cache.id, after, SCAN_PAGE, |hash, nar| {
             let build = Build { hash, nar };
             let copies = counter.copies(directory, build);
             let Some(shortfall) = counter.members.shortfall(directory, log, &copies) else {
                 return;
             };
             let spread = if copies.promised_by.iter().any(|node| *node != me)
-                || counter.members.older_holders(directory, nar) > 0
+                || counter.members.count_legacy_holders(directory, nar) > 0
             {
                 Spread::OnAnotherMember
             } else if directory.announced_at(me, cache.id, hash).is_some() {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::Depth;
+use attic_p2p::copies::SweepDepth;
 use tokio::time::Instant;
 
 use crate::cluster::directory::events::ClusterEvent;
@@ -47,21 +47,21 @@ impl Sweeper {
     }
 
     /// Returns the depth of the sweep that should run now, if any, and consumes the requests for it.
-    pub(super) fn take_due(&mut self) -> Option<Depth> {
+    pub(super) fn take_due(&mut self) -> Option<SweepDepth> {
         let queue = &self.planner.promises.queue;
         let state = StoreState::of(&self.planner);
         if self.last_seen.replace(state) != Some(state) {
-            queue.request_sweep(Depth::Store);
+            queue.request_sweep(SweepDepth::Store);
         }
-        let depth = [Depth::Records, Depth::Store]
+        let depth = [SweepDepth::Records, SweepDepth::Store]
             .into_iter()
             .find(|depth| self.last_sweep.has_rested_for(*depth) && queue.take_sweep(*depth))?;
-        queue.take_sweep(Depth::Store);
+        queue.take_sweep(SweepDepth::Store);
         Some(depth)
     }
 
     /// Runs a sweep. If it fails, it is requested again.
-    pub(super) async fn run(&mut self, depth: Depth) -> Result<(), ShareError> {
+    pub(super) async fn run(&mut self, depth: SweepDepth) -> Result<(), ShareError> {
         let planner = &self.planner;
         let begun = Instant::now();
         let swept = planner.blocking(move |planner| sweep(planner, depth)).await;
@@ -75,8 +75,8 @@ impl Sweeper {
 
 /// Plans the stored paths that differ from the directory. Promises and announcements of stored NARs
 /// do not name their path, so they are compared with the entire store.
-fn sweep(planner: &Planner, depth: Depth) -> Result<(), ShareError> {
-    if depth == Depth::Records {
+fn sweep(planner: &Planner, depth: SweepDepth) -> Result<(), ShareError> {
+    if depth == SweepDepth::Records {
         planner.announcer.review_removals();
     }
     let planned = planner.sweep(depth);
@@ -109,8 +109,8 @@ impl LastSweep {
     }
 
     /// A sweep that reads the records may find removals, so it rests only as long as it works.
-    fn has_rested_for(&self, depth: Depth) -> bool {
-        let rest = if depth == Depth::Records {
+    fn has_rested_for(&self, depth: SweepDepth) -> bool {
+        let rest = if depth == SweepDepth::Records {
             self.took
         } else {
             CpuShare::Unhurried.rest(self.took)
@@ -129,11 +129,11 @@ mod tests {
     async fn removals_wait_less_for_a_sweep_than_evictions() {
         let took = Duration::from_secs(5);
         let last = LastSweep::ended(took);
-        assert!(!last.has_rested_for(Depth::Records));
+        assert!(!last.has_rested_for(SweepDepth::Records));
         advance(took).await;
-        assert!(last.has_rested_for(Depth::Records));
-        assert!(!last.has_rested_for(Depth::Store));
+        assert!(last.has_rested_for(SweepDepth::Records));
+        assert!(!last.has_rested_for(SweepDepth::Store));
         advance(CpuShare::Unhurried.rest(took)).await;
-        assert!(last.has_rested_for(Depth::Store));
+        assert!(last.has_rested_for(SweepDepth::Store));
     }
 }

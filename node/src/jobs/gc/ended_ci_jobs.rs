@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::Repeats;
+use attic_p2p::directory::RecordsToRepeat;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
@@ -99,10 +99,10 @@ fn forget(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<()
 }
 
 /// Returns the jobs whose logs can be dropped now, and the records that must be repeated before the others can.
-fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, Repeats) {
+fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
     let view = &cluster.context.view;
     let mut inherited = Vec::new();
-    let mut repeats = Repeats::default();
+    let mut repeats = RecordsToRepeat::default();
     for &job in jobs {
         match view.read(|directory, log| directory.collect_repeats(log, view.me, job, &mut repeats))
         {
@@ -116,7 +116,7 @@ fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, Repeats) {
     (inherited, repeats)
 }
 
-fn repeat(cluster: &JobsCluster, repeats: Repeats) -> Result<Commit, ShareError> {
+fn repeat(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<Commit, ShareError> {
     let writer = &cluster.owners.writer;
     let caches = &cluster.context.local.caches;
     let mut commit = Commit::default();
@@ -124,7 +124,7 @@ fn repeat(cluster: &JobsCluster, repeats: Repeats) -> Result<Commit, ShareError>
         let Some(path) = cluster
             .context
             .view
-            .read(|directory, log| directory.repeat_of(log, id, hash))?
+            .read(|directory, log| directory.merged_path_record(log, id, hash))?
         else {
             continue;
         };
@@ -140,7 +140,7 @@ fn repeat(cluster: &JobsCluster, repeats: Repeats) -> Result<Commit, ShareError>
             commit.add(writer.append_for(&cache, records));
         }
     }
-    for (id, record) in repeats.of_caches {
+    for (id, record) in repeats.cache_records {
         if let Some(cache) = caches.find_shared(&id) {
             commit.add(writer.append_for(&cache, vec![record]));
         }

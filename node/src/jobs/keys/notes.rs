@@ -1,7 +1,7 @@
 //! Adds signatures to a shared cache's paths by writing *notes*, which are log records with only signatures. Unlike a
 //! new path record, a note does not require the node to have the NAR, and cannot bring back a removed path.
 
-use attic_p2p::record::{Note, Notes, PathRecord, Record};
+use attic_p2p::record::{PathRecord, Record, SignatureNote, SignatureNotes};
 use attic_store::PathInfo;
 
 use crate::caches::SharedCache;
@@ -17,7 +17,7 @@ pub(crate) fn write_notes(
     cache: &SharedCache,
     paths: Vec<PathInfo>,
 ) -> Commit {
-    let mut notes: Vec<Note> = Vec::new();
+    let mut notes: Vec<SignatureNote> = Vec::new();
     for mut info in paths {
         let hash = *info.path.hash();
         sign(cache, &mut info);
@@ -37,12 +37,12 @@ pub(crate) fn write_notes(
         {
             note.signatures.extend(signatures);
         } else if !signatures.is_empty() {
-            notes.push(Note { hash, signatures });
+            notes.push(SignatureNote { hash, signatures });
         }
     }
     let mut commit = Commit::default();
     for paths in notes.chunks(NOTES_MAX) {
-        let notes = Notes {
+        let notes = SignatureNotes {
             cache: cache.id,
             ended_keys: Vec::new(),
             paths: paths.to_vec(),

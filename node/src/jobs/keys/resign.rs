@@ -227,7 +227,8 @@ fn note_page(
     if view.has_older_member() && !view.is_out_of_touch() {
         let mut commit = Commit::default();
         for hash in late {
-            let renewal = view.read(|directory, log| directory.renewal(log, cache.id, hash))?;
+            let renewal =
+                view.read(|directory, log| directory.renewal_record(log, cache.id, hash))?;
             if let Some(Ok(records)) = renewal.map(PathRecord::into_records) {
                 commit.add(writer.append_for(cache, records));
             }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::record::{Notes, Record};
+use attic_p2p::record::{Record, SignatureNotes};
 use attic_store::{PublicKey, SecretKey, StorePathHash, TrustedKeys};
 use tokio::time::{Instant, timeout};
 
@@ -203,7 +203,7 @@ impl Ending {
                 continue;
             }
             let Some(mut record) =
-                view.read(|directory, log| directory.renewal(log, self.cache.id, hash))?
+                view.read(|directory, log| directory.renewal_record(log, self.cache.id, hash))?
             else {
                 continue;
             };
@@ -232,7 +232,7 @@ impl Ending {
 
     fn end(&self) -> Result<(), ShareError> {
         let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
-        let notes = Notes {
+        let notes = SignatureNotes {
             cache: self.cache.id,
             ended_keys,
             paths: Vec::new(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::rights::{KeyStep, MemberRights};
+use attic_p2p::membership::rights::{ClusterKeyAction, MemberRights};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
 
@@ -55,14 +55,14 @@ impl Worker for RightsFollower {
             return withdrawn.map(|_| UNTIL_WOKEN);
         };
         match step {
-            KeyStep::Fetch => fetch(records, context).await?,
-            KeyStep::Claim => records.blocking(claim).await?,
-            KeyStep::Release if has_other_holder(context).await => {
+            ClusterKeyAction::Fetch => fetch(records, context).await?,
+            ClusterKeyAction::Claim => records.blocking(claim).await?,
+            ClusterKeyAction::Release if has_other_holder(context).await => {
                 records
                     .blocking(|records| records.members.release_cluster_key())
                     .await?;
             }
-            KeyStep::Release => {}
+            ClusterKeyAction::Release => {}
         }
         // The step is retried, because the other member may not have seen the change of rights yet.
         withdrawn.map(|_| RETRY_AFTER)
@@ -73,11 +73,11 @@ impl Worker for RightsFollower {
     }
 }
 
-fn next_step(records: &MemberRecords) -> Option<KeyStep> {
+fn next_step(records: &MemberRecords) -> Option<ClusterKeyAction> {
     let members = &records.members;
     let me = records.view.me;
     let has_other_admin = records.view.admins().iter().any(|node| *node != me);
-    let step = KeyStep::of(
+    let step = ClusterKeyAction::of(
         members.cluster_key().is_some(),
         members.view().rights_of(&me),
         has_other_admin,

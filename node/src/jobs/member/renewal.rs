@@ -52,7 +52,7 @@ impl Worker for Renewer {
         if std::mem::take(&mut self.is_renewed) {
             self.records.blocking(MemberRecords::introduce).await;
             // Some nodes may have refused the old certificate.
-            self.context.network.retry().await;
+            self.context.network.redial_all().await;
         }
         let members = &self.records.members;
         if let Some(certificate) = members.wants_renewal()
@@ -77,7 +77,7 @@ fn until_due(members: &Members) -> Duration {
     let due = members.certificate().filter(|_| !members.issues());
     let view = members.view();
     let left = due.map(|certificate| match view.rights_of(&view.node) {
-        Some(rights) if rights.exceed(certificate.value()) => LOOK_SOON,
+        Some(rights) if rights.exceeds(certificate.value()) => LOOK_SOON,
         _ => certificate.value().renew_after().since(now()),
     });
     left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::ManifestId;
-use attic_p2p::provider::{Event, LocalCopy, TaskId};
-use attic_p2p::wire::{Have, Layout, Object};
+use attic_p2p::provider::{LocalCopy, ProviderEvent, ProviderTaskId};
+use attic_p2p::wire::{Have, NarLayout, NarObject};
 use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
@@ -37,12 +37,12 @@ enum NarPlace {
 
 /// The result of a lookup, a read or a delta encoding that the chunk server has spawned.
 pub(super) enum Done {
-    LookUp(TaskId, Object, Option<OpenNar>),
+    LookUp(ProviderTaskId, NarObject, Option<OpenNar>),
     /// The peer may not read the object.
-    Refused(TaskId),
+    Refused(ProviderTaskId),
     Run(Run),
     /// An attempt to encode a delta has ended, with the delta or else with the chunk's frame.
-    Encoded(Event),
+    Encoded(ProviderEvent),
 }
 
 /// Decompresses a frame of this node. All such frames state their uncompressed length.
@@ -53,7 +53,11 @@ pub(super) fn plain_chunk(frame: &[u8]) -> Option<Bytes> {
 }
 
 /// Opens a stored NAR if it is complete and its manifest matches the object. This blocks on the disk.
-pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) -> Option<OpenNar> {
+pub(super) fn look_up(
+    store: &Store,
+    object: &NarObject,
+    known: Option<OpenNar>,
+) -> Option<OpenNar> {
     if let Some(known) = known.filter(|known| matches!(known.place, NarPlace::Store(_))) {
         return Some(known);
     }
@@ -63,7 +67,7 @@ pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) ->
     })?;
     let holding = LocalCopy {
         is_remote: false,
-        layout: Arc::new(Layout::of(reader.manifest()).ok()?),
+        layout: Arc::new(NarLayout::from_manifest(reader.manifest()).ok()?),
         have: Have::Complete,
         manifest: reader.manifest().encode().into(),
     };
@@ -85,7 +89,7 @@ impl OpenNar {
     /// Opens a NAR in the bucket. Returns `None` if the manifest is missing there, or the request fails.
     pub(super) async fn in_bucket(
         bucket: Arc<BucketChunks>,
-        object: Object,
+        object: NarObject,
         known: Option<OpenNar>,
     ) -> Option<OpenNar> {
         if let Some(known) = known
@@ -119,8 +123,8 @@ impl OpenNar {
             NarPlace::Store(_) | NarPlace::Bucket(_) => layout.offset(first) + BLOCK_LEN as u64,
             NarPlace::Download(_) => return first..first + 1,
         };
-        let end = (first + 1..layout.chunks()).find(|chunk| layout.offset(chunk + 1) > limit);
-        first..end.unwrap_or(layout.chunks())
+        let end = (first + 1..layout.chunk_count()).find(|chunk| layout.offset(chunk + 1) > limit);
+        first..end.unwrap_or(layout.chunk_count())
     }
 
     /// Reads a run. A read error is logged and truncates the run.
@@ -152,7 +156,7 @@ impl OpenNar {
 /// Consecutive chunks that are read together.
 #[derive(Clone)]
 pub(super) struct Run {
-    object: Object,
+    object: NarObject,
     chunks: Range<u32>,
     /// The frames that were read, up to the first unreadable chunk.
     frames: Vec<Bytes>,
@@ -166,7 +170,7 @@ impl Run {
         self
     }
 
-    fn read(&mut self, reader: &NarReader, layout: &Layout) -> Result<(), StoreError> {
+    fn read(&mut self, reader: &NarReader, layout: &NarLayout) -> Result<(), StoreError> {
         let mut chunks = self.chunks.clone();
         let mut blocks = reader.frames(layout.offset(chunks.start)..layout.offset(chunks.end));
         while let Some(mut block) = blocks.next_block()? {
@@ -180,7 +184,7 @@ impl Run {
         Ok(())
     }
 
-    fn has(&self, object: &Object, chunk: u32) -> bool {
+    fn has(&self, object: &NarObject, chunk: u32) -> bool {
         self.object == *object && self.chunks.contains(&chunk)
     }
 
@@ -194,14 +198,14 @@ impl Run {
 #[derive(Default)]
 pub(super) struct ReadAhead {
     /// The runs that are being read, each with the tasks that wait for one of its chunks.
-    reading: Vec<(Run, Vec<(TaskId, u32)>)>,
+    reading: Vec<(Run, Vec<(ProviderTaskId, u32)>)>,
     /// The runs that were read, from oldest to newest.
     read: VecDeque<(Run, Instant)>,
 }
 
 impl ReadAhead {
     /// Returns the frame of a chunk if it was read already.
-    pub(super) fn take(&self, object: &Object, chunk: u32) -> Option<Bytes> {
+    pub(super) fn take(&self, object: &NarObject, chunk: u32) -> Option<Bytes> {
         let (run, _) = self.read.iter().rfind(|(run, _)| run.has(object, chunk))?;
         run.frame(chunk)
     }
@@ -209,8 +213,8 @@ impl ReadAhead {
     /// Makes a task wait for a chunk. Returns the run to read, unless it is being read.
     pub(super) fn request(
         &mut self,
-        task: TaskId,
-        object: Object,
+        task: ProviderTaskId,
+        object: NarObject,
         chunk: u32,
         nar: &OpenNar,
     ) -> Option<Run> {
@@ -229,7 +233,7 @@ impl ReadAhead {
     }
 
     /// Caches a run that was read, and returns the frame for each task that waits for it.
-    pub(super) fn finish(&mut self, run: Run) -> Vec<(TaskId, Option<Bytes>)> {
+    pub(super) fn finish(&mut self, run: Run) -> Vec<(ProviderTaskId, Option<Bytes>)> {
         let answers: Vec<_> = self
             .reading
             .extract_if(.., |(of, _)| {

@@ -4,8 +4,8 @@ use std::mem::take;
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream, FRAME_LEN_MAX};
 use attic_p2p::ids::{ClusterId, NodeId};
-use attic_p2p::provider::Event;
-use attic_p2p::wire::{Encoded, Frame};
+use attic_p2p::provider::ProviderEvent;
+use attic_p2p::wire::{EncodedFrame, Frame};
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::exchange::Exchange;
@@ -14,7 +14,7 @@ use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, greeting, s
 /// A message from a stream to the server task.
 pub(super) enum Incoming {
     /// A frame was received or sent.
-    Event(StreamId, Event),
+    Event(StreamId, ProviderEvent),
     /// The stream ended.
     Over(StreamId),
 }
@@ -51,7 +51,7 @@ impl StreamParts {
         let peer = self.id.peer;
         let mut frames = FrameReader::new(receiver, self.cluster);
         while let Some(frame) = frames.next().await? {
-            self.report(Event::Frame { peer, frame }).await;
+            self.report(ProviderEvent::Frame { peer, frame }).await;
         }
         Ok(())
     }
@@ -72,7 +72,7 @@ impl StreamParts {
             if batch.is_empty() && bytes > 0 {
                 let bytes = take(&mut bytes);
                 self.exchange.traffic().sent(peer, bytes);
-                self.report(Event::Sent { peer, bytes }).await;
+                self.report(ProviderEvent::Sent { peer, bytes }).await;
             }
         }
         Ok(())
@@ -83,7 +83,7 @@ impl StreamParts {
         &self,
         to: &mut BulkSender,
         batch: &mut Vec<u8>,
-        frame: Encoded,
+        frame: EncodedFrame,
     ) -> Result<(), LinkError> {
         let uploads = self.exchange.uploads();
         batch.extend_from_slice(&frame.head);
@@ -101,7 +101,7 @@ impl StreamParts {
         Ok(())
     }
 
-    async fn report(&self, event: Event) {
+    async fn report(&self, event: ProviderEvent) {
         // The server task aborts its streams when it ends.
         let _ = self.inbox.send(Incoming::Event(self.id, event)).await;
     }

@@ -7,8 +7,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::directory::PathUse;
-use attic_p2p::ids::Dot;
+use attic_p2p::directory::PathUsage;
+use attic_p2p::ids::RecordId;
 use attic_store::liveness::{GcScope, PathUseGraph};
 use attic_store::record::Pin;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
@@ -127,7 +127,7 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
         }
     }
     if let Some((shared, cluster)) = services.shared(cache) {
-        let insert = |path: PathUse| uses.insert(path.hash, path.used_at.0, path.references);
+        let insert = |path: PathUsage| uses.insert(path.hash, path.used_at.0, path.references);
         cluster
             .view
             .each_use(shared.id, insert)
@@ -151,7 +151,7 @@ struct Walk<'a> {
     frontier: BTreeSet<StorePathHash>,
     found: HashSet<StorePathHash>,
     /// The records of found paths, which need not be read again.
-    read: HashSet<Dot>,
+    read: HashSet<RecordId>,
 }
 
 impl<'a> Walk<'a> {

@@ -123,7 +123,7 @@ async fn pushed_to(
 ) -> Option<Pushed> {
     let context = &cluster.context;
     let pages = all_pages(context, node, cache, subject);
-    if context.answers(&node) || !context.network.dials_on_demand() {
+    if context.answers(&node) || !context.network.is_dialing_on_demand() {
         return pages.await;
     }
     let _turn = dials.acquire().await.ok()?;

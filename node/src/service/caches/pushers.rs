@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::directory::Involvement;
+use attic_p2p::directory::PushInvolvement;
 use attic_p2p::ids::NodeId;
 use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::record::PathRow;
@@ -160,11 +160,11 @@ pub(crate) fn pushes_of(
             continue;
         }
         let list = match involvement {
-            Involvement::None => continue,
-            Involvement::Shared => &mut found.also_pushed_by_others,
-            Involvement::Unknown => &mut found.unknown_origin,
-            Involvement::Hearsay => &mut found.attributed_to_others,
-            Involvement::Sole => &mut found.pushed,
+            PushInvolvement::None => continue,
+            PushInvolvement::Shared => &mut found.also_pushed_by_others,
+            PushInvolvement::Unknown => &mut found.unknown_origin,
+            PushInvolvement::Unconfirmed => &mut found.attributed_to_others,
+            PushInvolvement::Sole => &mut found.pushed,
         };
         let record = view.unverified_path(shared.id, &hash);
         list.extend(record.map(|record| record.info.path));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
-use attic_p2p::record::{DelReason, NarTag};
+use attic_p2p::record::{NarTag, RemovalReason};
 use attic_store::record::PathRow;
 use attic_store::references::ReferenceGraph;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
@@ -77,9 +77,9 @@ pub(crate) fn remove_paths(
         if let Some((shared, cluster)) = services.shared(cache) {
             cluster.finder.hide(shared.id, &doomed);
             let reason = if request.quarantine {
-                DelReason::Quarantine
+                RemovalReason::Quarantine
             } else {
-                DelReason::Removed
+                RemovalReason::Removed
             };
             cluster
                 .owners

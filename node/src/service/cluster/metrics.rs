@@ -13,8 +13,8 @@ impl Cluster {
         let downloads = self.paths().downloads.stats(Origin::Peer);
         let peers = status.peers.iter();
         let lags = peers.filter_map(|peer| Some(self.view.lag(peer.node)?.behind));
-        let repairs = self.view.replica().repairs();
-        let too_long = self.view.replica().too_long();
+        let repairs = self.view.replica().repair_stats();
+        let too_long = self.view.replica().too_long_count();
         let promises = &self.owners.promises;
         ClusterValues {
             peers: status.peers.len() as u64,

@@ -9,7 +9,7 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::rights::MemberRights;
-use attic_p2p::membership::scopes::{Pattern, Scopes};
+use attic_p2p::membership::scopes::{CachePattern, Scopes};
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::record::Record;
 use tokio::time::{Instant, timeout};
@@ -50,7 +50,7 @@ pub(crate) async fn set_rights(
     if change.no_key.unwrap_or(was_keyless) {
         scopes = scopes.keyless().map_err(Failure::bad_request)?;
         // A change that only removes rights skips these checks, because it must always work.
-        if change.no_key.is_some() || !scopes.within(&member.scopes) {
+        if change.no_key.is_some() || !scopes.is_within(&member.scopes) {
             keyless::check_granters(cluster, &scopes)?;
             keyless::check_owns_nothing(cluster, member.node)?;
         }
@@ -160,7 +160,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
     if known.revocations.is_withdrawn(invite) {
         return Err(Refusal::TicketRevoked);
     }
-    if known.names_admin(&member) {
+    if known.is_admin(&member) {
         return Ok(false);
     }
     let not_after = ticket.terms().not_after;
@@ -189,7 +189,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
 
 /// Returns the cluster key if `node` is an administrator that is still in the cluster.
 pub(crate) fn key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
-    let is_named = cluster.members.view().names_admin(&node);
+    let is_named = cluster.members.view().is_admin(&node);
     let key = cluster.members.cluster_key()?;
     if !is_named || cluster.view.is_excluded(node) {
         return None;
@@ -248,7 +248,7 @@ pub(crate) fn all() -> (Role, Scopes) {
 
 pub(crate) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, Failure> {
     let pattern = |text: &String| {
-        let pattern = text.parse::<Pattern>();
+        let pattern = text.parse::<CachePattern>();
         pattern.map_err(|error| Failure::bad_request(format!("pattern {text}: {error}")))
     };
     let parse = |texts: &[String]| texts.iter().map(pattern).collect::<Result<Vec<_>, _>>();
@@ -275,7 +275,7 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     );
     let mut unknown = [scopes.read(), scopes.write()].concat();
     unknown.retain(|pattern| {
-        *pattern != Pattern::any() && !names.iter().any(|name| pattern.matches(name))
+        *pattern != CachePattern::any() && !names.iter().any(|name| pattern.matches(name))
     });
     unknown.sort();
     unknown.dedup();

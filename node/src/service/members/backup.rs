@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::membership::address::Address;
-use attic_p2p::membership::backup::Backup;
-use attic_p2p::membership::invite::Terms;
+use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::backup::ClusterBackup;
+use attic_p2p::membership::invite::InviteTerms;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::ticket::Ticket;
 
@@ -26,15 +26,15 @@ use crate::service::status::overview::is_shut_out;
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
     let mut known = addresses_of_all(&cluster.context, &cluster.addresses);
     known.extend(cluster.addresses.all());
-    let mut addresses: Vec<Address> = Vec::new();
+    let mut addresses: Vec<NodeAddress> = Vec::new();
     for (node, address) in known {
-        if let Ok(address) = Address::new(&address.to_string(), node)
+        if let Ok(address) = NodeAddress::new(&address.to_string(), node)
             && !addresses.contains(&address)
         {
             addresses.push(address);
         }
     }
-    let backup = Backup {
+    let backup = ClusterBackup {
         key: require_admin(cluster)?,
         genesis: Some(cluster.members.genesis()),
         addresses,
@@ -61,7 +61,7 @@ pub(crate) async fn note_backup(cluster: &Cluster) -> Result<(), Failure> {
 
 /// Makes this node an administrator. A node that is in no cluster joins first.
 pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<RestoreReply, Failure> {
-    let backup: Backup = text.parse().map_err(|error| {
+    let backup: ClusterBackup = text.parse().map_err(|error| {
         Failure::bad_request(format!("this is no backup of a cluster: {error}"))
     })?;
     let is_new = services.cluster.started().await.is_none();
@@ -103,13 +103,13 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
 }
 
 /// Joins with tickets that the backup's key signs, each for some of its addresses.
-async fn join(services: &Arc<Services>, backup: &Backup) -> Result<(), Failure> {
+async fn join(services: &Arc<Services>, backup: &ClusterBackup) -> Result<(), Failure> {
     let nobody = "the file names no member of the cluster".to_owned();
     let mut failures = Vec::new();
     if let Some(genesis) = &backup.genesis {
         for addresses in backup.addresses.chunks(Ticket::ADDRESSES_MAX) {
             let (role, scopes) = all();
-            let terms = Terms {
+            let terms = InviteTerms {
                 role,
                 scopes,
                 not_after: now().plus(TICKET_LIFETIME),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_p2p::directory::{Change, fallback_names};
+use attic_p2p::directory::{ViewChange, fallback_names};
 
 use crate::api::cluster::RenamedCache;
 use crate::api::failure::Failure;
@@ -28,7 +28,7 @@ pub(crate) async fn settle(
         applier.follow(&[Step::Caches, Step::SigningKeys, Step::Rejoin])?;
         cluster.members.files.finish_joining()?;
         // The reactor has skipped the records of caches that were not adopted yet, so all are applied again.
-        apply_changes(&cluster, vec![Change::Everything]);
+        apply_changes(&cluster, vec![ViewChange::Everything]);
         Ok(changes)
     });
     settled.await

@@ -154,7 +154,7 @@ fn has_all_keys(cluster: &Cluster) -> bool {
             .iter()
             .all(|name| directory.cache_by_name(name).is_some())
     });
-    has_only_caches || !directory.may_cover_unopened(&certificate.scopes)
+    has_only_caches || !directory.may_cover_undecrypted(&certificate.scopes)
 }
 
 /// How long to wait for keys once the logs are here. They may not be meant for this node, or the member that

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::revocation::Subject;
+use attic_p2p::membership::revocation::RevokeTarget;
 use attic_p2p::record::{CopyPolicy, Record, Right};
 
 use crate::api::ErrorKind;
@@ -183,8 +183,8 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         return Err(Failure::new(ErrorKind::NoSuchPeer, message));
     }
     admins::require_admin(&cluster)?;
-    let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
-    let was_admin = cluster.members.view().names_admin(&node);
+    let revocation = cluster.members.sign_revocation(RevokeTarget::Node(node))?;
+    let was_admin = cluster.members.view().is_admin(&node);
     let certified = cluster
         .view
         .with_directory(|directory| directory.member(node).cloned());
@@ -285,7 +285,7 @@ pub(crate) async fn found(
     let misnamed = |error| Failure::bad_request(format!("name of the cluster: {error}"));
     let name = name.unwrap_or_else(host_name).parse().map_err(misnamed)?;
     let key = ClusterKey::from_seed(random());
-    let genesis = key.found(name, random());
+    let genesis = key.create_genesis(name, random());
     let credentials = founder(&services.local.identity(), genesis, key);
     let files = ClusterFiles::new(&services.local.data);
     let credentials = blocking(move || files.found(&credentials).map(|()| credentials)).await?;

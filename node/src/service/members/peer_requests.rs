@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::Answer;
+use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::NodeId;
 use attic_p2p::signed::Signed;
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ pub(crate) async fn respond(
                 .await;
             let accepted = answers
                 .iter()
-                .filter(|answer| matches!(answer, Answer::Promised | Answer::Working));
+                .filter(|answer| matches!(answer, KeepReply::Promised | KeepReply::Working));
             Reply::Hold {
                 accepted: accepted.count() as u32,
             }
@@ -61,7 +61,7 @@ pub(crate) async fn respond(
             Reply::Promise(
                 answers
                     .iter()
-                    .map(|answer| *answer == Answer::Promised)
+                    .map(|answer| *answer == KeepReply::Promised)
                     .collect(),
             )
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use attic_p2p::directory::Change;
+use attic_p2p::directory::ViewChange;
 use tokio::sync::mpsc;
 
 use crate::cluster::caches::apply::Applier;
@@ -95,7 +95,7 @@ fn write_due_records(services: &Services, owners: &Owners) {
 }
 
 /// Applies directory changes locally. Caches and pins come first because they determine which paths are needed.
-pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
+pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
     let Owners {
         promises,
         planner,
@@ -110,7 +110,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for change in changes {
         match change {
-            Change::Path { cache, hash } => {
+            ViewChange::Path { cache, hash } => {
                 cluster.finder.forget(cache, &hash);
                 paths.entry(cache).or_default().push(hash);
                 if let Some(keeper) = cluster.keeper() {
@@ -120,8 +120,8 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
                     }
                 }
             }
-            Change::Attachment { cache, hash } => promises.queue.paths.add((cache, hash)),
-            Change::Durable(node) => {
+            ViewChange::Attachment { cache, hash } => promises.queue.paths.add((cache, hash)),
+            ViewChange::Durable(node) => {
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
                     && let Some(bucket) = cluster.bucket()
@@ -129,18 +129,18 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
                     bucket.refresh_due.notify_one();
                 }
             }
-            Change::Cache(_) => {
+            ViewChange::Cache(_) => {
                 // Journal the change now, so that a rebuild from the bucket cannot bring back a retired key.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal();
                 }
             }
-            Change::Withdrawn(_) => events.send(ClusterEvent::CopiesChanged),
-            Change::Grant(_)
-            | Change::Member(_)
-            | Change::Holders(_)
-            | Change::Pins(_)
-            | Change::Everything => {}
+            ViewChange::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),
+            ViewChange::Grant(_)
+            | ViewChange::Member(_)
+            | ViewChange::Holders(_)
+            | ViewChange::Pins(_)
+            | ViewChange::Everything => {}
         }
     }
     for (cache, hashes) in paths {
@@ -167,9 +167,9 @@ fn ban_revoked(cluster: &Cluster) {
     }
 }
 
-fn note_pushes(services: &Services, changes: &[Change]) {
+fn note_pushes(services: &Services, changes: &[ViewChange]) {
     for change in changes {
-        if let Change::Path { cache, hash } = change
+        if let ViewChange::Path { cache, hash } = change
             && let Some(cache) = services.local.caches.find_shared(cache)
         {
             services.recent_pushes.note(&cache, *hash);

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use attic_p2p::ids::{ClusterId, Dot};
-use attic_p2p::journal::{JOURNALS, Restore, read_entry_key};
-use attic_p2p::log::Log;
-use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::signed::Signer;
+use attic_p2p::ids::{ClusterId, RecordId};
+use attic_p2p::journal::{JOURNALS, LogRestorer, parse_entry_key};
+use attic_p2p::log::LogStore;
+use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::signed::StatementSigner;
 use attic_store::bucket::Bucket;
 
 use crate::api::ErrorKind;
@@ -57,7 +57,7 @@ pub(crate) async fn rebuild(
     let restored = try_blocking(move || {
         files.forget_logs()?;
         let me = identity.node_id();
-        let escrowed = restore.escrowed(&key);
+        let escrowed = restore.escrowed_keys(&key);
         let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
         let restored = restore.write(&mut log).map_err(Failure::internal)?;
         log.sync().map_err(Failure::internal)?;
@@ -88,7 +88,7 @@ pub(crate) async fn rebuild(
         name: cluster.name.clone(),
         logs: restored.logs as u64,
         refused: restored.refused as u64 + damaged,
-        left_out: restored.left_out as u64,
+        left_out: restored.after_gap as u64,
         unopened: cluster.view.unopened_caches(),
         renamed,
         dropped,
@@ -102,13 +102,13 @@ async fn find_genesis(
     name: &str,
     key: &ClusterKey,
     wanted: Option<&str>,
-) -> Result<Genesis, Failure> {
+) -> Result<ClusterGenesis, Failure> {
     let mut found = Vec::new();
     for key_of in list(remote, GENESES).await? {
         let bytes = remote.get(&key_of, GENESIS_LEN_MAX).await;
         let bytes = bytes.map_err(|error| unanswered(&error))?;
-        let genesis = Genesis::decode(&bytes).ok();
-        let fits = |genesis: &Genesis| {
+        let genesis = ClusterGenesis::decode(&bytes).ok();
+        let fits = |genesis: &ClusterGenesis| {
             let id = genesis.cluster_id();
             genesis.cluster_key == key.public()
                 && genesis_key(&id) == key_of
@@ -135,15 +135,15 @@ async fn read_journals(
     part: &Prefixed,
     cluster: ClusterId,
     step: Step<'_>,
-) -> Result<(Restore, Vec<Dot>, u64), Failure> {
-    let mut restore = Restore::new(cluster);
+) -> Result<(LogRestorer, Vec<RecordId>, u64), Failure> {
+    let mut restore = LogRestorer::new(cluster);
     let mut written = Vec::new();
     let mut damaged = 0;
     let keys = list(part, JOURNALS).await?;
     let total = keys.len() as u64;
     for (done, key) in (0..).zip(keys) {
         step.reached(done, total);
-        let Some((keeper, _)) = read_entry_key(&key) else {
+        let Some((keeper, _)) = parse_entry_key(&key) else {
             continue;
         };
         let entry = read_entry(part, &cluster, &keeper, &key).await;
@@ -165,9 +165,9 @@ async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure>
 }
 
 /// Treats the paths that keepers wrote as durable, since the log records that say so may be lost. Blocks on the disk.
-fn trust_written(cluster: &Cluster, written: &[Dot]) {
+fn trust_written(cluster: &Cluster, written: &[RecordId]) {
     let live_records = cluster.view.live_records();
-    let is_unannounced = |dot: &&Dot| live_records.get(*dot) == Some(&false);
+    let is_unannounced = |dot: &&RecordId| live_records.get(*dot) == Some(&false);
     for dot in written.iter().filter(is_unannounced) {
         if let Some(path) = cluster.view.path_of(*dot) {
             cluster

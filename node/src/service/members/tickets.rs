@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::membership::address::Address;
+use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::invite::Terms;
+use attic_p2p::membership::invite::InviteTerms;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{Direction as NetworkDirection, PeerInfo};
+use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerInfo};
 use tokio::time::sleep;
 use url::Host;
 
@@ -55,7 +55,7 @@ pub(crate) async fn invite(
     require_admin(&cluster)?;
     keyless::check_granters(&cluster, &scopes)?;
 
-    let terms = Terms {
+    let terms = InviteTerms {
         role: request.role.into(),
         scopes,
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
@@ -73,9 +73,9 @@ pub(crate) async fn invite(
         // This address does not come first, because the name may belong to a proxy on another machine.
         addresses.insert(addresses.len().min(1), (cluster.context.me, named));
     }
-    let addresses: Vec<Address> = addresses
+    let addresses: Vec<NodeAddress> = addresses
         .iter()
-        .filter_map(|(node, address)| Address::new(&address.to_string(), *node).ok())
+        .filter_map(|(node, address)| NodeAddress::new(&address.to_string(), *node).ok())
         .collect();
     let ticket = blocking(move || cluster.members.invite(terms, request.uses, addresses));
     let ticket = ticket.await?.to_text();

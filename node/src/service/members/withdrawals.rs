@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
-use attic_p2p::membership::invite::Terms;
-use attic_p2p::membership::revocation::Subject;
+use attic_p2p::membership::invite::InviteTerms;
+use attic_p2p::membership::revocation::RevokeTarget;
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::record::Record;
 
@@ -28,10 +28,10 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
     let mut open = cluster.members.files.open_tickets()?;
     cluster.view.with_directory(|directory| {
         let used = directory.members().filter_map(Certificate::open_ticket);
-        open.extend(used.map(|ticket| (ticket.key, Terms::of(ticket))));
+        open.extend(used.map(|ticket| (ticket.key, InviteTerms::from_delegation(ticket))));
     });
     let gate = cluster.members.view();
-    let view = |id, terms: &Terms, uses_left| TicketView {
+    let view = |id, terms: &InviteTerms, uses_left| TicketView {
         id,
         uses_left,
         role: terms.role.into(),
@@ -92,7 +92,7 @@ pub(crate) async fn withdraw(
 
 /// Applies the withdrawal here, and writes it to the log for the other members.
 async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure> {
-    let subject = Subject::withdrawal(ticket);
+    let subject = RevokeTarget::withdrawal(ticket);
     let known = cluster.members.view().revocations.signed(subject).cloned();
     let withdrawal = match known {
         Some(withdrawal) => withdrawal,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::copies::{Depth, Whereabouts};
+use attic_p2p::copies::{CopyStatus, SweepDepth};
 use attic_store::{StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
@@ -97,7 +97,7 @@ pub(crate) fn awaited(
         .shared(cache)
         .ok_or_else(|| never(&format!("cache {name} is not shared with the cluster")))?;
     let copies = SoleCopies::new(&cluster.owners.promises, cache);
-    if copies.members.takers().next().is_none() && !cluster.view.has_bucket() {
+    if copies.members.copy_recipients().next().is_none() && !cluster.view.has_bucket() {
         return Err(never(&format!(
             "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \
              their `mesh.copies`, and `mesh.replicas`"
@@ -141,12 +141,12 @@ pub(crate) fn not_with_team(
     let has_server = !copies.members.servers().is_empty();
     for hash in hashes {
         match copies.whereabouts(hash) {
-            Whereabouts::OnlyHere if is_signed_here => found.only_here.push(hash),
+            CopyStatus::OnlyHere if is_signed_here => found.only_here.push(hash),
             // The member that signs a path gets a copy of it first.
-            Whereabouts::OnlyHere | Whereabouts::NotOnServer if has_server => {
+            CopyStatus::OnlyHere | CopyStatus::NotOnServer if has_server => {
                 found.not_on_server.push(hash);
             }
-            Whereabouts::OnlyHere | Whereabouts::NotOnServer | Whereabouts::WithTeam => {}
+            CopyStatus::OnlyHere | CopyStatus::NotOnServer | CopyStatus::WithTeam => {}
         }
     }
     found
@@ -243,7 +243,7 @@ impl<'a> Search<'a> {
         let named = self.add_not_on_server(&hashes, sole.unnamed_not_on_server);
         if sole.unnamed_not_on_server > 0 && named < SAMPLE_LEN {
             // A server is catching up. No repair will recount these paths, so request a sweep that does.
-            promises.queue.request_sweep(Depth::Copies);
+            promises.queue.request_sweep(SweepDepth::Copies);
         }
     }
 
@@ -368,7 +368,7 @@ impl<'a> Search<'a> {
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {
             OnlyHere::Copying
-        } else if !self.copies.members.has_taker_on() {
+        } else if !self.copies.members.has_available_recipient() {
             OnlyHere::NobodyOn
         } else if stuck.because == Some(CopiesLack::NoRoom) && !has_server_room {
             OnlyHere::NoRoom

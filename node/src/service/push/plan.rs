@@ -209,7 +209,7 @@ impl JobCluster {
         }
         let members = cluster.owners.promises.copy_counter(shared.id).members;
         let mut servers = members.servers().to_vec();
-        servers.retain(|node| members.is_on(*node));
+        servers.retain(|node| members.is_available(*node));
         Some(JobCluster {
             cluster,
             cache: shared.id,
@@ -283,7 +283,7 @@ fn published(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> Vec<St
     };
     let directory = cluster.view.directory();
     let is_published = |path: &&&PlanPath| {
-        let builds = directory.builds(shared.id, path.hash);
+        let builds = directory.versions(shared.id, path.hash);
         builds.contains(&NarTag::of(&path.nar_hash))
     };
     let published = absent.iter().filter(is_published);

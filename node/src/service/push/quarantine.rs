@@ -68,7 +68,7 @@ impl<'a> QuarantineCheck<'a> {
                 let logged = cluster
                     .view
                     .directory()
-                    .quarantined_builds(shared.id, path.hash);
+                    .quarantined_versions(shared.id, path.hash);
                 builds.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
             }
             if let Some(is_same) = has_quarantined_contents(&builds, NarTag::of(&path.nar_hash))
@@ -93,7 +93,7 @@ impl<'a> QuarantineCheck<'a> {
                 cluster
                     .view
                     .directory()
-                    .quarantine_of_build(shared.id, hash, NarTag::of(nar));
+                    .quarantine_of_version(shared.id, hash, NarTag::of(nar));
             if let Some(at) = logged {
                 // Any other stored row is one that the quarantine has yet to delete.
                 let is_lifted = awaits_record && self.has(&hash, nar)?;

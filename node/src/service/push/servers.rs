@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::Answer;
+use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ impl Findings {
         for (Build { hash, nar }, _) in lacking.into_iter().take(ASKED_MAX) {
             let nar = cluster
                 .view
-                .read(|directory, log| members.build_to_copy(directory, log, hash, nar));
+                .read(|directory, log| members.version_to_copy(directory, log, hash, nar));
             builds.push(Build { hash, nar });
         }
         let request = KeepRequest {
@@ -59,7 +59,7 @@ impl Findings {
         };
         for &server in members.servers() {
             let name = cluster.name_of(server);
-            if members.is_on(server) {
+            if members.is_available(server) {
                 self.questions.push(Question {
                     context: cluster.context.clone(),
                     server,
@@ -95,9 +95,9 @@ impl Question {
     }
 }
 
-fn is_refusal(answers: &[Answer]) -> bool {
-    let takes_any = answers.contains(&Answer::Working) || answers.contains(&Answer::Promised);
-    answers.contains(&Answer::NoRoom) && !takes_any
+fn is_refusal(answers: &[KeepReply]) -> bool {
+    let takes_any = answers.contains(&KeepReply::Working) || answers.contains(&KeepReply::Promised);
+    answers.contains(&KeepReply::NoCapacity) && !takes_any
 }
 
 /// How long a command that is about these paths waits for a server.

@@ -158,7 +158,7 @@ fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<()
     let quarantine = cluster
         .view
         .directory()
-        .quarantine_of_build(record.cache, hash, nar);
+        .quarantine_of_version(record.cache, hash, nar);
     if record.origin != PathOrigin::Unstated && quarantine > record.seen_quarantine {
         return Err(SignReply::Failed(
             "the path was quarantined meanwhile".to_owned(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::DelReason;
+use attic_p2p::record::RemovalReason;
 use attic_store::{Signature, StorePathHash};
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -102,8 +102,8 @@ pub(crate) async fn diagnose(
             .blocking(move |services| removal_reason(services, &cache, hash))
             .await;
         diagnosis.removed = reason.is_some();
-        diagnosis.expired = reason.map(|reason| reason == DelReason::Expired);
-        diagnosis.quarantined = reason == Some(DelReason::Quarantine);
+        diagnosis.expired = reason.map(|reason| reason == RemovalReason::Expired);
+        diagnosis.quarantined = reason == Some(RemovalReason::Quarantine);
         let queue = services.local.data.queue();
         // Only the admin may learn what was built here.
         let is_admin = *caller == Caller::Admin;
@@ -117,12 +117,16 @@ pub(crate) async fn diagnose(
 }
 
 /// Finds out why a path was removed. Outside a cluster, only removals on request are remembered. Blocks on the disk.
-fn removal_reason(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<DelReason> {
+fn removal_reason(
+    services: &Services,
+    cache: &Cache,
+    hash: StorePathHash,
+) -> Option<RemovalReason> {
     if let Some((shared, cluster)) = services.shared(cache) {
         return cluster.view.removal_reason(shared.id, &hash);
     }
     let removed = services.local.removals.of(&cache.name).ok()?;
-    removed.contains(&hash).then_some(DelReason::Removed)
+    removed.contains(&hash).then_some(RemovalReason::Removed)
 }
 
 /// Counts the paths in the closure of a diagnosed path that would be lost with this machine, if there are any.

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role as MemberRole;
-use attic_p2p::membership::certificate::{Certificate, Issuer};
+use attic_p2p::membership::certificate::{CertIssuer, Certificate};
 
 use crate::api::bucket::{BucketRequests, BucketView};
 use crate::api::cluster::{
@@ -212,7 +212,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     let known = cluster.members.view();
     let mut admins = BTreeSet::from_iter(cluster.view.admins());
     admins.retain(|node| !cluster.view.has_pending_rights(*node));
-    if known.issues {
+    if known.is_issuer {
         admins.insert(known.node);
     }
     let lacking = cluster.owners.promises.shortage.lacking();
@@ -281,7 +281,7 @@ fn is_lasting(cluster: &Cluster) -> bool {
     cluster
         .members
         .in_force()
-        .is_some_and(|own| own.issuer == Issuer::Cluster)
+        .is_some_and(|own| own.issuer == CertIssuer::Cluster)
 }
 
 /// Returns the members whose certificates are due for renewal, if no administrator is online to renew them.
@@ -296,8 +296,8 @@ fn lapsing(cluster: &Cluster) -> Vec<String> {
         return Vec::new();
     }
     let needs_renewal = |member: &Certificate| {
-        let ends =
-            member.issuer != Issuer::Cluster || cluster.label_of(member.node).is_of_first_version();
+        let ends = member.issuer != CertIssuer::Cluster
+            || cluster.label_of(member.node).is_of_first_version();
         ends && (member.renew_after()..=member.not_after).contains(&now())
     };
     let members = cluster.view.members().into_iter().filter(needs_renewal);

@@ -6,9 +6,9 @@ use std::time::Instant;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
+use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerBan, PeerInfo};
 use attic_p2p::record::CopyPolicy;
 
 use crate::api::cluster::{Direction, PeerState, PeerView, Role, Route};
@@ -80,7 +80,7 @@ struct Entries<'a> {
     member: Option<Certificate>,
     left_at: Option<u64>,
     peer: Option<&'a PeerInfo>,
-    ban: Option<&'a BanInfo>,
+    ban: Option<&'a PeerBan>,
 }
 
 fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> PeerView {
@@ -114,7 +114,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         route,
         via: via.map(|via| via.to_string()),
         via_name: via.map(|via| cluster.name_of(via)),
-        needs_upgrade: peer.is_some_and(|peer| !peer.carries_paths),
+        needs_upgrade: peer.is_some_and(|peer| !peer.supports_bulk),
         role: member
             .map(|certificate| certificate.role)
             .or(met.map(|certificate| certificate.role))
@@ -126,7 +126,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
             .map(|certificate| patterns(certificate.scopes.write()))
             .unwrap_or_default(),
         no_key: cluster.is_keyless(node),
-        admin: entries.left_at.is_none() && cluster.members.view().names_admin(&node),
+        admin: entries.left_at.is_none() && cluster.members.view().is_admin(&node),
         pending: cluster.view.has_pending_rights(node),
         is_self: false,
         last_seen: peer.map(|_| unix_now()).or(last_seen),
@@ -135,7 +135,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         sent_bytes: moved.sent,
         received_bytes: moved.received,
         behind: lag.map(|lag| lag.behind),
-        lacks: lag.map(|lag| lag.lacks),
+        lacks: lag.map(|lag| lag.peer_missing),
         strikes: cluster.exchange.strikes(&node),
         quarantined: cluster.view.has_forked(node),
         temporary: cluster.view.is_temporary(node),
@@ -222,6 +222,6 @@ fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) ->
     })
 }
 
-pub(crate) fn patterns(patterns: &[Pattern]) -> Vec<String> {
+pub(crate) fn patterns(patterns: &[CachePattern]) -> Vec<String> {
     patterns.iter().map(ToString::to_string).collect()
 }

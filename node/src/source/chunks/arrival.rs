@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Event, RequestId};
+use attic_p2p::fetch::{FetchEvent, RequestId};
 use attic_p2p::ids::NodeId;
 use attic_store::ChunkId;
 use attic_store::manifest::ManifestEntry;
@@ -36,7 +36,7 @@ pub(super) async fn accept(
     base: Option<Arc<ChunkBase>>,
     delegates: BTreeSet<NodeId>,
     arrivals: Vec<UncheckedFrame>,
-) -> Result<Vec<Event>, DownloadError> {
+) -> Result<Vec<FetchEvent>, DownloadError> {
     let is_tiny = download.is_tiny();
     let check = move || accept_blocking(&download, &map, base.as_deref(), &delegates, arrivals);
     if is_tiny {
@@ -52,7 +52,7 @@ fn accept_blocking(
     base: Option<&ChunkBase>,
     delegates: &BTreeSet<NodeId>,
     arrivals: Vec<UncheckedFrame>,
-) -> Result<Vec<Event>, DownloadError> {
+) -> Result<Vec<FetchEvent>, DownloadError> {
     let mut blocks = Vec::new();
     let mut events = Vec::new();
     for UncheckedFrame {
@@ -76,7 +76,7 @@ fn accept_blocking(
             else {
                 // The delta did not decode to the chunk. `Busy` repeats the request without a penalty for the peer.
                 let retry = Duration::ZERO;
-                events.push(Event::Busy {
+                events.push(FetchEvent::Busy {
                     node,
                     request,
                     retry,
@@ -90,7 +90,7 @@ fn accept_blocking(
             })?
         } else {
             let Some(plain) = checked(&frame.bytes, entry) else {
-                events.push(Event::Bad { node });
+                events.push(FetchEvent::BadChunk { node });
                 continue;
             };
             download.buffer(Received {
@@ -99,7 +99,7 @@ fn accept_blocking(
                 frame: Some(&frame.bytes),
             })?
         };
-        events.push(Event::Arrived {
+        events.push(FetchEvent::ChunkArrived {
             node,
             request,
             chunk,
@@ -108,7 +108,7 @@ fn accept_blocking(
         for place in map.places(chunk) {
             blocks.push((place, block.clone()));
             if place != chunk {
-                events.push(Event::Present { chunk: place });
+                events.push(FetchEvent::ChunkStored { chunk: place });
             }
         }
     }

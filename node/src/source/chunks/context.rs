@@ -23,7 +23,7 @@ pub(super) struct ChunkContext {
     /// The holders from which many neighbours have lately fetched the same NAR.
     pub(super) crowds: Crowds,
     /// Tells the provider, which serves other members, which sections a transfer has or is fetching.
-    pub(super) progress: mpsc::Sender<provider::Event>,
+    pub(super) progress: mpsc::Sender<provider::ProviderEvent>,
     /// Wakes a transfer that has no open request, when a peer may have capacity for one.
     pub(super) room: Notify,
     pub(super) totals: Mutex<ChunkTotals>,

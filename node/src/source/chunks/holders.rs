@@ -140,15 +140,15 @@ impl ClusterHolders {
 
 impl Holders for ClusterHolders {
     fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
-        if self.context.network.dials_on_demand() {
+        if self.context.network.is_dialing_on_demand() {
             // A second holder takes over if the first falls asleep.
             let (connected, others) = self
                 .finder
                 .holders_to_dial(&nar.nar)
                 .into_iter()
                 .partition(|node| self.context.is_connected(node));
-            self.context.network.need(connected);
-            self.context.network.need(others);
+            self.context.network.request_connection(connected);
+            self.context.network.request_connection(others);
         }
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
         self.rank_by_speed(&mut sources);

@@ -1,7 +1,7 @@
 //! Reassembles a NAR's manifest (its list of chunks) from the parts that a peer sends. This module does no I/O.
 
 use attic_p2p::ids::ManifestId;
-use attic_p2p::wire::{Layout, MANIFEST_LEN_MAX};
+use attic_p2p::wire::{MANIFEST_LEN_MAX, NarLayout};
 use attic_store::manifest::Manifest;
 use bytes::{Bytes, BytesMut};
 
@@ -73,7 +73,7 @@ pub(super) fn chunk_map(announced: &AnnouncedNar, encoded: Bytes) -> Option<Chun
     if !is_announced {
         return None;
     }
-    let layout = Layout::of(&manifest).ok()?;
+    let layout = NarLayout::from_manifest(&manifest).ok()?;
     Some(ChunkMap::new(manifest, encoded, layout))
 }
 

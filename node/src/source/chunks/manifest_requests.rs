@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::fetch::{NO_SOURCE_AFTER, STALLED_AFTER, WAIT_MAX};
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::Links;
+use attic_p2p::link::LinkTable;
 use attic_p2p::progress::RATE_SPAN;
 use tokio::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::source::chunks::manifest::Parts;
 
 /// Tracks the open and refused requests for one manifest. The transfer sends the requests, at most one to each peer.
 pub(super) struct ManifestRequests {
-    links: Links,
+    links: LinkTable,
     /// The time at which a peer last sent more of the manifest than it had before. At first it is the start time.
     progressed_at: Instant,
     /// The time of the last reason to keep waiting, from which `has_failed` counts. The reasons are progress as above,
@@ -36,7 +36,7 @@ struct OpenRequest {
 }
 
 impl ManifestRequests {
-    pub(super) fn new(links: Links) -> ManifestRequests {
+    pub(super) fn new(links: LinkTable) -> ManifestRequests {
         ManifestRequests {
             links,
             progressed_at: Instant::now(),
@@ -51,7 +51,7 @@ impl ManifestRequests {
     /// Returns whether a request is waiting on a link that still delivers data.
     pub(super) fn is_queued(&self) -> bool {
         self.open.iter().any(|(node, open)| {
-            let link = self.links.to(*node);
+            let link = self.links.link_to(*node);
             !link.is_stalled(open.active_at, NEXT_REQUEST_AFTER)
         })
     }
@@ -68,7 +68,7 @@ impl ManifestRequests {
                 // The peer owed nothing between its refusal and the new request.
                 Some(_) => self.deferred_at.max(open.active_at),
             };
-            !self.links.to(*node).is_stalled(since, NO_SOURCE_AFTER)
+            !self.links.link_to(*node).is_stalled(since, NO_SOURCE_AFTER)
         };
         let is_starved =
             self.deferred_at.elapsed() >= NO_SOURCE_AFTER && !self.open.iter().any(is_awaited);

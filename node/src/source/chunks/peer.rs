@@ -9,9 +9,9 @@
 
 use std::time::Duration;
 
-use attic_p2p::fetch::{Event, STALLED_AFTER, Tier, WAIT_MAX};
+use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, Tier, WAIT_MAX};
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::Link;
+use attic_p2p::link::PeerLink;
 use attic_p2p::wire::{Have, SectionSet};
 use tokio::time::Instant;
 
@@ -34,7 +34,7 @@ pub(super) struct Peer {
     scheduler_view: SchedulerView,
     /// The sections that the peer is fetching from a far source. They are kept here until the scheduler is told.
     intent: Option<Vec<u32>>,
-    link: Link,
+    link: PeerLink,
     asked_at: Instant,
 }
 
@@ -46,7 +46,7 @@ enum SchedulerView {
 }
 
 impl Peer {
-    pub(super) fn new(tier: Tier, query: Call, link: Link) -> Peer {
+    pub(super) fn new(tier: Tier, query: Call, link: PeerLink) -> Peer {
         Peer {
             tier,
             is_holder: false,
@@ -98,7 +98,12 @@ impl Peer {
 
     /// Returns the events that update the scheduler of a NAR with `len` sections. A neighbour that `shares_work` or has
     /// an intent is a source even before it has the manifest.
-    pub(super) fn take_news(&mut self, node: NodeId, len: u32, shares_work: bool) -> Vec<Event> {
+    pub(super) fn take_news(
+        &mut self,
+        node: NodeId,
+        len: u32,
+        shares_work: bool,
+    ) -> Vec<FetchEvent> {
         let mut news = Vec::new();
         if self.scheduler_view == SchedulerView::Stale
             && let Some(mut have) = self.have.clone()
@@ -107,11 +112,11 @@ impl Peer {
                 have = Have::Partial(SectionSet::empty(len));
             }
             let tier = self.tier;
-            news.push(Event::Source { node, tier, have });
+            news.push(FetchEvent::SourceAnnounced { node, tier, have });
             self.scheduler_view = SchedulerView::Current;
         }
         if let Some(sections) = self.intent.take() {
-            news.push(Event::Intent { node, sections });
+            news.push(FetchEvent::Intent { node, sections });
         }
         news
     }

@@ -1,13 +1,15 @@
-//! Drives the [`Fetch`] state machine, which decides which chunk to request from which peer, and sends its requests.
+//! Drives the [`FetchScheduler`] state machine, which decides which chunk to request from which peer, and sends its requests.
 //! A *reader* is a client that receives the NAR. A *pass-through* is a download that is not stored.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Action, BanReason, Event, Fetch, FetchError, FetchOptions, RequestId};
-use attic_p2p::peer_stats::Urgency;
-use attic_p2p::wire::{Object, Priority};
+use attic_p2p::fetch::{
+    BanReason, FetchAction, FetchError, FetchEvent, FetchOptions, FetchScheduler, RequestId,
+};
+use attic_p2p::peer_stats::DownloadUrgency;
+use attic_p2p::wire::{NarObject, RequestPriority};
 
 use crate::download::active::Download;
 use crate::download::block::Block;
@@ -22,12 +24,12 @@ use crate::sys::random::random;
 /// Requests the chunks of one NAR. Its transfer feeds it events, and drains `arrivals`, `gained` and `intent`.
 pub(super) struct Scheduler {
     download: Arc<Download>,
-    object: Object,
+    object: NarObject,
     pub(super) map: Arc<ChunkMap>,
     pub(super) base: Option<Arc<ChunkBase>>,
     context: Arc<ChunkContext>,
     listener: Listener,
-    pub(super) fetch: Fetch,
+    pub(super) fetch: FetchScheduler,
     /// The open requests, each with the number of chunks that are still to come.
     requests: BTreeMap<RequestId, (Call, u32)>,
     /// Maps the link's call ids to requests. An entry outlives a cancelled request, so that late replies count.
@@ -48,7 +50,7 @@ pub(super) struct Scheduler {
 impl Scheduler {
     pub(super) fn new(
         download: Arc<Download>,
-        object: Object,
+        object: NarObject,
         map: Arc<ChunkMap>,
         context: Arc<ChunkContext>,
         listener: Listener,
@@ -65,7 +67,7 @@ impl Scheduler {
             },
             seed: u64::from_be_bytes(random()),
         };
-        let fetch = Fetch::new(context.exchange.with_peers(|now, _| now), options);
+        let fetch = FetchScheduler::new(context.exchange.with_peers(|now, _| now), options);
         Scheduler {
             download,
             object,
@@ -86,24 +88,24 @@ impl Scheduler {
     }
 
     pub(super) fn missing_chunks(&self) -> Vec<u32> {
-        (0..self.map.layout.chunks())
+        (0..self.map.layout.chunk_count())
             .filter(|chunk| !self.fetch.has_chunk(*chunk))
             .collect()
     }
 
     /// Adds chunks that are already in the store to the download, so that they are not requested.
     pub(super) fn hold(&mut self, chunks: Vec<u32>) {
-        let before = self.fetch.held().clone();
-        self.fetch.hold(chunks.iter().copied());
+        let before = self.fetch.stored().clone();
+        self.fetch.mark_stored(chunks.iter().copied());
         let blocks = chunks
             .into_iter()
             .map(|chunk| (chunk, Block::stored(self.map.entry(chunk))));
         self.download.put_chunks(&self.map, blocks);
-        let held = self.fetch.held().iter();
+        let held = self.fetch.stored().iter();
         self.gained
             .extend(held.filter(|section| !before.contains(*section)));
 
-        if self.fetch.held().is_full() {
+        if self.fetch.stored().is_full() {
             self.outcome = Some(Ok(()));
         }
     }
@@ -118,15 +120,15 @@ impl Scheduler {
     pub(super) fn readers_moved(&mut self) {
         let urgency = self.download.urgency();
         if urgency != self.fetch.urgency() {
-            self.step(Event::Urgency(urgency));
+            self.step(FetchEvent::Urgency(urgency));
         }
         let chunk = self.download.first_needed();
         if self.download.is_pass_through() && chunk > self.passed {
             // The only reader is past these chunks.
-            self.fetch.hold(self.passed..chunk);
+            self.fetch.mark_stored(self.passed..chunk);
             self.passed = chunk;
         }
-        self.step(Event::Reader { chunk });
+        self.step(FetchEvent::ReaderMoved { chunk });
     }
 
     /// Handles a reply to a chunk request, and ignores other replies.
@@ -146,7 +148,7 @@ impl Scheduler {
             }
             ResponseBody::Busy(retry) => {
                 self.ended(request);
-                self.step(Event::Busy {
+                self.step(FetchEvent::Busy {
                     node,
                     request,
                     retry,
@@ -157,7 +159,7 @@ impl Scheduler {
                     Some(_) => self.answered(request),
                     None => self.ended(request),
                 }
-                self.step(Event::NotFound {
+                self.step(FetchEvent::NotFound {
                     node,
                     request,
                     chunk,
@@ -165,7 +167,7 @@ impl Scheduler {
             }
             ResponseBody::Error => {
                 self.ended(request);
-                self.step(Event::Error { node, request });
+                self.step(FetchEvent::Error { node, request });
             }
             // The source's `Have` query reports the disconnect too.
             ResponseBody::Gone => self.ended(request),
@@ -178,7 +180,7 @@ impl Scheduler {
     }
 
     /// Handles the events that checking a batch of frames has produced.
-    pub(super) fn checked(&mut self, events: Vec<Event>) {
+    pub(super) fn checked(&mut self, events: Vec<FetchEvent>) {
         for event in events {
             self.step(event);
         }
@@ -215,10 +217,10 @@ impl Scheduler {
     }
 
     /// Passes an event to the state machine and performs the resulting actions.
-    pub(super) fn step(&mut self, event: Event) {
+    pub(super) fn step(&mut self, event: FetchEvent) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            if !matches!(event, Event::Tick | Event::Reader { .. }) {
+            if !matches!(event, FetchEvent::Tick | FetchEvent::ReaderMoved { .. }) {
                 tracing::trace!(nar = %self.object.nar, ?event);
             }
             let handle = |now, peers: &mut _| self.fetch.handle(now, event, peers);
@@ -230,9 +232,9 @@ impl Scheduler {
     }
 
     /// Performs an action. Returns an immediate failure as an event.
-    fn act(&mut self, action: Action) -> Option<Event> {
+    fn act(&mut self, action: FetchAction) -> Option<FetchEvent> {
         match action {
-            Action::Request {
+            FetchAction::Request {
                 node,
                 request,
                 ranges,
@@ -248,18 +250,18 @@ impl Scheduler {
                     base: base.and_then(|base| base.offer(&node, &ranges)),
                     ranges,
                     priority: match self.fetch.urgency() {
-                        Urgency::Client | Urgency::Ahead => Priority::Client,
-                        Urgency::Copy => Priority::Background,
+                        DownloadUrgency::Client | DownloadUrgency::Ahead => RequestPriority::Client,
+                        DownloadUrgency::Copy => RequestPriority::Background,
                     },
                     deadline,
                 };
                 let Some(call) = self.context.send(node, chunks, &self.listener) else {
-                    return Some(Event::Gone { node });
+                    return Some(FetchEvent::SourceGone { node });
                 };
                 self.calls.insert(call.id, request);
                 self.requests.insert(request, (call, left));
             }
-            Action::Cancel { request, .. } => {
+            FetchAction::Cancel { request, .. } => {
                 self.requests.remove(&request);
                 if self.calls.len() > self.requests.len() + LATE_CALLS_MAX
                     && let Some((&oldest, _)) = self
@@ -270,7 +272,7 @@ impl Scheduler {
                     self.calls.remove(&oldest);
                 }
             }
-            Action::Ban { node, time, why } => match why {
+            FetchAction::Ban { node, time, why } => match why {
                 BanReason::WrongBytes => {
                     let why = "sent bytes that do not match the request";
                     self.context
@@ -278,11 +280,11 @@ impl Scheduler {
                         .enforce_ban(node, time, BanCause::WrongBytes, why);
                 }
             },
-            Action::Complete { section } => self.gained.push(section),
-            Action::Intent { sections } => self.intent = Some(sections),
-            Action::FindSources => self.searching = true,
-            Action::Done => self.outcome = Some(Ok(())),
-            Action::Failed(error) => self.outcome = Some(Err(error)),
+            FetchAction::SectionComplete { section } => self.gained.push(section),
+            FetchAction::Intent { sections } => self.intent = Some(sections),
+            FetchAction::FindSources => self.searching = true,
+            FetchAction::Done => self.outcome = Some(Ok(())),
+            FetchAction::Failed(error) => self.outcome = Some(Err(error)),
         }
         None
     }

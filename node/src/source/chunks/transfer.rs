@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Event, FetchError, Tier};
+use attic_p2p::fetch::{FetchError, FetchEvent, Tier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
 use attic_p2p::wire::{Have, SectionSet};
@@ -107,7 +107,7 @@ struct ChunkSession {
     /// Whether the provider knows of this transfer.
     is_reported: bool,
     /// Checks frames, one batch at a time.
-    batch: JoinSet<Result<Vec<Event>, DownloadError>>,
+    batch: JoinSet<Result<Vec<FetchEvent>, DownloadError>>,
 }
 
 impl ChunkSession {
@@ -317,7 +317,7 @@ impl ChunkSession {
     /// Fetches the missing chunks.
     async fn fetch(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
         self.find_base(scheduler).await;
-        scheduler.step(Event::Urgency(self.download.urgency()));
+        scheduler.step(FetchEvent::Urgency(self.download.urgency()));
         self.schedule_peers(scheduler);
         scheduler.readers_moved();
         let mut search_at = Instant::now() + SEARCH_EVERY;
@@ -357,12 +357,12 @@ impl ChunkSession {
                     self.find_peers();
                     self.download.set_queued(self.peers.values().any(Peer::is_delivering));
                     if self.is_resuming() || self.peers.values().any(Peer::is_awaited) {
-                        scheduler.step(Event::Resuming);
+                        scheduler.step(FetchEvent::Resuming);
                     }
                     self.find_base(scheduler).await;
                     search_at = Instant::now() + SEARCH_EVERY;
                 }
-                () = sleep_until(wake) => scheduler.step(Event::Tick),
+                () = sleep_until(wake) => scheduler.step(FetchEvent::Tick),
             }
         }
     }
@@ -414,7 +414,7 @@ impl ChunkSession {
             && !self.download.is_pass_through()
         {
             let object = self.nar.object();
-            let intent = provider::Event::Intent { object, sections };
+            let intent = provider::ProviderEvent::Intent { object, sections };
             let _ = self.context.progress.try_send(intent);
         }
     }
@@ -442,7 +442,7 @@ impl ChunkSession {
         if self.download.is_available() {
             return;
         }
-        let mut covered = scheduler.fetch.held().clone();
+        let mut covered = scheduler.fetch.stored().clone();
         for peer in self.peers.values() {
             match &peer.have {
                 Some(Have::Complete) => covered = SectionSet::full(covered.len()),
@@ -465,11 +465,11 @@ impl ChunkSession {
         {
             let object = self.nar.object();
             let sections = std::mem::take(&mut scheduler.gained);
-            // On `Begun`, the receiver looks up the sections already present.
+            // On `FetchStarted`, the receiver looks up the sections already present.
             slot.send(if std::mem::replace(&mut self.is_reported, true) {
-                provider::Event::Gained { object, sections }
+                provider::ProviderEvent::SectionsGained { object, sections }
             } else {
-                provider::Event::Begun { object }
+                provider::ProviderEvent::FetchStarted { object }
             });
         }
     }
@@ -504,7 +504,7 @@ impl ChunkSession {
             (ResponseBody::Intent(sections), _) => return peer.set_intent(sections),
             (ResponseBody::Gained(sections), Some(Have::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
-                Event::Gained { node, sections }
+                FetchEvent::SectionsGained { node, sections }
             }
             // The peer has started fetching.
             (ResponseBody::Gained(sections), Some(Have::Nothing)) => {
@@ -527,7 +527,7 @@ impl ChunkSession {
                 _,
             ) => {
                 self.peers.remove(&node);
-                Event::Gone { node }
+                FetchEvent::SourceGone { node }
             }
             (
                 ResponseBody::Gained(_)

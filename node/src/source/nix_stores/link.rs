@@ -9,8 +9,8 @@ use std::time::Duration;
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::Link;
-use attic_p2p::link_speed::Answer;
+use attic_p2p::link::PeerLink;
+use attic_p2p::link_speed::TransferSample;
 use attic_p2p::record::Abilities;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,7 +28,7 @@ pub(super) struct StoreLink {
     pub(super) window: Arc<Window>,
     context: ClusterContext,
     exchange: Exchange,
-    link: Link,
+    link: PeerLink,
     /// Counts the pieces, of all members, that have been in flight for longer than [`LATE_AFTER`].
     late_pieces: Arc<AtomicUsize>,
 }
@@ -175,13 +175,13 @@ impl StoreLink {
         query: StoreQuery,
         permit: Permit,
     ) -> Option<StoreReply> {
-        let asked_at = Instant::now().into_std();
+        let requested_at = Instant::now().into_std();
         let reply = self.request_counting_late(query).await?;
         if let Some(bytes) = reply.frame() {
-            let answer = Answer {
+            let answer = TransferSample {
                 len: bytes.len() as u64,
                 is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::PlacedDelta(..)),
-                asked_at,
+                requested_at,
             };
             self.exchange.traffic().received(self.node, answer.len);
             self.link.measure(answer);
@@ -202,10 +202,10 @@ impl StoreLink {
     }
 
     async fn request(&self, query: StoreQuery) -> Option<StoreReply> {
-        let expected = self.link.expect_answer();
+        let expected = self.link.expect_reply();
         let reply = self.context.call(self.node, query).await.ok();
         if reply.is_some() {
-            expected.arrived();
+            expected.mark_arrived();
         }
         if reply == Some(StoreReply::Later) {
             sleep(LATER_PAUSE).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::link_speed::OUTRUN_FACTOR;
-use attic_p2p::peer_stats::Urgency;
+use attic_p2p::peer_stats::DownloadUrgency;
 use attic_store::PathInfo;
 use attic_store::delta::{BaseRegion, scaled_region};
 use bytes::Bytes;
@@ -89,7 +89,7 @@ impl PieceTransfer {
         };
         let ranked = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
-            precedence: Precedence::new(move || ranked.urgency() == Urgency::Client),
+            precedence: Precedence::new(move || ranked.urgency() == DownloadUrgency::Client),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
             unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.holdback),

@@ -1,6 +1,6 @@
 //! Tests that the bucket's journals carry log records between members that cannot reach each other.
 
-use attic_p2p::copies::Knowledge;
+use attic_p2p::copies::LogSyncState;
 use attic_store::bucket::memory::MemoryBucket;
 
 use super::{Keeper, fetch};
@@ -45,12 +45,12 @@ async fn a_member_that_has_skipped_entries_gets_their_pushes_and_removals() {
 
     let view = laptop.member.cluster().view.clone();
     until("the reading is over", || {
-        view.knowledge() != Knowledge::CatchingUp
+        view.knowledge() != LogSyncState::CatchingUp
     })
     .await;
     assert_eq!(
         view.knowledge(),
-        Knowledge::Unconfirmed,
+        LogSyncState::Unconfirmed,
         "it would delete paths without a record"
     );
 }

@@ -1,6 +1,6 @@
 //! Tests the bucket's paths and garbage collection after the cache's signing key has changed.
 
-use attic_p2p::ids::Dot;
+use attic_p2p::ids::RecordId;
 use attic_p2p::record::Record;
 use attic_store::StorePathHash;
 use attic_store::bucket::memory::MemoryBucket;
@@ -24,12 +24,13 @@ async fn with_small_packs() -> (Keeper, Vec<StorePathHash>) {
 }
 
 /// Writes new records, as for an older member when a key ends. Returns the previous ones.
-async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
+async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId>> {
     let before = paths.iter().map(|path| keeper.dots(path)).collect();
     let view = keeper.member.cluster().view.clone();
     let mut records = Vec::new();
     for path in paths {
-        let renewal = view.read(|directory, log| directory.renewal(log, keeper.cache(), *path));
+        let renewal =
+            view.read(|directory, log| directory.renewal_record(log, keeper.cache(), *path));
         records.push(Record::Path(renewal.unwrap().unwrap()));
     }
     keeper.member.append(records).await;
@@ -38,7 +39,7 @@ async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
 }
 
 /// Waits until durable new records have replaced `before`.
-async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[Vec<Dot>]) {
+async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[Vec<RecordId>]) {
     let cluster = keeper.member.cluster();
     let cache = keeper.cache();
     until("all are signed again, and durable", || {
@@ -117,7 +118,7 @@ async fn a_merge_beside_a_renewal_loses_and_leaks_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn paths_that_only_the_bucket_has_outlast_their_key() {
     let (keeper, paths) = with_small_packs().await;
-    let before: Vec<Vec<Dot>> = paths.iter().map(|path| keeper.dots(path)).collect();
+    let before: Vec<Vec<RecordId>> = paths.iter().map(|path| keeper.dots(path)).collect();
     let cache = keeper.member.cache("main");
     let store = &keeper.member.services.local.store;
     store.remove(&cache.name, &paths).unwrap();

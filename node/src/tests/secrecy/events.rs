@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use attic_p2p::record::DelReason;
+use attic_p2p::record::RemovalReason;
 use attic_store::seed::TestRng;
 use attic_store::{PathInfo, SecretKey, StorePathHash};
 use hyper::Method;
@@ -270,7 +270,7 @@ impl Office {
                 let announcer = Arc::clone(&cluster.owners.announcer);
                 let expire = move |_: &Services| {
                     announcer
-                        .remove_records(&records.concat(), DelReason::Expired)
+                        .remove_records(&records.concat(), RemovalReason::Expired)
                         .detach()
                 };
                 admin.work(expire).await;

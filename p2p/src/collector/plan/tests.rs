@@ -8,7 +8,7 @@ use super::*;
 use crate::collector::Collector;
 use crate::identity::Identity;
 use crate::ids::NodeId;
-use crate::journal::{Condemnations, Reference, condemnations_key};
+use crate::journal::{Condemnations, PackReference, condemnations_key};
 
 const DAY: u64 = 24 * 60 * 60;
 const NOW: UnixTime = UnixTime(1_000 * DAY);
@@ -17,8 +17,8 @@ fn pack(n: u8) -> PackId {
     PackId::from_bytes([n; 16])
 }
 
-fn dot(n: u64) -> Dot {
-    Dot {
+fn dot(n: u64) -> RecordId {
+    RecordId {
         node: NodeId::from_bytes([n as u8 % 3; 32]),
         seq: n,
         index: 0,
@@ -33,10 +33,10 @@ fn listed(n: u8, len: u64, age: u64) -> ListedPack {
     }
 }
 
-fn references(entries: &[(u64, &[(u8, u32)])]) -> References {
-    let mut references = References::default();
+fn references(entries: &[(u64, &[(u8, u32)])]) -> ReferenceIndex {
+    let mut references = ReferenceIndex::default();
     for (record, packs) in entries {
-        let reference = Reference {
+        let reference = PackReference {
             dot: dot(*record),
             packs: packs.iter().map(|(n, len)| (pack(*n), *len)).collect(),
         };
@@ -45,7 +45,7 @@ fn references(entries: &[(u64, &[(u8, u32)])]) -> References {
     references
 }
 
-fn input<'a>(listed: &'a [ListedPack], references: &'a References) -> PlanInput<'a> {
+fn input<'a>(listed: &'a [ListedPack], references: &'a ReferenceIndex) -> PlanInput<'a> {
     PlanInput {
         listed,
         references,
@@ -53,19 +53,19 @@ fn input<'a>(listed: &'a [ListedPack], references: &'a References) -> PlanInput<
         damaged_packs: &[],
         condemned: &[],
         allowed: &[],
-        now: Clocks {
+        now: ClockReadings {
             server: NOW,
             own: NOW,
         },
-        limits: Limits {
+        limits: SafetyLimits {
             share_max_percent: 100,
-            ..Limits::default()
+            ..SafetyLimits::default()
         },
     }
 }
 
 /// Records 1 to 9 are durable, 11 to 19 live, 21 to 29 linger, 31 to 39 are not known, others are dead.
-fn liveness(dot: &Dot) -> Liveness {
+fn liveness(dot: &RecordId) -> Liveness {
     match dot.seq {
         1..=9 => Liveness::Durable,
         11..=19 => Liveness::Live,
@@ -97,7 +97,7 @@ fn each_pack_stays_or_goes_for_a_reason() {
     let condemned = [pack(7), pack(1)];
     let mut input = input(&packs, &entries);
     input.condemned = &condemned;
-    let plan = Plan::new(input, liveness);
+    let plan = CollectionPlan::new(input, liveness);
     let states: Vec<PackState> = plan.packs.iter().map(|(_, state)| *state).collect();
     let live = |len_max, mixed| PackState::Kept(KeepReason::Live { len_max, mixed });
     assert_eq!(
@@ -118,7 +118,7 @@ fn each_pack_stays_or_goes_for_a_reason() {
     );
     let garbage: Vec<PackId> = plan.to_delete().unwrap().collect();
     assert_eq!(garbage, [pack(6), pack(7), pack(9), pack(10)]);
-    let expected = Totals {
+    let expected = PlanTotals {
         packs: 10,
         bytes: 160 * MIB,
         garbage: 4,
@@ -127,7 +127,7 @@ fn each_pack_stays_or_goes_for_a_reason() {
     assert_eq!(plan.totals, expected);
     assert_eq!(
         plan.repack().collect::<Vec<_>>(),
-        [(pack(1), Repack::Sparse)]
+        [(pack(1), RepackReason::Sparse)]
     );
 }
 
@@ -141,11 +141,14 @@ fn sparse_and_small_packs_are_rewritten() {
         listed(3, 4 * MIB - 1, 0),
         listed(4, 4 * MIB, 0),
     ];
-    let plan = Plan::new(input(&packs, &entries), liveness);
+    let plan = CollectionPlan::new(input(&packs, &entries), liveness);
     let rewritten: Vec<_> = plan.repack().collect();
     assert_eq!(
         rewritten,
-        [(pack(2), Repack::Sparse), (pack(3), Repack::Small)]
+        [
+            (pack(2), RepackReason::Sparse),
+            (pack(3), RepackReason::Small)
+        ]
     );
 }
 
@@ -164,7 +167,7 @@ fn replaced(
         condemned: &condemned,
         ..input(&packs, &entries)
     };
-    let plan = Plan::new(input, liveness);
+    let plan = CollectionPlan::new(input, liveness);
     let states = plan.packs.iter().map(|(_, state)| *state).collect();
     (states, plan.repack().map(|(pack, _)| pack).collect())
 }
@@ -228,7 +231,7 @@ fn pack_is_deleted_once_all_its_records_are_rewritten() {
 }
 
 #[test]
-fn records_without_a_whole_reference_are_reported() {
+fn records_without_an_intact_reference_are_reported() {
     let entries = references(&[
         (1, &[(1, 1), (9, 1)]),
         (1, &[(1, 1)]),
@@ -238,7 +241,7 @@ fn records_without_a_whole_reference_are_reported() {
         (41, &[(8, 1)]),
     ]);
     let packs = [listed(1, MIB, 0)];
-    let plan = Plan::new(input(&packs, &entries), liveness);
+    let plan = CollectionPlan::new(input(&packs, &entries), liveness);
     assert_eq!(plan.broken, [dot(2), dot(11)]);
     assert_eq!(
         plan.abort_reasons,
@@ -257,7 +260,7 @@ fn record_in_damaged_pack_is_lost_until_rewritten() {
             damaged_packs: &[pack(1)],
             ..input(&packs, &entries)
         };
-        Plan::new(input, liveness)
+        CollectionPlan::new(input, liveness)
     };
     let much = 9 << 20;
     let lost = plan(&[(1, &[(1, much)]), (2, &[(2, much)])]);
@@ -285,17 +288,17 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
         .map(|n| listed(n, 16 * MIB, 100 - u64::from(n)))
         .collect();
     let input = PlanInput {
-        limits: Limits::default(),
+        limits: SafetyLimits::default(),
         ..input(&packs, &entries)
     };
-    let replaced = Plan::new(input, liveness);
+    let replaced = CollectionPlan::new(input, liveness);
     assert_eq!(
         (replaced.garbage().count(), replaced.abort_reasons),
         (9, vec![])
     );
 
     let dead = |allowed: &[PackId]| {
-        Plan::new(PlanInput { allowed, ..input }, |_| Liveness::Dead).abort_reasons
+        CollectionPlan::new(PlanInput { allowed, ..input }, |_| Liveness::Dead).abort_reasons
     };
     let too_many = |garbage| AbortReason::TooMany {
         garbage,
@@ -310,11 +313,11 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
 
 #[test]
 fn safety_checks_stop_collection() {
-    let entries = References::default();
+    let entries = ReferenceIndex::default();
     let packs: Vec<ListedPack> = (0..10).map(|n| listed(n, MIB, 3 * DAY)).collect();
     let few = input(&packs, &entries);
     let check = |input: PlanInput<'_>, expected: Option<AbortReason>| {
-        let plan = Plan::new(input, |_| Liveness::Dead);
+        let plan = CollectionPlan::new(input, |_| Liveness::Dead);
         assert_eq!(plan.abort_reasons.first(), expected.as_ref());
         assert_eq!(plan.to_delete().is_err(), expected.is_some());
         assert_eq!(plan.garbage().count(), 10, "a dry run shows them");
@@ -325,7 +328,7 @@ fn safety_checks_stop_collection() {
         packs: 10,
         max_percent: 20,
     };
-    let limits = Limits::default();
+    let limits = SafetyLimits::default();
     check(PlanInput { limits, ..few }, Some(too_many));
     let damaged = &["log/x".to_owned()];
     let key = "log/x".to_owned();
@@ -339,14 +342,14 @@ fn safety_checks_stop_collection() {
         (NOW.0 - hour - 1, true),
         (NOW.0 + hour + 1, true),
     ] {
-        let now = Clocks {
+        let now = ClockReadings {
             server: NOW,
             own: UnixTime(own),
         };
         let apart = Duration::from_secs(hour + 1);
         check(
             PlanInput { now, ..few },
-            is_wrong.then_some(AbortReason::Clocks { apart }),
+            is_wrong.then_some(AbortReason::ClockSkew { apart }),
         );
     }
     let fifth = |garbage: u8| {
@@ -354,10 +357,12 @@ fn safety_checks_stop_collection() {
             .map(|n| listed(n, MIB, if n < garbage { 3 * DAY } else { 0 }))
             .collect();
         let input = PlanInput {
-            limits: Limits::default(),
+            limits: SafetyLimits::default(),
             ..input(&packs, &entries)
         };
-        Plan::new(input, |_| Liveness::Dead).abort_reasons.len()
+        CollectionPlan::new(input, |_| Liveness::Dead)
+            .abort_reasons
+            .len()
     };
     assert_eq!((fifth(2), fifth(3)), (0, 1), "a fifth may go");
 }
@@ -373,9 +378,9 @@ fn any_life() -> impl Strategy<Value = Liveness> {
     ]
 }
 
-type Entries = Vec<(u64, Vec<(u8, u32)>)>;
+type TestReferences = Vec<(u64, Vec<(u8, u32)>)>;
 
-fn any_entries() -> impl Strategy<Value = Entries> {
+fn any_entries() -> impl Strategy<Value = TestReferences> {
     let needs = prop::collection::vec((0..24_u8, any::<u32>()), 0..5);
     prop::collection::vec((0..12_u64, needs), 0..40)
 }
@@ -394,23 +399,23 @@ proptest! {
         let packs: Vec<ListedPack> = ages.iter().map(|(n, age)| listed(*n, 5 * MIB, *age)).collect();
         let condemned: Vec<PackId> = others.iter().copied().collect();
         let others = Condemnations { condemned: others, doomed: BTreeSet::new() };
-        let liveness = |dot: &Dot| livenesses[dot.seq as usize];
-        let plan = Plan::new(PlanInput { condemned: &condemned, ..input(&packs, &references) }, liveness);
+        let liveness = |dot: &RecordId| livenesses[dot.seq as usize];
+        let plan = CollectionPlan::new(PlanInput { condemned: &condemned, ..input(&packs, &references) }, liveness);
 
         let garbage: BTreeSet<PackId> = plan.garbage().collect();
         let there: BTreeSet<PackId> = packs.iter().map(|listed| listed.pack).collect();
-        let is_condemned = |pack: &PackId| others.names(pack);
+        let is_condemned = |pack: &PackId| others.contains(pack);
         // References of records that are not dead, and whether all their packs are there and reliable.
         let mut living: BTreeMap<u64, Vec<(BTreeSet<PackId>, bool)>> = BTreeMap::new();
         for (record, needs) in entries.iter().filter(|(record, _)| !liveness(&dot(*record)).is_dead()) {
             let needs: BTreeSet<PackId> = needs.iter().map(|(n, _)| pack(*n)).collect();
             let is_reliable = |pack: &PackId| there.contains(pack) && !is_condemned(pack);
-            let is_whole = !needs.is_empty() && needs.iter().all(is_reliable);
-            living.entry(*record).or_default().push((needs, is_whole));
+            let is_intact = !needs.is_empty() && needs.iter().all(is_reliable);
+            living.entry(*record).or_default().push((needs, is_intact));
         }
         for (record, all) in &living {
             let stays = |needs: &BTreeSet<PackId>| needs.is_disjoint(&garbage);
-            let is_kept = if all.iter().any(|(_, is_whole)| *is_whole) { all.iter().any(|(needs, is_whole)| *is_whole && stays(needs)) } else { all.iter().all(|(needs, _)| stays(needs)) };
+            let is_kept = if all.iter().any(|(_, is_intact)| *is_intact) { all.iter().any(|(needs, is_intact)| *is_intact && stays(needs)) } else { all.iter().all(|(needs, _)| stays(needs)) };
             prop_assert!(is_kept, "record {}: {:?}, garbage {:?}", record, all, garbage);
         }
         let is_in = |pack: &PackId, all: &[(BTreeSet<PackId>, bool)]| {
@@ -419,7 +424,7 @@ proptest! {
         for (listed, state) in &plan.packs {
             let is_needed = living.values().any(|all| is_in(&listed.pack, all));
             let is_referenced = entries.iter().any(|(_, needs)| needs.iter().any(|(n, _)| pack(*n) == listed.pack));
-            let is_old = NOW.since(listed.modified) >= Limits::default().unreferenced_age;
+            let is_old = NOW.since(listed.modified) >= SafetyLimits::default().unreferenced_age;
             match (is_needed, is_referenced) {
                 (true, _) => prop_assert!(matches!(state, PackState::Replaced | PackState::Kept(_))),
                 (false, true) => prop_assert_eq!(*state, PackState::Dead),
@@ -439,8 +444,8 @@ proptest! {
 /// The subset of `condemned` that a collector dooms.
 fn doomed(
     condemned: &BTreeSet<PackId>,
-    references: &References,
-    liveness: impl Fn(&Dot) -> Liveness,
+    references: &ReferenceIndex,
+    liveness: impl Fn(&RecordId) -> Liveness,
     others: &Condemnations,
     there: &BTreeSet<PackId>,
 ) -> BTreeSet<PackId> {
@@ -473,8 +478,8 @@ fn doomed(
 /// A pack with one manifest is mostly framing, so rewriting it gains nothing.
 #[test]
 fn framing_does_not_make_a_tiny_pack_sparse() {
-    let of = |len, live_len| Repack::of(&listed(1, len, 0), live_len);
-    assert_eq!(of(320, 143), Some(Repack::Small));
-    assert_eq!(of(1 << 20, 400_000), Some(Repack::Sparse));
-    assert_eq!(of(1 << 20, 600_000), Some(Repack::Small));
+    let of = |len, live_len| RepackReason::for_pack(&listed(1, len, 0), live_len);
+    assert_eq!(of(320, 143), Some(RepackReason::Small));
+    assert_eq!(of(1 << 20, 400_000), Some(RepackReason::Sparse));
+    assert_eq!(of(1 << 20, 600_000), Some(RepackReason::Small));
 }

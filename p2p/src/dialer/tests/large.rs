@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{at, named, node};
-use crate::dialer::{Dialer, NEED_PATIENCE, NEED_STEP, Origin};
+use crate::dialer::{AddressSource, Dialer, ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
 use crate::ids::NodeId;
-use crate::member_list::{Member, MemberList};
-use crate::record::Hub;
+use crate::member_list::{ListedMember, MemberList};
+use crate::record::HubKind;
 
 /// One node of a cluster, whose dials succeed or fail immediately.
-struct Host {
+struct SimulatedNode {
     dialer: Dialer,
     now: Instant,
     peers: BTreeSet<NodeId>,
     off: BTreeSet<NodeId>,
 }
 
-impl Host {
-    fn settled(me: NodeId, list: &Arc<MemberList>) -> Host {
-        let mut host = Host {
+impl SimulatedNode {
+    fn settled(me: NodeId, list: &Arc<MemberList>) -> SimulatedNode {
+        let mut host = SimulatedNode {
             dialer: Dialer::new(me, 7),
             now: Instant::now(),
             peers: BTreeSet::new(),
@@ -36,29 +36,29 @@ impl Host {
         while self.now < end {
             for dial in self
                 .dialer
-                .due(self.now, self.dialer.room(self.peers.len()))
+                .take_due_dials(self.now, self.dialer.capacity(self.peers.len()))
             {
                 let node = dial.target.node().unwrap();
                 if self.off.contains(&node) {
-                    self.dialer.failed(self.now, &dial.target);
+                    self.dialer.on_dial_failed(self.now, &dial.target);
                 } else {
                     self.connect(node);
                 }
             }
-            for node in self
-                .dialer
-                .surplus(self.now, self.peers.iter().copied().collect(), |_| false)
+            for node in
+                self.dialer
+                    .surplus_peers(self.now, self.peers.iter().copied().collect(), |_| false)
             {
                 self.disconnect(node);
             }
-            self.now += NEED_STEP;
+            self.now += ON_DEMAND_INTERVAL;
         }
     }
 
     fn connect(&mut self, node: NodeId) {
         self.peers.insert(node);
         self.dialer.peer_up(self.now, node);
-        self.dialer.connected(self.now, node, None);
+        self.dialer.on_connected(self.now, node, None);
     }
 
     fn disconnect(&mut self, node: NodeId) {
@@ -67,9 +67,9 @@ impl Host {
     }
 
     fn reaches(&mut self, nodes: &[NodeId]) -> bool {
-        for _ in 0..NEED_PATIENCE.as_millis() / NEED_STEP.as_millis() {
-            self.dialer.need(self.now, nodes);
-            self.run(NEED_STEP);
+        for _ in 0..ON_DEMAND_TIMEOUT.as_millis() / ON_DEMAND_INTERVAL.as_millis() {
+            self.dialer.request_connection(self.now, nodes);
+            self.run(ON_DEMAND_INTERVAL);
             if nodes.iter().any(|node| self.peers.contains(node)) {
                 return true;
             }
@@ -87,7 +87,7 @@ impl Host {
 
 const SETTLED: Duration = Duration::from_secs(90);
 
-fn list(change: impl Fn(u8, &mut Member)) -> Arc<MemberList> {
+fn list(change: impl Fn(u8, &mut ListedMember)) -> Arc<MemberList> {
     let mut list = MemberList::default();
     for seed in 0..=255 {
         let member = list.members.entry(node(seed)).or_default();
@@ -97,36 +97,36 @@ fn list(change: impl Fn(u8, &mut Member)) -> Arc<MemberList> {
     Arc::new(list)
 }
 
-fn among_equals() -> Host {
-    Host::settled(node(0), &list(|_, _| {}))
+fn among_equals() -> SimulatedNode {
+    SimulatedNode::settled(node(0), &list(|_, _| {}))
 }
 
 #[test]
-fn every_member_is_reached_when_needed_and_let_go_afterwards() {
+fn every_member_is_connected_on_demand_and_closed_afterwards() {
     let mut host = among_equals();
-    let standing = host.peers.clone();
-    assert!((16..=17).contains(&standing.len()));
+    let persistent = host.peers.clone();
+    assert!((16..=17).contains(&persistent.len()));
     for node in host.unconnected() {
         assert!(host.reaches(&[node]));
         assert!(host.peers.len() < 128);
     }
     host.run(SETTLED);
-    assert_eq!(host.peers, standing);
+    assert_eq!(host.peers, persistent);
 }
 
 #[test]
-fn standing_peers_are_replaced_while_they_are_off() {
+fn persistent_peers_are_replaced_while_offline() {
     let mut host = among_equals();
-    let standing = host.peers.clone();
-    host.off.clone_from(&standing);
-    for node in &standing {
+    let persistent = host.peers.clone();
+    host.off.clone_from(&persistent);
+    for node in &persistent {
         host.disconnect(*node);
     }
     host.run(SETTLED);
     assert!((16..=17).contains(&host.peers.len()));
     host.off.clear();
     host.run(2 * SETTLED);
-    assert_eq!(host.peers, standing);
+    assert_eq!(host.peers, persistent);
 }
 
 #[test]
@@ -135,15 +135,18 @@ fn the_one_holder_that_is_on_is_found_and_the_others_are_waited_for_once() {
     let holders = &host.unconnected()[..100];
     host.off.extend(&holders[..99]);
     assert!(host.reaches(holders));
-    host.run(NEED_PATIENCE);
-    assert_eq!(host.dialer.need(host.now, &holders[..1]), []);
+    host.run(ON_DEMAND_TIMEOUT);
+    assert_eq!(host.dialer.request_connection(host.now, &holders[..1]), []);
     assert!(!host.dialer.is_awaited(host.now, &holders[0]));
 }
 
 /// The member that prints the tickets would otherwise run out of connections.
 #[test]
 fn the_member_in_a_ticket_is_let_go_and_a_configured_one_is_not() {
-    for (origin, stays) in [(Origin::Ticket, false), (Origin::Configured, true)] {
+    for (origin, stays) in [
+        (AddressSource::Ticket, false),
+        (AddressSource::Configured, true),
+    ] {
         let mut host = among_equals();
         let other = host.unconnected()[0];
         host.dialer.add(host.now, &named(1, other), origin);
@@ -155,7 +158,7 @@ fn the_member_in_a_ticket_is_let_go_and_a_configured_one_is_not() {
 
 #[test]
 fn many_jobs_leave_the_full_mesh_of_the_others() {
-    let mut host = Host::settled(
+    let mut host = SimulatedNode::settled(
         node(0),
         &list(|seed, member| member.is_temporary = seed >= 128),
     );
@@ -165,12 +168,12 @@ fn many_jobs_leave_the_full_mesh_of_the_others() {
 
 #[test]
 fn a_member_behind_a_router_is_looked_for_at_its_hubs() {
-    let list = list(|seed, member| member.hub = (seed > 200).then_some(Hub::Public));
-    let mut host = Host::settled(node(0), &list);
+    let list = list(|seed, member| member.hub = (seed > 200).then_some(HubKind::Public));
+    let mut host = SimulatedNode::settled(node(0), &list);
     let holder = host.unconnected()[0];
     host.off.insert(holder);
     assert!(!host.reaches(&[holder]));
-    let its_peers = Host::settled(holder, &list).peers;
+    let its_peers = SimulatedNode::settled(holder, &list).peers;
     assert!(
         its_peers
             .intersection(&host.peers)
@@ -181,14 +184,14 @@ fn a_member_behind_a_router_is_looked_for_at_its_hubs() {
 }
 
 #[test]
-fn rare_members_of_special_use_are_standing_peers() {
+fn rare_members_with_special_roles_are_persistent_peers() {
     let list = list(|seed, member| {
         member.is_keeper = seed <= 1;
         member.keeps_all = seed == 2;
-        member.can_succeed = seed == 3;
-        member.hub = (seed == 4).then_some(Hub::Configured);
+        member.may_take_over = seed == 3;
+        member.hub = (seed == 4).then_some(HubKind::Configured);
     });
-    let host = Host::settled(node(0), &list);
+    let host = SimulatedNode::settled(node(0), &list);
     assert!((1..=4).all(|seed| host.peers.contains(&node(seed))));
 }
 
@@ -202,7 +205,7 @@ fn of_too_many_connections_the_idle_ones_are_closed() {
     let is_busy = |node: &NodeId| others[..50].contains(node);
     let closed = host
         .dialer
-        .surplus(host.now + NEED_PATIENCE, others.to_vec(), is_busy);
+        .surplus_peers(host.now + ON_DEMAND_TIMEOUT, others.to_vec(), is_busy);
     assert_eq!(closed.len(), 36);
     assert!(!closed.iter().any(is_busy));
 }

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use crate::directory::Directory;
-use crate::directory::changes::{Change, Folded};
+use crate::directory::changes::{FoldResult, ViewChange};
 use crate::ids::NodeId;
-use crate::log::{Log, LogError};
-use crate::membership::older::OlderPrograms;
-use crate::record::{Frontier, Record, kind};
+use crate::log::{LogError, LogStore};
+use crate::membership::legacy_nodes::LegacyNodePolicy;
+use crate::record::{LogFrontier, Record, kind};
 use crate::segment::Segment;
 
 impl Directory {
@@ -22,81 +22,82 @@ impl Directory {
     }
 
     /// All [forgotten](Self::is_forgotten) nodes, ascending.
-    pub fn forgotten(&self) -> impl Iterator<Item = NodeId> {
+    pub fn forgotten_jobs(&self) -> impl Iterator<Item = NodeId> {
         self.forgotten.nodes()
     }
 
     /// Decides whether older programs, which cannot drop logs, can still fold the remaining logs.
-    pub fn older_programs(&self) -> OlderPrograms {
-        if self.forgotten().next().is_none() {
-            OlderPrograms::Admitted
+    pub fn legacy_node_policy(&self) -> LegacyNodePolicy {
+        if self.forgotten_jobs().next().is_none() {
+            LegacyNodePolicy::Admitted
         } else if self
             .authors
             .values()
             .any(|author| author.derived.names_dropped_log)
         {
-            OlderPrograms::Refused
+            LegacyNodePolicy::Refused
         } else {
-            OlderPrograms::NotAsKeepers
+            LegacyNodePolicy::NotAsKeepers
         }
     }
 
     /// Records that a removal by `remover` names a dropped log.
-    pub(super) fn note_dropped_target(&mut self, remover: u32) {
+    pub(super) fn mark_names_dropped_log(&mut self, remover: u32) {
         if let Some(derived) = self.derived(remover) {
             derived.names_dropped_log = true;
-            self.changes.add(Change::Member(self.nodes.name(remover)));
+            self.changes
+                .add(ViewChange::Member(self.nodes.name(remover)));
         }
     }
 
     /// Stops waiting for the logs that a `Forget` record in `segment` names. `None` if it names no new one. The record
     /// has its own signature, so the segment need not be verified.
-    pub(crate) fn look_ahead(
+    pub(crate) fn preview_forgets(
         &mut self,
         segment: &Segment,
-        log: &mut dyn Log,
-    ) -> Result<Option<Folded>, LogError> {
-        if !self.note_soon_forgotten(segment) {
+        log: &mut dyn LogStore,
+    ) -> Result<Option<FoldResult>, LogError> {
+        if !self.mark_soon_forgotten(segment) {
             return Ok(None);
         }
-        self.settle(log).map(Some)
+        self.finish_fold(log).map(Some)
     }
 
     /// Previews the segments that are stored but not folded. Returns whether they drop a new log.
-    pub(super) fn look_ahead_in_stored(&mut self, log: &dyn Log) -> Result<bool, LogError> {
-        let mut is_news = false;
+    pub(super) fn preview_stored_forgets(&mut self, log: &dyn LogStore) -> Result<bool, LogError> {
+        let mut is_new = false;
         for node in log.nodes() {
             let mut next = Some(self.seq(node) + 1);
-            while let Some(seq) = next.and_then(|from| log.first_from(node, from)) {
+            while let Some(seq) = next.and_then(|from| log.first_seq_from(node, from)) {
                 next = seq.checked_add(1);
                 if let Some(segment) = log.segment(node, seq)? {
-                    is_news |= self.note_soon_forgotten(&segment);
+                    is_new |= self.mark_soon_forgotten(&segment);
                 }
             }
         }
-        Ok(is_news)
+        Ok(is_new)
     }
 
-    fn note_soon_forgotten(&mut self, segment: &Segment) -> bool {
-        let mut is_news = false;
+    fn mark_soon_forgotten(&mut self, segment: &Segment) -> bool {
+        let mut is_new = false;
         for entry in segment.entries() {
             if entry.record.kind == kind::FORGET
-                && let Record::Forget(signed) = entry.record.read()
+                && let Record::Forget(signed) = entry.record.decode()
                 && let Some(nodes) = signed.check(&self.genesis)
             {
                 for node in nodes {
-                    is_news |= !self.is_forgotten(*node) && self.forgotten.soon.insert(*node);
+                    is_new |= !self.is_forgotten(*node) && self.forgotten.announced.insert(*node);
                 }
             }
         }
-        is_news
+        is_new
     }
 
     /// The segment that drops the log of `node`, and then those that drop later jobs.
-    pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = Frontier> {
+    pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = LogFrontier> {
         let segments = self.forgotten.lists_from(node).iter().filter_map(|list| {
             let (author, position) = list.carriers.first_key_value()?;
-            Some(Frontier {
+            Some(LogFrontier {
                 node: self.nodes.name(*author),
                 seq: self.authors.get(author)?.segment_of(*position)?,
             })
@@ -112,15 +113,15 @@ impl Directory {
         &self,
         node: NodeId,
         author: u32,
-    ) -> Option<Frontier> {
+    ) -> Option<LogFrontier> {
         let list = self.forgotten.lists_from(node).first()?;
         list.carriers.iter().find_map(|(carrier, position)| {
             let node = self.nodes.name(*carrier);
             if *carrier == author {
-                return Some(Frontier { node, seq: 0 });
+                return Some(LogFrontier { node, seq: 0 });
             }
             let base = self.authors.get(carrier)?.base.as_ref()?;
-            (u64::from(position.seq) < base.start).then(|| Frontier {
+            (u64::from(position.seq) < base.start).then(|| LogFrontier {
                 node,
                 seq: base.end(),
             })
@@ -128,8 +129,8 @@ impl Directory {
     }
 
     /// Drops the logs of the newly forgotten nodes, and all rows that name them.
-    pub(super) fn drop_forgotten(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
-        let nodes: BTreeSet<NodeId> = take(&mut self.forgotten.due).into_iter().collect();
+    pub(super) fn drop_forgotten(&mut self, log: &mut dyn LogStore) -> Result<(), LogError> {
+        let nodes: BTreeSet<NodeId> = take(&mut self.forgotten.to_drop).into_iter().collect();
         if nodes.is_empty() {
             return Ok(());
         }
@@ -141,7 +142,7 @@ impl Directory {
             .iter()
             .any(|number| self.authors.contains_key(number))
         {
-            self.clear(&numbers);
+            self.clear_authors(&numbers);
             self.authors.retain(|number, _| !numbers.contains(number));
         }
         if !numbers.is_empty() {
@@ -152,14 +153,14 @@ impl Directory {
                 .map(|row| row.by)
                 .collect();
             for remover in removers {
-                self.note_dropped_target(remover);
+                self.mark_names_dropped_log(remover);
             }
             self.removals.retain(|row| !numbers.contains(&row.author));
             self.durable.retain(|row| !numbers.contains(&row.author));
         }
         self.grants.retain(|(_, node, _)| !nodes.contains(node));
         for node in nodes {
-            self.changes.add(Change::Member(node));
+            self.changes.add(ViewChange::Member(node));
             self.nodes.release(&node);
             log.forget(node)?;
         }

@@ -9,64 +9,64 @@ use std::mem::take;
 
 use crate::directory::Directory;
 use crate::directory::author::CheckpointParts;
-use crate::directory::changes::Folded;
+use crate::directory::changes::FoldResult;
 use crate::ids::NodeId;
-use crate::log::{Log, LogError};
+use crate::log::{LogError, LogStore};
 
 impl Directory {
     /// Drops the logs that no longer count, and folds everything whose dependencies are now met. Returns the changes
     /// since the last call.
-    pub(super) fn settle(&mut self, log: &mut dyn Log) -> Result<Folded, LogError> {
-        let mut moved = true;
-        while moved {
-            self.enforce(log)?;
-            moved = self.enact_pending(log)?;
-            moved |= self.replay_unfolded(log, 0)?;
-            if !moved {
-                moved = self.replay_unfolded(log, 1)?;
+    pub(super) fn finish_fold(&mut self, log: &mut dyn LogStore) -> Result<FoldResult, LogError> {
+        let mut has_advanced = true;
+        while has_advanced {
+            self.drop_void_logs(log)?;
+            has_advanced = self.apply_pending(log)?;
+            has_advanced |= self.replay_unfolded(log, 0)?;
+            if !has_advanced {
+                has_advanced = self.replay_unfolded(log, 1)?;
             }
         }
         let changes = take(&mut self.changes);
-        let enacted = take(&mut self.enacted);
+        let checkpointed = take(&mut self.checkpointed);
         let start = |node: NodeId| Some((node, self.author(node)?.base.as_ref()?.start));
-        Ok(Folded {
-            changes: changes.list(),
-            obsolete_before: enacted.into_iter().filter_map(start).collect(),
+        Ok(FoldResult {
+            changes: changes.into_list(),
+            obsolete_before: checkpointed.into_iter().filter_map(start).collect(),
         })
     }
 
     /// Retries stored segments that could not be folded. In each log, later checkpoints may replace up to `checkpoints`
     /// pending ones. Returns whether any log moved.
-    fn replay_unfolded(&mut self, log: &dyn Log, checkpoints: u32) -> Result<bool, LogError> {
-        let mut moved = false;
+    fn replay_unfolded(&mut self, log: &dyn LogStore, checkpoints: u32) -> Result<bool, LogError> {
+        let mut has_advanced = false;
         for node in self.unfolded.clone() {
-            let before = self.next_wanted(node);
+            let before = self.next_missing_seq(node);
             self.replay_replacing(node, log, checkpoints)?;
-            moved |= self.next_wanted(node) > before;
-            if self.next_wanted(node) > log.last_seq(node) {
+            has_advanced |= self.next_missing_seq(node) > before;
+            if self.next_missing_seq(node) > log.last_seq(node) {
                 self.unfolded.remove(&node);
             }
         }
-        Ok(moved)
+        Ok(has_advanced)
     }
 
-    pub(super) fn has_pending(&self, node: NodeId) -> bool {
+    pub(super) fn has_pending_checkpoint(&self, node: NodeId) -> bool {
         self.author(node)
-            .is_some_and(|author| author.pending().is_some())
+            .is_some_and(|author| author.pending_checkpoint().is_some())
     }
 
     /// Applies the checkpoints that wait for nothing but each other, and folds the segments after
     /// them. Returns whether there were any.
-    pub(super) fn enact_pending(&mut self, log: &dyn Log) -> Result<bool, LogError> {
-        self.pending.retain(|number| {
+    pub(super) fn apply_pending(&mut self, log: &dyn LogStore) -> Result<bool, LogError> {
+        self.pending_checkpoints.retain(|number| {
             let author = self.authors.get(number);
-            author.is_some_and(|author| author.pending().is_some())
+            author.is_some_and(|author| author.pending_checkpoint().is_some())
         });
-        let mut ready: Vec<_> = self.pending.iter().copied().collect();
+        let mut ready: Vec<_> = self.pending_checkpoints.iter().copied().collect();
         let mut before = Vec::new();
         while ready != before {
             before.clone_from(&ready);
-            ready.retain(|number| self.can_enact(*number, &before));
+            ready.retain(|number| self.may_apply_checkpoint(*number, &before));
         }
         self.enact(&ready, log)?;
         for number in &ready {
@@ -76,18 +76,18 @@ impl Directory {
     }
 
     /// Replaces the contributions of these authors with their pending checkpoints.
-    pub(super) fn enact(&mut self, numbers: &[u32], log: &dyn Log) -> Result<(), LogError> {
+    pub(super) fn enact(&mut self, numbers: &[u32], log: &dyn LogStore) -> Result<(), LogError> {
         // All checkpoints are applied before any is folded, because they depend on each other.
         for number in numbers {
             if let Some(author) = self.authors.get_mut(number) {
-                author.enact();
-                self.enacted.insert(self.nodes.name(*number));
+                author.apply_checkpoint();
+                self.checkpointed.insert(self.nodes.name(*number));
             }
         }
         for number in numbers {
-            self.clear(&BTreeSet::from([*number]));
+            self.clear_authors(&BTreeSet::from([*number]));
             let node = self.nodes.name(*number);
-            for seq in self.first_needed(node)..=self.seq(node) {
+            for seq in self.first_needed_seq(node)..=self.seq(node) {
                 if let Some(segment) = log.segment(node, seq)? {
                     self.fold_segment(*number, &segment, log);
                 }
@@ -98,17 +98,17 @@ impl Directory {
 
     /// Whether the dependencies of an author's pending checkpoint are met once the checkpoints of the authors in
     /// `applied_with` take effect too. That list must be sorted.
-    pub(super) fn can_enact(&self, number: u32, with: &[u32]) -> bool {
-        let pending = |number: u32| self.authors.get(&number)?.pending();
+    pub(super) fn may_apply_checkpoint(&self, number: u32, applied_with: &[u32]) -> bool {
+        let pending = |number: u32| self.authors.get(&number)?.pending_checkpoint();
         pending(number).is_some_and(|run| {
-            run.needs.iter().all(|(node, need)| {
+            run.needs.iter().all(|(node, dependency)| {
                 let other = self
                     .nodes
                     .number(node)
-                    .filter(|other| with.binary_search(other).is_ok());
+                    .filter(|other| applied_with.binary_search(other).is_ok());
                 let end = other.and_then(pending).map(CheckpointParts::end);
-                self.has_received(*node, need.received)
-                    && (self.has_folded(*node, need.folded) || end >= Some(need.folded))
+                self.has_received(*node, dependency.received)
+                    && (self.has_folded(*node, dependency.folded) || end >= Some(dependency.folded))
             })
         })
     }

@@ -29,7 +29,7 @@ fn check(certificate: &Signed<Certificate>) -> Result<(), CertificateError> {
 }
 
 #[test]
-fn a_chain_of_one_or_two_links_holds() {
+fn a_chain_of_one_or_two_links_verifies() {
     assert_eq!(check(&by_cluster(certificate(10))), Ok(()));
     assert_eq!(check(&by_ticket(|_| ())), Ok(()));
 }
@@ -47,7 +47,7 @@ fn an_issuer_signs_with_its_node_key() {
 fn only_the_named_issuer_counts() {
     let stranger = ClusterKey::from_seed([66; 32]);
     let stolen = Certificate {
-        issuer: Issuer::Cluster,
+        issuer: CertIssuer::Cluster,
         ..delegated(10, open_delegation())
     };
     let own_delegation = Signed::new(open_delegation().value().clone(), &stranger);
@@ -82,7 +82,7 @@ fn a_delegate_gives_no_more_than_it_has() {
 
 #[test]
 fn another_cluster_is_named() {
-    let other = ClusterKey::from_seed([66; 32]).found("office".parse().unwrap(), [2; 16]);
+    let other = ClusterKey::from_seed([66; 32]).create_genesis("office".parse().unwrap(), [2; 16]);
     let found = other.cluster_id();
     let mut foreign = certificate(10);
     foreign.cluster = found;

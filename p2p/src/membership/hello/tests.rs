@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::super::fixture::{
-    NOW, certificate, cluster_key, genesis, holder, invite_key, longest_certificate, node,
+    NOW, certificate, cluster_key, genesis, invite_key, longest_certificate, node, subject,
 };
-use super::super::revocation::Subject;
+use super::super::revocation::RevokeTarget;
 use super::super::scopes::Scopes;
 use super::*;
-use crate::membership::address::Address;
+use crate::membership::address::NodeAddress;
 use crate::membership::time::UnixTime;
 
 fn member_hello() -> Hello {
@@ -22,9 +22,9 @@ fn member_hello() -> Hello {
 }
 
 fn join_hello() -> Hello {
-    let sealing_key = holder(10, Scopes::default()).sealing_key;
+    let sealing_key = subject(10, Scopes::default()).sealing_key;
     let cluster = genesis().cluster_id();
-    let join = Join::new(&invite_key(), cluster, node(10), node(20), sealing_key);
+    let join = JoinCredential::new(&invite_key(), cluster, node(10), node(20), sealing_key);
     Hello {
         credential: Credential::Join(join),
         revocations_digest: [3; 32],
@@ -33,14 +33,14 @@ fn join_hello() -> Hello {
 
 fn revocations(count: usize) -> Vec<Signed<Revocation>> {
     let cluster = genesis().cluster_id();
-    let subject = Subject::Node(node(11));
+    let subject = RevokeTarget::Node(node(11));
     let mut revocation = Revocation::new(cluster, subject, UnixTime(u64::MAX));
     revocation.upto_seq = Some(u64::MAX);
     vec![Signed::new(revocation, &cluster_key()); count]
 }
 
-fn admission(revocation_count: usize) -> Reply {
-    Reply::Admitted(Box::new(Admission {
+fn admission(revocation_count: usize) -> HelloReply {
+    HelloReply::Admitted(Box::new(Admission {
         certificate: longest_certificate(20),
         granted: Some(longest_certificate(10)),
         revocations: revocations(revocation_count),
@@ -49,7 +49,7 @@ fn admission(revocation_count: usize) -> Reply {
 
 fn refusals() -> Vec<Refusal> {
     let not_after = NOW;
-    let address = Address::new("/ip4/192.0.2.1/tcp/4001", node(20)).unwrap();
+    let address = NodeAddress::new("/ip4/192.0.2.1/tcp/4001", node(20)).unwrap();
     vec![
         Refusal::NotAMember,
         Refusal::OtherCluster,
@@ -78,8 +78,8 @@ fn messages_read_back() {
     for hello in [member_hello(), join_hello()] {
         assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
     }
-    for reply in refusals().into_iter().map(Reply::Refused) {
-        assert_eq!(Reply::decode(&reply.encode()), Ok(reply));
+    for reply in refusals().into_iter().map(HelloReply::Refused) {
+        assert_eq!(HelloReply::decode(&reply.encode()), Ok(reply));
     }
 }
 
@@ -88,9 +88,9 @@ fn the_longest_messages_fit() {
     let reply = admission(Admission::REVOCATIONS_MAX);
     let bytes = reply.encode();
     assert!(bytes.len() <= GATE_MESSAGE_LEN_MAX, "{} bytes", bytes.len());
-    assert_eq!(Reply::decode(&bytes), Ok(reply));
+    assert_eq!(HelloReply::decode(&bytes), Ok(reply));
     let too_many = admission(Admission::REVOCATIONS_MAX + 1).encode();
-    assert_eq!(Reply::decode(&too_many), Err(Refusal::Malformed));
+    assert_eq!(HelloReply::decode(&too_many), Err(Refusal::Malformed));
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn version_is_checked_first() {
     let newer = [2, 0xff, 0xff];
     let expected = Refusal::VersionTooNew { known: VERSION };
     assert_eq!(Hello::decode(&newer), Err(expected.clone()));
-    assert_eq!(Reply::decode(&newer), Err(expected));
+    assert_eq!(HelloReply::decode(&newer), Err(expected));
     assert_eq!(Hello::decode(&[0]), Err(Refusal::Malformed));
     assert_eq!(Hello::decode(&[]), Err(Refusal::Malformed));
 }
@@ -154,7 +154,7 @@ proptest! {
     fn any_bytes_can_be_read(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         for bytes in [bytes.clone(), [&[VERSION], &bytes[..]].concat()] {
             let _ = Hello::decode(&bytes);
-            let _ = Reply::decode(&bytes);
+            let _ = HelloReply::decode(&bytes);
         }
     }
 
@@ -163,6 +163,6 @@ proptest! {
         let mut bytes = admission(3).encode();
         let at = at.index(bytes.len());
         bytes[at] ^= bits;
-        let _ = Reply::decode(&bytes);
+        let _ = HelloReply::decode(&bytes);
     }
 }

@@ -9,7 +9,7 @@ use super::super::fixture::{
 use super::super::genesis::ClusterKey;
 use super::*;
 
-fn cutting(subject: Subject, upto_seq: Option<u64>, at: u64) -> Signed<Revocation> {
+fn cutting(subject: RevokeTarget, upto_seq: Option<u64>, at: u64) -> Signed<Revocation> {
     let revocation = Revocation {
         upto_seq,
         ..Revocation::new(genesis().cluster_id(), subject, UnixTime(at))
@@ -17,8 +17,8 @@ fn cutting(subject: Subject, upto_seq: Option<u64>, at: u64) -> Signed<Revocatio
     Signed::new(revocation, &cluster_key())
 }
 
-fn all(revocations: &[Signed<Revocation>]) -> Revocations {
-    let mut set = Revocations::default();
+fn all(revocations: &[Signed<Revocation>]) -> RevocationSet {
+    let mut set = RevocationSet::default();
     for revocation in revocations {
         set.insert(revocation.clone(), &genesis()).unwrap();
     }
@@ -27,10 +27,10 @@ fn all(revocations: &[Signed<Revocation>]) -> Revocations {
 
 #[test]
 fn the_cluster_alone_revokes() {
-    let subject = Subject::Node(node(10));
+    let subject = RevokeTarget::Node(node(10));
     let stranger = ClusterKey::from_seed([66; 32]);
     let foreign = stranger
-        .found("office".parse().unwrap(), [2; 16])
+        .create_genesis("office".parse().unwrap(), [2; 16])
         .cluster_id();
     let good = revocation(subject).value().clone();
     let mut other = good.clone();
@@ -43,7 +43,7 @@ fn the_cluster_alone_revokes() {
         (newer, cluster_key(), RevocationError::Version(2)),
     ] {
         let wrong = Signed::new(wrong, &key);
-        let mut set = Revocations::default();
+        let mut set = RevocationSet::default();
         assert_eq!(set.insert(wrong, &genesis()), Err(expected));
         assert!(set.by_subject.is_empty());
     }
@@ -51,8 +51,8 @@ fn the_cluster_alone_revokes() {
 
 #[test]
 fn insert_is_idempotent() {
-    let mut set = Revocations::default();
-    let revocation = revocation(Subject::Node(node(10)));
+    let mut set = RevocationSet::default();
+    let revocation = revocation(RevokeTarget::Node(node(10)));
     assert_eq!(set.insert(revocation.clone(), &genesis()), Ok(true));
     let digest = set.digest();
     assert_eq!(set.insert(revocation, &genesis()), Ok(false));
@@ -61,12 +61,12 @@ fn insert_is_idempotent() {
 
 #[test]
 fn the_strictest_cut_stays() {
-    let subject = Subject::Node(node(10));
+    let subject = RevokeTarget::Node(node(10));
     let cuts = [None, Some(300), Some(7), Some(128)].map(|upto| cutting(subject, upto, NOW.0));
     for start in 0..cuts.len() {
         let mut turned = cuts.clone();
         turned.rotate_left(start);
-        let kept = all(&turned).of(subject).unwrap().upto_seq;
+        let kept = all(&turned).get(subject).unwrap().upto_seq;
         assert_eq!(kept, Some(7));
     }
 }
@@ -82,24 +82,24 @@ fn revoking_a_delegate_revokes_its_certificates() {
     let by_ticket = delegated_by(ticket, DelegationUse::Invite);
     let by_issuer = delegated_by(issuer, DelegationUse::Issuer);
     for (subject, certificate, concerned) in [
-        (Subject::Node(node(10)), &certificate(10), true),
-        (Subject::Node(node(10)), &by_ticket, true),
-        (Subject::Node(node(11)), &certificate(10), false),
-        (Subject::Invite(ticket), &by_ticket, true),
-        (Subject::Node(ticket), &by_ticket, false),
-        (Subject::Node(issuer), &by_issuer, true),
-        (Subject::Invite(issuer), &by_issuer, false),
-        (Subject::Invite(node(10)), &certificate(10), false),
+        (RevokeTarget::Node(node(10)), &certificate(10), true),
+        (RevokeTarget::Node(node(10)), &by_ticket, true),
+        (RevokeTarget::Node(node(11)), &certificate(10), false),
+        (RevokeTarget::Invite(ticket), &by_ticket, true),
+        (RevokeTarget::Node(ticket), &by_ticket, false),
+        (RevokeTarget::Node(issuer), &by_issuer, true),
+        (RevokeTarget::Invite(issuer), &by_issuer, false),
+        (RevokeTarget::Invite(node(10)), &certificate(10), false),
     ] {
         let set = all(&[revocation(subject)]);
-        let found = set.concerning(certificate);
+        let found = set.for_certificate(certificate);
         assert_eq!(found.is_some(), concerned, "{subject:?}");
     }
 }
 
 #[test]
 fn the_latest_come_first() {
-    let on = |number, at| cutting(Subject::Node(node(number)), None, at);
+    let on = |number, at| cutting(RevokeTarget::Node(node(number)), None, at);
     let set = all(&[on(10, 5), on(11, 9), on(12, 7)]);
     let latest: Vec<_> = set.latest(2).iter().map(|r| r.value().at.0).collect();
     assert_eq!(latest, [9, 7]);
@@ -113,31 +113,31 @@ fn a_full_set_keeps_the_lowest_subjects() {
     let numbered = |number: usize| {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&(number as u64).to_be_bytes());
-        let subject = Subject::Node(NodeId::from_bytes(bytes));
+        let subject = RevokeTarget::Node(NodeId::from_bytes(bytes));
         Signed::new(Revocation::new(cluster, subject, NOW), &key)
     };
-    let mut set = Revocations::default();
-    for number in 1..=Revocations::COUNT_MAX {
+    let mut set = RevocationSet::default();
+    for number in 1..=RevocationSet::COUNT_MAX {
         assert_eq!(set.insert(numbered(number), &genesis), Ok(true));
     }
-    let beyond = numbered(Revocations::COUNT_MAX + 1);
+    let beyond = numbered(RevocationSet::COUNT_MAX + 1);
     assert_eq!(set.insert(beyond, &genesis), Ok(false));
     assert_eq!(set.insert(numbered(0), &genesis), Ok(true));
-    assert_eq!(set.by_subject.len(), Revocations::COUNT_MAX);
-    let last = numbered(Revocations::COUNT_MAX).value().subject;
-    assert_eq!(set.of(last), None);
+    assert_eq!(set.by_subject.len(), RevocationSet::COUNT_MAX);
+    let last = numbered(RevocationSet::COUNT_MAX).value().subject;
+    assert_eq!(set.get(last), None);
 }
 
 #[test]
 fn the_longest_revocation_can_be_read() {
-    let longest = cutting(Subject::Invite(node(10)), Some(u64::MAX), u64::MAX);
+    let longest = cutting(RevokeTarget::Invite(node(10)), Some(u64::MAX), u64::MAX);
     assert_eq!(Signed::decode(&longest.encode()), Ok(longest));
 }
 
 /// The peer may run a version that cannot read cache revocations.
 #[test]
 fn handshake_omits_cache_revocations() {
-    let ended = cutting(Subject::Cache(CacheId::from_bytes([7; 16])), None, 1);
+    let ended = cutting(RevokeTarget::Cache(CacheId::from_bytes([7; 16])), None, 1);
     assert_eq!(Signed::decode(&ended.encode()), Ok(ended.clone()));
     assert!(all(&[ended]).by_subject.is_empty());
 }
@@ -148,9 +148,9 @@ fn some_revocation() -> impl Strategy<Value = Signed<Revocation>> {
     (0u8..4, any::<bool>(), upto, 0u64..3).prop_map(|(number, invite, upto, at)| {
         let key = NodeId::from_bytes([number; 32]);
         let subject = if invite {
-            Subject::Invite(key)
+            RevokeTarget::Invite(key)
         } else {
-            Subject::Node(key)
+            RevokeTarget::Node(key)
         };
         cutting(subject, upto, at)
     })

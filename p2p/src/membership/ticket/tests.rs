@@ -4,14 +4,14 @@ use proptest::prelude::*;
 
 use super::super::certificate::CertificateError;
 use super::super::fixture::{
-    DAY, NOW, cluster_key, delegation, genesis, holder, invite_key, node, terms, widest_delegation,
-    widest_scopes,
+    DAY, NOW, cluster_key, delegation, genesis, invite_key, node, subject, terms,
+    widest_delegation, widest_scopes,
 };
 use super::super::scopes::Scopes;
 use super::*;
 
 fn counted() -> Ticket {
-    let addresses = vec![Address::new("/ip4/192.0.2.1/tcp/4001", node(20)).unwrap()];
+    let addresses = vec![NodeAddress::new("/ip4/192.0.2.1/tcp/4001", node(20)).unwrap()];
     let kind = TicketKind::Counted(terms());
     Ticket::new(genesis(), addresses, invite_key(), kind).unwrap()
 }
@@ -148,8 +148,8 @@ fn open_ticket_needs_a_valid_delegation() {
 }
 
 #[test]
-fn an_open_ticket_makes_its_holder_a_member() {
-    let sealing_key = holder(10, Scopes::default()).sealing_key;
+fn an_open_ticket_makes_its_bearer_a_member() {
+    let sealing_key = subject(10, Scopes::default()).sealing_key;
     let certificate = open().certify(node(10), sealing_key, NOW, [9; 16]).unwrap();
     let value = certificate.check(&genesis(), NOW).unwrap();
     assert_eq!((value.node, value.sealing_key), (node(10), sealing_key));
@@ -167,7 +167,7 @@ fn expired_ticket_fails_and_yields_an_expired_certificate() {
         assert_eq!(ticket.check(late), Err(TicketError::Expired { not_after }));
     }
     let late = UnixTime(NOW.0 + 11 * DAY);
-    let sealing_key = holder(10, Scopes::default()).sealing_key;
+    let sealing_key = subject(10, Scopes::default()).sealing_key;
     let certificate = open()
         .certify(node(10), sealing_key, late, [9; 16])
         .unwrap();
@@ -178,7 +178,7 @@ fn expired_ticket_fails_and_yields_an_expired_certificate() {
 
 #[test]
 fn the_longest_ticket_can_be_read() {
-    let address = Address::new(&format!("/{}", "x".repeat(127)), node(20)).unwrap();
+    let address = NodeAddress::new(&format!("/{}", "x".repeat(127)), node(20)).unwrap();
     let mut genesis = genesis();
     genesis.name = "n".repeat(64).parse().unwrap();
     let mut delegation = widest_delegation(&invite_key()).value().clone();

@@ -12,7 +12,7 @@ use crate::multiaddr::is_circuit;
 
 /// One IPv4 address of this machine, or all IPv6 addresses of one interface.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Interface {
+pub(super) struct MdnsInterface {
     index: u32,
     /// Unspecified for IPv6, where the kernel sends from the link-local address.
     source: IpAddr,
@@ -20,10 +20,10 @@ pub(super) struct Interface {
     pub(super) listening: Vec<Multiaddr>,
 }
 
-impl Interface {
+impl MdnsInterface {
     /// Lists the interfaces, without link-local IPv6 addresses, which a multiaddr cannot dial. This also leaves out the
     /// host's end of a container's link, which has no other address.
-    pub(super) fn all(listening: &[Multiaddr]) -> io::Result<Vec<Interface>> {
+    pub(super) fn list(listening: &[Multiaddr]) -> io::Result<Vec<MdnsInterface>> {
         let mut all: BTreeMap<_, Vec<Multiaddr>> = BTreeMap::new();
         for interface in if_addrs::get_if_addrs()? {
             let source = match interface.ip() {
@@ -42,7 +42,7 @@ impl Interface {
         }
         Ok(all
             .into_iter()
-            .map(|((index, source), listening)| Interface {
+            .map(|((index, source), listening)| MdnsInterface {
                 index,
                 source,
                 listening,
@@ -59,8 +59,8 @@ impl Interface {
 
     /// Opens the receiving socket. It is bound to the group, so it takes no unicast packets from the system's
     /// responder.
-    pub(super) fn receiver(&self) -> io::Result<UdpSocket> {
-        let socket = self.socket()?;
+    pub(super) fn bind_receiver(&self) -> io::Result<UdpSocket> {
+        let socket = self.new_socket()?;
         socket.bind(&self.group().into())?;
         match self.source {
             IpAddr::V4(ip) => {
@@ -77,7 +77,7 @@ impl Interface {
     /// Sends from a short-lived socket on the mDNS port. Responders such as avahi discard a response from another port
     /// (RFC 6762, section 6), but a socket that stayed open on that port would take their unicast packets.
     pub(super) fn send(&self, packet: &[u8]) -> io::Result<()> {
-        let socket = self.socket()?;
+        let socket = self.new_socket()?;
         match socket.bind(&SocketAddr::new(self.source, PORT).into()) {
             // macOS lets only root bind a unicast address to a port that another account holds.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && self.source.is_ipv4() => {
@@ -98,7 +98,7 @@ impl Interface {
         socket.send_to(packet, &self.group().into()).map(drop)
     }
 
-    fn socket(&self) -> io::Result<Socket> {
+    fn new_socket(&self) -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(self.group()), Type::DGRAM, None)?;
         socket.set_nonblocking(true)?;
         socket.set_reuse_address(true)?;

@@ -7,14 +7,14 @@ use libp2p::Multiaddr;
 use tokio::time::Instant;
 
 use crate::ids::NodeId;
-use crate::network::mdns::packet::Sighting;
+use crate::network::mdns::packet::DiscoveredAddress;
 
 #[derive(Default)]
-pub(super) struct Neighbours(BTreeMap<(NodeId, Multiaddr), Instant>);
+pub(super) struct NeighbourTable(BTreeMap<(NodeId, Multiaddr), Instant>);
 
-impl Neighbours {
+impl NeighbourTable {
     /// Records an address and returns whether it is new. One that does not fit into the table is new every time.
-    pub(super) fn note(&mut self, now: Instant, sighting: &Sighting) -> bool {
+    pub(super) fn insert(&mut self, now: Instant, sighting: &DiscoveredAddress) -> bool {
         let key = (sighting.node, sighting.address.clone());
         let is_new = !self.0.contains_key(&key);
         if !is_new || self.0.len() < ADDRESSES_MAX {
@@ -42,22 +42,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crowded_network_displaces_no_neighbour_and_hides_no_newcomer() {
-        let sighting = |node, port| Sighting {
+    fn a_full_table_displaces_no_neighbour_and_hides_no_newcomer() {
+        let sighting = |node, port| DiscoveredAddress {
             node: NodeId::from_bytes([node; 32]),
             address: format!("/ip4/10.0.0.1/tcp/{port}").parse().unwrap(),
             ttl: Duration::MAX,
         };
         let now = Instant::now();
-        let mut neighbours = Neighbours::default();
+        let mut neighbours = NeighbourTable::default();
         let first = sighting(1, 1);
-        assert!(neighbours.note(now, &first));
+        assert!(neighbours.insert(now, &first));
         for port in 0..2 * ADDRESSES_MAX {
-            assert!(neighbours.note(now, &sighting(2, port)));
+            assert!(neighbours.insert(now, &sighting(2, port)));
         }
         assert_eq!(neighbours.0.len(), ADDRESSES_MAX);
         assert!(neighbours.contains(&first.node));
-        assert!(!neighbours.note(now, &first));
+        assert!(!neighbours.insert(now, &first));
         neighbours.expire(now + TTL_MAX);
         assert!(!neighbours.contains(&first.node));
     }

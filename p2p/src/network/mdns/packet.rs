@@ -19,26 +19,26 @@ use crate::ids::NodeId;
 use crate::multiaddr::{is_circuit, is_dialable, join, split};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Packet {
+pub(crate) enum MdnsPacket {
     Query,
-    Answer(Vec<Sighting>),
+    Response(Vec<DiscoveredAddress>),
 }
 
 /// An address at which a node claims to listen.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Sighting {
+pub(crate) struct DiscoveredAddress {
     pub(crate) node: NodeId,
     pub(crate) address: Multiaddr,
     pub(crate) ttl: Duration,
 }
 
-impl Packet {
+impl MdnsPacket {
     /// Decodes a packet. Returns `None` if it is malformed, or about another service.
-    pub(crate) fn decode(bytes: &[u8], source: IpAddr) -> Option<Packet> {
+    pub(crate) fn decode(bytes: &[u8], source: IpAddr) -> Option<MdnsPacket> {
         let message = Message::from_vec(bytes).ok()?;
-        let service = service();
+        let service = service_name();
         if message.queries.iter().any(|query| query.name == service) {
-            return Some(Packet::Query);
+            return Some(MdnsPacket::Query);
         }
         let pointer = message
             .answers
@@ -60,34 +60,38 @@ impl Packet {
         let sightings = named
             .iter()
             .flat_map(|(node, address)| {
-                candidates(address, source, is_reflected).map(move |address| Sighting {
-                    node: *node,
-                    address,
-                    ttl,
+                candidate_addresses(address, source, is_reflected).map(move |address| {
+                    DiscoveredAddress {
+                        node: *node,
+                        address,
+                        ttl,
+                    }
                 })
             })
             .take(ADDRESSES_MAX);
-        Some(Packet::Answer(sightings.collect()))
+        Some(MdnsPacket::Response(sightings.collect()))
     }
 }
 
-pub(super) fn query() -> Option<Vec<u8>> {
+pub(super) fn encode_query() -> Option<Vec<u8>> {
     let mut message = Message::new(0, MessageType::Query, OpCode::Query);
-    message.add_query(Query::query(service(), RecordType::PTR));
+    message.add_query(Query::query(service_name(), RecordType::PTR));
     message.to_vec().ok()
 }
 
 /// Encodes this node's response to a query. Returns `None` if there are no addresses.
-pub(crate) fn answer(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Option<Vec<u8>> {
+pub(crate) fn encode(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Option<Vec<u8>> {
     if addresses.is_empty() {
         return None;
     }
     let ttl = u32::try_from(ttl.as_secs()).ok()?;
-    let name = service().prepend_label(me.to_string().as_bytes()).ok()?;
+    let name = service_name()
+        .prepend_label(me.to_string().as_bytes())
+        .ok()?;
     let mut message = Message::response(0, OpCode::Query);
     message.metadata.authoritative = true;
     message.add_answer(Record::from_rdata(
-        service(),
+        service_name(),
         ttl,
         RData::PTR(PTR(name.clone())),
     ));
@@ -107,7 +111,7 @@ fn read_address(text: &[u8]) -> Option<(NodeId, Multiaddr)> {
 /// The addresses to try for one that a packet names. The packet's source replaces the named host, unless the source
 /// cannot be dialed. A reflector between two networks sends from its own address, so a private named host is then kept
 /// too.
-fn candidates(
+fn candidate_addresses(
     named: &Multiaddr,
     source: IpAddr,
     is_reflected: bool,
@@ -116,7 +120,7 @@ fn candidates(
     let at_source = named
         .replace(0, |_| Some(source.into()))
         .filter(|_| !is_link_local);
-    let counts = match named.iter().next() {
+    let is_named_usable = match named.iter().next() {
         Some(Protocol::Ip4(ip)) => source.is_ipv4() && is_reflected && ip.is_private(),
         Some(Protocol::Ip6(ip)) => {
             is_link_local && !ip.is_unicast_link_local() && !ip.is_loopback()
@@ -125,11 +129,11 @@ fn candidates(
     };
     at_source
         .into_iter()
-        .chain(counts.then(|| named.clone()))
+        .chain(is_named_usable.then(|| named.clone()))
         .filter(|address| is_dialable(address) && !is_circuit(address))
 }
 
-fn service() -> Name {
+fn service_name() -> Name {
     Name::from_ascii("_p2p._udp.local.").expect("a valid name")
 }
 
@@ -168,14 +172,14 @@ mod tests {
     fn a_query_is_that_of_older_members() {
         let older = [b"\0\0\0\0\0\x01\0\0\0\0\0\0", SERVICE, b"\0\x0c\0\x01"].concat();
         assert_eq!(
-            Packet::decode(&older, [10, 0, 0, 1].into()),
-            Some(Packet::Query)
+            MdnsPacket::decode(&older, [10, 0, 0, 1].into()),
+            Some(MdnsPacket::Query)
         );
-        assert_eq!(query(), Some(older));
+        assert_eq!(encode_query(), Some(older));
     }
 
     #[test]
-    fn answers_of_both_versions_give_an_address_that_can_be_dialed() {
+    fn responses_of_both_versions_give_an_address_that_can_be_dialed() {
         for (named, source, wanted) in [
             (
                 "/ip4/10.0.0.1/tcp/1",
@@ -194,16 +198,16 @@ mod tests {
             ("/ip4/10.0.0.1/tcp/1", "fe80::1", &[]),
             ("/ip4/10.0.0.1/udp/1", "10.0.0.1", &[]),
         ] {
-            let own = answer(node(), &[named.parse().unwrap()], TTL).unwrap();
+            let own = encode(node(), &[named.parse().unwrap()], TTL).unwrap();
             for bytes in [own, answer_of_older_member(named)] {
-                let wanted = wanted.iter().map(|address| Sighting {
+                let wanted = wanted.iter().map(|address| DiscoveredAddress {
                     node: node(),
                     address: address.parse().unwrap(),
                     ttl: TTL,
                 });
                 assert_eq!(
-                    Packet::decode(&bytes, source.parse().unwrap()),
-                    Some(Packet::Answer(wanted.collect()))
+                    MdnsPacket::decode(&bytes, source.parse().unwrap()),
+                    Some(MdnsPacket::Response(wanted.collect()))
                 );
             }
         }
@@ -211,12 +215,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_damaged_packet_causes_no_panic(place: usize, byte: u8) {
+        fn a_damaged_packet_causes_no_panic(index: usize, byte: u8) {
             let mut bytes = answer_of_older_member("/ip4/10.0.0.1/tcp/1");
-            let place = place % bytes.len();
-            bytes[place] = byte;
+            let index = index % bytes.len();
+            bytes[index] = byte;
             crate::fuzz::mdns(&bytes);
-            crate::fuzz::mdns(&bytes[..place]);
+            crate::fuzz::mdns(&bytes[..index]);
         }
     }
 }

@@ -7,18 +7,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use crate::ids::NodeId;
-use crate::network::mdns::interface::Interface;
-use crate::network::mdns::packet::{self, Packet, Sighting};
-use crate::network::mdns::schedule::Schedule;
+use crate::network::mdns::interface::MdnsInterface;
+use crate::network::mdns::packet::{self, DiscoveredAddress, MdnsPacket};
+use crate::network::mdns::schedule::MdnsSchedule;
 
-pub(super) struct Responder {
+pub(super) struct MdnsResponder {
     pub(super) me: NodeId,
-    pub(super) answer_gap: Duration,
-    pub(super) interface: Interface,
-    pub(super) sightings: mpsc::Sender<Sighting>,
+    pub(super) response_interval: Duration,
+    pub(super) interface: MdnsInterface,
+    pub(super) sightings: mpsc::Sender<DiscoveredAddress>,
 }
 
-impl Responder {
+impl MdnsResponder {
     /// Ends if a socket fails, as on an interface without multicast. Cancel safe.
     pub(super) async fn run(self) {
         if let Err(error) = self.serve().await {
@@ -27,21 +27,21 @@ impl Responder {
     }
 
     async fn serve(&self) -> io::Result<()> {
-        let receiver = self.interface.receiver()?;
+        let receiver = self.interface.bind_receiver()?;
         let jitter = JITTER_MAX / 256 * u32::from(self.me.as_bytes()[0]);
-        let mut schedule = Schedule::new(Instant::now(), jitter, self.answer_gap);
+        let mut schedule = MdnsSchedule::new(Instant::now(), jitter, self.response_interval);
         let mut buffer = vec![0; PACKET_LEN_MAX];
         loop {
             if schedule.take_query(Instant::now())
-                && let Some(query) = packet::query()
+                && let Some(query) = packet::encode_query()
             {
                 self.send(&query);
             }
-            if schedule.take_answer(Instant::now())
-                && let Some(answer) =
-                    packet::answer(self.me, &self.interface.listening, schedule.ttl())
+            if schedule.take_response(Instant::now())
+                && let Some(response) =
+                    packet::encode(self.me, &self.interface.listening, schedule.ttl())
             {
-                self.send(&answer);
+                self.send(&response);
             }
             let Ok(received) =
                 timeout_at(schedule.next_wake(), receiver.recv_from(&mut buffer)).await
@@ -49,9 +49,9 @@ impl Responder {
                 continue;
             };
             let (len, from) = received?;
-            match Packet::decode(&buffer[..len], from.ip()) {
-                Some(Packet::Query) => schedule.heard_query(Instant::now()),
-                Some(Packet::Answer(sightings)) => {
+            match MdnsPacket::decode(&buffer[..len], from.ip()) {
+                Some(MdnsPacket::Query) => schedule.on_query(Instant::now()),
+                Some(MdnsPacket::Response(sightings)) => {
                     for sighting in sightings.into_iter().filter(|other| other.node != self.me) {
                         // Fails only when this task is about to be aborted.
                         let _ = self.sightings.send(sighting).await;

@@ -7,38 +7,38 @@ use std::time::Duration;
 use attic_store::Backoff;
 use tokio::time::Instant;
 
-pub(super) struct Schedule {
+pub(super) struct MdnsSchedule {
     /// Differs between nodes, so that one of them queries first.
     jitter: Duration,
-    answer_gap: Duration,
+    response_interval: Duration,
     queries: u32,
     query_at: Instant,
-    answered_at: Option<Instant>,
-    answer_at: Option<Instant>,
+    responded_at: Option<Instant>,
+    respond_at: Option<Instant>,
 }
 
-impl Schedule {
-    pub(super) fn new(now: Instant, jitter: Duration, answer_gap: Duration) -> Schedule {
-        Schedule {
+impl MdnsSchedule {
+    pub(super) fn new(now: Instant, jitter: Duration, response_interval: Duration) -> MdnsSchedule {
+        MdnsSchedule {
             jitter,
-            answer_gap,
+            response_interval,
             queries: 0,
             query_at: now,
-            answered_at: None,
-            answer_at: None,
+            responded_at: None,
+            respond_at: None,
         }
     }
 
     pub(super) fn next_wake(&self) -> Instant {
-        self.answer_at
+        self.respond_at
             .map_or(self.query_at, |at| at.min(self.query_at))
     }
 
     /// Schedules a response. This node's own queries count too: its response to the first one announces it.
-    pub(super) fn heard_query(&mut self, now: Instant) {
-        self.answer_at = Some(
-            self.answered_at
-                .map_or(now, |at| now.max(at + self.answer_gap)),
+    pub(super) fn on_query(&mut self, now: Instant) {
+        self.respond_at = Some(
+            self.responded_at
+                .map_or(now, |at| now.max(at + self.response_interval)),
         );
         if self.queries >= FIRST_QUERIES {
             self.query_at = now + QUERY_EVERY + self.jitter;
@@ -54,17 +54,17 @@ impl Schedule {
         true
     }
 
-    pub(super) fn take_answer(&mut self, now: Instant) -> bool {
-        let is_due = self.answer_at.take_if(|at| *at <= now).is_some();
+    pub(super) fn take_response(&mut self, now: Instant) -> bool {
+        let is_due = self.respond_at.take_if(|at| *at <= now).is_some();
         if is_due {
-            self.answered_at = Some(now);
+            self.responded_at = Some(now);
         }
         is_due
     }
 
     /// How long a response is valid. It spans several intervals, because packets may be lost.
     pub(super) fn ttl(&self) -> Duration {
-        4 * QUERY_EVERY.max(self.answer_gap)
+        4 * QUERY_EVERY.max(self.response_interval)
     }
 }
 
@@ -76,14 +76,14 @@ const BACKOFF: Backoff = Backoff {
     max: QUERY_EVERY,
 };
 /// **Source**: RFC 6762, section 6.
-pub(super) const ANSWER_GAP_MIN: Duration = Duration::from_secs(1);
+pub(super) const RESPONSE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// The packets of a network's nodes within `time`.
-    fn packets(nodes: &mut [Schedule], start: Instant, time: Duration) -> usize {
+    fn packets(nodes: &mut [MdnsSchedule], start: Instant, time: Duration) -> usize {
         let mut count = 0;
         while let Some(node) = nodes.iter_mut().min_by_key(|node| node.next_wake())
             && let now = node.next_wake()
@@ -92,10 +92,10 @@ mod tests {
             count += 1;
             if node.take_query(now) {
                 for node in &mut *nodes {
-                    node.heard_query(now);
+                    node.on_query(now);
                 }
             } else {
-                assert!(node.take_answer(now));
+                assert!(node.take_response(now));
             }
         }
         count
@@ -106,7 +106,9 @@ mod tests {
         let minute = Duration::from_secs(60);
         let start = Instant::now();
         let mut nodes: Vec<_> = (0..100)
-            .map(|number| Schedule::new(start, Duration::from_millis(number), ANSWER_GAP_MIN))
+            .map(|number| {
+                MdnsSchedule::new(start, Duration::from_millis(number), RESPONSE_INTERVAL_MIN)
+            })
             .collect();
         packets(&mut nodes, start, minute);
         assert_eq!(packets(&mut nodes, start + minute, minute), 2 * 101);

@@ -9,23 +9,23 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, PeerId, identify, ping, relay};
 
 use crate::control::REQUEST_DEADLINE;
-use crate::dialer::Origin;
+use crate::dialer::AddressSource;
 use crate::ids::NodeId;
 use crate::multiaddr::{is_circuit, is_dialable, is_loopback, is_public, join, split};
-use crate::network::event::{Direction, NetworkEvent};
-use crate::network::swarm::Task;
-use crate::network::swarm::peers::{Connection, Peer, Rerouting};
-use crate::network::swarm::rate_limit::Activity;
-use crate::relay_search::Route;
+use crate::network::event::{ConnectionDirection, NetworkEvent};
+use crate::network::swarm::SwarmTask;
+use crate::network::swarm::peers::{PeerConnection, PeerConnections, PendingReroute};
+use crate::network::swarm::rate_limit::PeerActivity;
+use crate::relay_search::RelayRoute;
 
-impl Task<'_> {
+impl SwarmTask<'_> {
     pub(super) fn on_connected(
         &mut self,
         node: NodeId,
         peer_id: PeerId,
-        mut connection: Connection,
+        mut connection: PeerConnection,
     ) {
-        let Connection {
+        let PeerConnection {
             id,
             direction,
             relay,
@@ -36,10 +36,10 @@ impl Task<'_> {
         let now = Instant::now();
         let attempt = self.attempts.remove(&id);
         if let Some(route) = self.opening_circuits.remove(&id) {
-            self.searches.answered(route);
+            self.searches.on_reply(route);
         }
-        if direction == Direction::Inbound {
-            self.state.rate_limit(node, Activity::Connection);
+        if direction == ConnectionDirection::Inbound {
+            self.state.rate_limit(node, PeerActivity::Connection);
         }
         let is_dialable = attempt.is_some() && relay.is_none();
         connection.is_dialable = is_dialable;
@@ -47,15 +47,15 @@ impl Task<'_> {
         if is_dialable {
             self.state
                 .dialer
-                .add(now, &join(Some(node), &address), Origin::Remembered);
+                .add(now, &join(Some(node), &address), AddressSource::Remembered);
             self.state
                 .to_node
-                .offer(NetworkEvent::Reached { node, address });
+                .offer(NetworkEvent::AddressLearned { node, address });
         }
         match relay {
             None => {
                 let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
-                self.state.dialer.connected(now, node, target);
+                self.state.dialer.on_connected(now, node, target);
             }
             // An older relay does not count the circuits that end here.
             Some(relay) if self.circuits_left_at(relay).is_none() => {
@@ -70,12 +70,13 @@ impl Task<'_> {
         }
     }
 
-    fn add_connection(&mut self, node: NodeId, peer_id: PeerId, connection: Connection) {
+    fn add_connection(&mut self, node: NodeId, peer_id: PeerId, connection: PeerConnection) {
         let Some(peer) = self.peers.get_mut(&node) else {
             let address = connection.address.clone();
             let direction = connection.direction;
             tracing::debug!(%node, %address, "peer up");
-            self.peers.insert(node, Peer::new(peer_id, connection));
+            self.peers
+                .insert(node, PeerConnections::new(peer_id, connection));
             self.state.dialer.peer_up(Instant::now(), node);
             self.publish_status();
             return self.state.to_node.send(NetworkEvent::PeerUp {
@@ -103,7 +104,7 @@ impl Task<'_> {
         info: &identify::Info,
     ) -> Option<()> {
         let peer = self.peers.get_mut(&node)?;
-        if peer.runs_as(&info.protocol_version) {
+        if peer.record_start_id(&info.protocol_version) {
             tracing::debug!(%node, "peer restarted, reconnecting");
             // Both sides dial again.
             return self.swarm.disconnect_peer_id(peer.id).ok();
@@ -115,12 +116,12 @@ impl Task<'_> {
         connection.is_identified = true;
         if connection.relay.is_none() {
             let left_from_punch_port = connection.is_dialable && is_public(&connection.address);
-            self.on_observed(&info.observed_addr, left_from_punch_port);
+            self.on_observed_address(&info.observed_addr, left_from_punch_port);
         }
         if self.state.options.uses_relays() && info.protocols.contains(&relay::HOP_PROTOCOL_NAME) {
             self.reservations.entry(node).or_default();
         }
-        self.note_addresses(node, info);
+        self.record_addresses(node, info);
         self.close_replaced(node);
         self.reserve_due();
         self.dial_due();
@@ -128,7 +129,7 @@ impl Task<'_> {
         Some(())
     }
 
-    fn note_addresses(&mut self, node: NodeId, info: &identify::Info) -> Option<()> {
+    fn record_addresses(&mut self, node: NodeId, info: &identify::Info) -> Option<()> {
         let now = Instant::now();
         let peer = self.peers.get_mut(&node)?;
         let listening: Vec<Multiaddr> = info
@@ -160,23 +161,23 @@ impl Task<'_> {
             .chain(working)
             .chain(in_use.filter(|_| is_dialed))
         {
-            dialer.add(now, &join(Some(node), address), Origin::Remembered);
+            dialer.add(now, &join(Some(node), address), AddressSource::Remembered);
         }
         dialer.set_relayed(node, peer.relay().is_some());
         if peer.direct().is_some() {
-            dialer.connected(now, node, None);
+            dialer.on_connected(now, node, None);
         } else {
-            dialer.hasten(now, node);
+            dialer.dial_soon(now, node);
         }
-        peer.identified(&info.agent_version, listening);
+        peer.record_identity(&info.agent_version, listening);
         let reached = [
             dialer.named_address(node),
-            peer.listening_where_it_came_from(),
+            peer.listen_address_on_remote_host(),
         ];
         for address in reached.into_iter().flatten() {
             self.state
                 .to_node
-                .offer(NetworkEvent::Reached { node, address });
+                .offer(NetworkEvent::AddressLearned { node, address });
         }
         Some(())
     }
@@ -204,13 +205,13 @@ impl Task<'_> {
 
     pub(super) fn on_ping(&mut self, ping: &ping::Event) -> Option<()> {
         let node = NodeId::from_peer_id(&ping.peer)?;
-        let link = self.state.links.to(node);
+        let link = self.state.links.link_to(node);
         if let Ok(round_trip) = ping.result {
-            link.pinged(round_trip);
+            link.record_ping(round_trip);
         }
         let connection = self.peers.get_mut(&node)?.connection(ping.connection)?;
         // The reply to a ping may be queued behind other replies, so the whole link must be silent too.
-        if connection.pinged(&ping.result) && link.silence() >= REQUEST_DEADLINE {
+        if connection.record_ping(&ping.result) && link.silence() >= REQUEST_DEADLINE {
             tracing::info!(%node, "peer stopped responding to pings");
             self.swarm.close_connection(ping.connection);
         }
@@ -228,7 +229,7 @@ impl Task<'_> {
         if peer.connections.len() > 1 {
             peer.connections.retain(|connection| connection.id != id);
             if peer.direct().is_none() {
-                self.state.dialer.disconnected(now, node);
+                self.state.dialer.on_disconnected(now, node);
             }
             self.swarm
                 .behaviour_mut()
@@ -239,16 +240,16 @@ impl Task<'_> {
             self.reserve_due();
         } else if let Some(relay) = peer.relay()
             && !peer.has_restarted
-            && self.state.dialer.wants(now, &node)
+            && self.state.dialer.needs_connection(now, &node)
         {
-            peer.rerouting = Some(Rerouting {
+            peer.rerouting = Some(PendingReroute {
                 until: now + REROUTING_MAX,
                 waiting: Vec::new(),
             });
             if peer.best().is_identified {
                 self.searches.start(node, now);
             } else {
-                self.searches.skip(now, Route { node, relay });
+                self.searches.skip_relay(now, RelayRoute { node, relay });
             }
         } else {
             self.remove_peer(node);
@@ -264,9 +265,9 @@ impl Task<'_> {
         let mut failed = Vec::new();
         for (node, peer) in &self.peers {
             // A relay may only be restarting.
-            let has_hope = self.searches.is_seeking(node) || peer.best().has_lost_relay;
+            let may_recover = self.searches.is_seeking(node) || peer.best().has_lost_relay;
             if let Some(rerouting) = &peer.rerouting
-                && (rerouting.until <= now || !has_hope)
+                && (rerouting.until <= now || !may_recover)
             {
                 failed.push(*node);
             }
@@ -283,7 +284,7 @@ impl Task<'_> {
         self.on_relay_lost(node);
         let now = Instant::now();
         self.state.dialer.peer_down(now, node);
-        if !self.state.dialer.wants(now, &node) {
+        if !self.state.dialer.needs_connection(now, &node) {
             self.searches.end(&node);
         }
         self.publish_status();

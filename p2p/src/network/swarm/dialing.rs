@@ -8,35 +8,36 @@ use libp2p::swarm::DialError as Failure;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::{Multiaddr, noise};
 
-use crate::dialer::Target;
+use crate::dialer::DialTarget;
 use crate::ids::NodeId;
-use crate::multiaddr::{bare, is_circuit, is_dialable, is_named, is_public, split};
+use crate::multiaddr::{is_circuit, is_dialable, is_named, is_public, split, without_peer_id};
 use crate::network::behaviour::PENDING_MAX;
-use crate::network::command::Reply;
+use crate::network::command::ReplySender;
 use crate::network::error::DialError;
-use crate::network::swarm::peers::Peer;
+use crate::network::swarm::peers::PeerConnections;
 use crate::network::swarm::resolve::resolve;
-use crate::network::swarm::{Attempt, Task};
-use crate::transport::tcp::leaks_to_provider;
+use crate::network::swarm::{DialAttempt, SwarmTask};
+use crate::transport::tcp::would_leak_to_provider;
 use crate::transport::upgrade::UpgradeError;
 
-impl Task<'_> {
+impl SwarmTask<'_> {
     /// Makes the attempts that are due, directly and through relays.
     pub(super) fn dial_due(&mut self) {
         let now = Instant::now();
-        let room = self.room_for_dials();
-        for mut dial in self.state.dialer.due(now, room) {
+        let capacity = self.dial_capacity();
+        for mut dial in self.state.dialer.take_due_dials(now, capacity) {
             if !dial.is_requested {
-                dial.addresses.retain(|address| !leaks_to_provider(address));
+                dial.addresses
+                    .retain(|address| !would_leak_to_provider(address));
             }
-            let attempt = Attempt {
+            let attempt = DialAttempt {
                 node: dial.target.node(),
                 target: Some(dial.target),
                 fallbacks: Vec::new(),
                 reply: None,
                 replaces_connection: false,
             };
-            self.look_up(attempt, dial.addresses);
+            self.resolve_and_dial(attempt, dial.addresses);
         }
         self.open_due_circuits(now);
         self.end_failed_reroutings(now);
@@ -48,42 +49,45 @@ impl Task<'_> {
             self.state.dialer.next_due_after(now),
             self.searches.next_wake(now),
         ];
-        self.wake = wakes.into_iter().flatten().min();
+        self.wake_at = wakes.into_iter().flatten().min();
     }
 
-    pub(super) fn room_for_dials(&self) -> usize {
+    pub(super) fn dial_capacity(&self) -> usize {
         let pending = self.attempts.len() + self.lookups.len() + self.opening_circuits.len();
         let outbound = self.peers.values().filter(|peer| peer.is_dialed()).count();
-        self.state.dialer.room(outbound).saturating_sub(pending)
+        self.state.dialer.capacity(outbound).saturating_sub(pending)
     }
 
     pub(super) fn is_direct(&self, node: NodeId) -> bool {
-        self.peers.get(&node).and_then(Peer::direct).is_some()
+        self.peers
+            .get(&node)
+            .and_then(PeerConnections::direct)
+            .is_some()
     }
 
     /// Dials an address for a caller of the network handle, who gets the result through `reply`.
-    pub(super) fn dial_for(&mut self, address: &Multiaddr, reply: Reply<NodeId, DialError>) {
+    pub(super) fn dial_for(&mut self, address: &Multiaddr, reply: ReplySender<NodeId, DialError>) {
         let pending = self.attempts.len() + self.lookups.len();
         let outcome = match split(address).filter(|(_, address)| is_dialable(address)) {
             None => Err(DialError::Address(address.clone())),
-            Some((Some(node), _)) if node == self.state.me => Err(DialError::Myself),
+            Some((Some(node), _)) if node == self.state.me => Err(DialError::OwnAddress),
             Some((Some(node), _)) if self.peers.contains_key(&node) => Ok(node),
             Some(_) if pending >= PENDING_MAX as usize => Err(DialError::Denied),
             Some((node, address)) => {
-                let attempt = Attempt {
+                let attempt = DialAttempt {
                     target: None,
                     node,
                     fallbacks: Vec::new(),
                     reply: Some(reply),
                     replaces_connection: false,
                 };
-                return self.look_up(attempt, vec![address]);
+                return self.resolve_and_dial(attempt, vec![address]);
             }
         };
         let _ = reply.send(outcome);
     }
 
-    fn look_up(&mut self, attempt: Attempt, addresses: Vec<Multiaddr>) {
+    fn resolve_and_dial(&mut self, attempt: DialAttempt, addresses: Vec<Multiaddr>) {
         if addresses.iter().any(is_named) {
             let lookup = async move { (attempt, resolve(&addresses).await) };
             self.lookups.push(Box::pin(lookup));
@@ -92,7 +96,7 @@ impl Task<'_> {
         }
     }
 
-    pub(super) fn dial(&mut self, mut attempt: Attempt, mut addresses: Vec<Multiaddr>) {
+    pub(super) fn dial(&mut self, mut attempt: DialAttempt, mut addresses: Vec<Multiaddr>) {
         let peer = attempt.node.and_then(|node| node.peer_id());
         if attempt.replaces_connection {
             if addresses.is_empty() {
@@ -142,31 +146,31 @@ impl Task<'_> {
         }
     }
 
-    pub(super) fn on_dial_failed(&mut self, mut attempt: Attempt, failure: &Failure) {
+    pub(super) fn on_dial_failed(&mut self, mut attempt: DialAttempt, failure: &Failure) {
         let now = Instant::now();
-        let error = dial_error(failure, attempt.node);
+        let error = to_dial_error(failure, attempt.node);
         tracing::debug!(target = ?attempt.target, %error, "dial");
         let untried = untried(&mut attempt, failure, &error);
         if !untried.is_empty() {
             return self.dial(attempt, untried);
         }
-        let wanted = match error {
+        let should_retry = match error {
             DialError::Unreachable(_) | DialError::TurnedAway(_) | DialError::Denied => true,
             // The expected member has not refused, and may soon be reachable at another address.
-            DialError::Other(_) | DialError::Myself => attempt.node.is_some(),
+            DialError::WrongNode(_) | DialError::OwnAddress => attempt.node.is_some(),
             DialError::Refused(_) | DialError::Address(_) | DialError::Unavailable => false,
         };
-        match (&attempt.target, wanted) {
-            (Some(target), true) => self.state.dialer.failed(now, target),
-            (Some(target), false) => self.state.dialer.refused(now, target),
+        match (&attempt.target, should_retry) {
+            (Some(target), true) => self.state.dialer.on_dial_failed(now, target),
+            (Some(target), false) => self.state.dialer.on_dial_refused(now, target),
             (None, _) => {}
         }
-        if let Some(Target::Node(node)) = attempt.target
+        if let Some(DialTarget::Node(node)) = attempt.target
             && self.is_direct(node)
         {
-            self.state.dialer.connected(now, node, None);
+            self.state.dialer.on_connected(now, node, None);
         }
-        self.state.counters.dials_failed += u64::from(wanted);
+        self.state.counters.dials_failed += u64::from(should_retry);
         if let Some(reply) = attempt.reply {
             let _ = reply.send(Err(error));
         }
@@ -179,7 +183,7 @@ impl Task<'_> {
 
 /// The addresses to dial at once after a failure. Private addresses are not unique, so the dial may
 /// have reached another node or this node.
-fn untried(attempt: &mut Attempt, failure: &Failure, error: &DialError) -> Vec<Multiaddr> {
+fn untried(attempt: &mut DialAttempt, failure: &Failure, error: &DialError) -> Vec<Multiaddr> {
     let mut addresses = std::mem::take(&mut attempt.fallbacks);
     if attempt.node.is_none() {
         if matches!(error, DialError::Refused(_) | DialError::Denied) {
@@ -191,7 +195,7 @@ fn untried(attempt: &mut Attempt, failure: &Failure, error: &DialError) -> Vec<M
     let (Failure::LocalPeerId { address } | Failure::WrongPeerId { address, .. }) = failure else {
         return Vec::new();
     };
-    let wrong = bare(address.clone());
+    let wrong = without_peer_id(address.clone());
     if !addresses.contains(&wrong) {
         return Vec::new();
     }
@@ -199,11 +203,11 @@ fn untried(attempt: &mut Attempt, failure: &Failure, error: &DialError) -> Vec<M
     addresses
 }
 
-fn dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
+fn to_dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
     match failure {
-        Failure::LocalPeerId { .. } => DialError::Myself,
+        Failure::LocalPeerId { .. } => DialError::OwnAddress,
         Failure::WrongPeerId { obtained, .. } => match NodeId::from_peer_id(obtained) {
-            Some(node) => DialError::Other(node),
+            Some(node) => DialError::WrongNode(node),
             None => DialError::Unreachable(failure.to_string()),
         },
         Failure::NoAddresses => DialError::Unreachable("no address is known".to_owned()),
@@ -211,13 +215,13 @@ fn dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
             DialError::Denied
         }
         Failure::Transport(errors) => {
-            let mut stranger = None;
+            let mut other_node = None;
             for cause in errors.iter().flat_map(|(_, error)| causes(error)) {
                 if let Some(UpgradeError::Refused { remote, refusal }) = cause.downcast_ref() {
                     if expected.is_none_or(|node| node == *remote) {
                         return DialError::Refused(refusal.clone());
                     }
-                    stranger = Some(*remote);
+                    other_node = Some(*remote);
                 }
             }
             if errors
@@ -227,8 +231,8 @@ fn dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
             {
                 return DialError::TurnedAway(unreachable_text(errors));
             }
-            match stranger {
-                Some(node) => DialError::Other(node),
+            match other_node {
+                Some(node) => DialError::WrongNode(node),
                 None => DialError::Unreachable(unreachable_text(errors)),
             }
         }

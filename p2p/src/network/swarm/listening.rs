@@ -9,11 +9,11 @@ use libp2p::swarm::Swarm;
 
 use crate::multiaddr::socket_address;
 use crate::network::behaviour::Behaviour;
-use crate::network::error::StartError;
-use crate::network::swarm::Task;
+use crate::network::error::NetworkStartError;
+use crate::network::swarm::SwarmTask;
 use crate::network::swarm::state::NetworkState;
 
-impl Task<'_> {
+impl SwarmTask<'_> {
     pub(super) fn listen_on_new_addresses(&mut self) {
         let outcome = listen(&mut self.swarm, self.state);
         if let Err(error) = &outcome
@@ -32,7 +32,7 @@ impl Task<'_> {
 pub(crate) fn listen(
     swarm: &mut Swarm<Behaviour>,
     state: &mut NetworkState,
-) -> Result<(), StartError> {
+) -> Result<(), NetworkStartError> {
     let mut free = Vec::new();
     // All are checked before any is opened, because an IPv6 socket may also claim the IPv4 port.
     for (index, address) in state.options.listen.iter().enumerate() {
@@ -47,20 +47,23 @@ pub(crate) fn listen(
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
             Err(source) => {
                 let address = address.clone();
-                return Err(StartError::Listen { address, source });
+                return Err(NetworkStartError::Listen { address, source });
             }
         }
     }
     for (index, address) in free {
-        let listener = swarm
-            .listen_on(address.clone())
-            .map_err(|error| StartError::Listen {
-                address: address.clone(),
-                source: match error {
-                    TransportError::Other(source) => source,
-                    TransportError::MultiaddrNotSupported(_) => io::ErrorKind::Unsupported.into(),
-                },
-            })?;
+        let listener =
+            swarm
+                .listen_on(address.clone())
+                .map_err(|error| NetworkStartError::Listen {
+                    address: address.clone(),
+                    source: match error {
+                        TransportError::Other(source) => source,
+                        TransportError::MultiaddrNotSupported(_) => {
+                            io::ErrorKind::Unsupported.into()
+                        }
+                    },
+                })?;
         state.listeners.insert(listener, index);
     }
     Ok(())

@@ -4,17 +4,17 @@
 use std::time::Instant;
 
 use crate::control::REQUEST_DEADLINE;
-use crate::dialer::NEED_STEP;
+use crate::dialer::ON_DEMAND_INTERVAL;
 use crate::ids::NodeId;
-use crate::network::swarm::Task;
+use crate::network::swarm::SwarmTask;
 
-impl Task<'_> {
+impl SwarmTask<'_> {
     /// Starts to connect to one of the nodes. Returns whether one of them may still connect.
-    pub(super) fn need(&mut self, nodes: &[NodeId]) -> bool {
+    pub(super) fn request_connection(&mut self, nodes: &[NodeId]) -> bool {
         let now = Instant::now();
-        let due = self.state.dialer.need(now, nodes);
+        let due = self.state.dialer.request_connection(now, nodes);
         for node in due.iter().filter(|node| nodes.contains(node)) {
-            self.searches.start(*node, now + NEED_STEP);
+            self.searches.start(*node, now + ON_DEMAND_INTERVAL);
         }
         if !due.is_empty() {
             self.dial_due();
@@ -36,14 +36,14 @@ impl Task<'_> {
             .collect();
         let is_busy = |node: &NodeId| {
             let peer = &self.peers[node];
-            now < peer.heard_at + REQUEST_DEADLINE
+            now < peer.last_message_at + REQUEST_DEADLINE
                 || self.swarm.behaviour().bulk.has_streams(peer.best().id)
                 || self
                     .requests
                     .values()
                     .any(|(request, _)| request.node == *node)
         };
-        for node in self.state.dialer.surplus(now, dialed, is_busy) {
+        for node in self.state.dialer.surplus_peers(now, dialed, is_busy) {
             tracing::debug!(%node, "peer no longer needed");
             // Fails if it has just gone.
             let _ = self.swarm.disconnect_peer_id(self.peers[&node].id);
@@ -52,7 +52,7 @@ impl Task<'_> {
 
     fn carries_circuits(&self, node: NodeId) -> bool {
         let server = self.swarm.behaviour().relay.as_ref();
-        server.is_some_and(|server| server.relays_for(&self.peers[&node].id))
+        server.is_some_and(|server| server.is_relaying_for(&self.peers[&node].id))
             || self.peers.values().any(|peer| peer.relay() == Some(node))
     }
 }

@@ -10,13 +10,13 @@ use libp2p::{Multiaddr, PeerId};
 
 use crate::fetch::Tier;
 use crate::ids::NodeId;
-use crate::multiaddr::{bare, is_loopback, relay_of};
+use crate::multiaddr::{is_loopback, relay_of, without_peer_id};
 use crate::network::behaviour::OLDER_PROTOCOL_VERSION;
-use crate::network::command::Command;
-use crate::network::event::Direction;
+use crate::network::command::NetCommand;
+use crate::network::event::ConnectionDirection;
 use crate::network::status::PeerInfo;
 use crate::progress::FAR_ROUND_TRIP;
-use crate::transport::probe::SURPLUS_AFTER;
+use crate::transport::probe::YOUNG_CONNECTION_AGE;
 use crate::transport::relay_server::{CIRCUITS_PER_OLDER_PEER_MAX, CIRCUITS_PER_PEER_MAX};
 
 /// Pings in a row that must fail for a connection to count as dead.
@@ -28,42 +28,42 @@ const AGENT_LEN_MAX: usize = 128;
 /// Characters kept of a peer's start id.
 const START_LEN_MAX: usize = 64;
 
-pub(super) struct Connection {
+pub(super) struct PeerConnection {
     pub(super) id: ConnectionId,
-    pub(super) direction: Direction,
+    pub(super) direction: ConnectionDirection,
     pub(super) address: Multiaddr,
     pub(super) relay: Option<NodeId>,
     /// See [`PeerInfo::is_dialable`].
     pub(super) is_dialable: bool,
     pub(super) is_identified: bool,
     pub(super) has_lost_relay: bool,
-    pub(super) least_rtt: Option<Duration>,
+    pub(super) min_rtt: Option<Duration>,
     since: Instant,
     rtt: Option<Duration>,
     pings_missed: u32,
 }
 
-impl Connection {
-    pub(super) fn new(id: ConnectionId, endpoint: &ConnectedPoint) -> Connection {
+impl PeerConnection {
+    pub(super) fn new(id: ConnectionId, endpoint: &ConnectedPoint) -> PeerConnection {
         let direction = if endpoint.is_dialer() {
-            Direction::Outbound
+            ConnectionDirection::Outbound
         } else {
-            Direction::Inbound
+            ConnectionDirection::Inbound
         };
         let address = match endpoint {
             // For a relayed peer, only the relay's address is known.
             ConnectedPoint::Listener { local_addr, .. } if endpoint.is_relayed() => local_addr,
             _ => endpoint.get_remote_address(),
         };
-        Connection {
+        PeerConnection {
             id,
             direction,
             relay: relay_of(address),
             is_dialable: false,
             is_identified: false,
             has_lost_relay: false,
-            least_rtt: None,
-            address: bare(address.clone()),
+            min_rtt: None,
+            address: without_peer_id(address.clone()),
             since: Instant::now(),
             rtt: None,
             pings_missed: 0,
@@ -71,12 +71,12 @@ impl Connection {
     }
 
     /// Records a ping. Returns whether the connection is dead.
-    pub(super) fn pinged(&mut self, result: &Result<Duration, Failure>) -> bool {
+    pub(super) fn record_ping(&mut self, result: &Result<Duration, Failure>) -> bool {
         match *result {
             Ok(rtt) => {
                 self.rtt = Some(rtt);
                 self.pings_missed = 0;
-                self.answered_within(rtt);
+                self.record_rtt(rtt);
             }
             Err(Failure::Unsupported) => {}
             Err(Failure::Timeout | Failure::Other { .. }) => self.pings_missed += 1,
@@ -84,21 +84,19 @@ impl Connection {
         self.pings_missed >= PINGS_MISSED_MAX
     }
 
-    pub(super) fn answered_within(&mut self, time: Duration) {
-        self.least_rtt = Some(self.least_rtt.map_or(time, |least| least.min(time)));
+    pub(super) fn record_rtt(&mut self, time: Duration) {
+        self.min_rtt = Some(self.min_rtt.map_or(time, |least| least.min(time)));
     }
 
     pub(super) fn is_young(&self, now: Instant) -> bool {
-        now.duration_since(self.since) <= SURPLUS_AFTER
+        now.duration_since(self.since) <= YOUNG_CONNECTION_AGE
     }
 
     /// The peer's distance. One that mDNS has found is near even if it is so busy that it replies late.
     fn tier(&self, is_neighbour: bool) -> Tier {
         if self.relay.is_some() {
             Tier::Wan
-        } else if is_neighbour
-            || is_loopback(&self.address)
-            || self.least_rtt < Some(FAR_ROUND_TRIP)
+        } else if is_neighbour || is_loopback(&self.address) || self.min_rtt < Some(FAR_ROUND_TRIP)
         {
             Tier::Lan
         } else {
@@ -107,47 +105,47 @@ impl Connection {
     }
 }
 
-pub(super) struct Peer {
+pub(super) struct PeerConnections {
     pub(super) id: PeerId,
     /// In the order in which they were made; never empty.
-    pub(super) connections: Vec<Connection>,
+    pub(super) connections: Vec<PeerConnection>,
     /// Set while its only connection is a circuit that has closed.
-    pub(super) rerouting: Option<Rerouting>,
-    pub(super) is_older: bool,
+    pub(super) rerouting: Option<PendingReroute>,
+    pub(super) is_older_version: bool,
     pub(super) has_restarted: bool,
     /// When a request or a response last came from it.
-    pub(super) heard_at: Instant,
+    pub(super) last_message_at: Instant,
     since: Instant,
     /// The peer's start id, once it has identified itself.
-    start: Option<String>,
+    start_id: Option<String>,
     agent: String,
     pub(super) listening: Vec<Multiaddr>,
 }
 
 /// The state of a peer whose circuit has closed. It still counts as connected while another route is sought.
-pub(super) struct Rerouting {
+pub(super) struct PendingReroute {
     pub(super) until: Instant,
     /// Commands for the peer. They are bounded by its request slots, and by the callers that open streams.
-    pub(super) waiting: Vec<Command>,
+    pub(super) waiting: Vec<NetCommand>,
 }
 
-impl Peer {
-    pub(super) fn new(id: PeerId, first: Connection) -> Peer {
-        Peer {
+impl PeerConnections {
+    pub(super) fn new(id: PeerId, first: PeerConnection) -> PeerConnections {
+        PeerConnections {
             id,
             since: first.since,
-            heard_at: first.since,
+            last_message_at: first.since,
             connections: vec![first],
             rerouting: None,
-            is_older: false,
+            is_older_version: false,
             has_restarted: false,
-            start: None,
+            start_id: None,
             agent: String::new(),
             listening: Vec::new(),
         }
     }
 
-    pub(super) fn connection(&mut self, id: ConnectionId) -> Option<&mut Connection> {
+    pub(super) fn connection(&mut self, id: ConnectionId) -> Option<&mut PeerConnection> {
         self.connections
             .iter_mut()
             .find(|connection| connection.id == id)
@@ -157,22 +155,22 @@ impl Peer {
     ///
     /// This happens when a machine loses power and returns before its old connection times out. The
     /// new process has then missed the state sent on first connect, like our topic subscriptions.
-    pub(super) fn runs_as(&mut self, start: &str) -> bool {
-        self.is_older = start.split(' ').next() == Some(OLDER_PROTOCOL_VERSION);
-        let start = start.chars().take(START_LEN_MAX).collect();
-        let before = self.start.replace(start);
-        self.has_restarted = before.is_some() && before != self.start;
+    pub(super) fn record_start_id(&mut self, protocol_version: &str) -> bool {
+        self.is_older_version = protocol_version.split(' ').next() == Some(OLDER_PROTOCOL_VERSION);
+        let start_id = protocol_version.chars().take(START_LEN_MAX).collect();
+        let before = self.start_id.replace(start_id);
+        self.has_restarted = before.is_some() && before != self.start_id;
         self.has_restarted
     }
 
-    pub(super) fn identified(&mut self, agent: &str, listening: Vec<Multiaddr>) {
+    pub(super) fn record_identity(&mut self, agent: &str, listening: Vec<Multiaddr>) {
         let agent = agent.chars().filter(|c| !c.is_control());
         self.agent = agent.take(AGENT_LEN_MAX).collect();
         self.listening = listening;
     }
 
     /// The peer's listen address on the remote host of a direct connection that this node's dialer did not make.
-    pub(super) fn listening_where_it_came_from(&self) -> Option<Multiaddr> {
+    pub(super) fn listen_address_on_remote_host(&self) -> Option<Multiaddr> {
         let direct = self.direct().filter(|connection| !connection.is_dialable)?;
         let is_there = |address: &&Multiaddr| address.iter().next() == direct.address.iter().next();
         self.listening.iter().find(is_there).cloned()
@@ -184,15 +182,15 @@ impl Peer {
     }
 
     /// The newest connection without a relay.
-    pub(super) fn direct(&self) -> Option<&Connection> {
+    pub(super) fn direct(&self) -> Option<&PeerConnection> {
         self.connections.iter().rfind(|other| other.relay.is_none())
     }
 
-    fn newest(&self) -> &Connection {
+    fn newest(&self) -> &PeerConnection {
         self.connections.last().expect("never empty")
     }
 
-    pub(super) fn only_direct(&self) -> Option<&Connection> {
+    pub(super) fn only_direct(&self) -> Option<&PeerConnection> {
         if self.connections.len() != 1 {
             return None;
         }
@@ -201,7 +199,7 @@ impl Peer {
 
     /// The connection to use. A node reconnects only if it has lost its connection or found a better route, so the
     /// newest wins. Among connections that were made at about the same time, a direct one wins.
-    pub(super) fn best(&self) -> &Connection {
+    pub(super) fn best(&self) -> &PeerConnection {
         let newest = self.newest();
         self.direct()
             .filter(|direct| direct.is_young(newest.since))
@@ -213,38 +211,38 @@ impl Peer {
     }
 
     pub(super) fn is_dialed(&self) -> bool {
-        self.best().direction == Direction::Outbound
+        self.best().direction == ConnectionDirection::Outbound
     }
 
-    pub(super) fn carries_paths(&self) -> bool {
-        !self.is_older || self.relay().is_none()
+    pub(super) fn supports_bulk(&self) -> bool {
+        !self.is_older_version || self.relay().is_none()
     }
 
     pub(super) fn circuits_max(&self) -> usize {
-        if self.is_older {
+        if self.is_older_version {
             CIRCUITS_PER_OLDER_PEER_MAX
         } else {
             CIRCUITS_PER_PEER_MAX
         }
     }
 
-    pub(super) fn all_but_best(&self) -> impl Iterator<Item = &Connection> {
+    pub(super) fn all_but_best(&self) -> impl Iterator<Item = &PeerConnection> {
         self.connections
             .iter()
             .filter(|other| other.id != self.best().id)
     }
 
     /// Whether a connection was made at about the same time as the best.
-    pub(super) fn is_simultaneous(&self, connection: &Connection) -> bool {
+    pub(super) fn is_simultaneous(&self, connection: &PeerConnection) -> bool {
         connection.is_young(self.best().since)
     }
 
     /// Whether no connection was made just now.
-    pub(super) fn is_settled(&self, now: Instant) -> bool {
+    pub(super) fn is_stable(&self, now: Instant) -> bool {
         !self.newest().is_young(now)
     }
 
-    pub(super) fn info(&self, node: NodeId, is_neighbour: bool) -> PeerInfo {
+    pub(super) fn to_status(&self, node: NodeId, is_neighbour: bool) -> PeerInfo {
         let best = self.best();
         let others = self.listening.iter().filter(|at| **at != best.address);
         PeerInfo {
@@ -253,13 +251,13 @@ impl Peer {
             direction: best.direction,
             since: self.since,
             rtt: best.rtt,
-            least_rtt: best.least_rtt,
+            min_rtt: best.min_rtt,
             agent: self.agent.clone(),
             connections: self.connections.len(),
             relay: best.relay,
             is_dialable: best.is_dialable,
             tier: best.tier(is_neighbour),
-            carries_paths: self.carries_paths(),
+            supports_bulk: self.supports_bulk(),
         }
     }
 }

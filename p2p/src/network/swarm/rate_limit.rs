@@ -8,56 +8,61 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::ids::NodeId;
-use crate::network::event::Misbehaviour;
+use crate::network::event::PeerMisbehaviour;
 
 /// An unsolicited action of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Activity {
+pub(crate) enum PeerActivity {
     Gossip,
     Request,
     /// The peer opens a bulk stream beyond its limit.
-    Surplus,
+    SurplusStream,
     Connection,
 }
 
 /// The result of a rate limit check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
+pub(crate) enum RateLimitDecision {
     Allow,
     /// Over the rate limit.
     Drop,
     /// A flood that must be reported to the node.
-    Flood(Misbehaviour),
+    Flood(PeerMisbehaviour),
 }
 
 /// The peers' token buckets, at most [`ACCOUNTS_MAX`]. Refilled accounts are dropped, so roughly
 /// only busy peers are tracked.
 #[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
-    accounts: BTreeMap<(NodeId, Activity), Account>,
+    accounts: BTreeMap<(NodeId, PeerActivity), RateLimitAccount>,
 }
 
 impl RateLimiter {
     /// Charges a peer for an activity.
-    pub(crate) fn charge(&mut self, now: Instant, node: NodeId, activity: Activity) -> Decision {
+    pub(crate) fn charge(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        activity: PeerActivity,
+    ) -> RateLimitDecision {
         if self.accounts.len() >= ACCOUNTS_MAX && !self.accounts.contains_key(&(node, activity)) {
             self.forget_full(now);
         }
-        let full = Account::full(activity, now);
+        let full = RateLimitAccount::full(activity, now);
         let account = self.accounts.entry((node, activity)).or_insert(full);
-        account.fill(now);
+        account.refill(now);
         let is_allowed = account.drop_limit.take();
         if !account.report_limit.take() {
-            Decision::Flood(account.offence)
+            RateLimitDecision::Flood(account.offence)
         } else if is_allowed {
-            Decision::Allow
+            RateLimitDecision::Allow
         } else {
-            Decision::Drop
+            RateLimitDecision::Drop
         }
     }
 
     /// Refills the large bucket after a report, so that the next report takes another flood.
-    pub(crate) fn reported(&mut self, node: NodeId, activity: Activity) {
+    pub(crate) fn on_reported(&mut self, node: NodeId, activity: PeerActivity) {
         if let Some(account) = self.accounts.get_mut(&(node, activity)) {
             account.report_limit.level = account.report_limit.burst;
         }
@@ -66,7 +71,7 @@ impl RateLimiter {
     /// Drops refilled accounts, or all accounts if the table is still full.
     fn forget_full(&mut self, now: Instant) {
         self.accounts.retain(|_, account| {
-            account.fill(now);
+            account.refill(now);
             account.report_limit.level < account.report_limit.burst
         });
         if self.accounts.len() >= ACCOUNTS_MAX {
@@ -77,32 +82,32 @@ impl RateLimiter {
 
 /// The two token buckets of one peer and activity, as of `updated_at`.
 #[derive(Debug)]
-struct Account {
+struct RateLimitAccount {
     drop_limit: TokenBucket,
     report_limit: TokenBucket,
-    offence: Misbehaviour,
+    offence: PeerMisbehaviour,
     updated_at: Instant,
 }
 
-impl Account {
+impl RateLimitAccount {
     /// Limits are (burst, per second): acts beyond `drop_limit` are dropped, beyond `report_limit`
     /// reported. An honest peer forwards only the gossip it accepts from its eight neighbours,
     /// requests no more than a fast client does, and reconnects at most once a second.
-    fn full(activity: Activity, updated_at: Instant) -> Account {
-        use Misbehaviour::{ConnectionFlood, GossipFlood, RequestFlood, StreamFlood};
+    fn full(activity: PeerActivity, updated_at: Instant) -> RateLimitAccount {
+        use PeerMisbehaviour::{ConnectionFlood, GossipFlood, RequestFlood, StreamFlood};
         let (drop_limit, report_limit, offence) = match activity {
-            Activity::Gossip => ((1024.0, 256.0), (8192.0, 2048.0), GossipFlood),
-            Activity::Request => ((2048.0, 1024.0), (65_536.0, 4096.0), RequestFlood),
+            PeerActivity::Gossip => ((1024.0, 256.0), (8192.0, 2048.0), GossipFlood),
+            PeerActivity::Request => ((2048.0, 1024.0), (65_536.0, 4096.0), RequestFlood),
             // The caller has already reset the stream.
-            Activity::Surplus => ((0.0, 0.0), (256.0, 8.0), StreamFlood),
-            Activity::Connection => ((f64::MAX, 0.0), (120.0, 1.0), ConnectionFlood),
+            PeerActivity::SurplusStream => ((0.0, 0.0), (256.0, 8.0), StreamFlood),
+            PeerActivity::Connection => ((f64::MAX, 0.0), (120.0, 1.0), ConnectionFlood),
         };
         let full = |(burst, per_second)| TokenBucket {
             level: burst,
             burst,
             per_second,
         };
-        Account {
+        RateLimitAccount {
             drop_limit: full(drop_limit),
             report_limit: full(report_limit),
             offence,
@@ -110,7 +115,7 @@ impl Account {
         }
     }
 
-    fn fill(&mut self, now: Instant) {
+    fn refill(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.updated_at).as_secs_f64();
         for bucket in [&mut self.drop_limit, &mut self.report_limit] {
             bucket.level = (bucket.level + passed * bucket.per_second).min(bucket.burst);
@@ -128,11 +133,11 @@ struct TokenBucket {
 
 impl TokenBucket {
     fn take(&mut self) -> bool {
-        let enough = self.level >= 1.0;
-        if enough {
+        let has_token = self.level >= 1.0;
+        if has_token {
             self.level -= 1.0;
         }
-        enough
+        has_token
     }
 }
 
@@ -150,15 +155,15 @@ mod tests {
     fn count(
         limiter: &mut RateLimiter,
         now: Instant,
-        activity: Activity,
+        activity: PeerActivity,
         acts: usize,
     ) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..acts {
             let decision = match limiter.charge(now, PEER, activity) {
-                Decision::Allow => 0,
-                Decision::Drop => 1,
-                Decision::Flood(_) => 2,
+                RateLimitDecision::Allow => 0,
+                RateLimitDecision::Drop => 1,
+                RateLimitDecision::Flood(_) => 2,
             };
             counts[decision] += 1;
         }
@@ -169,13 +174,13 @@ mod tests {
     fn burst_passes_excess_is_dropped_and_flood_is_reported() {
         let mut limiter = RateLimiter::default();
         let start = Instant::now();
-        let counts = count(&mut limiter, start, Activity::Gossip, 8193);
+        let counts = count(&mut limiter, start, PeerActivity::Gossip, 8193);
         assert_eq!(counts, [1024, 7168, 1]);
-        limiter.reported(PEER, Activity::Gossip);
-        let next = limiter.charge(start, PEER, Activity::Gossip);
-        assert_eq!(next, Decision::Drop, "it is reported once");
+        limiter.on_reported(PEER, PeerActivity::Gossip);
+        let next = limiter.charge(start, PEER, PeerActivity::Gossip);
+        assert_eq!(next, RateLimitDecision::Drop, "it is reported once");
         let later = start + Duration::from_secs(2);
-        let counts = count(&mut limiter, later, Activity::Gossip, 600);
+        let counts = count(&mut limiter, later, PeerActivity::Gossip, 600);
         assert_eq!(counts, [512, 88, 0]);
     }
 
@@ -183,9 +188,9 @@ mod tests {
     #[test]
     fn peer_below_the_limits_is_never_reported() {
         for (activity, per_second) in [
-            (Activity::Gossip, 170),
-            (Activity::Request, 680),
-            (Activity::Connection, 1),
+            (PeerActivity::Gossip, 170),
+            (PeerActivity::Request, 680),
+            (PeerActivity::Connection, 1),
         ] {
             let mut limiter = RateLimiter::default();
             let start = Instant::now();
@@ -200,7 +205,12 @@ mod tests {
     #[test]
     fn a_thousand_surplus_streams_are_misbehaviour() {
         let mut limiter = RateLimiter::default();
-        let counts = count(&mut limiter, Instant::now(), Activity::Surplus, 1000);
+        let counts = count(
+            &mut limiter,
+            Instant::now(),
+            PeerActivity::SurplusStream,
+            1000,
+        );
         assert_eq!(counts, [0, 256, 744]);
     }
 
@@ -208,15 +218,19 @@ mod tests {
     fn the_accounts_are_bounded_and_busy_ones_are_kept() {
         let mut limiter = RateLimiter::default();
         let now = Instant::now();
-        count(&mut limiter, now, Activity::Surplus, 256);
+        count(&mut limiter, now, PeerActivity::SurplusStream, 256);
         let later = now + Duration::from_secs(1);
         for number in 0..3 * ACCOUNTS_MAX as u64 {
             let mut bytes = [2; 32];
             bytes[..8].copy_from_slice(&number.to_be_bytes());
             let now = later + Duration::from_millis(number);
-            limiter.charge(now, NodeId::from_bytes(bytes), Activity::Connection);
+            limiter.charge(now, NodeId::from_bytes(bytes), PeerActivity::Connection);
             assert!(limiter.accounts.len() <= ACCOUNTS_MAX);
         }
-        assert!(limiter.accounts.contains_key(&(PEER, Activity::Surplus)));
+        assert!(
+            limiter
+                .accounts
+                .contains_key(&(PEER, PeerActivity::SurplusStream))
+        );
     }
 }

@@ -10,12 +10,12 @@ use libp2p::swarm::{ConnectionId, FromSwarm, NetworkBehaviour, NewExternalAddrCa
 use libp2p::{Multiaddr, dcutr, relay};
 
 use crate::ids::NodeId;
-use crate::multiaddr::{bare, is_dialable, is_loopback, through};
-use crate::network::swarm::Task;
-use crate::network::swarm::peers::Peer;
-use crate::relay_search::Route;
+use crate::multiaddr::{is_dialable, is_loopback, through, without_peer_id};
+use crate::network::swarm::SwarmTask;
+use crate::network::swarm::peers::PeerConnections;
+use crate::relay_search::RelayRoute;
 
-impl Task<'_> {
+impl SwarmTask<'_> {
     /// Dials a node that is believed to be online, and tries the relays if that takes long.
     pub(super) fn seek(&mut self, node: NodeId) {
         if node != self.state.me
@@ -24,18 +24,18 @@ impl Task<'_> {
             && self
                 .state
                 .dialer
-                .is_worth_a_circuit(&node, self.searches.sought())
+                .should_relay_to(&node, self.searches.active_count())
         {
-            let dialed_at = self.state.dialer.hasten(Instant::now(), node);
+            let dialed_at = self.state.dialer.dial_soon(Instant::now(), node);
             self.searches.start(node, dialed_at + DIRECT_HEAD_START);
         }
     }
 
-    pub(super) fn leave_spared_relays(&mut self) {
+    pub(super) fn leave_last_resort_relays(&mut self) {
         for (node, peer) in &self.peers {
             if peer
                 .relay()
-                .is_some_and(|relay| self.state.spared_relays.contains(&relay))
+                .is_some_and(|relay| self.state.last_resort_relays.contains(&relay))
             {
                 self.searches.start(*node, Instant::now());
             }
@@ -48,19 +48,19 @@ impl Task<'_> {
             return;
         }
         let relays = self.ranked_relays();
-        let spared = &self.state.spared_relays;
-        let unspared = &relays[..relays.partition_point(|relay| !spared.contains(relay))];
+        let last_resort = &self.state.last_resort_relays;
+        let preferred = &relays[..relays.partition_point(|relay| !last_resort.contains(relay))];
         let relays_to = |node: &NodeId| match self.peers.get(node) {
             Some(peer) if peer.rerouting.is_none() => {
-                spared.contains(&peer.relay()?).then_some(unspared)
+                last_resort.contains(&peer.relay()?).then_some(preferred)
             }
             _ => (!self.state.bans.contains_key(node)).then_some(&relays[..]),
         };
-        let room = self.room_for_dials();
-        for route in self.searches.due(now, room, relays_to) {
+        let capacity = self.dial_capacity();
+        for route in self.searches.take_due_routes(now, capacity, relays_to) {
             match self.open_circuit(route) {
                 Some(id) => drop(self.opening_circuits.insert(id, route)),
-                None => self.searches.answered(route),
+                None => self.searches.on_reply(route),
             }
         }
     }
@@ -84,15 +84,15 @@ impl Task<'_> {
         let list = self.state.dialer.members();
         relays.sort_by_cached_key(|relay| {
             let peer = &self.peers[relay];
-            let is_spared = self.state.spared_relays.contains(relay);
+            let is_last_resort = self.state.last_resort_relays.contains(relay);
             let is_configured = self.state.configured_circuit(*relay).is_some();
             (
-                is_spared,
-                peer.is_older,
+                is_last_resort,
+                peer.is_older_version,
                 !is_configured,
                 // In a large cluster, a peer that is no hub is unlikely to be connected to the target.
                 list.is_large() && !list.is_hub(relay),
-                peer.best().least_rtt,
+                peer.best().min_rtt,
             )
         });
         relays
@@ -107,13 +107,13 @@ impl Task<'_> {
     fn circuits_by_relay(&self) -> BTreeMap<NodeId, usize> {
         let mut circuits = BTreeMap::new();
         let connected = self.peers.values().filter(|peer| peer.rerouting.is_none());
-        for relay in connected.filter_map(Peer::relay) {
+        for relay in connected.filter_map(PeerConnections::relay) {
             *circuits.entry(relay).or_default() += 1;
         }
         circuits
     }
 
-    fn open_circuit(&mut self, Route { node, relay }: Route) -> Option<ConnectionId> {
+    fn open_circuit(&mut self, RelayRoute { node, relay }: RelayRoute) -> Option<ConnectionId> {
         let address = through(relay, &self.peers.get(&relay)?.direct()?.address);
         let opts = DialOpts::peer_id(node.peer_id()?)
             .condition(PeerCondition::Always)
@@ -126,13 +126,13 @@ impl Task<'_> {
 
     /// Gives hole punching the addresses at which peers may find this node. Most routers keep the punch port's number.
     /// For the others, the port that the peer has observed is added if `left_from_punch_port` is set.
-    pub(super) fn on_observed(
+    pub(super) fn on_observed_address(
         &mut self,
         observed: &Multiaddr,
         left_from_punch_port: bool,
     ) -> Option<()> {
         let port = self.state.punch_port?;
-        let observed = bare(observed.clone());
+        let observed = without_peer_id(observed.clone());
         if !is_dialable(&observed) || is_loopback(&observed) {
             return None;
         }

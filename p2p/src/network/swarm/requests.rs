@@ -7,36 +7,41 @@ use libp2p::request_response::{InboundFailure, Message, OutboundFailure, Respons
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::bulk::behaviour::Opener;
-use crate::bulk::{BulkStream, OpenError};
+use crate::bulk::behaviour::OpenStreamRequest;
+use crate::bulk::{BulkStream, OpenStreamError};
 use crate::control::{self, REQUEST_DEADLINE};
 use crate::ids::NodeId;
-use crate::network::command::{Command, Reply, Request};
+use crate::network::command::{NetCommand, OutboundControlRequest, ReplySender};
 use crate::network::error::RequestError;
 use crate::network::event::NetworkEvent;
-use crate::network::swarm::Task;
-use crate::network::swarm::rate_limit::{Activity, Decision};
+use crate::network::swarm::SwarmTask;
+use crate::network::swarm::rate_limit::{PeerActivity, RateLimitDecision};
 
-impl Task<'_> {
-    pub(super) fn open_bulk(&mut self, node: NodeId, reply: Reply<BulkStream, OpenError>) {
+impl SwarmTask<'_> {
+    pub(super) fn open_bulk(
+        &mut self,
+        node: NodeId,
+        reply: ReplySender<BulkStream, OpenStreamError>,
+    ) {
         if let Some(peer) = self.peers.get(&node)
-            && peer.carries_paths()
+            && peer.supports_bulk()
         {
-            let link = self.state.links.to(node);
-            self.swarm
-                .behaviour_mut()
-                .bulk
-                .open(peer.id, peer.best().id, Opener { link, reply });
+            let link = self.state.links.link_to(node);
+            self.swarm.behaviour_mut().bulk.open(
+                peer.id,
+                peer.best().id,
+                OpenStreamRequest { link, reply },
+            );
         } else {
-            let _ = reply.send(Err(OpenError::NotConnected));
+            let _ = reply.send(Err(OpenStreamError::NotConnected));
         }
     }
 
-    pub(super) fn request(&mut self, request: Request) {
+    pub(super) fn request(&mut self, request: OutboundControlRequest) {
         if let Some(peer) = self.peers.get(&request.node) {
-            let message = control::Request {
+            let message = control::ControlRequest {
                 body: request.body.clone(),
-                link: Some(self.state.links.to(request.node)),
+                link: Some(self.state.links.link_to(request.node)),
             };
             let id = self
                 .swarm
@@ -49,14 +54,14 @@ impl Task<'_> {
         }
     }
 
-    pub(super) fn on_control(&mut self, event: control::Event) -> Option<()> {
-        if let control::Event::Message { peer, .. } = &event
+    pub(super) fn on_control(&mut self, event: control::ControlEvent) -> Option<()> {
+        if let control::ControlEvent::Message { peer, .. } = &event
             && let Some(peer) = self.peers.get_mut(&NodeId::from_peer_id(peer)?)
         {
-            peer.heard_at = Instant::now();
+            peer.last_message_at = Instant::now();
         }
         match event {
-            control::Event::Message {
+            control::ControlEvent::Message {
                 peer,
                 connection_id,
                 message,
@@ -74,30 +79,30 @@ impl Task<'_> {
                         .peers
                         .get_mut(&request.node)?
                         .connection(connection_id)?;
-                    connection.answered_within(sent_at.elapsed());
+                    connection.record_rtt(sent_at.elapsed());
                 }
             },
-            control::Event::OutboundFailure {
+            control::ControlEvent::OutboundFailure {
                 request_id, error, ..
             } => {
                 let (request, _) = self.requests.remove(&request_id)?;
                 self.on_request_failed(request, &error);
             }
-            control::Event::InboundFailure { peer, error, .. } => match error {
+            control::ControlEvent::InboundFailure { peer, error, .. } => match error {
                 // The node chose not to answer.
                 InboundFailure::ResponseOmission => {}
                 error => tracing::debug!(%peer, %error, "request of a peer"),
             },
-            control::Event::ResponseSent { .. } => {}
+            control::ControlEvent::ResponseSent { .. } => {}
         }
         Some(())
     }
 
-    fn on_request_failed(&mut self, request: Request, failure: &OutboundFailure) {
+    fn on_request_failed(&mut self, request: OutboundControlRequest, failure: &OutboundFailure) {
         let may_repeat = self.peers.contains_key(&request.node) && !request.reply.is_closed();
         let error = match failure {
             OutboundFailure::ConnectionClosed if may_repeat => {
-                return self.on_command(Command::Request(request));
+                return self.on_command(NetCommand::Request(request));
             }
             OutboundFailure::Timeout => RequestError::Deadline,
             OutboundFailure::DialFailure => RequestError::NotConnected,
@@ -111,7 +116,7 @@ impl Task<'_> {
     fn on_request(&mut self, from: NodeId, bytes: Bytes, channel: ResponseChannel<Bytes>) {
         let (reply, response) = oneshot::channel();
         let event = NetworkEvent::Request { from, bytes, reply };
-        if self.state.rate_limit(from, Activity::Request) != Decision::Allow {
+        if self.state.rate_limit(from, PeerActivity::Request) != RateLimitDecision::Allow {
             self.state.counters.requests_limited += 1;
         } else if self.state.to_node.offer(event) {
             self.replies.push(Box::pin(async move {

@@ -6,7 +6,7 @@ use attic_store::Backoff;
 use libp2p::core::transport::ListenerId;
 
 #[derive(Default)]
-pub(super) struct Reservation {
+pub(super) struct RelayReservation {
     /// Set while the reservation is requested or granted.
     pub(super) listener: Option<ListenerId>,
     pub(super) is_granted: bool,
@@ -14,7 +14,7 @@ pub(super) struct Reservation {
     failures: u32,
 }
 
-impl Reservation {
+impl RelayReservation {
     pub(super) fn back_off(&mut self, now: Instant) {
         // A granted reservation ends with its connection, which may just have been replaced, so it is retried at once.
         if !self.is_granted {

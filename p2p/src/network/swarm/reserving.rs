@@ -8,17 +8,18 @@ use libp2p::core::transport::ListenerId;
 use crate::ids::NodeId;
 use crate::multiaddr::through;
 use crate::network::event::NetworkEvent;
-use crate::network::swarm::Task;
-use crate::network::swarm::peers::Peer;
+use crate::network::swarm::SwarmTask;
+use crate::network::swarm::peers::PeerConnections;
 
-impl Task<'_> {
+impl SwarmTask<'_> {
     /// Requests the due reservations. libp2p uses a peer's oldest connection, so this waits until only one is left.
     pub(super) fn reserve_due(&mut self) {
         let now = Instant::now();
         for (relay, reservation) in &mut self.reservations {
             if reservation.listener.is_none()
                 && reservation.retry_at <= Some(now)
-                && let Some(connection) = self.peers.get(relay).and_then(Peer::only_direct)
+                && let Some(connection) =
+                    self.peers.get(relay).and_then(PeerConnections::only_direct)
             {
                 match self.swarm.listen_on(through(*relay, &connection.address)) {
                     Ok(listener) => reservation.listener = Some(listener),
@@ -35,7 +36,7 @@ impl Task<'_> {
         {
             self.announce_circuit(address);
         }
-        self.leave_spared_relays();
+        self.leave_last_resort_relays();
         Some(())
     }
 
@@ -50,7 +51,7 @@ impl Task<'_> {
     }
 
     /// The reservation was refused, or has ended. The next tick makes another.
-    pub(super) fn on_unreserved(&mut self, listener: ListenerId) -> Option<()> {
+    pub(super) fn on_reservation_ended(&mut self, listener: ListenerId) -> Option<()> {
         let (&relay, reservation) = self
             .reservations
             .iter_mut()
@@ -61,7 +62,7 @@ impl Task<'_> {
     }
 
     pub(super) fn on_relay_lost(&mut self, relay: NodeId) {
-        self.searches.relay_lost(relay);
+        self.searches.on_relay_lost(relay);
         for connection in self
             .peers
             .values_mut()

@@ -32,7 +32,7 @@ pub(super) async fn resolve(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
 }
 
 async fn look_up(address: &Multiaddr) -> Option<Vec<Multiaddr>> {
-    let (host, is_wanted): (_, fn(&SocketAddr) -> bool) = match address.iter().next()? {
+    let (host, has_right_family): (_, fn(&SocketAddr) -> bool) = match address.iter().next()? {
         Protocol::Dns(host) => (host, |_| true),
         Protocol::Dns4(host) => (host, SocketAddr::is_ipv4),
         Protocol::Dns6(host) => (host, SocketAddr::is_ipv6),
@@ -42,7 +42,7 @@ async fn look_up(address: &Multiaddr) -> Option<Vec<Multiaddr>> {
         .await
         .inspect_err(|error| tracing::debug!(host = &*host, %error, "resolve"))
         .ok()?
-        .filter(is_wanted)
+        .filter(has_right_family)
         .take(RESOLVED_MAX);
     let with_ip = |found: SocketAddr| address.replace(0, |_| Some(found.ip().into()));
     found.map(with_ip).collect()

@@ -11,15 +11,15 @@ use libp2p::multiaddr::Protocol;
 use tokio::sync::{mpsc, watch};
 
 use crate::bulk::BulkStream;
-use crate::dialer::{Dialer, Origin};
+use crate::dialer::{AddressSource, Dialer};
 use crate::ids::NodeId;
-use crate::link::Links;
+use crate::link::LinkTable;
 use crate::multiaddr::{split, through};
-use crate::network::command::Command;
+use crate::network::command::NetCommand;
 use crate::network::event::NetworkEvent;
 use crate::network::options::NetworkOptions;
-use crate::network::status::{BanInfo, Counters, PeerInfo, Status};
-use crate::network::swarm::rate_limit::{Activity, Decision, RateLimiter};
+use crate::network::status::{NetworkCounters, NetworkStatus, PeerBan, PeerInfo};
+use crate::network::swarm::rate_limit::{PeerActivity, RateLimitDecision, RateLimiter};
 
 /// Maximum bans. On overflow, the ban that ends first is lifted.
 const BANS_MAX: usize = 1024;
@@ -32,12 +32,12 @@ pub(crate) struct NetworkState {
     pub(crate) listeners: HashMap<ListenerId, usize>,
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
-    pub(crate) links: Links,
+    pub(crate) links: LinkTable,
     pub(crate) local_addresses: LocalAddressMonitor,
     pub(crate) punch_port: Option<u16>,
-    pub(crate) spared_relays: BTreeSet<NodeId>,
-    pub(crate) bans: BTreeMap<NodeId, BanInfo>,
-    pub(crate) counters: Counters,
+    pub(crate) last_resort_relays: BTreeSet<NodeId>,
+    pub(crate) bans: BTreeMap<NodeId, PeerBan>,
+    pub(crate) counters: NetworkCounters,
     rate_limiter: RateLimiter,
     pub(crate) to_node: EventSender,
     pub(crate) streams: mpsc::Sender<BulkStream>,
@@ -45,7 +45,7 @@ pub(crate) struct NetworkState {
     pub(crate) tried_all: bool,
     /// See [`NetworkStatus::is_seeking`].
     pub(crate) is_seeking: bool,
-    status: watch::Sender<Arc<Status>>,
+    status: watch::Sender<Arc<NetworkStatus>>,
 }
 
 impl NetworkState {
@@ -54,31 +54,31 @@ impl NetworkState {
         me: NodeId,
         events: mpsc::Sender<NetworkEvent>,
         streams: mpsc::Sender<BulkStream>,
-        status: watch::Sender<Arc<Status>>,
+        status: watch::Sender<Arc<NetworkStatus>>,
     ) -> NetworkState {
         let now = Instant::now();
         let mut dialer = Dialer::new(me, options.seed);
         dialer.set_members(Arc::clone(&options.members));
         for address in options.peers.iter().chain(&options.relays) {
-            dialer.add(now, address, Origin::Configured);
+            dialer.add(now, address, AddressSource::Configured);
         }
         for address in &options.from_ticket {
-            dialer.add(now, address, Origin::Ticket);
+            dialer.add(now, address, AddressSource::Ticket);
         }
         for address in &options.remembered {
-            dialer.add(now, address, Origin::Remembered);
+            dialer.add(now, address, AddressSource::Remembered);
         }
         NetworkState {
             options,
             listeners: HashMap::new(),
             me,
             dialer,
-            links: Links::default(),
+            links: LinkTable::default(),
             local_addresses: LocalAddressMonitor::default(),
             punch_port: None,
-            spared_relays: BTreeSet::new(),
+            last_resort_relays: BTreeSet::new(),
             bans: BTreeMap::new(),
-            counters: Counters::default(),
+            counters: NetworkCounters::default(),
             rate_limiter: RateLimiter::default(),
             to_node: EventSender {
                 events,
@@ -104,7 +104,7 @@ impl NetworkState {
         let now = Instant::now();
         let mut dialer = Dialer::new(self.me, self.options.seed);
         dialer.set_members(Arc::clone(self.dialer.members()));
-        for (address, origin) in self.dialer.known() {
+        for (address, origin) in self.dialer.known_addresses() {
             dialer.add(now, &address, origin);
         }
         self.dialer = dialer;
@@ -123,12 +123,12 @@ impl NetworkState {
     }
 
     /// Handles a command while there is no swarm: stores its effect if possible, or refuses it.
-    pub(crate) fn handle_while_down(&mut self, command: Command) {
+    pub(crate) fn handle_while_down(&mut self, command: NetCommand) {
         match command {
-            Command::Suggest(addresses) => self.suggest(&addresses),
-            Command::SetMembers(list) => self.dialer.set_members(list),
-            Command::SpareRelays(nodes) => self.spared_relays = nodes,
-            Command::Ban(node, time, why) => {
+            NetCommand::SuggestAddresses(addresses) => self.suggest_addresses(&addresses),
+            NetCommand::SetMembers(list) => self.dialer.set_members(list),
+            NetCommand::SpareRelays(nodes) => self.last_resort_relays = nodes,
+            NetCommand::Ban(node, time, why) => {
                 self.ban(node, time, why);
             }
             // Dropping their replies refuses them.
@@ -136,12 +136,12 @@ impl NetworkState {
         }
     }
 
-    pub(crate) fn suggest(&mut self, addresses: &[Multiaddr]) {
+    pub(crate) fn suggest_addresses(&mut self, addresses: &[Multiaddr]) {
         let now = Instant::now();
         for address in addresses {
-            let is_named = split(address).is_some_and(|(node, _)| node.is_some());
-            if is_named {
-                self.dialer.add(now, address, Origin::Reported);
+            let has_node_id = split(address).is_some_and(|(node, _)| node.is_some());
+            if has_node_id {
+                self.dialer.add(now, address, AddressSource::Reported);
             }
         }
     }
@@ -152,7 +152,7 @@ impl NetworkState {
         if self.bans.get(&node).is_some_and(|ban| ban.until >= until) {
             return None;
         }
-        self.bans.insert(node, BanInfo { node, until, why });
+        self.bans.insert(node, PeerBan { node, until, why });
         if self.bans.len() <= BANS_MAX {
             return None;
         }
@@ -162,7 +162,7 @@ impl NetworkState {
     }
 
     /// Removes and returns the expired bans.
-    pub(crate) fn ended_bans(&mut self) -> Vec<NodeId> {
+    pub(crate) fn take_expired_bans(&mut self) -> Vec<NodeId> {
         let now = Instant::now();
         let ended: Vec<_> = self
             .bans
@@ -175,12 +175,12 @@ impl NetworkState {
     }
 
     /// Rate-limits a peer's action and reports floods to the node.
-    pub(crate) fn rate_limit(&mut self, node: NodeId, activity: Activity) -> Decision {
+    pub(crate) fn rate_limit(&mut self, node: NodeId, activity: PeerActivity) -> RateLimitDecision {
         let decision = self.rate_limiter.charge(Instant::now(), node, activity);
-        if let Decision::Flood(what) = decision
+        if let RateLimitDecision::Flood(what) = decision
             && self.to_node.offer(NetworkEvent::Misbehaved { node, what })
         {
-            self.rate_limiter.reported(node, activity);
+            self.rate_limiter.on_reported(node, activity);
         }
         decision
     }
@@ -190,12 +190,12 @@ impl NetworkState {
         if let Some(&index) = self.listeners.get(&listener)
             && let Some(Protocol::Tcp(port)) = address.iter().nth(1)
         {
-            let wanted = &mut self.options.listen[index];
-            let fixed = wanted.iter().map(|part| match part {
+            let configured = &mut self.options.listen[index];
+            let fixed = configured.iter().map(|part| match part {
                 Protocol::Tcp(0) => Protocol::Tcp(port),
                 other => other,
             });
-            *wanted = fixed.collect();
+            *configured = fixed.collect();
         }
     }
 
@@ -205,10 +205,10 @@ impl NetworkState {
         listen_addresses: Vec<Multiaddr>,
     ) {
         self.tried_all |= self.dialer.has_tried_all(Instant::now());
-        self.status.send_replace(Arc::new(Status {
+        self.status.send_replace(Arc::new(NetworkStatus {
             tried_all: self.tried_all,
             is_seeking: self.is_seeking,
-            standing: self.dialer.standing(),
+            persistent_peers: self.dialer.persistent_peers(),
             peers,
             listen_addresses,
             bans: self.bans.values().cloned().collect(),
@@ -267,7 +267,7 @@ impl EventSender {
             return std::future::pending().await;
         }
         match self.events.reserve().await {
-            Ok(room) => room.send(self.backlog.pop_front().expect("checked above")),
+            Ok(permit) => permit.send(self.backlog.pop_front().expect("checked above")),
             // The receiver was dropped.
             Err(_) => self.backlog.clear(),
         }
@@ -277,10 +277,10 @@ impl EventSender {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::event::Direction;
+    use crate::network::event::ConnectionDirection;
 
-    fn channel(room: usize) -> (EventSender, mpsc::Receiver<NetworkEvent>) {
-        let (events, queue) = mpsc::channel(room);
+    fn channel(capacity: usize) -> (EventSender, mpsc::Receiver<NetworkEvent>) {
+        let (events, queue) = mpsc::channel(capacity);
         let backlog = VecDeque::new();
         (EventSender { events, backlog }, queue)
     }
@@ -289,7 +289,7 @@ mod tests {
         NetworkEvent::PeerUp {
             node: NodeId::from_bytes([n; 32]),
             address: Multiaddr::empty(),
-            direction: Direction::Inbound,
+            direction: ConnectionDirection::Inbound,
         }
     }
 
@@ -313,8 +313,8 @@ mod tests {
                 sender.flush().await;
             }
         }
-        let wanted = [up(1), down(1), up(3), up(1)];
-        assert_eq!(delivered, wanted.map(|event| format!("{event:?}")));
+        let configured = [up(1), down(1), up(3), up(1)];
+        assert_eq!(delivered, configured.map(|event| format!("{event:?}")));
     }
 
     #[test]

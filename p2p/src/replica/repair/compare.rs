@@ -1,18 +1,18 @@
 //! Compares the directory with a peer's, by the digest of each shard (256th), and finds who is wrong.
 
-use crate::directory::{Change, FOLD_VERSION};
+use crate::directory::{FOLD_VERSION, ViewChange};
 use crate::ids::NodeId;
-use crate::log::Log;
+use crate::log::LogStore;
 use crate::reconcile::{SHARDS_PER_REQUEST, SyncRequest};
-use crate::replica::peers::{Session, Step};
+use crate::replica::peers::{SyncSession, SyncStep};
 use crate::replica::repair::{COMPARE_EVERY, REPAIR_GRACE};
-use crate::replica::repair_state::Mismatch;
-use crate::replica::{Action, Replica};
-use crate::time::Millis;
+use crate::replica::repair_state::DigestMismatch;
+use crate::replica::{Replica, ReplicaAction};
+use crate::time::UnixMillis;
 
-impl<L: Log> Replica<L> {
+impl<L: LogStore> Replica<L> {
     /// Requests the next shard digests from a peer that has the same logs, if a comparison is due.
-    pub(in crate::replica) fn compare_digests(&mut self, now: Millis, session: Session) {
+    pub(in crate::replica) fn compare_digests(&mut self, now: UnixMillis, session: SyncSession) {
         if self.repair.compare_at.is_none_or(|at| at > now) {
             return;
         }
@@ -23,13 +23,13 @@ impl<L: Log> Replica<L> {
             fold_version: FOLD_VERSION,
             first,
         };
-        self.send_request(now, session, Step::Shards { summary, first }, request);
+        self.send_request(now, session, SyncStep::Shards { summary, first }, request);
     }
 
     /// Whether to send digests: the states are comparable and the rate limit allows.
     pub(in crate::replica) fn may_compare(
         &mut self,
-        now: Millis,
+        now: UnixMillis,
         tips: u64,
         fold_version: u64,
     ) -> bool {
@@ -49,8 +49,8 @@ impl<L: Log> Replica<L> {
     /// Compares a peer's digests, then requests the next shards or investigates a mismatch.
     pub(in crate::replica) fn receive_shards(
         &mut self,
-        now: Millis,
-        session: Session,
+        now: UnixMillis,
+        session: SyncSession,
         first: u8,
         theirs: Vec<u64>,
     ) {
@@ -58,13 +58,13 @@ impl<L: Log> Replica<L> {
         let mine = self.digests_from(first);
         let pairs = || (first..=u8::MAX).zip(mine.iter().zip(&theirs));
         let agrees = |shard: u8| pairs().any(|(of, (mine, theirs))| of == shard && mine == theirs);
-        let wrong = self.repair.wrong.get(&from);
-        if wrong.is_some_and(|wrong| agrees(wrong.shard)) {
-            self.repair.wrong.remove(&from);
+        let divergent = self.repair.divergent.get(&from);
+        if divergent.is_some_and(|divergent| agrees(divergent.shard)) {
+            self.repair.divergent.remove(&from);
         }
         let differing = pairs().find(|(_, (mine, theirs))| mine != theirs);
         if let Some((shard, _)) = differing {
-            self.disagree(now, from, shard);
+            self.handle_mismatch(now, from, shard);
         }
         // Advance after a mismatch too, so that it is investigated only once.
         self.repair.shard = first.wrapping_add(SHARDS_PER_REQUEST);
@@ -75,10 +75,10 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn disagree(&mut self, now: Millis, peer: NodeId, shard: u8) {
-        if let Some(wrong) = self.repair.wrong.get(&peer) {
-            if now >= wrong.since.plus(REPAIR_GRACE) {
-                self.blame(peer, "its state does not follow from the logs".to_owned());
+    fn handle_mismatch(&mut self, now: UnixMillis, peer: NodeId, shard: u8) {
+        if let Some(divergent) = self.repair.divergent.get(&peer) {
+            if now >= divergent.since.plus(REPAIR_GRACE) {
+                self.report(peer, "its state does not follow from the logs".to_owned());
             }
             return;
         }
@@ -86,18 +86,18 @@ impl<L: Log> Replica<L> {
             return;
         }
         self.repair.cooldown_until = now.plus(COMPARE_EVERY);
-        self.repair.mismatch = Some(Mismatch { peer, shard });
+        self.repair.mismatch = Some(DigestMismatch { peer, shard });
         self.repair.verification = None;
         self.begin_verification(now);
     }
 
     /// Once the logs are verified, rebuilds the directory from them. If the digest stays the same, the peer is wrong.
-    pub(super) fn investigate_mismatch(&mut self, now: Millis) {
+    pub(super) fn investigate_mismatch(&mut self, now: UnixMillis) {
         let repair = &self.repair;
         if repair.verification.is_some() || repair.more_damaged || !repair.damaged.is_empty() {
             return;
         }
-        let Some(Mismatch { peer, shard }) = self.repair.mismatch.take() else {
+        let Some(DigestMismatch { peer, shard }) = self.repair.mismatch.take() else {
             return;
         };
         let before = self.digest(shard);
@@ -105,14 +105,15 @@ impl<L: Log> Replica<L> {
             Ok(true) => {}
             // The log was damaged after verification. The next mismatch starts over.
             Ok(false) => return,
-            Err(error) => return self.actions.push(Action::LogFailed(error)),
+            Err(error) => return self.actions.push(ReplicaAction::LogFailed(error)),
         }
-        self.repair.done.refolded += 1;
+        self.repair.stats.refolded += 1;
         if self.digest(shard) == before {
-            self.repair.contradict(now, Mismatch { peer, shard });
+            self.repair.contradict(now, DigestMismatch { peer, shard });
         } else {
-            self.repair.done.corrected += 1;
-            self.actions.push(Action::Changed(vec![Change::Everything]));
+            self.repair.stats.corrected += 1;
+            self.actions
+                .push(ReplicaAction::Changed(vec![ViewChange::Everything]));
         }
     }
 }

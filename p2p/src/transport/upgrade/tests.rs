@@ -14,7 +14,7 @@ use crate::transport::gate::GateResponse;
 /// A gate that admits everybody.
 pub(crate) struct OpenGate;
 
-impl Gate for OpenGate {
+impl AdmissionGate for OpenGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         Vec::new()
     }
@@ -25,7 +25,7 @@ impl Gate for OpenGate {
         ready(GateResponse { reply, admit }).boxed()
     }
 
-    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {
+    fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), RefusalReason> {
         Ok(())
     }
 }
@@ -33,7 +33,7 @@ impl Gate for OpenGate {
 /// A connection to `address` that keeps to no limit of ours.
 pub(crate) async fn connect(seed: u8, address: Multiaddr) -> StreamMuxerBox {
     let identity = Identity::from_seed([seed; 32]);
-    let mut transport = with_streams(&identity, Arc::new(OpenGate), 2000).unwrap();
+    let mut transport = test_transport(&identity, Arc::new(OpenGate), 2000).unwrap();
     let opts = DialOpts {
         role: Endpoint::Dialer,
         port_use: PortUse::New,
@@ -42,9 +42,9 @@ pub(crate) async fn connect(seed: u8, address: Multiaddr) -> StreamMuxerBox {
 }
 
 /// A peer that connects and sends nothing.
-struct Silent;
+struct SilentPeer;
 
-impl AsyncRead for Silent {
+impl AsyncRead for SilentPeer {
     fn poll_read(
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -54,7 +54,7 @@ impl AsyncRead for Silent {
     }
 }
 
-impl AsyncWrite for Silent {
+impl AsyncWrite for SilentPeer {
     fn poll_write(
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -74,15 +74,15 @@ impl AsyncWrite for Silent {
 
 #[tokio::test(start_paused = true)]
 async fn silent_peer_times_out() {
-    let secured = Secured {
-        links: Links::default(),
+    let secured = GatedNoise {
+        links: LinkTable::default(),
         noise: noise::Config::new(Identity::from_seed([1; 32]).keypair()).unwrap(),
         gate: Arc::new(OpenGate),
     };
     let begun = tokio::time::Instant::now();
-    let listened = secured.clone().upgrade_inbound(Silent, PROTOCOL).await;
+    let listened = secured.clone().upgrade_inbound(SilentPeer, PROTOCOL).await;
     assert!(matches!(listened, Err(UpgradeError::Deadline)));
-    let dialed = secured.upgrade_outbound(Silent, PROTOCOL).await;
+    let dialed = secured.upgrade_outbound(SilentPeer, PROTOCOL).await;
     assert!(matches!(dialed, Err(UpgradeError::Deadline)));
     assert!(begun.elapsed() < UPGRADE_DEADLINE * 2 + Duration::from_secs(1));
 }

@@ -35,7 +35,7 @@ fn an_attachment_of_a_reader_does_not_count() {
         Record::Member(author.cluster.certificate(2, Scopes::read_all())),
         Record::Attachment(build_log(&author, 7, "text")),
     ]);
-    directory.take(&segment, &mut log).unwrap();
+    directory.add_segment(&segment, &mut log).unwrap();
     let found = directory.attachments_by_key(&log, author.cluster.cache(), KEY);
     assert_eq!(found.unwrap(), []);
 }

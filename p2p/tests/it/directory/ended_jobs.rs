@@ -1,15 +1,16 @@
 //! The log of a CI job is dropped only when nothing is lost with it.
 
-use attic_p2p::directory::{Liveness, Refused, Repeats};
-use attic_p2p::ids::Dot;
-use attic_p2p::log::Log;
+use attic_p2p::directory::{Liveness, RecordsToRepeat, Rejection};
+use attic_p2p::ids::RecordId;
+use attic_p2p::log::LogStore;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::older::OlderPrograms;
+use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{
-    Attachment, DelReason, Left, PathOrigin, PathRecord, Pin, Record, Tombstones,
+    Attachment, DepartureRecord, PathOrigin, PathRecord, Pin, Record, RemovalReason,
+    TombstoneRecord,
 };
 use attic_p2p::signed::Signed;
 use attic_store::NarHash;
@@ -46,7 +47,10 @@ fn live_records_outlast_their_job_with_their_times() {
     fold.append(&mut admin, forget(&CLUSTER.key));
 
     assert_eq!(fold.log.range(job.node()), None);
-    assert!(matches!(fold.take(&job.segments[0]), Err(Refused::Revoked)));
+    assert!(matches!(
+        fold.take(&job.segments[0]),
+        Err(Rejection::Revoked)
+    ));
     let Fold { directory, log } = &fold;
     let (_, path) = directory.path(log, cache, path_hash(7)).unwrap().unwrap();
     assert_eq!(
@@ -169,18 +173,18 @@ fn older_programs_are_refused_once_a_removal_names_a_dropped_log() {
     let removal = || del(vec![first_of_job()]);
     let dropping = || forget(&CLUSTER.key);
     for (records, expected) in [
-        (vec![removal()], OlderPrograms::Admitted),
-        (vec![dropping()], OlderPrograms::NotAsKeepers),
-        (vec![removal(), dropping()], OlderPrograms::Refused),
-        (vec![dropping(), removal()], OlderPrograms::Refused),
+        (vec![removal()], LegacyNodePolicy::Admitted),
+        (vec![dropping()], LegacyNodePolicy::NotAsKeepers),
+        (vec![removal(), dropping()], LegacyNodePolicy::Refused),
+        (vec![dropping(), removal()], LegacyNodePolicy::Refused),
     ] {
         let mut admin = admin();
         let mut fold = fold(&[&admin, &job(&[push(7)])]);
         for record in records {
             fold.append(&mut admin, record);
         }
-        assert_eq!(fold.directory.older_programs(), expected);
-        assert_eq!(CLUSTER.load(&mut fold.log).older_programs(), expected);
+        assert_eq!(fold.directory.legacy_node_policy(), expected);
+        assert_eq!(CLUSTER.load(&mut fold.log).legacy_node_policy(), expected);
     }
 }
 
@@ -238,7 +242,11 @@ fn only_the_cluster_key_drops_a_log() {
 #[test]
 fn a_job_ends_after_its_certificate_and_the_last_older_member() {
     let mut older = CLUSTER.writer(3);
-    let mut fold = fold(&[&admin(), &older, &job(&[Record::Left(Left { at: day(0) })])]);
+    let mut fold = fold(&[
+        &admin(),
+        &older,
+        &job(&[Record::Left(DepartureRecord { at: day(0) })]),
+    ]);
     assert_eq!(fold.directory.ended_jobs(day(31)), Ok(Vec::new()));
     assert_eq!(fold.directory.ended_jobs(day(33)), Err(older.node()));
     fold.append(&mut older, presence(1, false));
@@ -257,24 +265,28 @@ fn a_killed_job_ends_when_every_member_was_heard_since() {
 
 /// Writes the repeats, and returns whether the job can go then.
 fn inherit(fold: &mut Fold, admin: &mut Writer) -> bool {
-    let review = |fold: &Fold, repeats: &mut Repeats| {
+    let review = |fold: &Fold, repeats: &mut RecordsToRepeat| {
         fold.directory
             .collect_repeats(&fold.log, node(1), node(JOB), repeats)
             .unwrap()
     };
-    let mut repeats = Repeats::default();
+    let mut repeats = RecordsToRepeat::default();
     review(fold, &mut repeats);
     let mut records = repeats.removals;
-    records.extend(repeats.of_caches.into_iter().map(|(_, record)| record));
+    records.extend(repeats.cache_records.into_iter().map(|(_, record)| record));
     for (cache, hash) in repeats.paths {
-        if let Some(path) = fold.directory.repeat_of(&fold.log, cache, hash).unwrap() {
+        if let Some(path) = fold
+            .directory
+            .merged_path_record(&fold.log, cache, hash)
+            .unwrap()
+        {
             records.extend(path.into_records().unwrap());
         }
     }
     for record in records {
         fold.append(admin, record);
     }
-    review(fold, &mut Repeats::default())
+    review(fold, &mut RecordsToRepeat::default())
 }
 
 fn admin() -> Writer {
@@ -296,7 +308,7 @@ fn job(records: &[Record]) -> Writer {
     job
 }
 
-fn first_of_job() -> Dot {
+fn first_of_job() -> RecordId {
     job(&[]).next_dot()
 }
 
@@ -309,10 +321,10 @@ fn push(number: u32) -> Record {
 }
 
 fn tombstone(number: u32) -> Record {
-    Record::Tombstones(Tombstones {
-        builds: Vec::new(),
+    Record::Tombstones(TombstoneRecord {
+        versions: Vec::new(),
         cache: CLUSTER.cache(),
-        reason: DelReason::Removed,
+        reason: RemovalReason::Removed,
         at: day(1),
         paths: vec![path_hash(number)],
     })

@@ -4,7 +4,7 @@ use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Left, Pin, Record};
+use attic_p2p::record::{DepartureRecord, Pin, Record};
 use attic_p2p::signed::Signed;
 
 use super::{CLUSTER, Fold, fold};
@@ -29,7 +29,10 @@ fn the_work_of_a_member_that_returns_as_a_reader_outlasts_its_checkpoints() {
             published: false,
         }),
     ]);
-    member.append(&[del(vec![removed]), Record::Left(Left { at: LEFT_AT })]);
+    member.append(&[
+        del(vec![removed]),
+        Record::Left(DepartureRecord { at: LEFT_AT }),
+    ]);
     let reader = later_certificate(Scopes::read_all());
     member.append(&[Record::Member(reader.clone())]);
 
@@ -66,7 +69,7 @@ fn assert_work_without_rights(fold: &Fold) {
     assert_eq!([fold.has(7), fold.has(8)], [true, false]);
     assert_eq!(directory.pins(CLUSTER.cache()).len(), 1);
     assert_eq!(directory.scopes(node(1)), Some(&Scopes::read_all()));
-    assert!(!directory.acts_as_keeper(node(1)));
+    assert!(!directory.is_active_keeper(node(1)));
 }
 
 fn later_certificate(scopes: Scopes) -> Signed<Certificate> {

@@ -1,8 +1,8 @@
 //! Tests that the directory copes with any number of short-lived CI job nodes.
 
-use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, Presence, Record, Right};
+use attic_p2p::record::{Abilities, MemberPresence, Record, Right};
 
 use super::{CLUSTER, fold};
 use crate::cluster::{node, tag};
@@ -27,7 +27,7 @@ fn a_log_is_taken_after_more_than_65_536_nodes() {
     keeper.append(&[CLUSTER.config(1)]);
     // A node that a record names takes a number as an author does, and costs no signatures.
     let dots: Vec<_> = (0..66_000_u32)
-        .map(|number| Dot {
+        .map(|number| RecordId {
             node: NodeId::from_bytes(blake3::hash(&number.to_le_bytes()).into()),
             seq: 1,
             index: 0,
@@ -37,7 +37,7 @@ fn a_log_is_taken_after_more_than_65_536_nodes() {
         keeper.append(&[Record::Durable(dots.to_vec())]);
     }
     let mut job = CLUSTER.writer(2);
-    job.append(&[Record::Path(CLUSTER.path(7)), Record::Hold(vec![tag(7)])]);
+    job.append(&[Record::Path(CLUSTER.path(7)), Record::Have(vec![tag(7)])]);
     let fold = fold(&[&keeper, &job]);
     assert!(fold.has(7));
     assert_eq!(fold.directory.holders(tag(7)), [job.node()]);
@@ -66,7 +66,7 @@ pub(super) fn day(number: u64) -> UnixTime {
 }
 
 pub(super) fn presence(on: u64, is_temporary: bool) -> Record {
-    Record::Presence(Presence {
+    Record::Presence(MemberPresence {
         at: day(on),
         is_temporary,
         abilities: Abilities::CURRENT,

@@ -2,12 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::copies::{Answer, CacheMembers, Goal, Search, Viewpoint, Whereabouts};
+use attic_p2p::copies::{
+    CacheMembers, CopyStatus, KeepReply, LocalNodeState, PromiseSearch, SearchGoal,
+};
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, BuildTag, CopyPolicy, PathOrigin, Presence, Promises, Record};
+use attic_p2p::record::{
+    Abilities, CopyPolicy, MemberPresence, PathOrigin, PromiseRecord, Record, VersionTag,
+};
 
 use super::{CLUSTER, Fold, fold};
 use crate::cluster::{Writer, node, path_hash, tag};
@@ -16,7 +20,7 @@ use crate::cluster::{Writer, node, path_hash, tag};
 fn the_pushes_of_one_day_go_to_one_member() {
     let mut office = Office::new();
     let asked: BTreeSet<NodeId> = (0..24)
-        .flat_map(|hour| office.push(hour, Goal::Repair).to_ask())
+        .flat_map(|hour| office.push(hour, SearchGoal::Repair).next_members())
         .collect();
     assert_eq!(asked.len(), 1);
 }
@@ -26,7 +30,7 @@ fn the_load_evens_out_over_weeks() {
     let mut office = Office::new();
     let mut days = BTreeMap::<NodeId, u32>::new();
     for day in 0..84 {
-        for member in office.push(24 * day, Goal::Repair).to_ask() {
+        for member in office.push(24 * day, SearchGoal::Repair).next_members() {
             *days.entry(member).or_default() += 1;
         }
     }
@@ -42,11 +46,11 @@ fn a_member_that_keeps_all_is_asked_first_and_its_copy_counts() {
     let mut office = Office::new();
     office.admit(9, Scopes::all(), CopyPolicy::All);
     for day in 0..10 {
-        let mut search = office.push(24 * day, Goal::Repair);
-        assert_eq!(ask_all(&mut search, Answer::Promised), [node(9)]);
+        let mut search = office.push(24 * day, SearchGoal::Repair);
+        assert_eq!(ask_all(&mut search, KeepReply::Promised), [node(9)]);
         assert!(search.is_complete());
-        for goal in [Goal::Evict, Goal::Leave] {
-            assert_eq!(office.push(24 * day, goal).to_ask(), [node(9)]);
+        for goal in [SearchGoal::Evict, SearchGoal::Leave] {
+            assert_eq!(office.push(24 * day, goal).next_members(), [node(9)]);
         }
     }
 }
@@ -55,8 +59,8 @@ fn a_member_that_keeps_all_is_asked_first_and_its_copy_counts() {
 fn a_member_that_keeps_its_own_is_never_asked() {
     let mut office = Office::new();
     office.admit(9, Scopes::all(), CopyPolicy::Own);
-    for goal in [Goal::Repair, Goal::Evict, Goal::Leave] {
-        let asked = ask_all(&mut office.push(0, goal), Answer::NoRoom);
+    for goal in [SearchGoal::Repair, SearchGoal::Evict, SearchGoal::Leave] {
+        let asked = ask_all(&mut office.push(0, goal), KeepReply::NoCapacity);
         assert_eq!(asked.len(), 4);
         assert!(!asked.contains(&node(9)), "{goal:?}");
     }
@@ -66,13 +70,14 @@ fn a_member_that_keeps_its_own_is_never_asked() {
 fn a_writer_does_not_evict_on_the_word_of_a_reader_that_keeps_all() {
     let mut office = Office::new();
     office.admit(9, Scopes::read_all(), CopyPolicy::All);
-    for (writers_answer, may_evict) in [(Answer::Promised, true), (Answer::NoRoom, false)] {
-        let mut search = office.push(0, Goal::Evict);
-        assert_eq!(search.to_ask(), [node(9)]);
-        search.answered(node(9), Answer::Promised);
+    for (writers_answer, may_evict) in [(KeepReply::Promised, true), (KeepReply::NoCapacity, false)]
+    {
+        let mut search = office.push(0, SearchGoal::Evict);
+        assert_eq!(search.next_members(), [node(9)]);
+        search.record_reply(node(9), KeepReply::Promised);
         ask_all(&mut search, writers_answer);
         assert_eq!(search.successor().is_some(), may_evict);
-        assert_eq!(search.lacks_writer(), !may_evict);
+        assert_eq!(search.is_missing_writer(), !may_evict);
     }
 }
 
@@ -83,7 +88,10 @@ fn a_pusher_asks_near_members_first_after_those_that_keep_all() {
     office.tiers = [2, 3, 9].map(|far| (node(far), Tier::Wan)).into();
     office.tiers.insert(node(4), Tier::Site);
     for day in 0..10 {
-        let asked = ask_all(&mut office.push(24 * day, Goal::Repair), Answer::NoRoom);
+        let asked = ask_all(
+            &mut office.push(24 * day, SearchGoal::Repair),
+            KeepReply::NoCapacity,
+        );
         assert_eq!(asked[..3], [9, 5, 4].map(node));
     }
 }
@@ -96,8 +104,8 @@ fn a_later_repair_ignores_distances() {
     two_sites.delay = 3600;
     for day in 0..10 {
         assert_eq!(
-            two_sites.push(24 * day, Goal::Repair).to_ask(),
-            one_site.push(24 * day, Goal::Repair).to_ask()
+            two_sites.push(24 * day, SearchGoal::Repair).next_members(),
+            one_site.push(24 * day, SearchGoal::Repair).next_members()
         );
     }
 }
@@ -108,8 +116,8 @@ fn a_paused_member_is_asked_last_unless_it_keeps_all() {
     office.admit_with_pause(8, Scopes::all(), CopyPolicy::All, true);
     office.admit_with_pause(9, Scopes::all(), CopyPolicy::Some, true);
     office.tiers.insert(node(2), Tier::Wan);
-    for goal in [Goal::Repair, Goal::Evict, Goal::Leave] {
-        let asked = ask_all(&mut office.push(0, goal), Answer::NoRoom);
+    for goal in [SearchGoal::Repair, SearchGoal::Evict, SearchGoal::Leave] {
+        let asked = ask_all(&mut office.push(0, goal), KeepReply::NoCapacity);
         assert_eq!([asked[0], asked[5]], [8, 9].map(node), "{goal:?}");
     }
 }
@@ -118,15 +126,15 @@ fn a_paused_member_is_asked_last_unless_it_keeps_all() {
 fn a_member_with_room_keeps_its_copy_until_the_others_have_all() {
     let mut office = Office::new();
     for (goal, copies, may_withdraw) in [
-        (Goal::Evict, 1, true),
-        (Goal::Yield, 1, false),
-        (Goal::Yield, 2, true),
+        (SearchGoal::Evict, 1, true),
+        (SearchGoal::Yield, 1, false),
+        (SearchGoal::Yield, 2, true),
     ] {
         let mut search = office.push(0, goal);
         for _ in 0..copies {
-            search.answered(search.to_ask()[0], Answer::Promised);
+            search.record_reply(search.next_members()[0], KeepReply::Promised);
         }
-        ask_all(&mut search, Answer::NoRoom);
+        ask_all(&mut search, KeepReply::NoCapacity);
         let successor = search.successor_of_handover();
         assert_eq!(successor.is_some(), may_withdraw, "{goal:?}, {copies}");
     }
@@ -134,7 +142,7 @@ fn a_member_with_room_keeps_its_copy_until_the_others_have_all() {
 
 #[test]
 fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
-    use Whereabouts::{NotOnServer, OnlyHere, WithTeam};
+    use CopyStatus::{NotOnServer, OnlyHere, WithTeam};
     let elsewhere = Scopes::new(vec!["other".parse().unwrap()], Vec::new()).unwrap();
     // This node's policy, the rights of a member that keeps all, and who has promised the path.
     for (policy, server, promiser, wanted) in [
@@ -148,7 +156,7 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
         (CopyPolicy::All, Scopes::all(), 7, WithTeam),
     ] {
         let mut office = Office::new();
-        office.push(0, Goal::Repair);
+        office.push(0, SearchGoal::Repair);
         let cache = CLUSTER.cache();
         let hash = path_hash(1);
         for (number, scopes, policy) in [
@@ -157,12 +165,12 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
         ] {
             let mut member = office.admit_with_pause(number, scopes, policy, false);
             if number == promiser {
-                let builds = vec![BuildTag::of(&hash, tag(1))];
-                let promise = Record::Promise(Promises { cache, builds });
+                let versions = vec![VersionTag::new(&hash, tag(1))];
+                let promise = Record::Promise(PromiseRecord { cache, versions });
                 office.fold.take(&member.append(&[promise])).unwrap();
             }
         }
-        let viewpoint = Viewpoint {
+        let viewpoint = LocalNodeState {
             me: node(1),
             connected: Vec::new(),
             tiers: BTreeMap::new(),
@@ -172,7 +180,7 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
             now: MIDNIGHT,
         };
         let directory = &office.fold.directory;
-        let found = CacheMembers::new(directory, cache, viewpoint).whereabouts(directory, hash);
+        let found = CacheMembers::new(directory, cache, viewpoint).copy_status(directory, hash);
         assert_eq!(found, wanted, "{policy:?}, promised by {promiser}");
     }
 }
@@ -217,7 +225,7 @@ impl Office {
         policy: CopyPolicy,
         is_paused: bool,
     ) -> Writer {
-        let presence = Presence {
+        let presence = MemberPresence {
             at: MIDNIGHT,
             is_temporary: false,
             abilities: Abilities::CURRENT,
@@ -237,7 +245,7 @@ impl Office {
     }
 
     /// Pushes a new path, and begins the pusher's search.
-    fn push(&mut self, hour: u64, goal: Goal) -> Search {
+    fn push(&mut self, hour: u64, goal: SearchGoal) -> PromiseSearch {
         self.paths += 1;
         let cache = CLUSTER.cache();
         let hash = path_hash(self.paths);
@@ -245,14 +253,14 @@ impl Office {
         let now = UnixTime(MIDNIGHT.0 + 3600 * hour);
         let mut record = CLUSTER.path(self.paths);
         record.origin = PathOrigin::Push(now);
-        let builds = vec![BuildTag::of(&hash, nar)];
+        let versions = vec![VersionTag::new(&hash, nar)];
         let records = [
             Record::Path(record),
-            Record::Promise(Promises { cache, builds }),
+            Record::Promise(PromiseRecord { cache, versions }),
         ];
         self.fold.take(&self.pusher.append(&records)).unwrap();
 
-        let viewpoint = Viewpoint {
+        let viewpoint = LocalNodeState {
             me: node(1),
             connected: self.others.clone(),
             tiers: self.tiers.clone(),
@@ -264,15 +272,15 @@ impl Office {
         let Fold { directory, log } = &self.fold;
         let cache_members = CacheMembers::new(directory, cache, viewpoint);
         let copies = cache_members.copies(directory, &hash, nar, &[]);
-        cache_members.search(directory, log, &copies, goal)
+        cache_members.start_search(directory, log, &copies, goal)
     }
 }
 
 /// Ends a search in which all give the same answer, and returns those who were asked.
-fn ask_all(search: &mut Search, answer: Answer) -> Vec<NodeId> {
+fn ask_all(search: &mut PromiseSearch, answer: KeepReply) -> Vec<NodeId> {
     let mut asked = Vec::new();
-    while let Some(&member) = search.to_ask().first() {
-        search.answered(member, answer);
+    while let Some(&member) = search.next_members().first() {
+        search.record_reply(member, answer);
         asked.push(member);
     }
     asked

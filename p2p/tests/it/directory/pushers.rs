@@ -1,6 +1,6 @@
 //! Tests how the directory decides whether a member pushed a path, even if that member's own records lie.
 
-use attic_p2p::directory::Involvement;
+use attic_p2p::directory::PushInvolvement;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{PathOrigin, PathRecord, Record};
 use attic_store::pusher::PathPusher;
@@ -18,8 +18,8 @@ type Statement<'a> = (u8, PathOrigin, &'a [(u8, &'a [u8])]);
 
 #[test]
 fn only_the_word_of_others_clears_a_member() {
-    use Involvement::{Hearsay, None, Shared, Sole, Unknown};
-    let cases: [(&[Statement], Involvement); 11] = [
+    use PushInvolvement::{None, Shared, Sole, Unconfirmed, Unknown};
+    let cases: [(&[Statement], PushInvolvement); 11] = [
         (&[(THIEF, PUSH, &[(THIEF, &[])])], Sole),
         // An older version.
         (&[(THIEF, PUSH, &[])], Sole),
@@ -28,10 +28,13 @@ fn only_the_word_of_others_clears_a_member() {
         (&[(HONEST, REPEAT, &[(THIEF, &[])])], Sole),
         (&[(THIEF, PUSH, &[]), (HONEST, PUSH, &[])], Shared),
         (&[(THIEF, REPEAT, &[]), (HONEST, PUSH, &[])], None),
-        (&[(THIEF, PUSH, &[(HONEST, &[])])], Hearsay),
-        (&[(THIEF, PUSH, &[(THIEF, &[]), (HONEST, &[4])])], Hearsay),
+        (&[(THIEF, PUSH, &[(HONEST, &[])])], Unconfirmed),
+        (
+            &[(THIEF, PUSH, &[(THIEF, &[]), (HONEST, &[4])])],
+            Unconfirmed,
+        ),
         // A copy has taken the lie over.
-        (&[(HONEST, REPEAT, &[(4, &[THIEF])])], Hearsay),
+        (&[(HONEST, REPEAT, &[(4, &[THIEF])])], Unconfirmed),
         (&[(HONEST, REPEAT, &[])], Unknown),
         (&[(THIEF, PathOrigin::Unstated, &[])], Unknown),
     ];
@@ -40,7 +43,7 @@ fn only_the_word_of_others_clears_a_member() {
     }
 }
 
-fn part_of_thief(statements: &[Statement]) -> Involvement {
+fn part_of_thief(statements: &[Statement]) -> PushInvolvement {
     let id = |number: u8| *CLUSTER.writer(number).node().as_bytes();
     let mut founder = CLUSTER.writer(1);
     founder.append(&[CLUSTER.config(1)]);

@@ -1,8 +1,10 @@
 //! Tests that a quarantine cancels every push whose author had not seen the quarantine.
 
-use attic_p2p::directory::Standing;
+use attic_p2p::directory::PathStatus;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{DelReason, NarTag, PathOrigin, PathRecord, RawRecord, Record, Tombstones};
+use attic_p2p::record::{
+    NarTag, PathOrigin, PathRecord, RawRecord, Record, RemovalReason, TombstoneRecord,
+};
 
 use super::{CLUSTER, fold};
 use crate::cluster::path_hash;
@@ -17,7 +19,12 @@ fn only_a_push_that_has_seen_the_quarantine_lifts_it() {
         (PathOrigin::Push(AFTER), AT, true),
         (PathOrigin::Repeat(AFTER), AT, true),
     ] {
-        check(&[(DelReason::Quarantine, AT)], origin, Some(seen), stays);
+        check(
+            &[(RemovalReason::Quarantine, AT)],
+            origin,
+            Some(seen),
+            stays,
+        );
     }
 }
 
@@ -31,13 +38,13 @@ fn a_record_of_an_older_version_goes_by_the_time_of_its_push() {
         (PathOrigin::Repeat(AFTER), true),
         (PathOrigin::Unstated, true),
     ] {
-        check(&[(DelReason::Quarantine, AT)], origin, None, stays);
+        check(&[(RemovalReason::Quarantine, AT)], origin, None, stays);
     }
 }
 
 #[test]
 fn rm_spares_a_push_that_it_does_not_name() {
-    let removals = [(DelReason::Removed, AT)];
+    let removals = [(RemovalReason::Removed, AT)];
     for seen in [None, Some(NEVER)] {
         check(&removals, PathOrigin::Push(BEFORE), seen, true);
         check(&removals, PathOrigin::Repeat(BEFORE), seen, false);
@@ -46,7 +53,10 @@ fn rm_spares_a_push_that_it_does_not_name() {
 
 #[test]
 fn a_later_rm_neither_ends_nor_renews_a_quarantine() {
-    let removals = [(DelReason::Quarantine, BEFORE), (DelReason::Removed, AFTER)];
+    let removals = [
+        (RemovalReason::Quarantine, BEFORE),
+        (RemovalReason::Removed, AFTER),
+    ];
     check(&removals, PathOrigin::Push(AT), Some(NEVER), false);
     check(&removals, PathOrigin::Push(AT), Some(BEFORE), true);
 }
@@ -54,7 +64,7 @@ fn a_later_rm_neither_ends_nor_renews_a_quarantine() {
 /// Folds a record and removals that do not name it, in both orders and after a checkpoint.
 #[track_caller]
 fn check(
-    removals: &[(DelReason, UnixTime)],
+    removals: &[(RemovalReason, UnixTime)],
     origin: PathOrigin,
     seen_quarantine: Option<UnixTime>,
     stays: bool,
@@ -72,12 +82,12 @@ fn check(
     remover.append(&[CLUSTER.config(1)]);
     for &(reason, at) in removals {
         let paths = vec![hash];
-        remover.append(&[Record::Tombstones(Tombstones {
+        remover.append(&[Record::Tombstones(TombstoneRecord {
             cache,
             reason,
             at,
             paths,
-            builds: Vec::new(),
+            versions: Vec::new(),
         })]);
     }
     let mut compacted = remover.clone();
@@ -94,27 +104,30 @@ fn check(
     ] {
         let fold = fold(&logs);
         assert_eq!(fold.has(7), stays, "{case}");
-        let standing = fold.directory.standing(
+        let standing = fold.directory.status(
             &fold.log,
             (cache, hash),
             &record.info.nar_hash,
             record.pushed_at(),
         );
-        assert_eq!(standing.unwrap() != Standing::Removed, stays, "{case}");
-        assert!(stays || !fold.directory.accepts_answer(&record), "{case}");
+        assert_eq!(standing.unwrap() != PathStatus::Removed, stays, "{case}");
+        assert!(
+            stays || !fold.directory.may_serve_peer_record(&record),
+            "{case}"
+        );
     }
 }
 
 #[test]
 fn the_builds_of_a_quarantine_outlast_a_checkpoint_and_change_no_other_field() {
     let nar = NarTag::of(&CLUSTER.path(7).info.nar_hash);
-    let quarantine = |builds| {
-        Record::Tombstones(Tombstones {
+    let quarantine = |versions| {
+        Record::Tombstones(TombstoneRecord {
             cache: CLUSTER.cache(),
-            reason: DelReason::Quarantine,
+            reason: RemovalReason::Quarantine,
             at: AT,
             paths: vec![path_hash(7), path_hash(8)],
-            builds,
+            versions,
         })
     };
     let records = [
@@ -122,7 +135,7 @@ fn the_builds_of_a_quarantine_outlast_a_checkpoint_and_change_no_other_field() {
         quarantine(vec![(path_hash(7), nar)]),
     ];
     let [older, newer] = records.each_ref().map(|record| record.encode().unwrap());
-    let body = |bytes| RawRecord::take(bytes).unwrap().0.body;
+    let body = |bytes| RawRecord::split_first(bytes).unwrap().0.body;
     assert!(body(&newer).starts_with(body(&older)));
 
     let mut remover = CLUSTER.writer(2);
@@ -133,7 +146,8 @@ fn the_builds_of_a_quarantine_outlast_a_checkpoint_and_change_no_other_field() {
     remover.segments.clear();
     remover.checkpoint(&entries);
     let directory = fold(&[&remover]).directory;
-    let builds = [7, 8].map(|path| directory.quarantined_builds(CLUSTER.cache(), path_hash(path)));
+    let builds =
+        [7, 8].map(|path| directory.quarantined_versions(CLUSTER.cache(), path_hash(path)));
     assert_eq!(builds, [vec![(AT, nar)], vec![]]);
 }
 

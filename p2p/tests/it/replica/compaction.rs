@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use attic_p2p::directory::NoKeys;
+use attic_p2p::directory::KeylessUnsealer;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, LogError, MemoryLog};
+use attic_p2p::log::{LogError, LogStore, MemoryLog};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
-use attic_p2p::replica::{Action, Event, Replica, Setup};
+use attic_p2p::replica::{Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
 use attic_p2p::segment::{Segment, SegmentKind};
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
 use crate::cluster::{Cluster, node};
@@ -22,7 +22,10 @@ fn checkpoints_of_many_parts_keep_every_path() {
     for paths in [PATHS, PATHS / 2] {
         let first_part = author.push_until_amid_checkpoint(paths);
         author.resume();
-        assert_eq!(author.replica.directory().first_needed(node(1)), first_part);
+        assert_eq!(
+            author.replica.directory().first_needed_seq(node(1)),
+            first_part
+        );
         author.assert_log_has_all_paths();
     }
 }
@@ -36,11 +39,11 @@ fn damage_amid_a_checkpoint_ends_it_and_loses_no_path() {
     log.repair(node(1), damaged, intact.slice(1..)).unwrap();
     let actions = author.resume();
     assert!(
-        actions
-            .iter()
-            .any(|action| matches!(action, Action::LogFailed(error) if error.seq == damaged))
+        actions.iter().any(
+            |action| matches!(action, ReplicaAction::LogFailed(error) if error.seq == damaged)
+        )
     );
-    assert_eq!(author.replica.directory().first_needed(node(1)), 1);
+    assert_eq!(author.replica.directory().first_needed_seq(node(1)), 1);
 
     author
         .replica
@@ -50,32 +53,32 @@ fn damage_amid_a_checkpoint_ends_it_and_loses_no_path() {
     author.assert_log_has_all_paths();
     author.push_until_amid_checkpoint(PATHS / 2);
     author.resume();
-    assert!(author.replica.directory().first_needed(node(1)) > damaged);
+    assert!(author.replica.directory().first_needed_seq(node(1)) > damaged);
     author.assert_log_has_all_paths();
 }
 
 struct Author {
     cluster: Cluster,
     replica: Replica<StallingLog>,
-    now: Millis,
+    now: UnixMillis,
 }
 
 impl Author {
     fn new() -> Author {
         let cluster = Cluster::new();
-        let mut replica = Replica::new(Setup {
+        let mut replica = Replica::new(ReplicaSetup {
             identity: Cluster::identity(1),
             genesis: cluster.genesis.clone(),
             certificate: cluster.certificate(1, Scopes::all()),
-            unseal: Arc::new(NoKeys),
+            unseal: Arc::new(KeylessUnsealer),
             log: StallingLog::default(),
             log_len_max: u64::MAX,
             seed: 1,
         })
         .unwrap();
         replica.start_first_log();
-        let now = Millis(1_800_000_000_000);
-        replica.handle(now, Event::Local(vec![cluster.config(1)]));
+        let now = UnixMillis(1_800_000_000_000);
+        replica.handle(now, ReplicaEvent::Local(vec![cluster.config(1)]));
         Author {
             cluster,
             replica,
@@ -90,8 +93,8 @@ impl Author {
             .collect();
         self.replica.log_mut().stalls = true;
         for _ in 0..100 {
-            self.handle(Event::Local(records.clone()));
-            self.handle(Event::Tick);
+            self.handle(ReplicaEvent::Local(records.clone()));
+            self.handle(ReplicaEvent::Tick);
             if self.replica.log().is_stalled {
                 return self.replica.directory().seq(node(1));
             }
@@ -99,12 +102,12 @@ impl Author {
         panic!("no checkpoint");
     }
 
-    fn resume(&mut self) -> Vec<Action> {
+    fn resume(&mut self) -> Vec<ReplicaAction> {
         self.replica.log_mut().stalls = false;
-        self.handle(Event::Tick)
+        self.handle(ReplicaEvent::Tick)
     }
 
-    fn handle(&mut self, event: Event) -> Vec<Action> {
+    fn handle(&mut self, event: ReplicaEvent) -> Vec<ReplicaAction> {
         self.now.0 += 1000;
         self.replica.handle(self.now, event)
     }
@@ -124,7 +127,7 @@ struct StallingLog {
     is_stalled: bool,
 }
 
-impl Log for StallingLog {
+impl LogStore for StallingLog {
     fn stage(&mut self, segment: &Segment, _: bool) -> Poll<Result<(), LogError>> {
         self.is_stalled =
             self.stalls && matches!(segment.head().kind, SegmentKind::Checkpoint { part: 1, .. });
@@ -163,8 +166,8 @@ impl Log for StallingLog {
         self.inner.range(node)
     }
 
-    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
-        self.inner.first_from(node, seq)
+    fn first_seq_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+        self.inner.first_seq_from(node, seq)
     }
 
     fn len_bytes(&self, node: NodeId) -> u64 {

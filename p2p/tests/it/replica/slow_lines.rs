@@ -54,7 +54,7 @@ fn long_segments_after_short_ones_are_fetched_once() {
 fn a_compacted_log_is_fetched_once() {
     let mut world = office();
     world.publish_paths(9_000, |number| number % 1_500);
-    assert!(world.nodes[&1].directory().first_needed(node(1)) > 100);
+    assert!(world.nodes[&1].directory().first_needed_seq(node(1)) > 100);
     check_catching_up(world);
 }
 
@@ -69,7 +69,7 @@ fn logs_that_wait_for_each_other_are_fetched_once() {
         let last = path_hash(400 * round + 399);
         let dots = world.nodes[&author]
             .directory()
-            .dots(world.cluster.cache(), last);
+            .live_dots(world.cluster.cache(), last);
         world.publish(3 - author, vec![del(dots)]);
     }
     check_catching_up(world);

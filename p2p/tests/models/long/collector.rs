@@ -9,10 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::collector::{Collector, Liveness, References, Writer, outdated};
+use attic_p2p::collector::{Collector, DurabilityWriter, Liveness, ReferenceIndex, outdated_keys};
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{Dot, NodeId};
-use attic_p2p::journal::{Condemnations, Reference, condemnations_key, newest_condemnations};
+use attic_p2p::ids::{NodeId, RecordId};
+use attic_p2p::journal::{Condemnations, PackReference, condemnations_key, newest_condemnations};
 use attic_store::PackId;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -129,7 +129,7 @@ enum Request {
 /// An active writer and its driver's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Writing {
-    machine: Writer,
+    machine: DurabilityWriter,
     entry: (u8, Set),
     asked: Set,
     there: Set,
@@ -210,16 +210,16 @@ fn members(set: Set) -> impl Iterator<Item = u8> {
     (0..8).filter(move |n| set >> n & 1 == 1)
 }
 
-fn dot(record: u8) -> Dot {
-    Dot {
+fn dot(record: u8) -> RecordId {
+    RecordId {
         node: NodeId::from_bytes([7; 32]),
         seq: u64::from(record) + 1,
         index: 0,
     }
 }
 
-fn reference((record, packs): (u8, Set)) -> Reference {
-    Reference {
+fn reference((record, packs): (u8, Set)) -> PackReference {
+    PackReference {
         dot: dot(record),
         packs: members(packs).map(|n| (pack(n), 1)).collect(),
     }
@@ -230,7 +230,7 @@ impl State {
         self.dead >> record & 1 == 1
     }
 
-    fn liveness(&self, dot: &Dot) -> Liveness {
+    fn liveness(&self, dot: &RecordId) -> Liveness {
         if self.is_dead(dot.seq as u8 - 1) {
             Liveness::Dead
         } else {
@@ -284,8 +284,8 @@ impl State {
     }
 }
 
-fn references(entries: &BTreeSet<(u8, Set)>) -> References {
-    let mut references = References::default();
+fn references(entries: &BTreeSet<(u8, Set)>) -> ReferenceIndex {
+    let mut references = ReferenceIndex::default();
     for entry in entries {
         references.add(&reference(*entry)).unwrap();
     }
@@ -332,36 +332,40 @@ impl Bucket {
         let (record, packs) = writing.entry;
         let is_written = !state.late.contains(&Request::PutEntry(record, packs));
         let mut machine = match writing.machine {
-            Writer::WriteReferences(_) if !is_written && !self.is(Mutant::NoAnswer) => return None,
-            Writer::WriteReferences(_) if self.is(Mutant::NoLook) => {
+            DurabilityWriter::WriteReferences(_) if !is_written && !self.is(Mutant::NoAnswer) => {
+                return None;
+            }
+            DurabilityWriter::WriteReferences(_) if self.is(Mutant::NoLook) => {
                 state.call_durable(record);
                 return Some(());
             }
-            Writer::WriteReferences(refer) => refer.written(),
-            Writer::List(list) => {
+            DurabilityWriter::WriteReferences(refer) => refer.written(),
+            DurabilityWriter::List(list) => {
                 let left = packs & !writing.asked;
                 let keys = self.keys(&state.versions);
                 if self.is(Mutant::SeekBeforeList) && left != 0 {
                     ask(state.packs, &mut writing.asked, &mut writing.there, left);
-                    Writer::List(list)
+                    DurabilityWriter::List(list)
                 } else if self.is(Mutant::NoList) {
                     list.listed([]).unwrap()
                 } else {
                     list.listed(keys.keys().copied()).unwrap()
                 }
             }
-            Writer::CheckPacks(seek) => {
+            DurabilityWriter::CheckPacks(seek) => {
                 let left = set(seek.packs()) & !writing.asked;
                 ask(state.packs, &mut writing.asked, &mut writing.there, left);
-                Writer::CheckPacks(seek)
+                DurabilityWriter::CheckPacks(seek)
             }
-            Writer::Read(_) | Writer::Done(_) => unreachable!("it does not stay there"),
+            DurabilityWriter::Read(_) | DurabilityWriter::Done(_) => {
+                unreachable!("it does not stay there")
+            }
         };
-        while let Writer::Read(read) = machine {
+        while let DurabilityWriter::Read(read) = machine {
             let key = self.keys(&state.versions)[read.next().1];
             machine = read.read(&state.versions[&key]);
         }
-        if let Writer::CheckPacks(seek) = machine {
+        if let DurabilityWriter::CheckPacks(seek) = machine {
             let present = if self.is(Mutant::NoSeek) {
                 seek.packs().clone()
             } else {
@@ -371,10 +375,10 @@ impl Bucket {
             machine = if is_sought {
                 seek.checked(&present)
             } else {
-                Writer::CheckPacks(seek)
+                DurabilityWriter::CheckPacks(seek)
             };
         }
-        if let Writer::Done(done) = machine {
+        if let DurabilityWriter::Done(done) = machine {
             if !done.durable.is_empty() {
                 state.call_durable(record);
             }
@@ -505,7 +509,7 @@ impl Bucket {
     fn clear_away(&self, state: &mut State, number: usize) {
         let keys = self.keys(&state.versions);
         let all: Vec<&str> = keys.keys().copied().collect();
-        for key in outdated(&self.collectors[number], &all) {
+        for key in outdated_keys(&self.collectors[number], &all) {
             state.versions.remove(&keys[key]);
         }
     }
@@ -582,7 +586,7 @@ impl Model for Bucket {
                 Some(writing) => {
                     actions.push(Action::Writer(number));
                     // Aborting later is equivalent, since the remaining steps only read.
-                    if matches!(writing.machine, Writer::WriteReferences(_)) {
+                    if matches!(writing.machine, DurabilityWriter::WriteReferences(_)) {
                         actions.push(Action::GiveUp(number));
                     }
                 }
@@ -670,7 +674,7 @@ impl Model for Bucket {
                 let entry = (record, packs);
                 state.late.insert(Request::PutEntry(record, packs));
                 state.writers[writer] = Some(Writing {
-                    machine: Writer::new(vec![reference(entry)]),
+                    machine: DurabilityWriter::new(vec![reference(entry)]),
                     entry,
                     asked: 0,
                     there: 0,
@@ -750,7 +754,7 @@ impl Model for Bucket {
             properties.push(Property::sometimes(REFUSED, |_, state: &State| {
                 let mut writers = state.writers.iter().flatten();
                 writers.any(|writing| match &writing.machine {
-                    Writer::CheckPacks(seek) => set(seek.packs()) != writing.entry.1,
+                    DurabilityWriter::CheckPacks(seek) => set(seek.packs()) != writing.entry.1,
                     _ => false,
                 })
             }));
@@ -787,11 +791,11 @@ fn only_deaths(actions: &[Action]) -> bool {
 /// A sort key for writers.
 fn key(writing: &Writing) -> (u8, Set, u8, Set, Set) {
     let step = match &writing.machine {
-        Writer::WriteReferences(_) => 0,
-        Writer::List(_) => 1,
-        Writer::Read(_) => 2,
-        Writer::CheckPacks(_) => 3,
-        Writer::Done(_) => 4,
+        DurabilityWriter::WriteReferences(_) => 0,
+        DurabilityWriter::List(_) => 1,
+        DurabilityWriter::Read(_) => 2,
+        DurabilityWriter::CheckPacks(_) => 3,
+        DurabilityWriter::Done(_) => 4,
     };
     let (record, packs) = writing.entry;
     (record, packs, step, writing.asked, writing.there)
@@ -975,7 +979,9 @@ mutants! {
 mod walks {
     use std::time::Duration;
 
-    use attic_p2p::collector::{Clocks, Limits, ListedPack, Plan, PlanInput};
+    use attic_p2p::collector::{
+        ClockReadings, CollectionPlan, ListedPack, PlanInput, SafetyLimits,
+    };
     use attic_p2p::membership::time::UnixTime;
 
     use super::*;
@@ -1145,7 +1151,7 @@ mod walks {
                 .collect();
             let condemned: Vec<PackId> = others.iter().flat_map(Condemnations::packs).collect();
             let now = UnixTime(1_000_000_000);
-            let plan = Plan::new(
+            let plan = CollectionPlan::new(
                 PlanInput {
                     listed: &packs,
                     references: &references(&state.entries),
@@ -1153,14 +1159,14 @@ mod walks {
                     damaged_packs: &[],
                     condemned: &condemned,
                     allowed: &[],
-                    now: Clocks {
+                    now: ClockReadings {
                         server: now,
                         own: now,
                     },
-                    limits: Limits {
+                    limits: SafetyLimits {
                         share_max_percent: 100,
                         unreferenced_age: Duration::ZERO,
-                        ..Limits::default()
+                        ..SafetyLimits::default()
                     },
                 },
                 |dot| match state.liveness(dot) {

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use attic_p2p::builds::claims::{Claims, OBJECTION_TIME};
-use attic_p2p::builds::waiter::{Advice, Waiter};
+use attic_p2p::builds::claims::{ClaimTable, OBJECTION_TIME};
+use attic_p2p::builds::waiter::{BuildDecision, BuildWaiter};
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::time::Millis;
+use attic_p2p::time::UnixMillis;
 
 use crate::builds::graph::Graph;
 use crate::seed::TestRng;
@@ -28,44 +28,44 @@ pub(super) const CACHE: CacheId = CacheId::from_bytes([1; 16]);
 
 pub(super) struct Machine {
     pub(super) id: NodeId,
-    pub(super) claims: Claims,
+    pub(super) claims: ClaimTable,
     pub(super) slots: usize,
     pub(super) builds: usize,
     pub(super) took: Option<Duration>,
     pub(super) longest_wait: Duration,
     pub(super) slow_proposals: usize,
     mutant: Option<Mutant>,
-    waiter: Waiter,
-    start: Millis,
+    waiter: BuildWaiter,
+    start: UnixMillis,
     valid: BTreeSet<usize>,
     /// The running builds, each with its end time.
-    running: BTreeMap<usize, Millis>,
-    fetching: BTreeMap<usize, (NodeId, Millis)>,
-    postponed_since: BTreeMap<usize, Millis>,
+    running: BTreeMap<usize, UnixMillis>,
+    fetching: BTreeMap<usize, (NodeId, UnixMillis)>,
+    postponed_since: BTreeMap<usize, UnixMillis>,
     /// The derivations that Nix will ask about, one after the other.
     requests: VecDeque<usize>,
-    next_poll: Millis,
+    next_poll: UnixMillis,
     /// The derivation whose request awaits objections, with its version and time.
-    proposal: Option<(usize, u64, Millis)>,
+    proposal: Option<(usize, u64, UnixMillis)>,
 }
 
 impl Machine {
     /// Half of them start at the same moment.
     pub(super) fn new(random: &mut TestRng, mutant: Option<Mutant>) -> Machine {
         let id = NodeId::from_bytes(random.bytes(32).try_into().expect("32 bytes"));
-        let start = Millis(if random.chance(0.5) {
+        let start = UnixMillis(if random.chance(0.5) {
             0
         } else {
             random.below(3000)
         });
         Machine {
-            claims: Claims::new(id, Millis(0)),
+            claims: ClaimTable::new(id, UnixMillis(0)),
             slots: 1 + random.below(2) as usize,
             builds: 0,
             took: None,
             longest_wait: Duration::ZERO,
             slow_proposals: 0,
-            waiter: Waiter::new(WAIT_MAX),
+            waiter: BuildWaiter::new(WAIT_MAX),
             valid: BTreeSet::new(),
             running: BTreeMap::new(),
             fetching: BTreeMap::new(),
@@ -84,13 +84,13 @@ impl Machine {
     }
 
     /// The node loses its memory, and Nix goes on.
-    pub(super) fn restart(&mut self, now: Millis) {
-        self.claims = Claims::new(self.id, now);
-        self.waiter = Waiter::new(WAIT_MAX);
+    pub(super) fn restart(&mut self, now: UnixMillis) {
+        self.claims = ClaimTable::new(self.id, now);
+        self.waiter = BuildWaiter::new(WAIT_MAX);
     }
 
     /// The fetches that end now, each with its builder.
-    pub(super) fn fetches_due(&self, now: Millis) -> Vec<(usize, NodeId)> {
+    pub(super) fn fetches_due(&self, now: UnixMillis) -> Vec<(usize, NodeId)> {
         let due = self.fetching.iter().filter(|(_, (_, end))| *end <= now);
         due.map(|(derivation, (builder, _))| (*derivation, *builder))
             .collect()
@@ -105,7 +105,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn step(&mut self, graph: &Graph, audience: &[NodeId], now: Millis) {
+    pub(super) fn step(&mut self, graph: &Graph, audience: &[NodeId], now: UnixMillis) {
         let ended: Vec<_> = self
             .running
             .iter()
@@ -121,7 +121,7 @@ impl Machine {
         }
         if let Some((derivation, version, at)) = self.proposal {
             let is_late = now.since(at) >= OBJECTION_TIME;
-            let is_heard = self.claims.is_heard(version, audience, now);
+            let is_heard = self.claims.is_acknowledged(version, audience, now);
             if !is_late && !is_heard && self.mutant != Some(Mutant::SkipsObjections) {
                 return;
             }
@@ -147,7 +147,7 @@ impl Machine {
         }
     }
 
-    fn poll(&mut self, graph: &Graph, now: Millis) {
+    fn poll(&mut self, graph: &Graph, now: UnixMillis) {
         self.next_poll = now.plus(POLL_INTERVAL);
         let is_ready = |derivation: &usize| {
             graph
@@ -163,7 +163,7 @@ impl Machine {
         }
     }
 
-    fn decide(&mut self, graph: &Graph, derivation: usize, now: Millis) {
+    fn decide(&mut self, graph: &Graph, derivation: usize, now: UnixMillis) {
         if self.must_wait(graph, derivation, now) {
             self.claims.release(graph.id(derivation));
         } else {
@@ -175,12 +175,12 @@ impl Machine {
         }
     }
 
-    fn must_wait(&mut self, graph: &Graph, derivation: usize, now: Millis) -> bool {
+    fn must_wait(&mut self, graph: &Graph, derivation: usize, now: UnixMillis) -> bool {
         if self.fetching.contains_key(&derivation) {
             return true;
         }
         if self.mutant == Some(Mutant::ForgetsWaits) {
-            self.waiter = Waiter::new(WAIT_MAX);
+            self.waiter = BuildWaiter::new(WAIT_MAX);
         }
         let since = self.postponed_since.remove(&derivation).unwrap_or(now);
         self.longest_wait = self.longest_wait.max(now.since(since));
@@ -188,9 +188,9 @@ impl Machine {
             .waiter
             .advise(&self.claims, graph.id(derivation), |_| true, now)
         {
-            Advice::Build => return false,
-            Advice::Wait(_) => {}
-            Advice::Fetch(builder, _) => {
+            BuildDecision::Build => return false,
+            BuildDecision::Wait(_) => {}
+            BuildDecision::Fetch(builder, _) => {
                 self.fetching
                     .insert(derivation, (builder.node, now.plus(FETCH_TIME)));
             }

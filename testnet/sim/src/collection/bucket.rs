@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use attic_p2p::collector::ListedPack;
-use attic_p2p::journal::{Condemnations, Entry};
+use attic_p2p::journal::{Condemnations, JournalEntry};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::PackId;
 
@@ -13,7 +13,7 @@ use crate::collection::content::Chunk;
 #[derive(Clone, Debug)]
 pub(super) enum Object {
     Pack(Arc<BTreeSet<Chunk>>),
-    Entry(Arc<Entry>),
+    Entry(Arc<JournalEntry>),
     Condemnations(Arc<Condemnations>),
 }
 
@@ -38,7 +38,7 @@ impl Bucket {
         below.cloned().collect()
     }
 
-    pub(super) fn entry(&self, key: &str) -> Option<Arc<Entry>> {
+    pub(super) fn entry(&self, key: &str) -> Option<Arc<JournalEntry>> {
         match self.objects.get(key)? {
             (Object::Entry(entry), _) => Some(Arc::clone(entry)),
             _ => None,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use attic_p2p::ids::Dot;
-use attic_p2p::log::Log;
+use attic_p2p::ids::RecordId;
+use attic_p2p::log::LogStore;
 use attic_store::PackId;
 
 use crate::collection::World;
@@ -13,7 +13,7 @@ use crate::collection::oracle::Violation;
 
 impl World {
     /// The path that a record announces.
-    pub(super) fn nar_of(&self, dot: &Dot) -> Option<NarIndex> {
+    pub(super) fn nar_of(&self, dot: &RecordId) -> Option<NarIndex> {
         self.oracle.nars.get(dot).copied()
     }
 

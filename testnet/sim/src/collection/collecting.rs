@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::collector::{
-    Clocks, Collector, Limits, Liveness, Plan, PlanInput, Repack, outdated,
+    ClockReadings, CollectionPlan, Collector, Liveness, PlanInput, RepackReason, SafetyLimits,
+    outdated_keys,
 };
-use attic_p2p::ids::Dot;
+use attic_p2p::ids::RecordId;
 use attic_p2p::journal::{
-    CONDEMNATIONS, Condemnations, JOURNALS, newest_condemnations, read_entry_key,
+    CONDEMNATIONS, Condemnations, JOURNALS, newest_condemnations, parse_entry_key,
 };
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::segment::Segment;
@@ -118,7 +119,7 @@ impl World {
                 let segment = Segment::decode(bytes.clone().into()).ok()?;
                 known.unfolded.push(segment);
             }
-            if let Some((whose, number)) = read_entry_key(&key)
+            if let Some((whose, number)) = parse_entry_key(&key)
                 && whose == self.members[who].node
             {
                 keeper.entries = keeper.entries.max(number + 1);
@@ -138,7 +139,7 @@ impl World {
         known.unfolded.is_empty().then_some(())
     }
 
-    fn liveness(&self, who: Index, live: &BTreeMap<Dot, bool>, dot: &Dot) -> Liveness {
+    fn liveness(&self, who: Index, live: &BTreeMap<RecordId, bool>, dot: &RecordId) -> Liveness {
         let member = &self.members[who];
         let liveness = match live.get(dot) {
             Some(true) => Liveness::Durable,
@@ -164,16 +165,16 @@ impl World {
             damaged_packs: &[],
             condemned: others,
             allowed: &[],
-            now: Clocks {
+            now: ClockReadings {
                 server: UnixTime(self.server_time()),
                 own: UnixTime(self.own_time(who)),
             },
-            limits: Limits {
+            limits: SafetyLimits {
                 share_max_percent: 100,
-                ..Limits::default()
+                ..SafetyLimits::default()
             },
         };
-        let plan = Plan::new(input, |dot| self.liveness(who, &live, dot));
+        let plan = CollectionPlan::new(input, |dot| self.liveness(who, &live, dot));
         let now = self.own_time(who);
         let grace = self.setting.grace.as_secs();
         let since = |pack| keeper.dead.get(&pack).map_or(now, |since| now.min(*since));
@@ -182,7 +183,9 @@ impl World {
         if plan.abort_reasons.is_empty() {
             let is_ripe = |pack: &PackId| now - keeper.dead[pack] >= grace;
             drive.garbage.extend(plan.garbage().filter(is_ripe));
-            let sparse = plan.repack().filter(|(_, why)| *why == Repack::Sparse);
+            let sparse = plan
+                .repack()
+                .filter(|(_, why)| *why == RepackReason::Sparse);
             drive.sparse.extend(sparse.map(|(pack, _)| pack));
         }
         drive
@@ -255,7 +258,7 @@ impl World {
     ) -> Option<Collecting> {
         let keys = self.bucket.keys(CONDEMNATIONS);
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-        for key in outdated(&self.members[who].node, &keys) {
+        for key in outdated_keys(&self.members[who].node, &keys) {
             self.send(Request::Delete(key.to_owned()));
         }
         let dots = keeper.known.references.records_of(sparse);

@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use attic_p2p::collector::References;
-use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::collector::ReferenceIndex;
+use attic_p2p::directory::{Directory, KeylessUnsealer};
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{Dot, NodeId};
-use attic_p2p::journal::Restore;
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::ids::{NodeId, RecordId};
+use attic_p2p::journal::LogRestorer;
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
-use attic_p2p::segment::{Place, Segment};
+use attic_p2p::segment::{Segment, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 
@@ -71,7 +71,7 @@ pub(super) struct Keeper {
 
 #[derive(Default)]
 pub(super) struct Known {
-    pub(super) references: References,
+    pub(super) references: ReferenceIndex,
     pub(super) read: HashSet<String>,
     /// Journalled segments that are not folded yet.
     pub(super) unfolded: Vec<Segment>,
@@ -106,7 +106,7 @@ impl Member {
         segments: impl IntoIterator<Item = Vec<u8>>,
     ) -> Member {
         let mut member = Member::made(credentials, number, true, false);
-        let mut restore = Restore::new(credentials.genesis.cluster_id());
+        let mut restore = LogRestorer::new(credentials.genesis.cluster_id());
         for segment in segments {
             restore.add(segment.into());
         }
@@ -139,7 +139,7 @@ impl Member {
             withholds: false,
             pretends: false,
             log: MemoryLog::default(),
-            directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
+            directory: Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer)),
             holds: BTreeSet::new(),
             keeper: is_keeper.then(Keeper::default),
         }
@@ -148,7 +148,7 @@ impl Member {
     /// Appends a record to the member's own log.
     pub(super) fn write(&mut self, clock: u64, record: &Record) -> Segment {
         let tip = self.directory.tip(self.node);
-        let place = Place {
+        let place = SegmentPosition {
             cluster: self.directory.cluster(),
             seq: tip.seq + 1,
             prev: tip.id,
@@ -156,7 +156,7 @@ impl Member {
         };
         let body = record.encode().expect("a short record");
         let segment = Segment::append(&self.identity, place, &body).expect("a body");
-        let taken = self.directory.take(&segment, &mut self.log);
+        let taken = self.directory.add_segment(&segment, &mut self.log);
         taken.expect("own segments have no missing dependencies");
         segment
     }
@@ -178,21 +178,21 @@ impl Member {
         for _ in 0..ROUNDS {
             for segment in segments {
                 // Already known, or missing a dependency.
-                let _ = self.directory.take(segment, &mut self.log);
+                let _ = self.directory.add_segment(segment, &mut self.log);
             }
         }
     }
 }
 
 pub(super) fn load(credentials: &Credentials, log: &mut MemoryLog) -> Directory {
-    Directory::load(credentials.genesis.clone(), Arc::new(NoKeys), log)
+    Directory::load(credentials.genesis.clone(), Arc::new(KeylessUnsealer), log)
         .expect("memory does not fail")
 }
 
 /// All live records, and whether they are durable.
-pub(super) fn live_records(directory: &Directory) -> BTreeMap<Dot, bool> {
+pub(super) fn live_records(directory: &Directory) -> BTreeMap<RecordId, bool> {
     let mut live = BTreeMap::new();
-    directory.each_live_path(|dot, is_durable| _ = live.insert(dot, is_durable));
+    directory.for_each_live_path(|dot, is_durable| _ = live.insert(dot, is_durable));
     live
 }
 

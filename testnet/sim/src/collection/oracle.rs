@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::directory::{Directory, NoKeys};
-use attic_p2p::ids::Dot;
-use attic_p2p::journal::Reference;
+use attic_p2p::directory::{Directory, KeylessUnsealer};
+use attic_p2p::ids::RecordId;
+use attic_p2p::journal::PackReference;
 use attic_p2p::log::MemoryLog;
 use attic_store::PackId;
 use thiserror::Error;
@@ -31,9 +31,9 @@ pub enum Violation {
 pub(super) struct Oracle {
     pub(super) directory: Directory,
     pub(super) log: MemoryLog,
-    pub(super) nars: BTreeMap<Dot, NarIndex>,
+    pub(super) nars: BTreeMap<RecordId, NarIndex>,
     /// Every reference ever journalled.
-    references: BTreeMap<Dot, BTreeSet<Vec<PackId>>>,
+    references: BTreeMap<RecordId, BTreeSet<Vec<PackId>>>,
     /// Number of chunks created.
     pub(super) chunks: Chunk,
     pub(super) violations: Vec<Violation>,
@@ -42,7 +42,7 @@ pub(super) struct Oracle {
 impl Oracle {
     pub(super) fn new(credentials: &Credentials) -> Oracle {
         Oracle {
-            directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
+            directory: Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer)),
             log: MemoryLog::default(),
             nars: BTreeMap::new(),
             references: BTreeMap::new(),
@@ -51,7 +51,7 @@ impl Oracle {
         }
     }
 
-    pub(super) fn refer(&mut self, references: &[Reference]) {
+    pub(super) fn refer(&mut self, references: &[PackReference]) {
         for reference in references {
             let packs = reference.packs.iter().map(|(pack, _)| *pack).collect();
             let of_record = self.references.entry(reference.dot).or_default();
@@ -59,7 +59,7 @@ impl Oracle {
         }
     }
 
-    pub(super) fn references_of(&self, dot: &Dot) -> impl Iterator<Item = &Vec<PackId>> {
+    pub(super) fn references_of(&self, dot: &RecordId) -> impl Iterator<Item = &Vec<PackId>> {
         self.references.get(dot).into_iter().flatten()
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::collector::{Collector, ReadJournals, Writer};
-use attic_p2p::ids::Dot;
+use attic_p2p::collector::{Collector, DurabilityWriter, ReadJournalsStep};
+use attic_p2p::ids::RecordId;
 use attic_store::PackId;
 
 use crate::collection::content::{Chunk, NarIndex};
@@ -15,12 +15,12 @@ pub(super) enum Writing {
     /// Write the journal entry.
     WriteEntry(Batch),
     /// Run the remaining steps of the writer state machine.
-    Machine(Writer),
+    Machine(DurabilityWriter),
 }
 
 /// Records, and the pack of each chunk that they need.
 pub(super) struct Batch {
-    pub(super) items: Vec<(Dot, NarIndex)>,
+    pub(super) items: Vec<(RecordId, NarIndex)>,
     pub(super) packs: BTreeMap<Chunk, PackId>,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum Collecting {
     Carry(Drive, Collector),
     Drive(Drive, Collector),
     /// Journal the log segments that the recheck of condemned packs is based on.
-    CarryRecheck(Drive, ReadJournals, BTreeMap<Dot, bool>),
+    CarryRecheck(Drive, ReadJournalsStep, BTreeMap<RecordId, bool>),
     /// Rewrite sparse packs.
     Rewrite(Writing),
 }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::collector::Writer;
-use attic_p2p::ids::Dot;
-use attic_p2p::journal::{CONDEMNATIONS, Entry, Reference, entry_key};
+use attic_p2p::collector::DurabilityWriter;
+use attic_p2p::ids::RecordId;
+use attic_p2p::journal::{CONDEMNATIONS, JournalEntry, PackReference, entry_key};
 use attic_p2p::record::Record;
 use attic_store::PackId;
 
@@ -65,9 +65,10 @@ impl World {
             keeper.has_listed = true;
         }
         let member = &self.members[who];
-        let waiting = member
-            .directory
-            .not_durable(self.credentials.cache(), None, WAITING_MAX);
+        let waiting =
+            member
+                .directory
+                .non_durable_paths(self.credentials.cache(), None, WAITING_MAX);
         let dots = waiting.into_iter().flat_map(|(_, dots)| dots);
         let items = dots.filter_map(|dot| {
             let nar = self.nar_of(&dot)?;
@@ -81,7 +82,7 @@ impl World {
     pub(super) fn write_batch(
         &mut self,
         keeper: &Keeper,
-        items: Vec<(Dot, NarIndex)>,
+        items: Vec<(RecordId, NarIndex)>,
         without: &BTreeSet<PackId>,
     ) -> Option<Writing> {
         if items.is_empty() {
@@ -138,8 +139,10 @@ impl World {
                     self.declare_durable(who, dots.collect());
                     return None;
                 }
-                match Writer::new(references) {
-                    Writer::WriteReferences(refer) => Some(Writing::Machine(refer.written())),
+                match DurabilityWriter::new(references) {
+                    DurabilityWriter::WriteReferences(refer) => {
+                        Some(Writing::Machine(refer.written()))
+                    }
                     _ => None,
                 }
             }
@@ -150,14 +153,14 @@ impl World {
         }
     }
 
-    fn references(&self, batch: &Batch) -> Vec<Reference> {
-        let of = |(dot, nar): &(Dot, NarIndex)| {
+    fn references(&self, batch: &Batch) -> Vec<PackReference> {
+        let of = |(dot, nar): &(RecordId, NarIndex)| {
             let mut packs = BTreeMap::new();
             for chunk in &self.nars[*nar].chunks {
                 *packs.entry(batch.packs[chunk]).or_insert(0) += CHUNK_LEN;
             }
             let packs = packs.into_iter().collect();
-            Reference { dot: *dot, packs }
+            PackReference { dot: *dot, packs }
         };
         batch.items.iter().map(of).collect()
     }
@@ -168,7 +171,7 @@ impl World {
         &mut self,
         who: Index,
         keeper: &mut Keeper,
-        references: Vec<Reference>,
+        references: Vec<PackReference>,
     ) -> Option<()> {
         let member = &self.members[who];
         let node = member.node;
@@ -178,7 +181,7 @@ impl World {
             return Some(());
         }
         let segments = unwritten.iter().map(|segment| segment.bytes().to_vec());
-        let entry = Entry {
+        let entry = JournalEntry {
             cluster: self.credentials.genesis.cluster_id(),
             keeper: node,
             references,
@@ -194,23 +197,28 @@ impl World {
         Some(())
     }
 
-    fn step_machine(&mut self, who: Index, keeper: &mut Keeper, machine: Writer) -> Option<Writer> {
+    fn step_machine(
+        &mut self,
+        who: Index,
+        keeper: &mut Keeper,
+        machine: DurabilityWriter,
+    ) -> Option<DurabilityWriter> {
         self.reach_bucket()?;
         match machine {
-            Writer::WriteReferences(refer) => Some(refer.written()),
-            Writer::List(list) => {
+            DurabilityWriter::WriteReferences(refer) => Some(refer.written()),
+            DurabilityWriter::List(list) => {
                 let keys = self.bucket.keys(CONDEMNATIONS);
                 list.listed(keys.iter().map(String::as_str)).ok()
             }
-            Writer::Read(read) => {
+            DurabilityWriter::Read(read) => {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 Some(read.read(&sets))
             }
-            Writer::CheckPacks(check) => {
+            DurabilityWriter::CheckPacks(check) => {
                 let there = self.bucket.existing(check.packs());
                 Some(check.checked(&there))
             }
-            Writer::Done(done) => {
+            DurabilityWriter::Done(done) => {
                 let unreliable = &done.unreliable;
                 keeper.index.retain(|_, pack| !unreliable.contains(pack));
                 self.declare_durable(who, done.durable);
@@ -219,7 +227,7 @@ impl World {
         }
     }
 
-    fn declare_durable(&mut self, who: Index, dots: Vec<Dot>) {
+    fn declare_durable(&mut self, who: Index, dots: Vec<RecordId>) {
         if dots.is_empty() {
             return;
         }

@@ -1,8 +1,8 @@
 //! Faults in the copy simulation: members stop, lose power, run out of disk, leave or fail, and come back.
 
-use attic_p2p::copies::{Depth, Knowledge};
+use attic_p2p::copies::{LogSyncState, SweepDepth};
 use attic_p2p::membership::scopes::Scopes;
-use attic_p2p::record::{Left, Record};
+use attic_p2p::record::{DepartureRecord, Record};
 
 use crate::copies::member::MemberState;
 use crate::copies::path::Path;
@@ -79,7 +79,7 @@ impl World {
             .is_some_and(|duties| duties.is_empty())
         {
             self.fetch_logs(at, OWNER);
-            self.members[at].append(vec![Record::Left(Left { at: self.now })]);
+            self.members[at].append(vec![Record::Left(DepartureRecord { at: self.now })]);
             self.fetch_logs(OWNER, at);
             self.stop(at, MemberState::Left);
         }
@@ -99,13 +99,13 @@ impl World {
         member.confirmed.clear();
         member.queue.clear();
         member.expected.clear();
-        member.knowledge = Knowledge::Unconfirmed;
+        member.knowledge = LogSyncState::Unconfirmed;
     }
 
     pub(super) fn start(&mut self, at: usize) {
         self.tell(format!("{at} starts"));
         self.members[at].state = MemberState::Running;
-        self.sweep_store(at, Depth::Store);
+        self.sweep_store(at, SweepDepth::Store);
     }
 
     /// A member that has left comes back, catches up with `from`, and reconciles its store.
@@ -118,7 +118,7 @@ impl World {
         };
         self.tell(format!("{at} rejoins through {from} as a {role}"));
         let logs = &mut self.members[at].logs;
-        let mut holder = logs.certificate.value().holder();
+        let mut holder = logs.certificate.value().subject();
         holder.scopes = scopes;
         logs.renew(holder, &self.credentials);
         self.fetch_logs(at, from);

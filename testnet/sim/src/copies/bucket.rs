@@ -19,7 +19,7 @@ impl World {
             for build in self.members[OWNER].announced(path) {
                 if self.has_source(build) {
                     self.bucket.insert(build);
-                    dots.extend(directory.dots_of_build(path.cache, path.hash, build.nar));
+                    dots.extend(directory.dots_of_version(path.cache, path.hash, build.nar));
                 }
             }
             dots.retain(|dot| !directory.is_durable(*dot));
@@ -59,7 +59,7 @@ impl World {
     pub(super) fn finds_in_bucket(&self, at: usize, build: Build) -> bool {
         let Build { path, nar } = build;
         let directory = self.members[at].directory();
-        let dots = directory.dots_of_build(path.cache, path.hash, nar);
+        let dots = directory.dots_of_version(path.cache, path.hash, nar);
         dots.into_iter().any(|dot| directory.is_durable(dot))
             && (self.bucket.contains(&build) || self.is(Mutant::TrustsDurable))
     }

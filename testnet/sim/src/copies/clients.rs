@@ -1,8 +1,10 @@
 //! The clients in the copy simulation, which push, read and remove paths.
 
-use attic_p2p::directory::Standing;
+use attic_p2p::directory::PathStatus;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Del, DelReason, NarTag, PathOrigin, PathRecord, Record, Tombstones};
+use attic_p2p::record::{
+    NarTag, PathOrigin, PathRecord, Record, RemovalReason, RemovalRecord, TombstoneRecord,
+};
 use attic_store::NarHash;
 use attic_store::pusher::PathPusher;
 
@@ -50,7 +52,7 @@ impl World {
             return Ok(());
         }
         let directory = member.directory();
-        let mut quarantine = directory.quarantine_of_build(path.cache, path.hash, build.nar);
+        let mut quarantine = directory.quarantine_of_version(path.cache, path.hash, build.nar);
         if self.is(Mutant::RebuildLiftsAll) && !member.announced(path).is_empty() {
             quarantine = None;
         }
@@ -128,7 +130,7 @@ impl World {
         record
     }
 
-    pub(super) fn remove(&mut self, at: usize, path: Path, reason: DelReason) {
+    pub(super) fn remove(&mut self, at: usize, path: Path, reason: RemovalReason) {
         let is_older = self.members[at].is_older;
         if is_older {
             self.fetch_logs(at, OWNER);
@@ -139,21 +141,22 @@ impl World {
         self.tell(format!("{at} removes {path}: {reason:?}"));
         let leaves_tombstone = !self.is(Mutant::NoTombstones);
         let member = &mut self.members[at];
-        let due = member
-            .directory()
-            .to_remove(&member.logs.log, (path.cache, path.hash), self.now);
+        let due =
+            member
+                .directory()
+                .removal_targets(&member.logs.log, (path.cache, path.hash), self.now);
         let (dots, time) = due.expect(IN_MEMORY);
         let mut records = Vec::new();
         if leaves_tombstone {
-            records.push(Record::Tombstones(Tombstones {
-                builds: Vec::new(),
+            records.push(Record::Tombstones(TombstoneRecord {
+                versions: Vec::new(),
                 cache: path.cache,
                 reason,
                 at: time,
                 paths: vec![path.hash],
             }));
         }
-        records.push(Record::Del(Del {
+        records.push(Record::Remove(RemovalRecord {
             dots: dots.into_iter().collect(),
             reason,
         }));
@@ -211,14 +214,14 @@ impl Member {
         if self.is_older {
             return self.is_announced(path.build(record)) || !self.has_heard_of(path);
         }
-        self.directory().accepts_answer(record)
+        self.directory().may_serve_peer_record(record)
     }
 
     pub(super) fn announce(&mut self, path: Path, record: PathRecord) {
         let build = path.build(&record);
         self.own_paths.insert(path);
         self.append(vec![
-            Record::Hold(vec![build.nar]),
+            Record::Have(vec![build.nar]),
             Record::Promise(build.promises()),
             Record::Path(record),
         ]);
@@ -236,7 +239,7 @@ impl Member {
             let quarantine = self.directory().quarantined_at(path.cache, path.hash);
             record.origin = PathOrigin::Repeat(row.pushed_at);
             record.seen_quarantine = Some(match quarantine {
-                Some(at) if self.standing(path) != Standing::Removed => at,
+                Some(at) if self.standing(path) != PathStatus::Removed => at,
                 Some(_) | None => UnixTime(0),
             });
         }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use attic_p2p::copies::{Depth, Knowledge, Trigger};
-use attic_p2p::directory::{Change, Standing};
-use attic_p2p::record::{Del, PathOrigin, Record};
+use attic_p2p::copies::{LogSyncState, PlanTrigger, SweepDepth};
+use attic_p2p::directory::{PathStatus, ViewChange};
+use attic_p2p::record::{PathOrigin, Record, RemovalRecord};
 
 use crate::copies::member::{IN_MEMORY, Member, MemberState};
 use crate::copies::path::Path;
@@ -15,9 +15,9 @@ impl World {
     pub(super) fn fetch_logs(&mut self, at: usize, from: usize) {
         let segments = self.members[from].logs.segments_for(&self.members[at].logs);
         self.members[at].logs.take(&segments);
-        let is_first = at != from && self.members[at].knowledge != Knowledge::CaughtUp;
+        let is_first = at != from && self.members[at].knowledge != LogSyncState::CaughtUp;
         if is_first {
-            self.members[at].knowledge = Knowledge::CaughtUp;
+            self.members[at].knowledge = LogSyncState::CaughtUp;
         }
         self.apply_changes(at);
         if is_first {
@@ -32,8 +32,8 @@ impl World {
         segments.retain(|segment| segment.head().node == author);
         segments.truncate(1 + self.random.below(8) as usize);
         self.members[at].logs.take(&segments);
-        if at != from && self.members[at].knowledge == Knowledge::Unconfirmed {
-            self.members[at].knowledge = Knowledge::CatchingUp;
+        if at != from && self.members[at].knowledge == LogSyncState::Unconfirmed {
+            self.members[at].knowledge = LogSyncState::CatchingUp;
         }
         self.apply_changes(at);
     }
@@ -46,20 +46,20 @@ impl World {
             for change in std::mem::take(&mut self.members[at].logs.changes) {
                 if matches!(
                     change,
-                    Change::Member(_) | Change::Cache(_) | Change::Everything
+                    ViewChange::Member(_) | ViewChange::Cache(_) | ViewChange::Everything
                 ) {
                     self.members[at].logs.sync();
                 }
                 match change {
-                    Change::Path { cache, hash } => {
+                    ViewChange::Path { cache, hash } => {
                         paths.extend(
                             self.paths
                                 .iter()
                                 .find(|path| path.cache == cache && path.hash == hash),
                         );
                     }
-                    Change::Cache(cache) => _ = caches.insert(cache),
-                    Change::Everything => {
+                    ViewChange::Cache(cache) => _ = caches.insert(cache),
+                    ViewChange::Everything => {
                         is_everything = true;
                         caches.extend(self.caches.iter().copied());
                     }
@@ -108,7 +108,7 @@ impl World {
                     member.announce(path, record);
                 }
                 _ if member.is_older => member.delete_unannounced(path),
-                _ => self.follow(at, path, Trigger::Rejoin),
+                _ => self.follow(at, path, PlanTrigger::Rejoin),
             }
         }
     }
@@ -118,24 +118,24 @@ impl World {
             self.members[at].note_change(path);
         }
         if self.members[at].state != MemberState::Left {
-            self.sweep_store(at, Depth::Records);
+            self.sweep_store(at, SweepDepth::Records);
         }
     }
 
     fn path_changed(&mut self, at: usize, path: Path) {
         self.members[at].note_change(path);
         if self.members[at].state != MemberState::Left {
-            self.follow(at, path, Trigger::Change);
+            self.follow(at, path, PlanTrigger::Change);
         }
     }
 }
 
 impl Member {
-    pub(super) fn standing(&self, path: Path) -> Standing {
+    pub(super) fn standing(&self, path: Path) -> PathStatus {
         let row = &self.rows[&path];
         let nar = &row.record.info.nar_hash;
         self.directory()
-            .standing(&self.logs.log, (path.cache, path.hash), nar, row.pushed_at)
+            .status(&self.logs.log, (path.cache, path.hash), nar, row.pushed_at)
             .expect(IN_MEMORY)
     }
 
@@ -166,7 +166,7 @@ impl Member {
             if !self.may_write() && renewal.dot.node != self.logs.id {
                 continue;
             }
-            records.push(Record::Del(Del {
+            records.push(Record::Remove(RemovalRecord {
                 dots: vec![renewal.dot],
                 reason: renewal.reason,
             }));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{DelReason, Frontier};
+use attic_p2p::record::{LogFrontier, RemovalReason};
 
 use crate::copies::member::Member;
 use crate::copies::path::{Build, Path};
@@ -14,7 +14,7 @@ use crate::logs::Logs;
 pub(super) struct History {
     pushes: BTreeMap<Path, Vec<Push>>,
     /// The quarantines of each path, the latest last.
-    quarantines: BTreeMap<Path, Vec<(Frontier, UnixTime)>>,
+    quarantines: BTreeMap<Path, Vec<(LogFrontier, UnixTime)>>,
     /// The paths that were pushed after their last removal. One whose remover had not seen an
     /// earlier push may stay or go.
     pub(super) alive: BTreeSet<Path>,
@@ -23,18 +23,18 @@ pub(super) struct History {
     /// The pins that are set, with their authors.
     pub(super) pins: BTreeSet<(NodeId, Path)>,
     /// For each member, the segments with the records of the paths that it has taken over.
-    pub(super) taken_over: BTreeMap<NodeId, Vec<Frontier>>,
+    pub(super) taken_over: BTreeMap<NodeId, Vec<LogFrontier>>,
 }
 
 struct Push {
     build: Build,
-    segment: Frontier,
+    segment: LogFrontier,
     /// An older member's push states no time, so a quarantine is a removal like any other.
     is_older: bool,
     /// The removals whose authors had seen it.
-    removals: Vec<Frontier>,
+    removals: Vec<LogFrontier>,
     /// The quarantines that it had not seen.
-    quarantines: Vec<Frontier>,
+    quarantines: Vec<LogFrontier>,
 }
 
 impl Push {
@@ -52,7 +52,7 @@ impl History {
             .into_iter()
             .flatten()
             .rev();
-        let quarantines: Vec<Frontier> = latest_first
+        let quarantines: Vec<LogFrontier> = latest_first
             .map(|(segment, _)| *segment)
             .take_while(|quarantine| !by.is_older && !has_seen(&by.logs, *quarantine))
             .collect();
@@ -68,10 +68,10 @@ impl History {
         });
     }
 
-    pub(super) fn removed(&mut self, path: Path, reason: DelReason, by: &Member) {
+    pub(super) fn removed(&mut self, path: Path, reason: RemovalReason, by: &Member) {
         let logs = &by.logs;
         // An older member leaves no tombstone.
-        let is_quarantine = reason == DelReason::Quarantine && !by.is_older;
+        let is_quarantine = reason == RemovalReason::Quarantine && !by.is_older;
         if is_quarantine {
             self.quarantines
                 .entry(path)
@@ -124,17 +124,17 @@ impl History {
 }
 
 /// The last segment that a member has written.
-fn tip(logs: &Logs) -> Frontier {
-    Frontier {
+fn tip(logs: &Logs) -> LogFrontier {
+    LogFrontier {
         node: logs.id,
         seq: logs.directory.seq(logs.id),
     }
 }
 
-pub(super) fn has_seen(logs: &Logs, segment: Frontier) -> bool {
+pub(super) fn has_seen(logs: &Logs, segment: LogFrontier) -> bool {
     logs.directory.seq(segment.node) >= segment.seq
 }
 
-fn has_seen_any(logs: &Logs, segments: &[Frontier]) -> bool {
+fn has_seen_any(logs: &Logs, segments: &[LogFrontier]) -> bool {
     segments.iter().any(|segment| has_seen(logs, *segment))
 }

@@ -7,9 +7,10 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use attic_p2p::copies::{
-    Answer, CacheMembers, Copies, Goal, LAPSE_AFTER, Room, Shortfall, Viewpoint,
+    CacheMembers, CopyShortfall, KeepReply, LAPSE_AFTER, LocalNodeState, PromisedCopies,
+    SearchGoal, StorageCapacity,
 };
-use attic_p2p::handover::Handover;
+use attic_p2p::handover::PathHandover;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::record::Record;
@@ -19,7 +20,7 @@ use crate::copies::path::{Build, Path};
 use crate::copies::{Errand, LEN, Mutant, REPLICAS, World};
 
 impl World {
-    pub(super) fn shortfalls(&self, at: usize, path: Path) -> Vec<Shortfall> {
+    pub(super) fn shortfalls(&self, at: usize, path: Path) -> Vec<CopyShortfall> {
         let member = &self.members[at];
         member
             .announced(path)
@@ -38,18 +39,18 @@ impl World {
         }
         let mut builds = self.members[at].stored();
         builds.retain(|build| self.members[at].is_promised(*build));
-        for _ in 0..self.room(at).excess(0).div_ceil(LEN) {
+        for _ in 0..self.room(at).excess_bytes(0).div_ceil(LEN) {
             if builds.is_empty() {
                 return;
             }
             let build = builds.swap_remove(self.random.below(builds.len() as u64) as usize);
-            self.begin_handover(at, build, Goal::Evict);
+            self.begin_handover(at, build, SearchGoal::Evict);
         }
     }
 
-    pub(super) fn begin_handover(&mut self, at: usize, build: Build, goal: Goal) {
+    pub(super) fn begin_handover(&mut self, at: usize, build: Build, goal: SearchGoal) {
         if let Entry::Vacant(entry) = self.members[at].handovers.entry(build.path) {
-            entry.insert(Handover::restored(true)).request();
+            entry.insert(PathHandover::restored(true)).begin_request();
             self.begin(at, build, goal);
         }
     }
@@ -62,7 +63,7 @@ impl World {
             let path = stored.path;
             let member = &self.members[at];
             let directory = member.directory();
-            let nar = self.cache_members(at, path).build_to_copy(
+            let nar = self.cache_members(at, path).version_to_copy(
                 directory,
                 &member.logs.log,
                 path.hash,
@@ -81,7 +82,7 @@ impl World {
                 }
             } else if is_sole || self.must_keep(at, stored) {
                 duties.insert(path);
-                self.begin(at, build, Goal::Leave);
+                self.begin(at, build, SearchGoal::Leave);
             }
         }
         self.members[at].duties = Some(duties);
@@ -91,8 +92,8 @@ impl World {
     pub(super) fn advance(&mut self, place: usize) {
         let mut errand = self.errands.swap_remove(place);
         if let Some((node, answer)) = errand.answer.take() {
-            errand.search.answered(node, answer);
-        } else if let Some(node) = errand.search.to_ask().first() {
+            errand.search.record_reply(node, answer);
+        } else if let Some(node) = errand.search.next_members().first() {
             errand.answer = Some((*node, self.ask(&errand, *node)));
         } else {
             self.end(&errand);
@@ -126,7 +127,7 @@ impl World {
         true
     }
 
-    pub(super) fn begin(&mut self, at: usize, build: Build, goal: Goal) {
+    pub(super) fn begin(&mut self, at: usize, build: Build, goal: SearchGoal) {
         if self
             .errands
             .iter()
@@ -138,9 +139,9 @@ impl World {
         let logs = &self.members[at].logs;
         let search = if self.is(Mutant::PlacesByPath) {
             // Without the record, the pusher and the day are unknown.
-            cache_members.search(&logs.directory, &MemoryLog::default(), &copies, goal)
+            cache_members.start_search(&logs.directory, &MemoryLog::default(), &copies, goal)
         } else {
-            cache_members.search(&logs.directory, &logs.log, &copies, goal)
+            cache_members.start_search(&logs.directory, &logs.log, &copies, goal)
         };
         let frontiers = logs
             .directory
@@ -159,25 +160,25 @@ impl World {
         let Errand { at, build, .. } = *errand;
         let path = build.path;
         let successor = errand.search.successor();
-        let is_moving = errand.search.has(Answer::Working);
+        let is_moving = errand.search.has(KeepReply::Working);
         match errand.goal {
-            Goal::Repair => {}
-            Goal::Evict | Goal::Yield => {
+            SearchGoal::Repair => {}
+            SearchGoal::Evict | SearchGoal::Yield => {
                 self.end_handover(at, build, errand.search.successor_of_handover());
                 if is_moving && self.is(Mutant::EvictsUnconfirmed) {
                     self.members[at].delete(path);
                 }
             }
-            Goal::Leave if successor.is_some() => {
+            SearchGoal::Leave if successor.is_some() => {
                 if let Some(duties) = &mut self.members[at].duties {
                     duties.remove(&path);
                 }
             }
             // A leaving member retries, but gives up eventually.
-            Goal::Leave if is_moving && self.random.chance(0.95) => {
-                self.begin(at, build, Goal::Leave)
+            SearchGoal::Leave if is_moving && self.random.chance(0.95) => {
+                self.begin(at, build, SearchGoal::Leave)
             }
-            Goal::Leave => {}
+            SearchGoal::Leave => {}
         }
     }
 
@@ -188,8 +189,8 @@ impl World {
         let Some(mut handover) = member.handovers.remove(&path) else {
             return;
         };
-        handover.responded(successor);
-        if !handover.must_keep(false, |node| cache_members.counts(node)) {
+        handover.record_reply(successor);
+        if !handover.must_keep(false, |node| cache_members.is_counted(node)) {
             member.append(vec![Record::Withdraw(build.promises())]);
             self.tell(format!("{at} has handed {path} over"));
         }
@@ -204,11 +205,11 @@ impl World {
         cache_members.must_keep(member.directory(), &copies)
     }
 
-    pub(super) fn room(&self, at: usize) -> Room {
+    pub(super) fn room(&self, at: usize) -> StorageCapacity {
         let member = &self.members[at];
         let stored = member.stored().into_iter();
         let protected = stored.filter(|build| self.must_keep(at, *build)).count();
-        Room {
+        StorageCapacity {
             cap: member.cap,
             used: member.rows.len() as u64 * LEN,
             protected: (protected + member.fetching.len()) as u64 * LEN,
@@ -219,7 +220,7 @@ impl World {
 
     pub(super) fn cache_members(&self, at: usize, path: Path) -> CacheMembers {
         let member = &self.members[at];
-        let viewpoint = Viewpoint {
+        let viewpoint = LocalNodeState {
             me: member.logs.id,
             connected: self.connected(at),
             tiers: Default::default(),
@@ -231,7 +232,7 @@ impl World {
         CacheMembers::new(member.directory(), path.cache, viewpoint)
     }
 
-    pub(super) fn count_copies(&self, at: usize, build: Build) -> (CacheMembers, Copies) {
+    pub(super) fn count_copies(&self, at: usize, build: Build) -> (CacheMembers, PromisedCopies) {
         self.count_copies_within(at, build, RECONFIRM_AFTER)
     }
 
@@ -240,7 +241,7 @@ impl World {
         at: usize,
         build: Build,
         age_max: Duration,
-    ) -> (CacheMembers, Copies) {
+    ) -> (CacheMembers, PromisedCopies) {
         let Build { path, nar } = build;
         let member = &self.members[at];
         let directory = member.directory();
@@ -261,7 +262,7 @@ impl World {
             copies.promised_by = directory.holders(nar);
             copies
                 .promised_by
-                .retain(|node| cache_members.counts(*node));
+                .retain(|node| cache_members.is_counted(*node));
         }
         (cache_members, copies)
     }

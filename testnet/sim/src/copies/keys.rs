@@ -1,7 +1,9 @@
 //! Rotates and ends signing keys in the copy simulation. Grants are not modelled: a member has all keys it knows of.
 
 use attic_p2p::ids::CacheId;
-use attic_p2p::record::{CacheConfig, Note, Notes, PathOrigin, PathRecord, Record};
+use attic_p2p::record::{
+    CacheConfig, PathOrigin, PathRecord, Record, SignatureNote, SignatureNotes,
+};
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
 
@@ -74,7 +76,7 @@ impl World {
             .filter_map(|path| self.renewal(next, path));
         let mut records: Vec<Record> = renewals.map(Record::Path).collect();
         let ended_keys = vec![old.name().to_owned()];
-        records.push(Record::Notes(Notes {
+        records.push(Record::Notes(SignatureNotes {
             cache,
             ended_keys,
             paths: Vec::new(),
@@ -101,7 +103,7 @@ impl World {
         }
         let renewal = owner
             .directory()
-            .renewal(&owner.logs.log, path.cache, path.hash);
+            .renewal_record(&owner.logs.log, path.cache, path.hash);
         let mut record = renewal.expect(IN_MEMORY)?;
         self.keys.sign(next, &mut record);
         if self.is(Mutant::RenewalPushes) {
@@ -152,7 +154,7 @@ impl World {
             {
                 let renewed = member
                     .directory()
-                    .renewed(&member.logs.log, cache, path.hash);
+                    .renewed_pushes(&member.logs.log, cache, path.hash);
                 record.renews = renewed.expect(IN_MEMORY);
                 self.keys.sign(config, &mut record);
                 records.push(Record::Path(record));
@@ -162,14 +164,14 @@ impl World {
                     self.keys.sign(config, &mut record);
                     signatures.extend(record.info.signatures);
                 }
-                notes.push(Note {
+                notes.push(SignatureNote {
                     hash: path.hash,
                     signatures,
                 });
             }
         }
         if !notes.is_empty() {
-            records.push(Record::Notes(Notes {
+            records.push(Record::Notes(SignatureNotes {
                 cache,
                 ended_keys: Vec::new(),
                 paths: notes,

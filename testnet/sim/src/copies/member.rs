@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::copies::{Knowledge, PRESENCE_EVERY};
+use attic_p2p::copies::{LogSyncState, PRESENCE_EVERY};
 use attic_p2p::directory::Directory;
-use attic_p2p::handover::Handover;
-use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::handover::PathHandover;
+use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, CacheConfig, CopyPolicy, NarTag, PathRecord, Presence, Record};
+use attic_p2p::record::{
+    Abilities, CacheConfig, CopyPolicy, MemberPresence, NarTag, PathRecord, Record,
+};
 use attic_store::{NarHash, PublicKey};
 
 use crate::copies::path::{Build, Path};
@@ -29,13 +31,13 @@ pub(super) struct Member {
     pub(super) signed_paths: BTreeSet<Path>,
     /// The paths that still need a successor, while the member is leaving.
     pub(super) duties: Option<BTreeSet<Path>>,
-    pub(super) handovers: BTreeMap<Path, Handover>,
+    pub(super) handovers: BTreeMap<Path, PathHandover>,
     pub(super) fetching: BTreeMap<Build, PathRecord>,
     /// The paths to plan again.
     pub(super) queue: BTreeSet<Path>,
     /// The paths that were stored ahead of their record.
     pub(super) expected: BTreeSet<Path>,
-    pub(super) knowledge: Knowledge,
+    pub(super) knowledge: LogSyncState,
     /// The older member that has confirmed a path, and when.
     pub(super) confirmed: BTreeMap<Path, (NodeId, UnixTime)>,
 }
@@ -85,7 +87,7 @@ impl Member {
             fetching: BTreeMap::new(),
             queue: BTreeSet::new(),
             expected: BTreeSet::new(),
-            knowledge: Knowledge::Unconfirmed,
+            knowledge: LogSyncState::Unconfirmed,
             confirmed: BTreeMap::new(),
         }
     }
@@ -132,7 +134,7 @@ impl Member {
 
     /// The builds of a path that have a live record.
     pub(super) fn announced(&self, path: Path) -> Vec<Build> {
-        let nars = self.directory().builds(path.cache, path.hash);
+        let nars = self.directory().versions(path.cache, path.hash);
         nars.into_iter().map(|nar| Build { path, nar }).collect()
     }
 
@@ -165,7 +167,7 @@ impl Member {
     pub(super) fn find_build(&self, Build { path, nar }: Build) -> Option<PathRecord> {
         let found = self
             .directory()
-            .build(&self.logs.log, path.cache, path.hash, nar);
+            .version(&self.logs.log, path.cache, path.hash, nar);
         Some(found.expect(IN_MEMORY)?.1)
     }
 
@@ -181,16 +183,22 @@ impl Member {
 
     /// The live records of a path, as they were written.
     pub(super) fn records(&self, path: Path) -> Vec<PathRecord> {
-        let dots = self.directory().dots(path.cache, path.hash).into_iter();
+        let dots = self
+            .directory()
+            .live_dots(path.cache, path.hash)
+            .into_iter();
         dots.filter_map(|dot| self.record(dot)).collect()
     }
 
     pub(super) fn own_record(&self, path: Path) -> Option<PathRecord> {
-        let mut dots = self.directory().dots(path.cache, path.hash).into_iter();
+        let mut dots = self
+            .directory()
+            .live_dots(path.cache, path.hash)
+            .into_iter();
         self.record(dots.find(|dot| dot.node == self.logs.id)?)
     }
 
-    fn record(&self, dot: Dot) -> Option<PathRecord> {
+    fn record(&self, dot: RecordId) -> Option<PathRecord> {
         match self
             .directory()
             .record(&self.logs.log, dot)
@@ -227,7 +235,7 @@ impl Member {
         let at = self.logs.now;
         let last = self.directory().presence(self.logs.id);
         if last.is_none_or(|last| at.since(last.at) >= PRESENCE_EVERY) {
-            self.append(vec![Record::Presence(Presence {
+            self.append(vec![Record::Presence(MemberPresence {
                 at,
                 is_temporary: false,
                 abilities: Abilities::CURRENT,

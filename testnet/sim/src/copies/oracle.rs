@@ -1,7 +1,7 @@
 //! The invariant checks of the copy simulation. They rely on what clients were told, never on a member's decision.
 
-use attic_p2p::copies::Knowledge;
-use attic_p2p::log::Log;
+use attic_p2p::copies::LogSyncState;
+use attic_p2p::log::LogStore;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::CopyPolicy;
 
@@ -122,7 +122,7 @@ impl World {
             ));
         }
         let has_reason = has_reason || has_expired || !is_needed;
-        if member.keeps(path) && (!has_reason || member.knowledge == Knowledge::CatchingUp) {
+        if member.keeps(path) && (!has_reason || member.knowledge == LogSyncState::CatchingUp) {
             return Err((Invariant::PromisesAreKept, format!("{at} deletes {build}")));
         }
         Ok(())
@@ -252,7 +252,7 @@ impl World {
                 }
             }
             if let Some(build) = member.build(path)
-                && member.knowledge != Knowledge::CatchingUp
+                && member.knowledge != LogSyncState::CatchingUp
             {
                 self.check_may_serve(at, build)?;
             }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use attic_p2p::ids::CacheId;
-use attic_p2p::record::{BuildTag, NarTag, PathRecord, Promises};
+use attic_p2p::record::{NarTag, PathRecord, PromiseRecord, VersionTag};
 use attic_store::StorePathHash;
 
 use crate::credentials::Credentials;
@@ -47,14 +47,14 @@ pub(super) struct Build {
 }
 
 impl Build {
-    pub(super) fn tag(self) -> BuildTag {
-        BuildTag::of(&self.path.hash, self.nar)
+    pub(super) fn tag(self) -> VersionTag {
+        VersionTag::new(&self.path.hash, self.nar)
     }
 
-    pub(super) fn promises(self) -> Promises {
-        Promises {
+    pub(super) fn promises(self) -> PromiseRecord {
+        PromiseRecord {
             cache: self.path.cache,
-            builds: vec![self.tag()],
+            versions: vec![self.tag()],
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Runs the node's [`plan`] for changed, queued and swept paths of a simulated member, and applies its actions.
 
 use attic_p2p::copies::{
-    Action, Answer, Depth, Difference, Goal, Knowledge, PathState, Rejoined, Replacement,
-    StoredPath, Trigger, plan,
+    IndexMismatch, KeepReply, LogSyncState, PathAction, PathState, PlanTrigger, RejoinOrigin,
+    ReplacedVersion, SearchGoal, StoredPath, SweepDepth, plan,
 };
-use attic_p2p::directory::Standing;
-use attic_p2p::record::{Del, DelReason, PathOrigin, Record};
+use attic_p2p::directory::PathStatus;
+use attic_p2p::record::{PathOrigin, Record, RemovalReason, RemovalRecord};
 
 use crate::copies::member::{IN_MEMORY, Row};
 use crate::copies::path::{Build, Path};
@@ -13,7 +13,7 @@ use crate::copies::{Mutant, World};
 
 impl World {
     /// Does what needs no other member, and queues the path if more is left.
-    pub(super) fn follow(&mut self, at: usize, path: Path, trigger: Trigger) {
+    pub(super) fn follow(&mut self, at: usize, path: Path, trigger: PlanTrigger) {
         if !self.act(at, path, trigger).is_empty() {
             self.members[at].queue.insert(path);
         }
@@ -21,34 +21,36 @@ impl World {
 
     pub(super) fn work_off_queue(&mut self, at: usize) {
         for path in std::mem::take(&mut self.members[at].queue) {
-            for action in self.act(at, path, Trigger::Queue) {
+            for action in self.act(at, path, PlanTrigger::Queue) {
                 match action {
-                    Action::AskForCopies(nar) => {
-                        self.begin(at, Build { path, nar }, Goal::Repair);
+                    PathAction::RequestCopies(nar) => {
+                        self.begin(at, Build { path, nar }, SearchGoal::Repair);
                         continue;
                     }
-                    Action::FetchRival(nar) => self.fetch_rival(at, Build { path, nar }),
-                    Action::HandOver(nar) => {
-                        self.begin_handover(at, Build { path, nar }, Goal::Yield)
+                    PathAction::FetchRival(nar) => self.fetch_rival(at, Build { path, nar }),
+                    PathAction::HandOver(nar) => {
+                        self.begin_handover(at, Build { path, nar }, SearchGoal::Yield)
                     }
-                    Action::Wait | Action::Report => {}
-                    Action::TakeSignatures(_)
-                    | Action::Announce
-                    | Action::Promise
-                    | Action::RemoveRival(_)
-                    | Action::Delete(_) => unreachable!("`carry_out` has done {action:?}"),
-                    Action::AnnounceAttachments
-                    | Action::FetchAttachments(_)
-                    | Action::HandOverAttachments
-                    | Action::DeleteAttachments => unreachable!("attachments are not simulated"),
+                    PathAction::Wait | PathAction::ReportUnrecorded => {}
+                    PathAction::TakeSignatures(_)
+                    | PathAction::Announce
+                    | PathAction::Promise
+                    | PathAction::RemoveRival(_)
+                    | PathAction::Delete(_) => unreachable!("`carry_out` has done {action:?}"),
+                    PathAction::AnnounceAttachments
+                    | PathAction::FetchAttachments(_)
+                    | PathAction::HandOverAttachments
+                    | PathAction::DeleteAttachments => {
+                        unreachable!("attachments are not simulated")
+                    }
                 }
                 self.members[at].queue.insert(path);
             }
         }
     }
 
-    pub(super) fn sweep_store(&mut self, at: usize, depth: Depth) {
-        if depth == Depth::Records {
+    pub(super) fn sweep_store(&mut self, at: usize, depth: SweepDepth) {
+        if depth == SweepDepth::Records {
             self.members[at].expected.clear();
         }
         for Build { path, .. } in self.members[at].stored() {
@@ -56,8 +58,8 @@ impl World {
             let row = &member.rows[&path];
             let push = (&row.record.info, row.pushed_at);
             let cache_members = self.cache_members(at, path);
-            if cache_members.is_out_of_order(member.directory(), &member.logs.log, push, depth) {
-                self.follow(at, path, Trigger::Change);
+            if cache_members.needs_planning(member.directory(), &member.logs.log, push, depth) {
+                self.follow(at, path, PlanTrigger::Change);
             }
         }
     }
@@ -68,22 +70,22 @@ impl World {
             if self.shortfalls(at, path).is_empty() {
                 continue;
             }
-            for action in self.act(at, path, Trigger::Sweep) {
-                if let Action::AskForCopies(nar) = action {
-                    self.begin(at, Build { path, nar }, Goal::Repair);
+            for action in self.act(at, path, PlanTrigger::Sweep) {
+                if let PathAction::RequestCopies(nar) = action {
+                    self.begin(at, Build { path, nar }, SearchGoal::Repair);
                 }
             }
         }
     }
 
     fn fetch_rival(&mut self, at: usize, rival: Build) {
-        if self.answer(at, at, rival, None) == Answer::NoRoom {
-            self.act(at, rival.path, Trigger::NoRoom);
+        if self.answer(at, at, rival, None) == KeepReply::NoCapacity {
+            self.act(at, rival.path, PlanTrigger::NoCapacity);
         }
     }
 
     /// Returns the actions that need other members or time.
-    fn act(&mut self, at: usize, path: Path, trigger: Trigger) -> Vec<Action> {
+    fn act(&mut self, at: usize, path: Path, trigger: PlanTrigger) -> Vec<PathAction> {
         let mut state = self.state(at, path, trigger);
         if let Some(mutant) = self.mutant {
             mutant.distort(&mut state);
@@ -91,7 +93,7 @@ impl World {
         if self.members[at].is_older {
             // It only repairs by the plan. `following` has its own way with the directory.
             if let Some(stored) = &mut state.stored {
-                stored.difference = None;
+                stored.mismatch = None;
             }
         }
         plan(&state)
@@ -100,50 +102,50 @@ impl World {
             .collect()
     }
 
-    fn carry_out(&mut self, at: usize, path: Path, action: Action) -> Option<Action> {
+    fn carry_out(&mut self, at: usize, path: Path, action: PathAction) -> Option<PathAction> {
         let Some(build) = self.members[at].build(path) else {
             return Some(action);
         };
         match action {
-            Action::TakeSignatures(info) => {
+            PathAction::TakeSignatures(info) => {
                 self.members[at].rows.get_mut(&path)?.record.info = *info
             }
-            Action::Announce => return self.announce_again(at, build),
-            Action::Promise => _ = self.promise(at, build),
-            Action::RemoveRival(dot) => {
+            PathAction::Announce => return self.announce_again(at, build),
+            PathAction::Promise => _ = self.promise(at, build),
+            PathAction::RemoveRival(dot) => {
                 self.tell(format!("{at} removes the rival of {build}"));
-                self.members[at].append(vec![Record::Del(Del {
+                self.members[at].append(vec![Record::Remove(RemovalRecord {
                     dots: vec![dot],
-                    reason: DelReason::Expired,
+                    reason: RemovalReason::Expired,
                 })]);
             }
-            Action::Delete(_) => {
+            PathAction::Delete(_) => {
                 self.tell(format!("{at} deletes {build}"));
                 if self.deletions.is_ok() {
                     self.deletions = self.check_deletion(at, build);
                 }
                 self.members[at].delete(path);
             }
-            Action::AskForCopies(_)
-            | Action::FetchRival(_)
-            | Action::HandOver(_)
-            | Action::AnnounceAttachments
-            | Action::FetchAttachments(_)
-            | Action::HandOverAttachments
-            | Action::DeleteAttachments
-            | Action::Report
-            | Action::Wait => return Some(action),
+            PathAction::RequestCopies(_)
+            | PathAction::FetchRival(_)
+            | PathAction::HandOver(_)
+            | PathAction::AnnounceAttachments
+            | PathAction::FetchAttachments(_)
+            | PathAction::HandOverAttachments
+            | PathAction::DeleteAttachments
+            | PathAction::ReportUnrecorded
+            | PathAction::Wait => return Some(action),
         }
         None
     }
 
     /// A path whose key has ended waits, since stored paths are not signed again here.
-    fn announce_again(&mut self, at: usize, build: Build) -> Option<Action> {
+    fn announce_again(&mut self, at: usize, build: Build) -> Option<PathAction> {
         let path = build.path;
         let member = &mut self.members[at];
         let mut record = member.repeat(path)?;
         if !member.is_signed(path, &record) {
-            return Some(Action::Wait);
+            return Some(PathAction::Wait);
         }
         let last_push = member
             .directory()
@@ -155,14 +157,14 @@ impl World {
     }
 
     /// Attachments are not simulated.
-    fn state(&self, at: usize, path: Path, trigger: Trigger) -> PathState {
+    fn state(&self, at: usize, path: Path, trigger: PlanTrigger) -> PathState {
         let member = &self.members[at];
-        let dots = member.directory().dots(path.cache, path.hash);
+        let dots = member.directory().live_dots(path.cache, path.hash);
         let row = member.rows.get(&path);
         PathState {
-            knows_cache: member.directory().cache(path.cache).is_some(),
+            is_cache_known: member.directory().cache(path.cache).is_some(),
             may_write: member.may_write(),
-            knowledge: member.knowledge,
+            sync_state: member.knowledge,
             is_announced: !dots.is_empty(),
             has_own_record: dots.iter().any(|dot| dot.node == member.logs.id),
             stored: row.map(|row| self.stored(at, path, row, trigger)),
@@ -173,7 +175,7 @@ impl World {
         }
     }
 
-    fn stored(&self, at: usize, path: Path, row: &Row, trigger: Trigger) -> StoredPath {
+    fn stored(&self, at: usize, path: Path, row: &Row, trigger: PlanTrigger) -> StoredPath {
         let member = &self.members[at];
         let directory = member.directory();
         let log = &member.logs.log;
@@ -181,17 +183,17 @@ impl World {
         let build = path.build(&row.record);
         let push = (&row.record.info, row.pushed_at);
         let standing = cache_members.compare(directory, log, push, trigger.depth());
-        let difference = standing
+        let mismatch = standing
             .expect(IN_MEMORY)
             .map(|standing| self.difference(at, build, standing, trigger));
         StoredPath {
             nar: build.nar,
             // The member does not know of damage until it checks the path, and then deletes it.
-            is_whole: !row.is_damaged || difference.is_none(),
+            is_intact: !row.is_damaged || mismatch.is_none(),
             is_promised: member.is_promised(build),
             has_successors: cache_members.has_successors(&self.count_copies(at, build).1),
             is_unwanted: cache_members.is_unwanted(directory, log, path.hash),
-            difference,
+            mismatch,
         }
     }
 
@@ -199,9 +201,9 @@ impl World {
         &self,
         at: usize,
         build: Build,
-        standing: Standing,
-        trigger: Trigger,
-    ) -> Difference {
+        standing: PathStatus,
+        trigger: PlanTrigger,
+    ) -> IndexMismatch {
         let path = build.path;
         let member = &self.members[at];
         let stored = &member.rows[&path].record;
@@ -209,27 +211,27 @@ impl World {
         let is_used = self.is_within_period(path, stored.used_at);
         let is_pinned = member.is_pinned(path) && !self.is(Mutant::IgnoresPins);
         match standing {
-            Standing::Alive(record) => Difference::Signatures(Box::new(record.info)),
-            Standing::Unverified => Difference::Unverified,
+            PathStatus::Alive(record) => IndexMismatch::Signatures(Box::new(record.info)),
+            PathStatus::Unverified => IndexMismatch::Unverified,
             // Nobody takes pushes while away.
-            Standing::Unrecorded if trigger == Trigger::Rejoin => Difference::Rejoined {
-                arrival: Rejoined::StoredBefore,
+            PathStatus::Unrecorded if trigger == PlanTrigger::Rejoin => IndexMismatch::Rejoined {
+                origin: RejoinOrigin::StoredBefore,
                 is_signed,
             },
-            _ if member.expected.contains(&path) => Difference::AwaitsRecord,
-            Standing::Removed => Difference::Removed,
-            Standing::Expired => Difference::Expired {
+            _ if member.expected.contains(&path) => IndexMismatch::AwaitsRecord,
+            PathStatus::Removed => IndexMismatch::Removed,
+            PathStatus::Expired => IndexMismatch::Expired {
                 is_needed: is_pinned || (is_used && !self.is(Mutant::IgnoresReads)),
             },
             // Nobody is away for a year.
-            Standing::Unrecorded => Difference::Unrecorded {
+            PathStatus::Unrecorded => IndexMismatch::Unrecorded {
                 is_used,
                 is_pinned,
                 is_doubtful: false,
             },
-            Standing::Replaced(dot, record) => {
+            PathStatus::Replaced(dot, record) => {
                 let cache_members = self.cache_members(at, path);
-                Difference::Replaced(Replacement {
+                IndexMismatch::Replaced(ReplacedVersion {
                     rival: cache_members.rival(
                         member.directory(),
                         path.hash,
@@ -250,27 +252,29 @@ impl Mutant {
     fn distort(self, state: &mut PathState) {
         match self {
             Mutant::OnlyPusherRepairs if !state.has_own_record => state.shortfalls.clear(),
-            Mutant::PrunesWhileCatchingUp => state.knowledge = Knowledge::CaughtUp,
+            Mutant::PrunesWhileCatchingUp => state.sync_state = LogSyncState::CaughtUp,
             _ => {}
         }
         let Some(stored) = &mut state.stored else {
             return;
         };
         stored.is_unwanted &= self != Mutant::KeepsWhatItSigns;
-        let Some(difference) = &mut stored.difference else {
+        let Some(difference) = &mut stored.mismatch else {
             return;
         };
         match (self, difference) {
-            (Mutant::DropsLosingBuild, Difference::Replaced(loser)) => {
-                state.trigger = Trigger::NoRoom;
-                loser.rival.has_copies = true;
+            (Mutant::DropsLosingBuild, IndexMismatch::Replaced(loser)) => {
+                state.trigger = PlanTrigger::NoCapacity;
+                loser.rival.has_enough_copies = true;
             }
-            (Mutant::KeepsLosingBuild, Difference::Replaced(loser)) => {
+            (Mutant::KeepsLosingBuild, IndexMismatch::Replaced(loser)) => {
                 loser.rival.is_in_reach = false;
             }
-            (Mutant::WaitsForLostBuild, Difference::Replaced(loser)) => loser.rival.is_kept = true,
-            (Mutant::DropsUnrecorded, Difference::Unrecorded { .. }) => stored.is_whole = false,
-            (Mutant::UndoesExpiry, Difference::Expired { is_needed }) => *is_needed = true,
+            (Mutant::WaitsForLostBuild, IndexMismatch::Replaced(loser)) => {
+                loser.rival.is_kept = true
+            }
+            (Mutant::DropsUnrecorded, IndexMismatch::Unrecorded { .. }) => stored.is_intact = false,
+            (Mutant::UndoesExpiry, IndexMismatch::Expired { is_needed }) => *is_needed = true,
             _ => {}
         }
     }

@@ -1,31 +1,31 @@
 //! A simulated member handles a request to keep a path: it checks or fetches the NAR, and promises to keep it.
 
-use attic_p2p::copies::{Answer, Goal, Holding, Step, Trigger};
-use attic_p2p::directory::Standing;
+use attic_p2p::copies::{KeepReply, KeepStep, LocalCopyState, PlanTrigger, SearchGoal};
+use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::NodeId;
-use attic_p2p::record::{Frontier, PathRecord, Record};
+use attic_p2p::record::{LogFrontier, PathRecord, Record};
 
 use crate::copies::member::Row;
 use crate::copies::path::{Build, Path};
 use crate::copies::{Errand, LEN, Mutant, World};
 
 impl World {
-    pub(super) fn ask(&mut self, errand: &Errand, node: NodeId) -> Answer {
+    pub(super) fn ask(&mut self, errand: &Errand, node: NodeId) -> KeepReply {
         let Errand {
             at, build, goal, ..
         } = *errand;
         let mut running = self.running().into_iter();
         let Some(to) = running.find(|to| self.members[*to].logs.id == node) else {
-            return Answer::Declined;
+            return KeepReply::Declined;
         };
-        let handover = (goal != Goal::Repair).then_some(&errand.frontiers[..]);
+        let handover = (goal != SearchGoal::Repair).then_some(&errand.frontiers[..]);
         if handover.is_some() && (self.members[to].is_older || self.members[at].is_older) {
             self.fetch_logs(to, at);
             self.members[to].confirmed.remove(&build.path);
         }
         let answer = self.answer(to, at, build, handover);
         if let Some(frontiers) = handover
-            && answer == Answer::Promised
+            && answer == KeepReply::Promised
         {
             self.history
                 .taken_over
@@ -42,12 +42,12 @@ impl World {
         at: usize,
         asker: usize,
         build: Build,
-        handover: Option<&[Frontier]>,
-    ) -> Answer {
+        handover: Option<&[LogFrontier]>,
+    ) -> KeepReply {
         let path = build.path;
         let member = &self.members[at];
         if member.duties.is_some() {
-            return Answer::Declined;
+            return KeepReply::Declined;
         }
         if member.is_older {
             return self.answer_as_older(at, asker, path);
@@ -55,7 +55,7 @@ impl World {
         let (cache_members, copies) = self.count_copies(at, build);
         let stored = member.build(path);
         let asker_id = self.members[asker].logs.id;
-        let mut request = cache_members.request(
+        let mut request = cache_members.evaluate_request(
             member.directory(),
             &member.logs.log,
             &copies,
@@ -66,35 +66,37 @@ impl World {
         request.is_behind &= !self.is(Mutant::ConfirmsWhileBehind);
         let record = self.record_to_fetch(at, asker, build);
         let holding = if member.fetching.contains_key(&build) {
-            Holding::Busy
+            LocalCopyState::Busy
         } else if stored == Some(build) {
-            Holding::Stored
+            LocalCopyState::Stored
         } else if record.is_some() {
-            Holding::Record
+            LocalCopyState::Fetchable
         } else {
-            Holding::Nothing
+            LocalCopyState::Unavailable
         };
-        let step = request.step(holding, || {
+        let step = request.next_step(holding, || {
             let freed = stored.filter(|other| *other != build && member.is_promised(*other));
-            freed.is_some() || self.is(Mutant::PromisesWithoutRoom) || self.room(at).takes(LEN)
+            freed.is_some()
+                || self.is(Mutant::PromisesWithoutRoom)
+                || self.room(at).fits_promise(LEN)
         });
         match step {
-            Step::Answer(answer) => {
-                if request.is_behind && answer == Answer::Working {
+            KeepStep::Reply(answer) => {
+                if request.is_behind && answer == KeepReply::Working {
                     self.fetch_logs(at, asker);
                 }
                 answer
             }
-            Step::Fetch => {
+            KeepStep::Fetch => {
                 let record = record.expect("only a build with a record is fetched");
                 self.members[at].fetching.insert(build, record);
-                Answer::Working
+                KeepReply::Working
             }
-            Step::Check if !member.has_whole(path) => {
+            KeepStep::Check if !member.has_whole(path) => {
                 self.members[at].scrub();
-                Answer::Working
+                KeepReply::Working
             }
-            Step::Check | Step::Promise => self.promise(at, build),
+            KeepStep::Check | KeepStep::Promise => self.promise(at, build),
         }
     }
 
@@ -128,7 +130,7 @@ impl World {
             row.record.used_at = row.record.used_at.max(old.record.used_at);
         }
         member.rows.insert(path, row);
-        member.append(vec![Record::Hold(vec![build.nar])]);
+        member.append(vec![Record::Have(vec![build.nar])]);
         self.tell(format!("{at} stores {build}"));
         if let Some(other) = other {
             if self.members[at].is_promised(other) {
@@ -139,11 +141,11 @@ impl World {
         let member = &mut self.members[at];
         if matches!(
             member.standing(path),
-            Standing::Unrecorded | Standing::Expired
+            PathStatus::Unrecorded | PathStatus::Expired
         ) {
             member.expected.insert(path);
         }
-        self.follow(at, path, Trigger::Change);
+        self.follow(at, path, PlanTrigger::Change);
     }
 
     pub(super) fn has_source(&self, build: Build) -> bool {
@@ -164,30 +166,30 @@ impl World {
         record.filter(|record| path.build(record) == build)
     }
 
-    fn answer_as_older(&mut self, at: usize, asker: usize, path: Path) -> Answer {
+    fn answer_as_older(&mut self, at: usize, asker: usize, path: Path) -> KeepReply {
         let member = &self.members[at];
         if member.rows.contains_key(&path) {
             let confirmation = (member.logs.id, self.now);
             self.members[asker].confirmed.insert(path, confirmation);
-            return Answer::Promised;
+            return KeepReply::Promised;
         }
         let record = member.find(path);
         self.members[asker].confirmed.remove(&path);
         let Some(record) = record else {
-            return Answer::Declined;
+            return KeepReply::Declined;
         };
         self.members[at]
             .fetching
             .insert(path.build(&record), record);
-        Answer::Working
+        KeepReply::Working
     }
 
-    pub(super) fn promise(&mut self, at: usize, build: Build) -> Answer {
+    pub(super) fn promise(&mut self, at: usize, build: Build) -> KeepReply {
         if !self.is(Mutant::PromisesUnsynced)
             && !self.members[at].logs.sync()
             && !self.is(Mutant::PromisesUnwritten)
         {
-            return Answer::Declined;
+            return KeepReply::Declined;
         }
         let member = &mut self.members[at];
         let mut handover = member
@@ -195,13 +197,15 @@ impl World {
             .get(&build.path)
             .copied()
             .unwrap_or_default();
-        if member.build(build.path) != Some(build) || member.duties.is_some() || !handover.promise()
+        if member.build(build.path) != Some(build)
+            || member.duties.is_some()
+            || !handover.try_promise()
         {
-            return Answer::Declined;
+            return KeepReply::Declined;
         }
         if !member.is_promised(build) {
             member.append(vec![Record::Promise(build.promises())]);
         }
-        Answer::Promised
+        KeepReply::Promised
     }
 }

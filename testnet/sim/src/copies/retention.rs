@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::Knowledge;
+use attic_p2p::copies::LogSyncState;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Del, DelReason, Pin, Record};
+use attic_p2p::record::{Pin, Record, RemovalReason, RemovalRecord};
 
 use crate::copies::World;
 use crate::copies::member::{IN_MEMORY, Member};
@@ -20,22 +20,22 @@ impl World {
 
     /// Removes the records of the paths that are neither used nor pinned, as far as `at` knows.
     pub(super) fn expire(&mut self, at: usize) {
-        if !self.members[at].may_write() || self.members[at].knowledge != Knowledge::CaughtUp {
+        if !self.members[at].may_write() || self.members[at].knowledge != LogSyncState::CaughtUp {
             return;
         }
         for path in self.paths.clone() {
             let member = &self.members[at];
             let known = member
                 .directory()
-                .path_use(&member.logs.log, path.cache, path.hash);
+                .path_usage(&member.logs.log, path.cache, path.hash);
             if let Some(known) = known.expect(IN_MEMORY)
                 && !self.is_within_period(path, known.used_at)
                 && !member.is_pinned(path)
             {
                 self.tell(format!("{at} lets {path} expire"));
-                self.members[at].append(vec![Record::Del(Del {
+                self.members[at].append(vec![Record::Remove(RemovalRecord {
                     dots: known.dots,
-                    reason: DelReason::Expired,
+                    reason: RemovalReason::Expired,
                 })]);
                 self.history.expired(path);
             }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::{Depth, LAPSE_AFTER, PRESENCE_EVERY};
+use attic_p2p::copies::{LAPSE_AFTER, PRESENCE_EVERY, SweepDepth};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::DelReason;
+use attic_p2p::record::RemovalReason;
 
 use crate::copies::keeping::RECONFIRM_AFTER;
 use crate::copies::member::MemberState;
@@ -76,8 +76,8 @@ impl World {
             0 => _ = self.push_closure(at, path),
             1..10 => self.push(at, path),
             10..12 => self.sign_for_job(at, path),
-            12..17 => self.remove(at, path, DelReason::Removed),
-            17..19 => self.remove(at, path, DelReason::Quarantine),
+            12..17 => self.remove(at, path, RemovalReason::Removed),
+            17..19 => self.remove(at, path, RemovalReason::Quarantine),
             19..25 => self.read(at, other, path)?,
             25..35 => {
                 self.tell(format!("{at} fetches the logs of {other}"));
@@ -100,7 +100,7 @@ impl World {
             60..68 => self.hand_over(at),
             68..74 if self.members[at].cap.is_some() => {
                 self.evict(at);
-                self.sweep_store(at, Depth::Store);
+                self.sweep_store(at, SweepDepth::Store);
             }
             74..81 => self.come_or_go(other),
             81..83 => self.lose_power(at)?,
@@ -123,7 +123,7 @@ impl World {
             15..35 => self.write_to_bucket(),
             35..45 => self.lose_objects(),
             45 => self.lose_bucket(),
-            46..55 => self.remove(at, path, DelReason::Quarantine),
+            46..55 => self.remove(at, path, RemovalReason::Quarantine),
             55..70 => self.push(at, path),
             _ => self.push_dependency(at, path)?,
         }

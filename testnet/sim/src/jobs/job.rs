@@ -1,14 +1,16 @@
 //! Generates the log that the node of one simulated CI job writes.
 
 use attic_p2p::identity::Identity;
-use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
+use attic_p2p::membership::certificate::{
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
+};
 use attic_p2p::membership::invite::InviteKey;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::membership::{Role, VERSION};
-use attic_p2p::record::{Abilities, Presence, Record};
-use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::record::{Abilities, MemberPresence, Record};
+use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
 
@@ -22,7 +24,7 @@ pub(super) fn log_of(
     records: &[Record],
 ) -> [Bytes; 2] {
     let cluster = credentials.genesis.cluster_id();
-    let mut place = Place {
+    let mut place = SegmentPosition {
         cluster,
         seq: 1,
         prev: SegmentId::before_first(&cluster),
@@ -45,7 +47,7 @@ pub(super) fn log_of(
 }
 
 pub(super) fn presence(at: UnixTime, is_temporary: bool) -> Record {
-    Record::Presence(Presence {
+    Record::Presence(MemberPresence {
         at,
         is_temporary,
         abilities: Abilities::CURRENT,
@@ -69,13 +71,13 @@ fn certificate(credentials: &Credentials, job: &Identity, now: UnixTime) -> Sign
         serial: [0; 16],
         not_after: now.plus(Certificate::LIFETIME),
     };
-    let holder = Holder {
+    let holder = CertificateSubject {
         node: job.node_id(),
-        sealing_key: OpeningKey::of(job).sealing_key(),
+        sealing_key: OpeningKey::from_identity(job).sealing_key(),
         role: Role::Member,
         scopes: Scopes::all(),
     };
-    let issuer = Issuer::Delegate(Box::new(Signed::new(ticket, &credentials.key)));
+    let issuer = CertIssuer::Delegate(Box::new(Signed::new(ticket, &credentials.key)));
     Signed::new(
         Certificate::new(cluster, holder, issuer, now, [0; 16]),
         &key,

@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::directory::{Directory, KeylessUnsealer};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
-use attic_p2p::replica::{Action, Event, Replica, Setup, Verdict};
-use attic_p2p::time::Millis;
+use attic_p2p::replica::{GossipDecision, Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
+use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
 use crate::credentials::Credentials;
@@ -25,11 +25,11 @@ pub(super) struct Member {
 impl Member {
     pub(super) fn start(credentials: &Credentials, identity: Identity, log: MemoryLog) -> Member {
         let id = identity.node_id();
-        let setup = Setup {
+        let setup = ReplicaSetup {
             certificate: credentials.certificate(&identity, Scopes::all()),
             identity,
             genesis: credentials.genesis.clone(),
-            unseal: Arc::new(NoKeys),
+            unseal: Arc::new(KeylessUnsealer),
             log,
             log_len_max: 1 << 30,
             seed: 1,
@@ -56,11 +56,11 @@ impl Member {
     }
 
     /// Returns all segments since the last call. A received record can cause a checkpoint too.
-    pub(super) fn write(&mut self, now: Millis, records: Vec<Record>) -> Vec<Bytes> {
+    pub(super) fn write(&mut self, now: UnixMillis, records: Vec<Record>) -> Vec<Bytes> {
         let next = self.sent + 1;
         // Time stands still within a day, or the daily verification would be most of the work.
-        self.handle(Millis(now.0 - 1000), Event::Local(records));
-        self.handle(now, Event::Tick);
+        self.handle(UnixMillis(now.0 - 1000), ReplicaEvent::Local(records));
+        self.handle(now, ReplicaEvent::Tick);
         assert_eq!(self.replica.backlog().queued_bytes, 0);
         self.sent = self.directory().seq(self.id);
         (next..=self.sent)
@@ -73,11 +73,11 @@ impl Member {
             .collect()
     }
 
-    pub(super) fn receive(&mut self, now: Millis, segments: &[Bytes]) {
+    pub(super) fn receive(&mut self, now: UnixMillis, segments: &[Bytes]) {
         for bytes in segments.iter().cloned() {
             self.handle(
                 now,
-                Event::Gossip {
+                ReplicaEvent::Gossip {
                     from: self.id,
                     bytes,
                 },
@@ -86,24 +86,24 @@ impl Member {
     }
 
     /// Fetches all that `peer` has, and returns the bytes of its answers.
-    pub(super) fn sync_from(&mut self, now: Millis, peer: &mut Member) -> u64 {
+    pub(super) fn sync_from(&mut self, now: UnixMillis, peer: &mut Member) -> u64 {
         let mut received = 0;
-        let mut actions = VecDeque::from(self.handle(now, Event::PeerUp(peer.id)));
+        let mut actions = VecDeque::from(self.handle(now, ReplicaEvent::PeerUp(peer.id)));
         while let Some(action) = actions.pop_front() {
             match action {
-                Action::Request { id, bytes, .. } => actions.extend(peer.handle(
+                ReplicaAction::Request { id, bytes, .. } => actions.extend(peer.handle(
                     now,
-                    Event::Request {
+                    ReplicaEvent::Request {
                         from: self.id,
                         id,
                         bytes,
                     },
                 )),
-                Action::Respond { id, bytes } => {
+                ReplicaAction::Respond { id, bytes } => {
                     received += bytes.len() as u64;
                     actions.extend(self.handle(
                         now,
-                        Event::Response {
+                        ReplicaEvent::Response {
                             from: peer.id,
                             id,
                             bytes: Some(bytes),
@@ -113,19 +113,19 @@ impl Member {
                 _ => {}
             }
         }
-        self.handle(now, Event::PeerDown(peer.id));
+        self.handle(now, ReplicaEvent::PeerDown(peer.id));
         received
     }
 
-    fn handle(&mut self, now: Millis, event: Event) -> Vec<Action> {
+    fn handle(&mut self, now: UnixMillis, event: ReplicaEvent) -> Vec<ReplicaAction> {
         let actions = self.replica.handle(now, event);
         for action in &actions {
             let is_fault = matches!(
                 action,
-                Action::Misbehaved { .. }
-                    | Action::Rejected(_)
-                    | Action::LogFailed(_)
-                    | Action::Report(Verdict::Ignore | Verdict::Reject)
+                ReplicaAction::Misbehaved { .. }
+                    | ReplicaAction::Rejected(_)
+                    | ReplicaAction::LogFailed(_)
+                    | ReplicaAction::Report(GossipDecision::Ignore | GossipDecision::Reject)
             );
             assert!(!is_fault, "{action:?}");
         }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use attic_p2p::ids::Dot;
-use attic_p2p::log::Log;
-use attic_p2p::record::{Del, DelReason, NarTag, Record};
-use attic_p2p::replica::Event;
-use attic_p2p::segment::{Place, Segment, SegmentId};
-use attic_p2p::wire::{Frame, Object};
+use attic_p2p::ids::RecordId;
+use attic_p2p::log::LogStore;
+use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord};
+use attic_p2p::replica::ReplicaEvent;
+use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
+use attic_p2p::wire::{Frame, NarObject};
 use bytes::Bytes;
 
 use crate::content::ChunkIdentity;
@@ -47,7 +47,7 @@ impl World {
     /// Announces that the host holds every NAR. A liar also has (wrong) bytes to send.
     fn claim_everything(&mut self, at: Index) {
         let claimed = self.hosts[at].directory().map(|directory| {
-            let announced = directory.held_by(self.hosts[at].node);
+            let announced = directory.stored_by(self.hosts[at].node);
             let all = self.content.nars.iter().map(|nar| nar.tag);
             all.filter(|tag| announced.binary_search(tag).is_err())
                 .collect()
@@ -57,8 +57,8 @@ impl World {
             self.hosts[at].store.held.extend(0..self.content.nars.len());
         }
         if !claimed.is_empty() {
-            let records = claimed.chunks(512).map(|tags| Record::Hold(tags.to_vec()));
-            self.drive_replica(at, Event::Local(records.collect()));
+            let records = claimed.chunks(512).map(|tags| Record::Have(tags.to_vec()));
+            self.drive_replica(at, ReplicaEvent::Local(records.collect()));
         }
     }
 
@@ -68,15 +68,15 @@ impl World {
             // A forged path from a member without write access.
             0..=2 => {
                 let path = Record::Path(self.credentials.forged_path(number));
-                self.drive_replica(at, Event::Local(vec![path]));
+                self.drive_replica(at, ReplicaEvent::Local(vec![path]));
             }
             // An unauthorised removal.
             3..=4 => {
                 let dots = self.some_dots(at);
-                let reason = DelReason::Quarantine;
+                let reason = RemovalReason::Quarantine;
                 if !dots.is_empty() {
-                    let del = Record::Del(Del { dots, reason });
-                    self.drive_replica(at, Event::Local(vec![del]));
+                    let del = Record::Remove(RemovalRecord { dots, reason });
+                    self.drive_replica(at, ReplicaEvent::Local(vec![del]));
                 }
             }
             5..=6 => {
@@ -131,13 +131,13 @@ impl World {
     }
 
     fn segment(&self, at: Index, (seq, prev): (u64, SegmentId), tag: u8) -> Segment {
-        let place = Place {
+        let place = SegmentPosition {
             cluster: self.credentials.genesis.cluster_id(),
             seq,
             prev,
             hlc: self.hosts[at].clock.millis(self.now()).0,
         };
-        let hold = Record::Hold(vec![NarTag::from_bytes([tag; 8])]);
+        let hold = Record::Have(vec![NarTag::from_bytes([tag; 8])]);
         let body = hold.encode().expect("a short record");
         Segment::append(&self.hosts[at].identity, place, &body).expect("a short body")
     }
@@ -163,7 +163,7 @@ impl World {
                 let old = self.some_segment(at);
                 let id = message_id(&self.random.bytes(16));
                 self.send_gossip(at, to, Message::Gossip { id, bytes: old });
-                let object = Object {
+                let object = NarObject {
                     nar: attic_store::NarHash::of(&self.random.bytes(8)),
                     manifest: attic_p2p::ids::ManifestId::of(&[]),
                     cache: Some(self.credentials.cache()),
@@ -207,7 +207,7 @@ impl World {
     }
 
     /// The records of a random pushed path.
-    fn some_dots(&mut self, at: Index) -> Vec<Dot> {
+    fn some_dots(&mut self, at: Index) -> Vec<RecordId> {
         if self.content.nars.is_empty() {
             return Vec::new();
         }
@@ -215,7 +215,7 @@ impl World {
         let cache = self.credentials.cache();
         let hash = self.content.nars[nar].hash;
         let directory = self.hosts[at].directory();
-        directory.map_or(Vec::new(), |directory| directory.dots(cache, hash))
+        directory.map_or(Vec::new(), |directory| directory.live_dots(cache, hash))
     }
 }
 

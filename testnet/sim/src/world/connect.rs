@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use attic_p2p::dialer::BACKOFF_LOST_MAX;
-use attic_p2p::replica::Event;
+use attic_p2p::replica::ReplicaEvent;
 
 use crate::event_queue::Note;
 use crate::host::HostState;
@@ -131,7 +131,7 @@ impl World {
         self.mesh_gained(one, other);
         for (at, to) in [(one, other), (other, one)] {
             let node = self.hosts[to].node;
-            self.drive_replica(at, Event::PeerUp(node));
+            self.drive_replica(at, ReplicaEvent::PeerUp(node));
             self.resume_downloads(at, to);
         }
     }
@@ -146,7 +146,7 @@ impl World {
         self.mesh_lost(at, other);
         let node = self.hosts[other].node;
         self.dialer_lost(at, node);
-        self.drive_replica(at, Event::PeerDown(node));
+        self.drive_replica(at, ReplicaEvent::PeerDown(node));
         self.lost_peer(at, other);
         if self.hosts[other].links.get(&at) == Some(&session) {
             self.close(at, other, session, false);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::dialer::Target;
+use attic_p2p::dialer::DialTarget;
 use attic_p2p::ids::NodeId;
 
 use crate::dialing::Dialing;
@@ -31,7 +31,10 @@ impl World {
         let is_downloading = !downloads.is_empty();
         let (dialing, now) = self.dialing(at)?;
         let dialed = dialing.outbound.iter().copied().collect();
-        for node in dialing.dialer.surplus(now, dialed, |_| is_downloading) {
+        for node in dialing
+            .dialer
+            .surplus_peers(now, dialed, |_| is_downloading)
+        {
             self.drop_link(at, self.by_node[&node]);
         }
         self.dial_due(at)
@@ -40,7 +43,7 @@ impl World {
     /// A download looks for one of these holders.
     pub(super) fn need(&mut self, at: Index, holders: &[NodeId]) -> Option<()> {
         let (dialing, now) = self.dialing(at)?;
-        dialing.dialer.need(now, holders);
+        dialing.dialer.request_connection(now, holders);
         self.dial_due(at)
     }
 
@@ -48,9 +51,9 @@ impl World {
         let (dialing, now) = self.dialing(at)?;
         let room = dialing
             .dialer
-            .room(dialing.outbound.len())
+            .capacity(dialing.outbound.len())
             .saturating_sub(dialing.pending);
-        let dials = dialing.dialer.due(now, room);
+        let dials = dialing.dialer.take_due_dials(now, room);
         dialing.pending += dials.len();
         for node in dials.iter().filter_map(|dial| dial.target.node()) {
             let other = self.by_node[&node];
@@ -81,9 +84,9 @@ impl World {
             dialing.outbound.insert(node);
         }
         if is_open {
-            dialing.dialer.connected(now, node, None);
+            dialing.dialer.on_connected(now, node, None);
         } else {
-            dialing.dialer.failed(now, &Target::Node(node));
+            dialing.dialer.on_dial_failed(now, &DialTarget::Node(node));
         }
         self.dial_due(at)
     }
@@ -92,7 +95,7 @@ impl World {
         let node = self.hosts[other].node;
         if let Some((dialing, now)) = self.dialing(at) {
             dialing.dialer.peer_up(now, node);
-            dialing.dialer.connected(now, node, None);
+            dialing.dialer.on_connected(now, node, None);
         }
     }
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::fetch::{self, Fetch, FetchOptions, RequestId, Tier};
+use attic_p2p::fetch::{self, FetchOptions, FetchScheduler, RequestId, Tier};
 use attic_p2p::ids::NodeId;
-use attic_p2p::peer_stats::Urgency;
+use attic_p2p::peer_stats::DownloadUrgency;
 use attic_p2p::provider;
 use attic_p2p::record::Record;
-use attic_p2p::replica::Event as ReplicaEvent;
-use attic_p2p::wire::{BaseName, BaseRegions, ChunkRange, Frame, Priority};
+use attic_p2p::replica::ReplicaEvent;
+use attic_p2p::wire::{BaseRegions, ChunkRange, DeltaBaseId, Frame, RequestPriority};
 use attic_store::delta::BaseRegion;
 
 use crate::content::{ChunkIdentity, Nar, NarIndex};
@@ -29,8 +29,8 @@ impl World {
         if host.store.held.contains(&nar) {
             self.measurements.has(now, at, nar);
         } else if let Some(download) = host.downloads.get_mut(&nar) {
-            download.priority = Priority::Client;
-            self.drive_fetch(at, nar, fetch::Event::Urgency(Urgency::Client));
+            download.priority = RequestPriority::Client;
+            self.drive_fetch(at, nar, fetch::FetchEvent::Urgency(DownloadUrgency::Client));
         } else {
             host.wants.insert(nar);
             self.may_begin(at, nar);
@@ -45,7 +45,7 @@ impl World {
         let room = has_job && !host.disk_is_full() && host.is_running();
         if room && host.wants.contains(&nar) && host.shown.contains(&hash) {
             self.hosts[at].wants.remove(&nar);
-            self.begin(at, nar, Priority::Client);
+            self.begin(at, nar, RequestPriority::Client);
         }
     }
 
@@ -55,7 +55,7 @@ impl World {
         }
     }
 
-    pub(crate) fn begin(&mut self, at: Index, nar: NarIndex, priority: Priority) {
+    pub(crate) fn begin(&mut self, at: Index, nar: NarIndex, priority: RequestPriority) {
         let seed = self.random.bits();
         let now = self.now();
         let about = &self.content.nars[nar];
@@ -70,8 +70,8 @@ impl World {
         let slot = host.slots.len() as u32;
         host.slots.push(nar);
         let download = Download {
-            fetch: Fetch::new(host.clock.monotonic(now), options),
-            chunks: vec![false; about.layout.chunks() as usize],
+            fetch: FetchScheduler::new(host.clock.monotonic(now), options),
+            chunks: vec![false; about.layout.chunk_count() as usize],
             has_base: self.cluster.bases,
             slot,
             unanswered_since: Some(host.clock.monotonic(now)),
@@ -85,10 +85,10 @@ impl World {
         host.downloads.insert(nar, download);
         self.announce(at, nar, true);
         self.find_sources(at, nar);
-        if priority == Priority::Background {
-            self.drive_fetch(at, nar, fetch::Event::Urgency(Urgency::Copy));
+        if priority == RequestPriority::Background {
+            self.drive_fetch(at, nar, fetch::FetchEvent::Urgency(DownloadUrgency::Copy));
         }
-        self.drive_fetch(at, nar, fetch::Event::Tick);
+        self.drive_fetch(at, nar, fetch::FetchEvent::Tick);
         self.sweep_soon(at);
     }
 
@@ -97,13 +97,13 @@ impl World {
         let node = self.hosts[other].node;
         let peer = self.hosts[other].node;
         for nar in self.hosts[at].downloads.keys().copied().collect::<Vec<_>>() {
-            self.drive_fetch(at, nar, fetch::Event::Gone { node });
+            self.drive_fetch(at, nar, fetch::FetchEvent::SourceGone { node });
         }
         self.hosts[at].fetching.retain(|_, who| {
             who.remove(&other);
             !who.is_empty()
         });
-        self.drive_provider(at, provider::Event::Gone { peer });
+        self.drive_provider(at, provider::ProviderEvent::PeerGone { peer });
     }
 
     pub(crate) fn frame_arrived(
@@ -116,24 +116,32 @@ impl World {
         let node = self.hosts[from].node;
         match frame {
             Frame::HaveQuery { .. } | Frame::Get { .. } | Frame::Cancel { .. } => {
-                self.drive_provider(at, provider::Event::Frame { peer: node, frame });
+                self.drive_provider(at, provider::ProviderEvent::Frame { peer: node, frame });
                 self.sweep_soon(at);
             }
             Frame::Credit { .. } => {
-                self.drive_provider(at, provider::Event::Frame { peer: node, frame });
+                self.drive_provider(at, provider::ProviderEvent::Frame { peer: node, frame });
             }
             Frame::Have { req, have } => {
                 let tier = match self.hosts[from].behaviour {
                     Behaviour::Bucket => Tier::Origin,
                     _ => Tier::Lan,
                 };
-                self.drive_download(at, req, fetch::Event::Source { node, tier, have });
+                self.drive_download(
+                    at,
+                    req,
+                    fetch::FetchEvent::SourceAnnounced { node, tier, have },
+                );
             }
             Frame::Intent { req, sections } => {
-                self.drive_download(at, req, fetch::Event::Intent { node, sections });
+                self.drive_download(at, req, fetch::FetchEvent::Intent { node, sections });
             }
             Frame::HaveDelta { req, sections } => {
-                self.drive_download(at, req, fetch::Event::Gained { node, sections });
+                self.drive_download(
+                    at,
+                    req,
+                    fetch::FetchEvent::SectionsGained { node, sections },
+                );
             }
             Frame::Data {
                 req, chunk, bytes, ..
@@ -150,7 +158,7 @@ impl World {
                 self.chunk_arrived(at, from, (req, chunk), identity, Some(bytes));
             }
             Frame::Busy { req, retry } => {
-                let event = fetch::Event::Busy {
+                let event = fetch::FetchEvent::Busy {
                     node,
                     request: request(req),
                     retry,
@@ -158,7 +166,7 @@ impl World {
                 self.drive_download(at, req, event);
             }
             Frame::NotFound { req, chunk } => {
-                let event = fetch::Event::NotFound {
+                let event = fetch::FetchEvent::NotFound {
                     node,
                     request: request(req),
                     chunk,
@@ -167,7 +175,7 @@ impl World {
             }
             Frame::Error { req, .. } => {
                 let request = request(req);
-                self.drive_download(at, req, fetch::Event::Error { node, request });
+                self.drive_download(at, req, fetch::FetchEvent::Error { node, request });
             }
             // The simulator announces fetches to all connected peers instead.
             Frame::Others { .. }
@@ -195,7 +203,7 @@ impl World {
         let right = identity == ChunkIdentity::Chunk(nar, chunk);
         if !right && !self.is(Mutant::AcceptsWrongBytes) {
             if delta_len.is_none() {
-                return self.drive_fetch(at, nar, fetch::Event::Bad { node });
+                return self.drive_fetch(at, nar, fetch::FetchEvent::BadChunk { node });
             }
             // The own base may be at fault, so the request is only repeated without it.
             if let Some(download) = self.hosts[at].downloads.get_mut(&nar) {
@@ -205,7 +213,7 @@ impl World {
             return self.drive_fetch(
                 at,
                 nar,
-                fetch::Event::Busy {
+                fetch::FetchEvent::Busy {
                     node,
                     request,
                     retry,
@@ -227,7 +235,7 @@ impl World {
             self.violated("verified", Some(at), what);
         }
         self.note(Note::Chunk, [at as u64, from as u64, chunk.into()]);
-        let event = fetch::Event::Arrived {
+        let event = fetch::FetchEvent::ChunkArrived {
             node,
             request,
             chunk,
@@ -252,17 +260,17 @@ impl World {
         download.reader_wait = download.reader_wait.max(waited);
         download.reader_since = now;
         let chunk = download.reader;
-        self.drive_fetch(at, nar, fetch::Event::Reader { chunk });
+        self.drive_fetch(at, nar, fetch::FetchEvent::ReaderMoved { chunk });
     }
 
-    fn drive_download(&mut self, at: Index, req: u32, event: fetch::Event) {
+    fn drive_download(&mut self, at: Index, req: u32, event: fetch::FetchEvent) {
         if let Some(nar) = self.hosts[at].slots.get(slot(req)).copied() {
             self.drive_fetch(at, nar, event);
         }
     }
 
     /// Passes an event to a download and performs the resulting actions.
-    pub(crate) fn drive_fetch(&mut self, at: Index, nar: NarIndex, event: fetch::Event) {
+    pub(crate) fn drive_fetch(&mut self, at: Index, nar: NarIndex, event: fetch::FetchEvent) {
         self.observe_links(at);
         let first_wait = self.wait_for_first_answer(at, nar);
         let now = self.now();
@@ -271,8 +279,8 @@ impl World {
             return;
         };
         match (&event, first_wait) {
-            (fetch::Event::Source { .. }, _) => download.unanswered_since = None,
-            (fetch::Event::Tick, Some(left)) => {
+            (fetch::FetchEvent::SourceAnnounced { .. }, _) => download.unanswered_since = None,
+            (fetch::FetchEvent::Tick, Some(left)) => {
                 download.wake = Some(now + left);
                 self.set_timer(at, left, Timer::Fetch(nar));
                 return;
@@ -296,7 +304,7 @@ impl World {
         }
     }
 
-    fn do_fetch(&mut self, at: Index, nar: NarIndex, action: fetch::Action) {
+    fn do_fetch(&mut self, at: Index, nar: NarIndex, action: fetch::FetchAction) {
         let Some(download) = self.hosts[at].downloads.get(&nar) else {
             return;
         };
@@ -308,7 +316,7 @@ impl World {
         } = *download;
         let object = self.content.nars[nar].object;
         match action {
-            fetch::Action::Request {
+            fetch::FetchAction::Request {
                 node,
                 request,
                 ranges,
@@ -324,25 +332,28 @@ impl World {
                 };
                 self.send_frame_to(at, node, frame);
             }
-            fetch::Action::Cancel { node, request } => {
+            fetch::FetchAction::Cancel { node, request } => {
                 let req = number(slot, request.number());
                 self.send_frame_to(at, node, Frame::Cancel { req });
             }
-            fetch::Action::Ban { node, time, .. } => {
+            fetch::FetchAction::Ban { node, time, .. } => {
                 if let Some(other) = self.index(node) {
                     self.oracle_blamed(at, other, "wrong bytes");
                     self.ban(at, other, time);
                 }
             }
-            fetch::Action::Complete { section } => {
+            fetch::FetchAction::SectionComplete { section } => {
                 let sections = vec![section];
-                self.drive_provider(at, provider::Event::Gained { object, sections });
+                self.drive_provider(
+                    at,
+                    provider::ProviderEvent::SectionsGained { object, sections },
+                );
             }
             // No simulated member counts as far.
-            fetch::Action::Intent { .. } => {}
-            fetch::Action::FindSources => self.find_sources(at, nar),
-            fetch::Action::Done => self.finish_download(at, nar, true),
-            fetch::Action::Failed(_) => self.finish_download(at, nar, false),
+            fetch::FetchAction::Intent { .. } => {}
+            fetch::FetchAction::FindSources => self.find_sources(at, nar),
+            fetch::FetchAction::Done => self.finish_download(at, nar, true),
+            fetch::FetchAction::Failed(_) => self.finish_download(at, nar, false),
         }
     }
 
@@ -366,9 +377,9 @@ impl World {
             if self.hosts[at].shown.contains(&hash) {
                 self.hosts[at].store.rows.insert(nar);
             }
-            let hold = Record::Hold(vec![tag]);
+            let hold = Record::Have(vec![tag]);
             self.drive_replica(at, ReplicaEvent::Local(vec![hold]));
-        } else if download.priority == Priority::Client {
+        } else if download.priority == RequestPriority::Client {
             self.hosts[at].wants.insert(nar);
             self.set_timer(at, RETRY_AFTER, Timer::Retry);
         }
@@ -396,7 +407,7 @@ impl World {
             && download.wake == Some(now)
         {
             download.wake = None;
-            self.drive_fetch(at, nar, fetch::Event::Tick);
+            self.drive_fetch(at, nar, fetch::FetchEvent::Tick);
         }
     }
 
@@ -421,7 +432,7 @@ impl World {
 fn base_of(nar: &Nar, ranges: &[ChunkRange]) -> Box<BaseRegions> {
     let chunks: u32 = ranges.iter().map(|range| range.count).sum();
     Box::new(BaseRegions {
-        name: BaseName {
+        name: DeltaBaseId {
             path: nar.hash,
             nar: nar.object.nar,
         },

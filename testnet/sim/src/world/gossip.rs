@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::replica::{Event, Verdict};
+use attic_p2p::replica::{GossipDecision, ReplicaEvent};
 use bytes::Bytes;
 
 use crate::gossip::MessageId;
@@ -32,16 +32,16 @@ impl World {
         }
         self.measurements.gossiped += 1;
         let node = self.hosts[from].node;
-        let event = Event::Gossip {
+        let event = ReplicaEvent::Gossip {
             from: node,
             bytes: bytes.clone(),
         };
         match self.drive_replica(at, event) {
-            Some(Verdict::Accept) => self.pass_on(at, Some(from), id, bytes),
-            Some(Verdict::Reject) => {
+            Some(GossipDecision::Accept) => self.pass_on(at, Some(from), id, bytes),
+            Some(GossipDecision::Reject) => {
                 *self.hosts[at].gossip.rejected.entry(from).or_default() += 1;
             }
-            Some(Verdict::Ignore) | None => {}
+            Some(GossipDecision::Ignore) | None => {}
         }
     }
 

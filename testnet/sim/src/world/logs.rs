@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::directory::Change;
+use attic_p2p::directory::ViewChange;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::Log;
-use attic_p2p::record::{Del, DelReason, NarTag, Record};
-use attic_p2p::replica::{Action, Event, Verdict};
+use attic_p2p::log::LogStore;
+use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord};
+use attic_p2p::replica::{GossipDecision, ReplicaAction, ReplicaEvent};
 use attic_p2p::segment::Segment;
 use attic_store::StorePathHash;
 use bytes::Bytes;
@@ -21,7 +21,11 @@ use crate::world::{Timer, World};
 
 impl World {
     /// Passes an event to a running host's replica. Returns its decision on a gossip message, if any.
-    pub(crate) fn drive_replica(&mut self, at: Index, event: Event) -> Option<Verdict> {
+    pub(crate) fn drive_replica(
+        &mut self,
+        at: Index,
+        event: ReplicaEvent,
+    ) -> Option<GossipDecision> {
         let now = self.now();
         let host = &mut self.hosts[at];
         let replica = host.replica.as_mut()?;
@@ -30,7 +34,7 @@ impl World {
         let mut verdict = None;
         for action in actions {
             match action {
-                Action::Report(given) => verdict = Some(given),
+                ReplicaAction::Report(given) => verdict = Some(given),
                 other => self.act(at, other),
             }
         }
@@ -41,29 +45,31 @@ impl World {
         verdict
     }
 
-    fn act(&mut self, at: Index, action: Action) {
+    fn act(&mut self, at: Index, action: ReplicaAction) {
         match action {
-            Action::Publish(bytes) => self.written(at, bytes),
-            Action::Request { to, id, bytes } => self.send_request(at, to, id, bytes),
-            Action::Respond { id, bytes } => {
+            ReplicaAction::Publish(bytes) => self.written(at, bytes),
+            ReplicaAction::Request { to, id, bytes } => self.send_request(at, to, id, bytes),
+            ReplicaAction::Respond { id, bytes } => {
                 if let Some((requester, id)) = self.hosts[at].pending_requests.remove(&id) {
                     self.send(at, requester, Message::SyncResponse { id, bytes });
                 }
             }
-            Action::Changed(changes) => self.changed(at, &changes),
-            Action::Misbehaved { node, why } => {
+            ReplicaAction::Changed(changes) => self.changed(at, &changes),
+            ReplicaAction::Misbehaved { node, why } => {
                 if let Some(other) = self.index(node) {
                     self.oracle_blamed(at, other, &why);
                     self.ban(at, other, BANNED_FOR);
                 }
             }
-            Action::Rejected(records) => self.oracle_rejected(at, records.len()),
-            Action::Wake(when) => {
+            ReplicaAction::Rejected(records) => self.oracle_rejected(at, records.len()),
+            ReplicaAction::Wake(when) => {
                 let when = self.hosts[at].clock.when(self.now(), when);
                 self.hosts[at].wake = Some(when);
                 self.set_timer(at, when - self.now(), Timer::Replica);
             }
-            Action::LogFailed(_) | Action::Report(_) | Action::Receipt { .. } => {}
+            ReplicaAction::LogFailed(_)
+            | ReplicaAction::Report(_)
+            | ReplicaAction::Receipt { .. } => {}
         }
     }
 
@@ -84,7 +90,7 @@ impl World {
         let author = segment.head().node;
         for entry in segment.entries() {
             let dot = entry.dot(author);
-            match entry.record.read() {
+            match entry.record.decode() {
                 Record::Path(path) => {
                     let hash = *path.info.path.hash();
                     self.ledger.announced.entry(hash).or_default().push(dot);
@@ -92,7 +98,7 @@ impl World {
                         self.hosts[at].store.unannounced.remove(&nar);
                     }
                 }
-                Record::Del(del) => {
+                Record::Remove(del) => {
                     for removed in del.dots {
                         self.ledger.removed.entry(removed).or_default().push(dot);
                     }
@@ -123,7 +129,7 @@ impl World {
         }
         host.pending_requests.insert(id, (from, their_id));
         let from = self.hosts[from].node;
-        self.drive_replica(at, Event::Request { from, id, bytes });
+        self.drive_replica(at, ReplicaEvent::Request { from, id, bytes });
     }
 
     pub(crate) fn response_arrived(
@@ -135,32 +141,32 @@ impl World {
     ) {
         self.hosts[at].open_requests.remove(&id);
         let from = self.hosts[from].node;
-        self.drive_replica(at, Event::Response { from, id, bytes });
+        self.drive_replica(at, ReplicaEvent::Response { from, id, bytes });
     }
 
     pub(crate) fn replica_wake(&mut self, at: Index) {
         if self.hosts[at].wake == Some(self.now()) {
             self.hosts[at].wake = None;
-            self.drive_replica(at, Event::Tick);
+            self.drive_replica(at, ReplicaEvent::Tick);
         }
     }
 
     /// Applies directory changes to the host's served paths, downloads and gate.
-    fn changed(&mut self, at: Index, changes: &[Change]) {
+    fn changed(&mut self, at: Index, changes: &[ViewChange]) {
         self.oracle_view(at);
         let mut everything = false;
         let mut members = false;
         for change in changes {
             match change {
-                Change::Path { hash, .. } => self.refresh_path(at, *hash),
-                Change::Holders(tag) => self.holders_changed(at, *tag),
-                Change::Member(_) => members = true,
-                Change::Cache(_) | Change::Everything => everything = true,
-                Change::Attachment { .. }
-                | Change::Grant(_)
-                | Change::Pins(_)
-                | Change::Withdrawn(_)
-                | Change::Durable(_) => {}
+                ViewChange::Path { hash, .. } => self.refresh_path(at, *hash),
+                ViewChange::Holders(tag) => self.holders_changed(at, *tag),
+                ViewChange::Member(_) => members = true,
+                ViewChange::Cache(_) | ViewChange::Everything => everything = true,
+                ViewChange::Attachment { .. }
+                | ViewChange::Grant(_)
+                | ViewChange::Pins(_)
+                | ViewChange::PromiseWithdrawn(_)
+                | ViewChange::Durable(_) => {}
             }
         }
         if members || everything {
@@ -253,7 +259,7 @@ impl World {
         let hash = self.content.nars[nar].hash;
         let cache = self.credentials.cache();
         let host = &mut self.hosts[at];
-        let dots = host.directory().map(|view| view.dots(cache, hash));
+        let dots = host.directory().map(|view| view.live_dots(cache, hash));
         if dots.unwrap_or_default().is_empty() && !host.store.unannounced.contains(&nar) {
             host.store.rows.remove(&nar);
         }
@@ -267,12 +273,12 @@ impl World {
         let me = self.hosts[at].node;
         let store = &self.hosts[at].store;
         let nars = &self.content.nars;
-        let announced = BTreeSet::from_iter(directory.held_by(me));
+        let announced = BTreeSet::from_iter(directory.stored_by(me));
         let held: BTreeSet<NarTag> = store.held.iter().map(|nar| nars[*nar].tag).collect();
         let paths = store.unannounced.iter().map(|nar| &nars[*nar].path);
         let mut records: Vec<Record> = paths.cloned().map(Record::Path).collect();
         let new = Vec::from_iter(&held - &announced);
-        records.extend(new.chunks(TAGS_MAX).map(Vec::from).map(Record::Hold));
+        records.extend(new.chunks(TAGS_MAX).map(Vec::from).map(Record::Have));
         if self.hosts[at].behaviour.is_honest() {
             let gone = Vec::from_iter(&announced - &held);
             records.extend(gone.chunks(TAGS_MAX).map(Vec::from).map(Record::Release));
@@ -281,7 +287,7 @@ impl World {
             records.push(Record::Member(self.hosts[at].certificate.clone()));
         }
         if !records.is_empty() {
-            self.drive_replica(at, Event::Local(records));
+            self.drive_replica(at, ReplicaEvent::Local(records));
         }
     }
 
@@ -295,8 +301,8 @@ impl World {
         self.measurements.pushed(self.now(), nar);
         self.refresh_path(at, hash);
         let path = self.content.nars[nar].path.clone();
-        let records = vec![Record::Path(path), Record::Hold(vec![tag])];
-        self.drive_replica(at, Event::Local(records));
+        let records = vec![Record::Path(path), Record::Have(vec![tag])];
+        self.drive_replica(at, ReplicaEvent::Local(records));
     }
 
     /// Removes all records of a path that the host knows.
@@ -305,7 +311,7 @@ impl World {
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
-        let dots = directory.dots(self.credentials.cache(), hash);
+        let dots = directory.live_dots(self.credentials.cache(), hash);
         if dots.is_empty() || !self.hosts[at].shown.contains(&hash) {
             return;
         }
@@ -314,9 +320,9 @@ impl World {
         let store = &mut self.hosts[at].store;
         store.rows.remove(&nar);
         store.unannounced.remove(&nar);
-        let reason = DelReason::Removed;
-        let del = Record::Del(Del { dots, reason });
-        self.drive_replica(at, Event::Local(vec![del]));
+        let reason = RemovalReason::Removed;
+        let del = Record::Remove(RemovalRecord { dots, reason });
+        self.drive_replica(at, ReplicaEvent::Local(vec![del]));
     }
 
     /// Publishes a revocation of `who`, signed with the cluster key, from host `at`.
@@ -325,17 +331,17 @@ impl World {
         let upto = self.hosts[at].last_seq(node);
         let revocation = self.credentials.revocation(node, upto);
         self.oracle.revoked.insert(who, upto);
-        self.drive_replica(at, Event::Local(vec![Record::Revoke(revocation)]));
+        self.drive_replica(at, ReplicaEvent::Local(vec![Record::Revoke(revocation)]));
     }
 }
 
 /// Whether any log has a record of the path, valid or not.
-fn has_any_record(log: &dyn Log, hash: StorePathHash) -> bool {
+fn has_any_record(log: &dyn LogStore, hash: StorePathHash) -> bool {
     let is_it = |record| matches!(record, Record::Path(path) if *path.info.path.hash() == hash);
     log.nodes().into_iter().any(|node| {
         let mut segments =
             (1..=log.last_seq(node)).filter_map(|seq| log.segment(node, seq).ok()?);
-        segments.any(|segment| segment.entries().any(|entry| is_it(entry.record.read())))
+        segments.any(|segment| segment.entries().any(|entry| is_it(entry.record.decode())))
     })
 }
 

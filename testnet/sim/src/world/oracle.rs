@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use attic_p2p::directory::{Directory, LogTip};
-use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::peer_stats::PEERS_MAX;
 use attic_p2p::provider::{REQUESTS_MAX, SLOTS_MAX};
-use attic_p2p::replica::Backlog;
+use attic_p2p::replica::ReplicaBacklog;
 use attic_store::StorePathHash;
 
 use crate::content::NarIndex;
@@ -116,12 +116,12 @@ impl World {
         }
         let hash = self.content.nars[nar].hash;
         let announced = self.ledger.announced.get(&hash).into_iter().flatten();
-        let mut newest = BTreeMap::<NodeId, Dot>::new();
+        let mut newest = BTreeMap::<NodeId, RecordId>::new();
         for dot in announced.filter(|dot| counts(directory, dot)) {
             let kept = newest.entry(dot.node).or_insert(*dot);
             *kept = (*kept).max(*dot);
         }
-        let is_removed = |dot: &Dot| {
+        let is_removed = |dot: &RecordId| {
             let mut removals = self.ledger.removed.get(dot).into_iter().flatten();
             removals.any(|removal| counts(directory, removal))
         };
@@ -187,12 +187,20 @@ impl World {
         let sizes = [
             ("slots", stats.slots, SLOTS_MAX),
             ("requests", stats.requests, SLOTS_MAX * REQUESTS_MAX),
-            ("peers", host.peers.summaries(now).count(), PEERS_MAX),
+            ("peers", host.peers.snapshots(now).count(), PEERS_MAX),
             ("asked", host.pending_requests.len(), REQUESTS_PENDING_MAX),
             ("fetching", host.fetching.len(), FETCHING_MAX),
-            ("queue", backlog.queued_bytes, Backlog::QUEUED_BYTES_MAX),
-            ("waiting", backlog.waiting_bytes, Backlog::WAITING_BYTES_MAX),
-            ("sessions", backlog.sessions, Backlog::SESSIONS_MAX),
+            (
+                "queue",
+                backlog.queued_bytes,
+                ReplicaBacklog::QUEUED_BYTES_MAX,
+            ),
+            (
+                "waiting",
+                backlog.waiting_bytes,
+                ReplicaBacklog::WAITING_BYTES_MAX,
+            ),
+            ("sessions", backlog.sessions, ReplicaBacklog::SESSIONS_MAX),
             ("seconds of gossip", gossip, GOSSIP_SECONDS_MAX),
         ];
         for (what, size, max) in sizes {
@@ -272,7 +280,7 @@ impl World {
 }
 
 /// Whether a record is among those that a directory has folded.
-pub(crate) fn counts(directory: &Directory, dot: &Dot) -> bool {
+pub(crate) fn counts(directory: &Directory, dot: &RecordId) -> bool {
     directory.seq(dot.node) >= dot.seq && !directory.has_forked(dot.node)
 }
 

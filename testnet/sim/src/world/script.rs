@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::replica::Event;
+use attic_p2p::replica::ReplicaEvent;
 
 use crate::content::NarIndex;
 use crate::event_queue::Note;
@@ -195,7 +195,7 @@ impl World {
         let incarnation = self.hosts[who].incarnation;
         self.note(Note::Boot, [who as u64, incarnation, 0]);
         self.oracle_view(who);
-        self.drive_replica(who, Event::Tick);
+        self.drive_replica(who, ReplicaEvent::Tick);
         self.refresh_paths(who);
         self.schedule_dials(who);
         if !self.hosts[who].behaviour.is_honest() {
@@ -246,14 +246,14 @@ impl World {
         for envelope in host.inbox.drain(..) {
             self.events.at(now, WorldEvent::Arrived(Box::new(envelope)));
         }
-        self.drive_replica(who, Event::Tick);
+        self.drive_replica(who, ReplicaEvent::Tick);
         for nar in self.hosts[who]
             .downloads
             .keys()
             .copied()
             .collect::<Vec<_>>()
         {
-            self.drive_fetch(who, nar, attic_p2p::fetch::Event::Tick);
+            self.drive_fetch(who, nar, attic_p2p::fetch::FetchEvent::Tick);
         }
         for id in self.hosts[who].open_requests.clone().into_keys() {
             self.check_request(who, id);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::provider::{self, LocalCopy, TaskId};
-use attic_p2p::wire::{Frame, Have, Object};
+use attic_p2p::provider::{self, LocalCopy, ProviderTaskId};
+use attic_p2p::wire::{Frame, Have, NarObject};
 use bytes::Bytes;
 
 use crate::content::ChunkIdentity;
@@ -15,17 +15,17 @@ use crate::world::exchange::slot;
 use crate::world::{Timer, World};
 
 impl World {
-    pub(crate) fn drive_provider(&mut self, at: Index, event: provider::Event) {
+    pub(crate) fn drive_provider(&mut self, at: Index, event: provider::ProviderEvent) {
         let now = self.now();
         let host = &mut self.hosts[at];
         let actions = host.provider.handle(host.clock.monotonic(now), event);
         for action in actions {
             match action {
-                provider::Action::LookUp { task, peer, object } => {
+                provider::ProviderAction::LookUp { task, peer, object } => {
                     let event = self.look_up(at, task, peer, object);
                     self.set_timer(at, Duration::ZERO, Timer::Provider(event));
                 }
-                provider::Action::Read {
+                provider::ProviderAction::Read {
                     task,
                     object,
                     chunk,
@@ -34,13 +34,13 @@ impl World {
                     let event = match self.read(at, object, chunk) {
                         Some(frame) if offer.is_some() => {
                             let bytes = frame.slice(..frame.len().div_ceil(FRAME_PER_DELTA));
-                            provider::Event::Delta { task, bytes }
+                            provider::ProviderEvent::Delta { task, bytes }
                         }
-                        bytes => provider::Event::Read { task, bytes },
+                        bytes => provider::ProviderEvent::Read { task, bytes },
                     };
                     self.set_timer(at, READ_TIME, Timer::Provider(event));
                 }
-                provider::Action::Send { peer, frame } => {
+                provider::ProviderAction::Send { peer, frame } => {
                     if let Some(to) = self.index(peer) {
                         let identity = self.identity(at, to, &frame);
                         self.send_frame(at, to, frame, identity);
@@ -50,20 +50,26 @@ impl World {
         }
     }
 
-    fn look_up(&self, at: Index, task: TaskId, peer: NodeId, object: Object) -> provider::Event {
+    fn look_up(
+        &self,
+        at: Index,
+        task: ProviderTaskId,
+        peer: NodeId,
+        object: NarObject,
+    ) -> provider::ProviderEvent {
         let host = &self.hosts[at];
         let may_read = self.is(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
         if !may_read {
-            return provider::Event::Absent { task };
+            return provider::ProviderEvent::Absent { task };
         }
         let Some(nar) = self.content.by_object(&object) else {
-            return provider::Event::Absent { task };
+            return provider::ProviderEvent::Absent { task };
         };
         let whole = host.store.held.contains(&nar) || host.behaviour == Behaviour::Boasts;
         let have = match host.downloads.get(&nar) {
             _ if whole => Have::Complete,
-            Some(download) => Have::Partial(download.fetch.held().clone()),
-            None => return provider::Event::Absent { task },
+            Some(download) => Have::Partial(download.fetch.stored().clone()),
+            None => return provider::ProviderEvent::Absent { task },
         };
         let copy = LocalCopy {
             is_remote: false,
@@ -71,10 +77,10 @@ impl World {
             have,
             manifest: Bytes::new(),
         };
-        provider::Event::Found { task, copy }
+        provider::ProviderEvent::Found { task, copy }
     }
 
-    fn read(&self, at: Index, object: Object, chunk: u32) -> Option<Bytes> {
+    fn read(&self, at: Index, object: NarObject, chunk: u32) -> Option<Bytes> {
         let host = &self.hosts[at];
         self.content.by_object(&object).and_then(|nar| {
             let download = host.downloads.get(&nar);
@@ -107,7 +113,7 @@ impl World {
 
     pub(crate) fn sweep(&mut self, at: Index) {
         self.hosts[at].sweeping = false;
-        self.drive_provider(at, provider::Event::Tick);
+        self.drive_provider(at, provider::ProviderEvent::Tick);
         if self.hosts[at].provider.stats().requests > 0 {
             self.sweep_soon(at);
         }

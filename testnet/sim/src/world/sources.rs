@@ -1,9 +1,9 @@
 //! Simulated hosts find the sources of a NAR, announce their downloads, and request copies of pushed paths.
 
-use attic_p2p::copies::{CacheMembers, Goal, Viewpoint};
+use attic_p2p::copies::{CacheMembers, LocalNodeState, SearchGoal};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CopyPolicy, NarTag};
-use attic_p2p::wire::{Frame, Priority};
+use attic_p2p::wire::{Frame, RequestPriority};
 
 use crate::content::{ChunkIdentity, NarIndex};
 use crate::index::Index;
@@ -96,7 +96,7 @@ impl World {
         };
         let directory = replica.directory();
         let connected = host.links.keys().map(|other| self.hosts[*other].node);
-        let viewpoint = Viewpoint {
+        let viewpoint = LocalNodeState {
             me: host.node,
             connected: connected.collect(),
             tiers: Default::default(),
@@ -110,8 +110,9 @@ impl World {
         let mut copies = cache_members.copies(directory, &pushed.hash, pushed.tag, &[]);
         // These hosts write no promises into their logs.
         copies.promised_by.push(host.node);
-        let search = cache_members.search(directory, replica.log(), &copies, Goal::Repair);
-        for node in search.to_ask() {
+        let search =
+            cache_members.start_search(directory, replica.log(), &copies, SearchGoal::Repair);
+        for node in search.next_members() {
             if let Some(to) = self.index(node) {
                 self.send(at, to, Message::Keep { nar });
             }
@@ -122,7 +123,7 @@ impl World {
         let host = &self.hosts[at];
         let has = host.store.held.contains(&nar) || host.downloads.contains_key(&nar);
         if !has && !host.disk_is_full() && host.downloads.len() < self.cluster.jobs {
-            self.begin(at, nar, Priority::Background);
+            self.begin(at, nar, RequestPriority::Background);
         }
     }
 }

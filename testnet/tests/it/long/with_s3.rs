@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::{PeerState, PeerView};
 use attic_p2p::ids::ClusterId;
-use attic_p2p::journal::{Entry, JOURNALS, read_entry_key};
+use attic_p2p::journal::{JOURNALS, JournalEntry, parse_entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 use attic_store::bucket::pack::{PACKS, ParsedPackEnd, read_pack_end};
@@ -123,8 +123,8 @@ fn packs(access: &S3Access, cluster: ClusterId) -> (BTreeSet<PackId>, BTreeSet<P
         let mut named = BTreeSet::new();
         for key in list(&client, &format!("{root}{JOURNALS}")).await {
             let bytes = client.get(&key, 1 << 30).await.expect("an entry");
-            let (keeper, _) = read_entry_key(&key[root.len()..]).expect("the key of an entry");
-            let signed = Signed::<Entry>::decode(&bytes).expect("an entry");
+            let (keeper, _) = parse_entry_key(&key[root.len()..]).expect("the key of an entry");
+            let signed = Signed::<JournalEntry>::decode(&bytes).expect("an entry");
             let entry = signed.check(&cluster, &keeper).expect("a keeper's entry");
             let packs = entry
                 .references

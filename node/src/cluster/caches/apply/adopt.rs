@@ -121,7 +121,7 @@ impl Applier {
             return Vec::new();
         };
         let mut caches = self.view.caches();
-        caches.retain(|(_, _, config)| me.scopes.may_know(&config.genesis.name));
+        caches.retain(|(_, _, config)| me.scopes.may_decrypt(&config.genesis.name));
         caches
     }
 
@@ -144,7 +144,7 @@ impl Applier {
             && self
                 .view
                 .directory()
-                .last_changers(id)
+                .last_config_authors(id)
                 .contains(&self.view.me);
         let follow = |here: &CacheName, settings: &mut Settings| {
             // If this node has announced its default period, the local setting stays unset and so follows the default.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::Depth;
-use attic_p2p::directory::Change;
+use attic_p2p::copies::SweepDepth;
+use attic_p2p::directory::ViewChange;
 use thiserror::Error;
 
 use crate::cluster::caches::apply::Applier;
@@ -73,7 +73,7 @@ impl Applier {
     }
 
     /// Runs the steps that `changes` make due, in the same way as [`run_or_retry`](Self::run_or_retry).
-    pub(crate) fn follow_changes(&self, changes: &[Change]) -> Steps {
+    pub(crate) fn follow_changes(&self, changes: &[ViewChange]) -> Steps {
         let done = self.follow_or_repeat(changes.iter().flat_map(steps_for).collect());
         if self.view.replica().log().has_unwritten() {
             self.keep_due(Steps::from([Step::SyncLogs]));
@@ -138,7 +138,7 @@ impl Applier {
             Step::ReaderKeys => {
                 if self.writer.keys.take_granted()? {
                     pass.ahead
-                        .extend(steps_for(&Change::Everything).range(Step::Caches..));
+                        .extend(steps_for(&ViewChange::Everything).range(Step::Caches..));
                 }
                 self.writer.keys.save()?;
             }
@@ -173,7 +173,10 @@ impl Applier {
             Step::Pins(cache) => retention.follow_pins(cache)?,
             Step::AllPaths => {
                 events.send(ClusterEvent::HoldersChanged);
-                self.planner.promises.queue.request_sweep(Depth::Records);
+                self.planner
+                    .promises
+                    .queue
+                    .request_sweep(SweepDepth::Records);
                 if self.view.is_writable() {
                     self.planner.announcer.retry_due.notify_one();
                 }

@@ -3,7 +3,7 @@
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::record::CacheConfig;
-use attic_p2p::signed::Signer;
+use attic_p2p::signed::StatementSigner;
 use attic_store::SecretKey;
 
 use crate::caches::{Cache, CacheError, SharedCache};

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::directory::Change;
+use attic_p2p::directory::ViewChange;
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
@@ -15,19 +15,19 @@ use crate::cluster::caches::apply::Applier;
 
 impl Applier {
     pub(super) fn remember_private_caches(&self) -> Result<(), CacheError> {
-        self.remember_private(|id| self.view.directory().paths_ever(id))
+        self.remember_private(|id| self.view.directory().all_known_paths(id))
     }
 
-    pub(super) fn remember_private_paths(&self, changes: &[Change]) -> Result<(), CacheError> {
+    pub(super) fn remember_private_paths(&self, changes: &[ViewChange]) -> Result<(), CacheError> {
         let mut changed = BTreeMap::<CacheId, Vec<StorePathHash>>::new();
         for change in changes {
-            if let Change::Path { cache, hash } = change {
+            if let ViewChange::Path { cache, hash } = change {
                 changed.entry(*cache).or_default().push(*hash);
             }
         }
         self.remember_private(|id| {
             let mut paths = changed.remove(&id).unwrap_or_default();
-            paths.retain(|hash| self.view.directory().has_or_had(id, *hash));
+            paths.retain(|hash| self.view.directory().has_ever_had(id, *hash));
             paths
         })
     }

@@ -71,7 +71,7 @@ impl CacheConfigs {
         let is_own = |node: &NodeId| *node == self.view.me || self.view.is_revoked(*node);
         let is_unchanged = || {
             self.view
-                .with_directory(|directory| directory.last_changers(id))
+                .with_directory(|directory| directory.last_config_authors(id))
                 .iter()
                 .all(is_own)
         };
@@ -133,7 +133,7 @@ impl CacheConfigs {
     }
 
     fn has_present_creator(&self, id: CacheId) -> bool {
-        let creators = self.view.directory().creators(id);
+        let creators = self.view.directory().config_authors(id);
         self.view
             .members()
             .iter()

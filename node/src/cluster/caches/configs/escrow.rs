@@ -10,7 +10,7 @@
 use attic_p2p::ids::CacheId;
 use attic_p2p::private::{open_escrow, put_into_escrow};
 use attic_p2p::record::{CacheGenesis, Record, Right};
-use attic_p2p::signed::{Signed, Signer};
+use attic_p2p::signed::{Signed, StatementSigner};
 
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFileError;

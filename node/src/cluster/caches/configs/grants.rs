@@ -4,7 +4,7 @@
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::sealing::{SealingKey, SecretContext};
-use attic_p2p::record::{CacheConfig, CacheGenesis, Grant, Record, Right};
+use attic_p2p::record::{CacheConfig, CacheGenesis, KeyGrant, Record, Right};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
@@ -115,7 +115,7 @@ impl CacheConfigs {
                 tracing::warn!(%node, "a member's sealing key is invalid");
                 continue;
             };
-            let grant = Grant {
+            let grant = KeyGrant {
                 cache: id,
                 node,
                 right: Right::Sign,

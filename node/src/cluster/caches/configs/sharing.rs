@@ -2,7 +2,7 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::membership::revocation::Subject;
+use attic_p2p::membership::revocation::RevokeTarget;
 use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
 use attic_p2p::signed::Signed;
 use attic_store::CacheName;
@@ -104,7 +104,7 @@ impl CacheConfigs {
         }
         let revocation = self
             .members
-            .sign_revocation(Subject::Cache(id))
+            .sign_revocation(RevokeTarget::Cache(id))
             .map_err(|_| ShareError::Orphaned)?;
         Ok(self
             .writer
@@ -114,11 +114,11 @@ impl CacheConfigs {
 
     /// Returns whether no member can change the cache.
     fn is_orphaned(&self, id: CacheId) -> bool {
-        let makers = self.view.directory().creators(id);
+        let makers = self.view.directory().config_authors(id);
         // Local revocations may not be in the log yet.
         let revocations = &self.members.view().revocations;
         let is_excluded = |node: &NodeId| {
-            revocations.of(Subject::Node(*node)).is_some() || self.view.is_revoked(*node)
+            revocations.get(RevokeTarget::Node(*node)).is_some() || self.view.is_revoked(*node)
         };
         !makers.is_empty()
             && makers.iter().all(is_excluded)

@@ -3,7 +3,7 @@
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::ClusterId;
 use attic_p2p::record::Record;
-use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 
 use super::*;
 use crate::cluster::directory::log::file::{HEAD_LEN, check, entry_bytes};
@@ -15,7 +15,7 @@ fn node(n: u8) -> NodeId {
 /// A segment containing `text`.
 fn segment(author: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
     let cluster = ClusterId::from_bytes([1; 16]);
-    let place = Place {
+    let place = SegmentPosition {
         cluster,
         seq,
         prev: SegmentId::before_first(&cluster),
@@ -56,8 +56,8 @@ fn put(log: &mut LogFiles, author: u8, seq: u64, text: &str) {
 fn get(log: &LogFiles, author: u8, seq: u64) -> Option<String> {
     let segment = Segment::decode(log.read(node(author), seq).unwrap()?).unwrap();
     let entry = segment.entries().next().unwrap();
-    let Record::Unknown { body, .. } = entry.record.read() else {
-        panic!("{:?}", entry.record.read());
+    let Record::Unknown { body, .. } = entry.record.decode() else {
+        panic!("{:?}", entry.record.decode());
     };
     Some(String::from_utf8(body.to_vec()).unwrap())
 }

@@ -1,12 +1,12 @@
 //! Directory queries about the S3 bucket. A *keeper* is a member that may write the bucket, a *durable* path is one
-//! that a keeper has written there, and a [`Dot`] identifies a record by its position in its author's log.
+//! that a keeper has written there, and a [`RecordId`] identifies a record by its position in its author's log.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use attic_p2p::collector::Liveness;
-use attic_p2p::ids::{CacheId, Dot, NodeId};
-use attic_p2p::log::Log;
+use attic_p2p::ids::{CacheId, NodeId, RecordId};
+use attic_p2p::log::LogStore;
 use attic_p2p::record::{Abilities, Record};
 use attic_store::StorePathHash;
 
@@ -18,7 +18,7 @@ impl DirectoryView {
         let directory = self.directory();
         let members = directory.current_members().map(|member| member.node);
         members
-            .filter(|node| directory.acts_as_keeper(*node))
+            .filter(|node| directory.is_active_keeper(*node))
             .collect()
     }
 
@@ -36,7 +36,7 @@ impl DirectoryView {
 
     /// Whether a node currently has the task of writing the bucket.
     pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
-        self.directory().acts_as_keeper(node)
+        self.directory().is_active_keeper(node)
     }
 
     /// Whether a node's journals and durability claims are trusted. This is also true of a former keeper.
@@ -75,7 +75,7 @@ impl DirectoryView {
     /// If the path has several versions (different NARs), only the one that is served counts.
     pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
-        let has_several_builds = dots.len() > 1 && self.directory().builds(cache, hash).len() > 1;
+        let has_several_builds = dots.len() > 1 && self.directory().versions(cache, hash).len() > 1;
         if has_several_builds && let Some(served) = self.path(cache, &hash) {
             dots.retain(|dot| {
                 self.path_of(*dot)
@@ -83,7 +83,7 @@ impl DirectoryView {
             });
         }
         let directory = self.directory();
-        let is_durable = |dot: &Dot| directory.is_durable(*dot);
+        let is_durable = |dot: &RecordId| directory.is_durable(*dot);
         match dots.iter().find(|dot| dot.node == self.me) {
             Some(own) => is_durable(own),
             None => dots.iter().any(is_durable),
@@ -102,14 +102,14 @@ impl DirectoryView {
         &self,
         keeper: NodeId,
         segments: RangeInclusive<u64>,
-    ) -> Option<Dot> {
+    ) -> Option<RecordId> {
         segments
             .rev()
             .filter_map(|seq| logged(self.replica().log().segment(keeper, seq)))
             .flat_map(|segment| {
                 segment
                     .entries()
-                    .map(|entry| entry.record.read())
+                    .map(|entry| entry.record.decode())
                     .collect::<Vec<_>>()
             })
             .flat_map(|record| match record {
@@ -139,12 +139,12 @@ impl DirectoryView {
         cache: CacheId,
         after: Option<StorePathHash>,
         limit: usize,
-    ) -> Vec<(StorePathHash, Vec<Dot>)> {
-        self.directory().not_durable(cache, after, limit)
+    ) -> Vec<(StorePathHash, Vec<RecordId>)> {
+        self.directory().non_durable_paths(cache, after, limit)
     }
 
     /// Visits all paths that have non-durable records, with those records. This scans the entire directory.
-    pub(crate) fn each_not_durable(&self, mut look: impl FnMut(PathKey, &[Dot])) {
+    pub(crate) fn each_not_durable(&self, mut look: impl FnMut(PathKey, &[RecordId])) {
         for (cache, ..) in self.caches() {
             let mut page = self.not_durable(cache, None, PAGE);
             while let Some(&(last, _)) = page.last() {
@@ -157,9 +157,9 @@ impl DirectoryView {
     }
 
     /// The records of a path that are not durable.
-    pub(crate) fn dots_not_durable(&self, cache: CacheId, hash: StorePathHash) -> Vec<Dot> {
+    pub(crate) fn dots_not_durable(&self, cache: CacheId, hash: StorePathHash) -> Vec<RecordId> {
         let directory = self.directory();
-        let mut dots = directory.dots(cache, hash);
+        let mut dots = directory.live_dots(cache, hash);
         dots.retain(|dot| !directory.is_durable(*dot));
         dots
     }
@@ -185,7 +185,7 @@ impl DirectoryView {
 
     /// Whether a record with the same content that is not yet durable supersedes this one, as after
     /// re-signing.
-    pub(crate) fn is_reannounced(&self, dot: Dot) -> bool {
+    pub(crate) fn is_reannounced(&self, dot: RecordId) -> bool {
         let Some(path) = self.path_of(dot) else {
             return false;
         };
@@ -197,15 +197,15 @@ impl DirectoryView {
     }
 
     /// The liveness of a path record, or `Unknown` if its log cannot be read.
-    pub(crate) fn liveness(&self, dot: Dot) -> Liveness {
+    pub(crate) fn liveness(&self, dot: RecordId) -> Liveness {
         let life = self.read(|directory, log| directory.liveness(log, dot));
         logged(life.map(Some)).unwrap_or(Liveness::Unknown)
     }
 
     /// All live path records and whether each is durable.
-    pub(crate) fn live_records(&self) -> HashMap<Dot, bool> {
+    pub(crate) fn live_records(&self) -> HashMap<RecordId, bool> {
         let mut live_records = HashMap::new();
-        self.directory().each_live_path(|dot, is_durable| {
+        self.directory().for_each_live_path(|dot, is_durable| {
             live_records.insert(dot, is_durable);
         });
         live_records

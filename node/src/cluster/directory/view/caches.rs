@@ -30,13 +30,13 @@ impl DirectoryView {
     pub(crate) fn made_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();
-        let made = caches.filter(|view| directory.creators(view.id).contains(&node));
+        let made = caches.filter(|view| directory.config_authors(view.id).contains(&node));
         made.map(|view| (view.id, view.name)).collect()
     }
 
     /// Counts the private caches whose read key this node does not have, or not yet.
     pub(crate) fn unopened_caches(&self) -> u64 {
-        self.directory().unopened_caches().len() as u64
+        self.directory().undecrypted_caches().len() as u64
     }
 
     /// Whether a node was granted a right to a cache, for this key epoch or a later one.

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::copies::Knowledge;
+use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::Log;
+use attic_p2p::log::LogStore;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::replica::Lag;
+use attic_p2p::replica::PeerLag;
 
 use crate::cluster::directory::view::{DirectoryView, logged};
 use crate::sys::clock::unix_now;
 
 impl DirectoryView {
-    pub(crate) fn knowledge(&self) -> Knowledge {
+    pub(crate) fn knowledge(&self) -> LogSyncState {
         if self.replica().is_catching_up() {
-            return Knowledge::CatchingUp;
+            return LogSyncState::CatchingUp;
         }
-        let is_confirmed = self.has_caught_up() && !self.replica().has_news_from_bucket();
+        let is_confirmed = self.has_caught_up() && !self.replica().has_new_from_bucket();
         if self.is_writable() && (is_confirmed || self.is_only_member()) {
-            Knowledge::CaughtUp
+            LogSyncState::CaughtUp
         } else {
-            Knowledge::Unconfirmed
+            LogSyncState::Unconfirmed
         }
     }
 
@@ -31,14 +31,14 @@ impl DirectoryView {
 
     /// Whether this node has caught up with a connected peer as of their last comparison.
     pub(crate) fn has_all_of_a_peer(&self) -> bool {
-        self.replica().has_all_of_a_peer()
+        self.replica().is_in_sync_with_any()
     }
 
     /// Whether this node may be missing removals that the cluster has forgotten by now. It then announces only new
     /// pushes, so that it cannot bring removed paths back.
     pub(crate) fn is_out_of_touch(&self) -> bool {
         let replica = self.replica();
-        !replica.has_all_of_a_peer()
+        !replica.is_in_sync_with_any()
             && replica
                 .directory()
                 .may_have_missed_removals(self.me, UnixTime(unix_now()))
@@ -50,7 +50,7 @@ impl DirectoryView {
     }
 
     /// How far the logs of this node and a connected peer differ, or `None` until they have compared them.
-    pub(crate) fn lag(&self, peer: NodeId) -> Option<Lag> {
+    pub(crate) fn lag(&self, peer: NodeId) -> Option<PeerLag> {
         self.replica().lag(peer)
     }
 
@@ -110,7 +110,7 @@ impl DirectoryView {
     }
 
     /// Returns the directory's statistics, the number of segments in all logs, and their size in bytes.
-    pub(crate) fn sizes(&self) -> (attic_p2p::directory::Stats, u64, u64) {
+    pub(crate) fn sizes(&self) -> (attic_p2p::directory::DirectoryStats, u64, u64) {
         self.read(|directory, log| {
             (
                 directory.stats(),

@@ -12,7 +12,7 @@ impl DirectoryView {
     /// A node's certificate with the rights that are in force.
     pub(crate) fn member(&self, node: NodeId) -> Option<Certificate> {
         let directory = self.directory();
-        Some(directory.in_force(directory.member(node)?))
+        Some(directory.effective_certificate(directory.member(node)?))
     }
 
     /// All current members, including this node, with the rights that are in force.
@@ -20,7 +20,7 @@ impl DirectoryView {
         let directory = self.directory();
         directory
             .members_at(UnixTime(unix_now()))
-            .map(|member| directory.in_force(member))
+            .map(|member| directory.effective_certificate(member))
             .collect()
     }
 
@@ -29,7 +29,7 @@ impl DirectoryView {
         let directory = self.directory();
         directory
             .current_members()
-            .map(|member| directory.in_force(member))
+            .map(|member| directory.effective_certificate(member))
             .collect()
     }
 

@@ -1,13 +1,13 @@
 //! Directory queries about path records, and about the *holders*: the members that have a path's NAR.
 //!
-//! A [`Dot`] identifies a record by its position in its author's log. A *version* is a path with one particular NAR.
+//! A [`RecordId`] identifies a record by its position in its author's log. A *version* is a path with one particular NAR.
 
-use attic_p2p::directory::{Involvement, Standing};
-use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::directory::{PathStatus, PushInvolvement};
+use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, PathRecord, Record};
-use attic_p2p::wire::Object;
+use attic_p2p::wire::NarObject;
 use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, StorePathHash};
 
@@ -27,7 +27,7 @@ impl DirectoryView {
         hash: &StorePathHash,
         nar: NarTag,
     ) -> Option<PathRecord> {
-        let found = self.read(|directory, log| directory.build(log, cache, *hash, nar));
+        let found = self.read(|directory, log| directory.version(log, cache, *hash, nar));
         logged(found).map(|(_, record)| record)
     }
 
@@ -36,7 +36,7 @@ impl DirectoryView {
         let Some(winner) = self.path(cache, hash) else {
             return Vec::new();
         };
-        let mut nars = self.directory().builds(cache, *hash);
+        let mut nars = self.directory().versions(cache, *hash);
         nars.retain(|nar| *nar != NarTag::of(&winner.info.nar_hash));
         let others = nars
             .into_iter()
@@ -52,7 +52,7 @@ impl DirectoryView {
     ) -> Option<PathRecord> {
         let directory = self.directory();
         let name = &directory.cache(cache)?.genesis.name;
-        let dots = directory.dots(cache, *hash).into_iter();
+        let dots = directory.live_dots(cache, *hash).into_iter();
         let dot = dots
             .filter(|dot| directory.records_count(dot.node, name))
             .min()?;
@@ -62,12 +62,12 @@ impl DirectoryView {
 
     /// Looks up a path of the cache by its NAR hash.
     pub(crate) fn nar(&self, cache: CacheId, nar: &NarHash) -> Option<PathRecord> {
-        let found = self.read(|directory, log| directory.nar(log, cache, nar));
+        let found = self.read(|directory, log| directory.path_by_nar(log, cache, nar));
         logged(found).map(|(_, record)| record)
     }
 
     /// The path record at `dot`, even if removed.
-    pub(crate) fn path_of(&self, dot: Dot) -> Option<PathRecord> {
+    pub(crate) fn path_of(&self, dot: RecordId) -> Option<PathRecord> {
         match logged(self.read(|directory, log| directory.record(log, dot)))? {
             Record::Path(path) => Some(path),
             _ => None,
@@ -75,12 +75,12 @@ impl DirectoryView {
     }
 
     /// The live records of a path.
-    pub(crate) fn dots(&self, cache: CacheId, hash: &StorePathHash) -> Vec<Dot> {
-        self.directory().dots(cache, *hash)
+    pub(crate) fn dots(&self, cache: CacheId, hash: &StorePathHash) -> Vec<RecordId> {
+        self.directory().live_dots(cache, *hash)
     }
 
     /// The records that announce exactly this object for the path found by [`DirectoryView::path_with_nar`].
-    pub(crate) fn dots_of(&self, cache: CacheId, object: &Object) -> Vec<Dot> {
+    pub(crate) fn dots_of(&self, cache: CacheId, object: &NarObject) -> Vec<RecordId> {
         let Some(path) = self.nar(cache, &object.nar) else {
             return Vec::new();
         };
@@ -101,7 +101,7 @@ impl DirectoryView {
     /// This node's live record for a path. An unreadable log yields `None`.
     pub(crate) fn announced_here(&self, id: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let record = self.read(|directory, log| {
-            let mut dots = directory.dots(id, *hash).into_iter();
+            let mut dots = directory.live_dots(id, *hash).into_iter();
             logged(directory.record(log, dots.find(|dot| dot.node == self.me)?))
         });
         match record? {
@@ -116,9 +116,9 @@ impl DirectoryView {
     }
 
     /// Compares a stored path with the records and removals. An unreadable log yields `Unverified`, so the path stays.
-    pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> Standing {
-        let standing = self.read(|directory, log| directory.standing(log, key, nar, pushed_at));
-        logged(standing.map(Some)).unwrap_or(Standing::Unverified)
+    pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> PathStatus {
+        let standing = self.read(|directory, log| directory.status(log, key, nar, pushed_at));
+        logged(standing.map(Some)).unwrap_or(PathStatus::Unverified)
     }
 
     /// The members that first pushed one version of a path.
@@ -132,7 +132,7 @@ impl DirectoryView {
         &self,
         key: PathKey,
         member: NodeId,
-    ) -> Result<(Involvement, u64), LogError> {
+    ) -> Result<(PushInvolvement, u64), LogError> {
         self.read(|directory, log| directory.involvement(log, key, member))
     }
 
@@ -154,7 +154,7 @@ impl DirectoryView {
 
     /// Whether a record from a peer's reply may be served before the directory has it.
     pub(crate) fn accepts_answer(&self, record: &PathRecord) -> bool {
-        self.directory().accepts_answer(record)
+        self.directory().may_serve_peer_record(record)
     }
 
     /// The announced holders of a NAR, excluding this node.

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use attic_p2p::directory::{PathUse, StaleRenewal};
-use attic_p2p::ids::{CacheId, Dot};
+use attic_p2p::directory::{PathUsage, StaleRenewal};
+use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{DelReason, Pin, Tombstones};
+use attic_p2p::record::{Pin, RemovalReason, TombstoneRecord};
 use attic_store::StorePathHash;
 
 use crate::cluster::directory::view::{DirectoryView, PathKey, logged};
@@ -15,7 +15,11 @@ use crate::sys::log::chain;
 
 impl DirectoryView {
     /// Why a path was removed from a cache, or `None` if it is still there or never was.
-    pub(crate) fn removal_reason(&self, cache: CacheId, hash: &StorePathHash) -> Option<DelReason> {
+    pub(crate) fn removal_reason(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Option<RemovalReason> {
         self.directory().removal_reason(cache, *hash)
     }
 
@@ -24,7 +28,7 @@ impl DirectoryView {
         &self,
         cache: CacheId,
         hash: &StorePathHash,
-    ) -> Option<Tombstones> {
+    ) -> Option<TombstoneRecord> {
         logged(self.read(|directory, log| directory.missing_tombstone(log, cache, *hash)))
     }
 
@@ -33,8 +37,8 @@ impl DirectoryView {
         &self,
         key: PathKey,
         now: UnixTime,
-    ) -> Result<(BTreeSet<Dot>, UnixTime), LogError> {
-        self.read(|directory, log| directory.to_remove(log, key, now))
+    ) -> Result<(BTreeSet<RecordId>, UnixTime), LogError> {
+        self.read(|directory, log| directory.removal_targets(log, key, now))
     }
 
     /// A path's live records that only repeat a removed push, or are under quarantine.
@@ -60,11 +64,12 @@ impl DirectoryView {
     pub(crate) fn each_use(
         &self,
         cache: CacheId,
-        mut look: impl FnMut(PathUse),
+        mut look: impl FnMut(PathUsage),
     ) -> Result<(), LogError> {
         let mut after = None;
         loop {
-            let page = self.read(|directory, log| directory.uses(log, cache, after, USES_PAGE))?;
+            let page =
+                self.read(|directory, log| directory.path_usages(log, cache, after, USES_PAGE))?;
             let Some(last) = page.last() else {
                 return Ok(());
             };
@@ -80,8 +85,8 @@ impl DirectoryView {
         &self,
         cache: CacheId,
         hash: &StorePathHash,
-    ) -> Result<Option<PathUse>, LogError> {
-        self.read(|directory, log| directory.path_use(log, cache, *hash))
+    ) -> Result<Option<PathUsage>, LogError> {
+        self.read(|directory, log| directory.path_usage(log, cache, *hash))
     }
 
     /// A path's last announced access time.
@@ -90,14 +95,14 @@ impl DirectoryView {
     }
 
     /// The pins of a cache, and the records that set them.
-    pub(crate) fn pins(&self, cache: CacheId) -> Vec<(Dot, Pin)> {
+    pub(crate) fn pins(&self, cache: CacheId) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins(cache).into_iter();
         pins.map(|view| (view.dot, view.pin.clone())).collect()
     }
 
     /// The valid revisions of one pin.
-    pub(crate) fn pins_named(&self, cache: CacheId, name: &str) -> Vec<(Dot, Pin)> {
+    pub(crate) fn pins_named(&self, cache: CacheId, name: &str) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins_named(cache, name).into_iter();
         pins.map(|view| (view.dot, view.pin.clone())).collect()

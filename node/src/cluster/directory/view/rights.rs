@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::certificate::Certificate;
-use attic_p2p::membership::scopes::{Pattern, Scopes};
+use attic_p2p::membership::scopes::{CachePattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::CacheName;
 
@@ -11,7 +11,7 @@ use crate::cluster::directory::view::DirectoryView;
 
 impl DirectoryView {
     pub(crate) fn may_read(&self, node: NodeId, cache: CacheId) -> bool {
-        self.may(node, cache, Scopes::may_know)
+        self.may(node, cache, Scopes::may_decrypt)
     }
 
     /// Keeps only the nodes that may read the cache. It locks the directory once for all of them.
@@ -19,7 +19,7 @@ impl DirectoryView {
         let directory = self.directory();
         let config = directory.cache(cache);
         nodes.retain(|node| match (directory.scopes(*node), &config) {
-            (Some(scopes), Some(config)) => scopes.may_know(&config.genesis.name),
+            (Some(scopes), Some(config)) => scopes.may_decrypt(&config.genesis.name),
             _ => false,
         });
     }
@@ -34,7 +34,7 @@ impl DirectoryView {
         self.member(node).is_some_and(|member| {
             let scopes = &member.scopes;
             let mut patterns = scopes.read().iter().chain(scopes.write());
-            patterns.any(|pattern| *pattern == Pattern::any())
+            patterns.any(|pattern| *pattern == CachePattern::any())
         })
     }
 
@@ -58,15 +58,15 @@ impl DirectoryView {
     /// Whether a member may sign for every cache, present or future.
     pub(crate) fn may_sign_any(&self, node: NodeId) -> bool {
         let directory = self.directory();
-        !directory.is_keyless_in_logs(node)
+        !directory.is_keyless_member(node)
             && directory
                 .scopes(node)
-                .is_some_and(|scopes| scopes.write().contains(&Pattern::any()))
+                .is_some_and(|scopes| scopes.write().contains(&CachePattern::any()))
     }
 
     /// Whether a member was invited or set with `--no-key`.
     pub(crate) fn is_keyless_in_logs(&self, node: NodeId) -> bool {
-        self.directory().is_keyless_in_logs(node)
+        self.directory().is_keyless_member(node)
     }
 
     /// Whether a member has been granted rights that its current certificate does not include yet.
@@ -77,7 +77,7 @@ impl DirectoryView {
         };
         directory
             .member(node)
-            .is_some_and(|certificate| rights.value().exceed(certificate))
+            .is_some_and(|certificate| rights.value().exceeds(certificate))
     }
 
     /// The members that revoked a token or subject, and the revocation times.

@@ -12,7 +12,7 @@ impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.
     pub(crate) fn hold(&self, cache: &SharedCache, nar: &NarHash) {
         self.writer
-            .append_for(cache, vec![Record::Hold(vec![NarTag::of(nar)])])
+            .append_for(cache, vec![Record::Have(vec![NarTag::of(nar)])])
             .detach();
     }
 
@@ -23,7 +23,7 @@ impl PathAnnouncer {
         let shared = self.local.caches.shared().into_iter();
         let (public, private): (Vec<_>, Vec<_>) = shared.partition(|cache| cache.settings.public);
         // NARs of public caches are announced once, to all members.
-        let announced = || self.view.directory().held_by(self.view.me);
+        let announced = || self.view.directory().stored_by(self.view.me);
         for record in self.corrections(&public, announced)? {
             self.writer.append(vec![record]).detach();
         }
@@ -31,7 +31,7 @@ impl PathAnnouncer {
             .iter()
             .filter(|cache| self.writer.keys.has(cache.id))
         {
-            let announced = || self.view.directory().held_by_under(cache.id, self.view.me);
+            let announced = || self.view.directory().stored_under(cache.id, self.view.me);
             for record in self.corrections([cache], announced)? {
                 self.writer.append_for(cache, vec![record]).detach();
             }
@@ -64,7 +64,7 @@ impl PathAnnouncer {
         held.retain(|tag| announced.binary_search(tag).is_err());
         let holds = held
             .chunks(TAGS_MAX)
-            .map(|tags| Record::Hold(tags.to_vec()));
+            .map(|tags| Record::Have(tags.to_vec()));
         let releases = gone
             .chunks(TAGS_MAX)
             .map(|tags| Record::Release(tags.to_vec()));

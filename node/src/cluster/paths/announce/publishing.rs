@@ -56,14 +56,14 @@ impl Announce for PathAnnouncer {
     }
 
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool {
-        self.view.directory().has_or_had(id, *hash)
+        self.view.directory().has_ever_had(id, *hash)
     }
 
     fn quarantine(&self, id: CacheId, hash: &StorePathHash, nar: &NarHash) -> Option<Quarantine> {
         let directory = self.view.directory();
         let nar = NarTag::of(nar);
-        let at = directory.quarantine_of_build(id, *hash, nar)?;
-        let builds = directory.quarantined_builds(id, *hash);
+        let at = directory.quarantine_of_version(id, *hash, nar)?;
+        let builds = directory.quarantined_versions(id, *hash);
         Some(Quarantine {
             at: Some(at.0),
             is_of_these_contents: has_quarantined_contents(&builds, nar),
@@ -98,7 +98,7 @@ impl Announce for PathAnnouncer {
         // A CI job starts without waiting for its keys, so it may have only some of them yet.
         let has_all_grants =
             directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
-        !has_all_grants && directory.may_cover_unopened(&certificate.scopes)
+        !has_all_grants && directory.may_cover_undecrypted(&certificate.scopes)
     }
 
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {

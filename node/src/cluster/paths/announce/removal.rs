@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use attic_p2p::directory::Standing;
-use attic_p2p::ids::{CacheId, Dot};
+use attic_p2p::directory::PathStatus;
+use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Del, DelReason, NarTag, Record, Tombstones};
+use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord, TombstoneRecord};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
@@ -29,7 +29,7 @@ impl PathAnnouncer {
         cache: &SharedCache,
         hashes: &[StorePathHash],
         rows: &[PathRow],
-        reason: DelReason,
+        reason: RemovalReason,
     ) -> Result<(), ShareError> {
         if hashes.is_empty() {
             return Ok(());
@@ -45,11 +45,11 @@ impl PathAnnouncer {
         let mut dots = Vec::new();
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         let mut builds = Builds::new();
-        if reason == DelReason::Quarantine {
+        if reason == RemovalReason::Quarantine {
             for hash in hashes {
                 let nars = self
                     .view
-                    .read(|directory, log| directory.builds_to_quarantine(log, cache.id, *hash));
+                    .read(|directory, log| directory.versions_to_quarantine(log, cache.id, *hash));
                 builds.insert(*hash, nars?);
             }
             for PathRow { info, .. } in rows {
@@ -83,7 +83,7 @@ impl PathAnnouncer {
         for (hash, known) in known.map_err(CacheError::from)? {
             builds.insert(hash, known.into_iter().map(|(_, nar)| nar).collect());
         }
-        Ok(self.write_tombstones(cache, DelReason::Quarantine, by_time, &builds))
+        Ok(self.write_tombstones(cache, RemovalReason::Quarantine, by_time, &builds))
     }
 
     /// Saves the cluster's quarantines locally, so that they still apply after this node has left the cluster.
@@ -92,10 +92,10 @@ impl PathAnnouncer {
             let directory = self.view.directory();
             let mut quarantines = Quarantines::new();
             let mut builds = QuarantinedBuilds::new();
-            for hash in directory.paths_ever(cache.id) {
+            for hash in directory.all_known_paths(cache.id) {
                 if let Some(at) = directory.quarantined_at(cache.id, hash) {
                     quarantines.insert(hash, at.0);
-                    let known = directory.quarantined_builds(cache.id, hash);
+                    let known = directory.quarantined_versions(cache.id, hash);
                     builds.insert(hash, known.iter().map(|(at, nar)| (at.0, *nar)).collect());
                 }
             }
@@ -112,7 +112,7 @@ impl PathAnnouncer {
     fn write_tombstones(
         &self,
         cache: &SharedCache,
-        reason: DelReason,
+        reason: RemovalReason,
         by_time: BTreeMap<UnixTime, Vec<StorePathHash>>,
         builds: &Builds,
     ) -> Commit {
@@ -124,12 +124,12 @@ impl PathAnnouncer {
                     let nars = builds.get(hash).into_iter().flatten().take(BUILDS_MAX);
                     of_paths.extend(nars.map(|nar| (*hash, *nar)));
                 }
-                let tombstones = Tombstones {
+                let tombstones = TombstoneRecord {
                     cache: cache.id,
                     reason,
                     at,
                     paths: paths.to_vec(),
-                    builds: of_paths,
+                    versions: of_paths,
                 };
                 commit.add(
                     self.writer
@@ -140,11 +140,14 @@ impl PathAnnouncer {
         commit
     }
 
-    pub(crate) fn remove_records(&self, dots: &[Dot], reason: DelReason) -> Commit {
+    pub(crate) fn remove_records(&self, dots: &[RecordId], reason: RemovalReason) -> Commit {
         let mut commit = Commit::default();
         for dots in dots.chunks(DOTS_MAX) {
             let dots = dots.to_vec();
-            commit.add(self.writer.append(vec![Record::Del(Del { dots, reason })]));
+            commit.add(
+                self.writer
+                    .append(vec![Record::Remove(RemovalRecord { dots, reason })]),
+            );
         }
         commit
     }
@@ -188,7 +191,7 @@ impl PathAnnouncer {
         &self,
         cache: &SharedCache,
         row: &PathRow,
-        standing: &Standing,
+        standing: &PathStatus,
     ) -> Result<bool, StoreError> {
         let hash = row.info.path.hash();
         // Re-signing reads the row and writes it back under this lock, so it cannot restore the deleted row.
@@ -205,7 +208,7 @@ impl PathAnnouncer {
             return Ok(false);
         }
         let removed = self.local.store.remove(&cache.name, &[*hash]);
-        if removed.is_err() && *standing == Standing::Removed {
+        if removed.is_err() && *standing == PathStatus::Removed {
             self.local.store.withhold(&stored);
         }
         self.local.narinfos.forget(&(cache.serial, *hash));

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::Room;
+use attic_p2p::copies::StorageCapacity;
 use attic_store::{CapThreshold, Store, StoreError};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -61,9 +61,9 @@ impl Space {
         room.protected += taken;
         room.used += taken;
         let fits = match need {
-            Need::Stored => room.takes(len),
-            Need::Fetched => room.takes(len) && room.fits_on_disk(state.reserved + len),
-            Need::Spare => room.takes_spare(len) && room.fits_on_disk(state.reserved + len),
+            Need::Stored => room.fits_promise(len),
+            Need::Fetched => room.fits_promise(len) && room.fits_on_disk(state.reserved + len),
+            Need::Spare => room.fits_evictable_copy(len) && room.fits_on_disk(state.reserved + len),
         };
         if fits {
             state.reserved += len;
@@ -83,7 +83,7 @@ impl Space {
     /// The bytes to hand over now.
     pub(crate) fn excess(&self) -> Result<u64, StoreError> {
         let incoming = self.state.lock().incoming();
-        Ok(self.room(incoming)?.excess(incoming))
+        Ok(self.room(incoming)?.excess_bytes(incoming))
     }
 
     /// Whether a push has recently requested space.
@@ -152,11 +152,11 @@ impl Space {
     }
 
     /// Measures the capacity. If `len` more bytes fit even when all used bytes count as protected, it skips the scan.
-    fn room(&self, len: u64) -> Result<Room, StoreError> {
+    fn room(&self, len: u64) -> Result<StorageCapacity, StoreError> {
         let usage = self.store.usage();
         let used = usage.pack_bytes + usage.derived_bytes;
         let (disk, free) = self.store.disk_space()?;
-        let mut room = Room {
+        let mut room = StorageCapacity {
             cap: usage.size_cap,
             used,
             protected: used,
@@ -164,7 +164,7 @@ impl Space {
             free,
         };
         let state = self.state.lock();
-        if room.takes(len + state.reserved + state.incoming()) {
+        if room.fits_promise(len + state.reserved + state.incoming()) {
             return Ok(room);
         }
         let known = state.protected;

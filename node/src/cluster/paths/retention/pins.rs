@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Pin, Record};
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
@@ -45,7 +45,7 @@ impl Retention {
             .iter()
             .partition(|(_, old)| old.path == pin.path || Some(&old.path) == dropped);
         let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
-        let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
+        let gone: Vec<RecordId> = surplus.chain(same).map(|(dot, _)| *dot).collect();
         self.writer
             .append_for(cache, vec![Record::Pin(pin)])
             .wait()?;
@@ -60,13 +60,13 @@ impl Retention {
         let mut pins = self.view.pins_named(id, name);
         // The newest generation goes last, so that no member briefly takes an older one for the current release.
         pins.sort_by_key(|(_, pin)| pin.created_at);
-        let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
+        let dots: Vec<RecordId> = pins.iter().map(|(dot, _)| *dot).collect();
         self.withdraw(&dots).wait()?;
         self.follow_pins(id)?;
         Ok(dots.len())
     }
 
-    fn withdraw(&self, dots: &[Dot]) -> Commit {
+    fn withdraw(&self, dots: &[RecordId]) -> Commit {
         let mut commit = Commit::default();
         for dots in dots.chunks(PINS_AT_ONCE) {
             commit.add(self.writer.append(vec![Record::Unpin(dots.to_vec())]));

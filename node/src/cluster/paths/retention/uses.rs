@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use attic_p2p::log::LogError;
-use attic_p2p::record::{DelReason, PathTag, Record, Touch};
+use attic_p2p::record::{PathReads, PathTag, Record, RemovalReason};
 use attic_store::liveness::{PathUseGraph, UnusedPaths};
 use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
@@ -62,7 +62,7 @@ impl Retention {
                     dots.extend(path.dots);
                 }
             }
-            commit.add(self.announcer.remove_records(&dots, DelReason::Expired));
+            commit.add(self.announcer.remove_records(&dots, RemovalReason::Expired));
         }
         commit.wait().map_err(ShareError::from)?;
         Ok(UnusedPaths {
@@ -143,7 +143,7 @@ impl Retention {
         let mut commit = Commit::default();
         for (hour, paths) in hours {
             for paths in paths.chunks(TOUCHED_AT_ONCE) {
-                let touch = Touch {
+                let touch = PathReads {
                     cache: cache.id,
                     hour,
                     paths: paths.to_vec(),

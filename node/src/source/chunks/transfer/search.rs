@@ -159,7 +159,7 @@ impl ChunkSession {
         }
         let request = Request::Have(self.nar.object());
         if let Some(query) = self.context.send(node, request, &self.listener) {
-            let link = self.context.exchange.links().to(node);
+            let link = self.context.exchange.links().link_to(node);
             self.peers.insert(node, Peer::new(tier, query, link));
         }
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Event, RequestId, STALLED_AFTER, Tier};
+use attic_p2p::fetch::{FetchEvent, RequestId, STALLED_AFTER, Tier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::placement::weight;
 use tokio::time::timeout;
@@ -64,12 +64,12 @@ impl ChunkSession {
             frames,
         )
         .await?;
-        if events.contains(&Event::Bad { node }) {
+        if events.contains(&FetchEvent::BadChunk { node }) {
             let why = "sent bytes that do not match the request";
             self.context.exchange.ban(node, BanCause::WrongBytes, why);
             return Ok(false);
         }
-        self.context.totals.lock().arrived += map.layout.bytes();
+        self.context.totals.lock().arrived += map.layout.total_bytes();
         self.download.set_available();
         Ok(true)
     }
@@ -80,9 +80,9 @@ impl ChunkSession {
         call: Call,
         map: &ChunkMap,
     ) -> Option<Vec<UncheckedFrame>> {
-        let link = self.context.exchange.links().to(node);
+        let link = self.context.exchange.links().link_to(node);
         let mut frames = Vec::new();
-        while frames.len() < map.layout.chunks() as usize {
+        while frames.len() < map.layout.chunk_count() as usize {
             let response = link.wait(STALLED_AFTER, self.inbox.recv()).await.ok()??;
             if response.call != call.id {
                 self.handle(response, None);

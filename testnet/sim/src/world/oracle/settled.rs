@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::directory::Directory;
 use attic_p2p::ids::NodeId;
-use attic_p2p::log::Log;
+use attic_p2p::log::LogStore;
 
 use crate::content::NarIndex;
 use crate::host::{Host, HostState};

@@ -3,15 +3,15 @@
 use thiserror::Error;
 
 use crate::log::LogError;
-use crate::record::Frontier;
+use crate::record::LogFrontier;
 use crate::segment::{ForkProof, SegmentError};
 
 /// Why a segment is not folded.
 #[derive(Debug, Error)]
-pub enum Refused {
+pub enum Rejection {
     /// The segment is already stored.
     #[error("segment is known")]
-    Known,
+    Duplicate,
     /// Segments before it are missing.
     #[error("segments from {next} on are missing")]
     Gap {
@@ -20,7 +20,7 @@ pub enum Refused {
     },
     /// The segment depends on a part of another log that is not received or folded yet.
     #[error("waiting for segment {} of {}", .0.seq, .0.node)]
-    Waiting(Frontier),
+    Waiting(LogFrontier),
     /// The author forked its log, and is excluded once the proof is folded.
     #[error("author wrote two logs")]
     Fork(Box<ForkProof>),
@@ -35,30 +35,33 @@ pub enum Refused {
     NotMember,
     /// The segment belongs to another cluster.
     #[error("segment of another cluster")]
-    Cluster,
+    WrongCluster,
     /// The segment does not fit its claimed position.
     #[error("segment does not fit its position in the log")]
     Misplaced,
     /// The author's log has reached the size limit.
     #[error("log of its author is too long")]
-    TooLong,
+    LogTooLong,
     /// The limit on authors is reached.
     #[error("too many authors")]
-    Full,
+    TooManyAuthors,
     /// Not a segment, or not signed by its author.
     #[error("not a segment: {0}")]
-    Form(#[from] SegmentError),
+    Malformed(#[from] SegmentError),
     /// Log storage failed. The segment is not folded.
     #[error(transparent)]
     Log(#[from] LogError),
 }
 
-impl Refused {
+impl Rejection {
     /// Whether an honest node would have refused the segment instead of forwarding it.
     pub(crate) fn is_misbehaviour(&self) -> bool {
         matches!(
             self,
-            Refused::NotMember | Refused::Cluster | Refused::Misplaced | Refused::Form(_)
+            Rejection::NotMember
+                | Rejection::WrongCluster
+                | Rejection::Misplaced
+                | Rejection::Malformed(_)
         )
     }
 }

@@ -7,24 +7,24 @@ use attic_store::PackId;
 use thiserror::Error;
 
 use crate::ids::NodeId;
-use crate::journal::{CONDEMNATIONS, Condemnations, newest_condemnations, read_condemnations_key};
+use crate::journal::{CONDEMNATIONS, Condemnations, newest_condemnations, parse_condemnations_key};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Reading {
+pub(super) struct CondemnationReader {
     /// The keepers and keys of the objects left to read.
     unread: VecDeque<(NodeId, String)>,
     /// The queried packs that the objects read so far list.
     pub(super) condemned: BTreeSet<PackId>,
 }
 
-impl Reading {
+impl CondemnationReader {
     /// Starts from all keys below [`CONDEMNATIONS`], and queues each keeper's newest version.
-    pub(super) fn listed(keys: Vec<&str>) -> Result<Reading, Unreadable> {
+    pub(super) fn from_listing(keys: Vec<&str>) -> Result<CondemnationReader, BadCondemnation> {
         // Some S3 tools create placeholder objects for directories.
         let is_directory = |key: &str| key.starts_with(CONDEMNATIONS) && key.ends_with('/');
-        let is_known = |key: &str| read_condemnations_key(key).is_some() || is_directory(key);
+        let is_known = |key: &str| parse_condemnations_key(key).is_some() || is_directory(key);
         if let Some(key) = keys.iter().find(|key| !is_known(key)) {
-            return Err(Unreadable((*key).to_owned()));
+            return Err(BadCondemnation((*key).to_owned()));
         }
         let unread = newest_condemnations(keys)
             .into_iter()
@@ -34,7 +34,7 @@ impl Reading {
             });
         let unread = unread.collect();
         let condemned = BTreeSet::new();
-        Ok(Reading { unread, condemned })
+        Ok(CondemnationReader { unread, condemned })
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -49,7 +49,8 @@ impl Reading {
 
     /// Records which of `packs` the next object lists, and advances.
     pub(super) fn read(&mut self, sets: &Condemnations, packs: impl Iterator<Item = PackId>) {
-        self.condemned.extend(packs.filter(|pack| sets.names(pack)));
+        self.condemned
+            .extend(packs.filter(|pack| sets.contains(pack)));
         self.unread.pop_front();
     }
 }
@@ -58,4 +59,4 @@ impl Reading {
 /// declared durable while it exists.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("object {0} is not a valid condemnation list")]
-pub struct Unreadable(pub String);
+pub struct BadCondemnation(pub String);

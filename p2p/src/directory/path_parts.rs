@@ -3,22 +3,22 @@
 
 use std::collections::BTreeMap;
 
-use crate::directory::position::Position;
+use crate::directory::position::RecordPos;
 use crate::ids::CacheId;
 use crate::record::{PathPart, PathRecord};
 
 /// The parts in one author's log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Parts {
+pub(crate) struct PathPartIndex {
     /// Parts whose head has not followed yet.
-    pending: Vec<Position>,
+    pending: Vec<RecordPos>,
     /// The cache and the parts of each head that is not superseded.
-    pub(super) by_head: BTreeMap<Position, (CacheId, Vec<Position>)>,
+    pub(super) by_head: BTreeMap<RecordPos, (CacheId, Vec<RecordPos>)>,
 }
 
-impl Parts {
+impl PathPartIndex {
     /// Adds a part. `None` if it is out of order or over the limit.
-    pub(super) fn add(&mut self, position: Position, part: &PathPart) -> Option<()> {
+    pub(super) fn add(&mut self, position: RecordPos, part: &PathPart) -> Option<()> {
         let index = usize::from(part.index);
         if index == 0 {
             // The author may have crashed before it wrote the previous head.
@@ -31,9 +31,9 @@ impl Parts {
     /// Assigns the pending parts to a path if it is a head, and drops the parts of the record that it supersedes.
     pub(super) fn add_path(
         &mut self,
-        position: Position,
+        position: RecordPos,
         path: &PathRecord,
-        supersedes: Option<Position>,
+        supersedes: Option<RecordPos>,
     ) {
         if let Some(older) = supersedes {
             self.by_head.remove(&older);
@@ -45,7 +45,7 @@ impl Parts {
     }
 
     /// The heads of a cache's long paths. Their references are missing from the index of referrers.
-    pub(super) fn heads(&self, cache: CacheId) -> impl Iterator<Item = Position> {
+    pub(super) fn heads(&self, cache: CacheId) -> impl Iterator<Item = RecordPos> {
         let of_cache = self.by_head.iter().filter(move |(_, (of, _))| *of == cache);
         of_cache.map(|(head, _)| *head)
     }
@@ -53,8 +53,8 @@ impl Parts {
     /// Whether a checkpoint (log compaction) must keep a part. A checkpoint may come between a part and its head.
     pub(super) fn is_live(
         &self,
-        part: Position,
-        is_removed: impl Fn(Position, CacheId) -> bool,
+        part: RecordPos,
+        is_removed: impl Fn(RecordPos, CacheId) -> bool,
     ) -> bool {
         let next_head = self.by_head.range(part..).next();
         self.pending.contains(&part)

@@ -8,54 +8,55 @@ use crate::record::path::WireSignature;
 /// New signatures for paths of a cache. A note publishes no path: it applies only to a live path record for which its
 /// signatures are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notes {
+pub struct SignatureNotes {
     /// The cache.
     pub cache: CacheId,
     /// The names of keys that have ended. No path of the cache is served with their signatures.
     pub ended_keys: Vec<String>,
     /// The paths.
-    pub paths: Vec<Note>,
+    pub paths: Vec<SignatureNote>,
 }
 
 /// Signatures for one path. They replace its author's earlier note.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct SignatureNote {
     /// The path's hash part.
     pub hash: StorePathHash,
     /// Signatures by keys of the cache.
     pub signatures: Vec<Signature>,
 }
 
-type Wire<'a> = (
+type WireSignatureNotes<'a> = (
     CacheId,
     Vec<String>,
     Vec<(StorePathHash, Vec<WireSignature<'a>>)>,
 );
 
-impl Notes {
+impl SignatureNotes {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut paths = Vec::new();
         for note in &self.paths {
             paths.push((
                 note.hash,
-                note.signatures.iter().map(WireSignature::of).collect(),
+                note.signatures.iter().map(WireSignature::new).collect(),
             ));
         }
-        let wire: Wire<'_> = (self.cache, self.ended_keys.clone(), paths);
+        let wire: WireSignatureNotes<'_> = (self.cache, self.ended_keys.clone(), paths);
         postcard::to_stdvec(&wire).expect("plain data")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Notes> {
-        let ((cache, ended_keys, wire), _) = postcard::take_from_bytes::<Wire<'_>>(bytes).ok()?;
+    pub(crate) fn decode(bytes: &[u8]) -> Option<SignatureNotes> {
+        let ((cache, ended_keys, wire), _) =
+            postcard::take_from_bytes::<WireSignatureNotes<'_>>(bytes).ok()?;
         let mut paths = Vec::new();
         for (hash, signatures) in wire {
             let signatures = signatures
                 .iter()
-                .map(WireSignature::read)
+                .map(WireSignature::parse)
                 .collect::<Option<_>>()?;
-            paths.push(Note { hash, signatures });
+            paths.push(SignatureNote { hash, signatures });
         }
-        Some(Notes {
+        Some(SignatureNotes {
             cache,
             ended_keys,
             paths,

@@ -5,22 +5,22 @@
 /// Memory overhead is about 3 %, against 50 % for the standard B-tree. A lookup is two binary
 /// searches, and an insertion moves half a chunk.
 #[derive(Clone, Debug)]
-pub(crate) struct Table<T> {
+pub(crate) struct SortedSet<T> {
     /// Non-empty chunks in ascending order, without overlap.
     chunks: Vec<Vec<T>>,
     len: usize,
 }
 
-impl<T> Default for Table<T> {
-    fn default() -> Table<T> {
-        Table {
+impl<T> Default for SortedSet<T> {
+    fn default() -> SortedSet<T> {
+        SortedSet {
             chunks: Vec::new(),
             len: 0,
         }
     }
 }
 
-impl<T: Copy + Ord> Table<T> {
+impl<T: Copy + Ord> SortedSet<T> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -80,7 +80,7 @@ impl<T: Copy + Ord> Table<T> {
     }
 
     /// All values from `start` on, ascending.
-    pub(crate) fn from(&self, start: &T) -> impl Iterator<Item = &T> + use<'_, T> {
+    pub(crate) fn range_from(&self, start: &T) -> impl Iterator<Item = &T> + use<'_, T> {
         let at = self.chunk_of(start);
         let (first, rest) = match self.chunks.get(at) {
             Some(chunk) => {
@@ -137,7 +137,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_sorted_set(steps in proptest::collection::vec((any::<bool>(), 0u16..3000), 0..4000)) {
-            let mut table = Table::default();
+            let mut table = SortedSet::default();
             let mut twin = BTreeSet::new();
             for (add, value) in steps {
                 if add {
@@ -149,7 +149,7 @@ mod tests {
             prop_assert_eq!(table.len(), twin.len());
             prop_assert!(table.iter().eq(twin.iter()));
             for start in [0, 1, 500, 2999, 3000] {
-                prop_assert!(table.from(&start).eq(twin.range(start..)));
+                prop_assert!(table.range_from(&start).eq(twin.range(start..)));
                 let same = twin.iter().filter(|value| *value / 700 == start / 700);
                 prop_assert!(table.with_prefix(start / 700, |value| value / 700).eq(same));
             }
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn long_runs_split() {
-        let mut table = Table::default();
+        let mut table = SortedSet::default();
         for value in (0..10_000u32).rev() {
             assert!(table.insert(value));
         }

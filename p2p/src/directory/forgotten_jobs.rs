@@ -3,42 +3,42 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::directory::position::Position;
-use crate::directory::table::Table;
+use crate::directory::position::RecordPos;
+use crate::directory::sorted_set::SortedSet;
 use crate::ids::NodeId;
 use crate::membership::ended_jobs::EndedJobs;
 use crate::signed::Signed;
 
 /// The CI jobs whose logs were dropped. The set only grows, by 100 bytes for each job.
 #[derive(Default)]
-pub(super) struct Forgotten {
+pub(super) struct ForgottenJobs {
     /// The lists, in the order in which they were applied to the directory.
     lists: Vec<CiJobList>,
     /// Each node with the index of its list.
-    nodes: Table<(NodeId, u32)>,
+    nodes: SortedSet<(NodeId, u32)>,
     /// The nodes of lists that were seen in a segment, but are not applied yet.
-    pub(super) soon: BTreeSet<NodeId>,
+    pub(super) announced: BTreeSet<NodeId>,
     /// The nodes whose logs and rows are still to be dropped.
-    pub(super) due: Vec<NodeId>,
+    pub(super) to_drop: Vec<NodeId>,
 }
 
 pub(super) struct CiJobList {
     signed: Signed<EndedJobs>,
     /// The list's position in the log of each author that carries it.
-    pub(super) carriers: BTreeMap<u32, Position>,
+    pub(super) carriers: BTreeMap<u32, RecordPos>,
 }
 
-impl Forgotten {
+impl ForgottenJobs {
     /// Adds a verified list.
-    pub(super) fn insert(&mut self, signed: Signed<EndedJobs>, carrier: Option<(u32, Position)>) {
+    pub(super) fn insert(&mut self, signed: Signed<EndedJobs>, carrier: Option<(u32, RecordPos)>) {
         if let Some(known) = self.lists.iter_mut().find(|list| list.signed == signed) {
             known.carriers.extend(carrier);
             return;
         }
         for node in &signed.value().nodes {
             self.nodes.insert((*node, self.lists.len() as u32));
-            self.soon.remove(node);
-            self.due.push(*node);
+            self.announced.remove(node);
+            self.to_drop.push(*node);
         }
         let carriers = carrier.into_iter().collect();
         self.lists.push(CiJobList { signed, carriers });
@@ -46,7 +46,7 @@ impl Forgotten {
 
     /// The list that names `node`, and all later ones. Empty if none does.
     pub(super) fn lists_from(&self, node: NodeId) -> &[CiJobList] {
-        match self.nodes.from(&(node, 0)).next() {
+        match self.nodes.range_from(&(node, 0)).next() {
             Some((found, index)) if *found == node => &self.lists[*index as usize..],
             Some(_) | None => &[],
         }

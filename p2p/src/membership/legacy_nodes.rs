@@ -5,7 +5,7 @@ use crate::membership::{Role, VERSION};
 
 /// Whether a node that cannot drop logs can still follow the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum OlderPrograms {
+pub enum LegacyNodePolicy {
     /// Admit them, since no log was dropped.
     #[default]
     Admitted,
@@ -15,13 +15,13 @@ pub enum OlderPrograms {
     Refused,
 }
 
-impl OlderPrograms {
+impl LegacyNodePolicy {
     pub(super) fn check(self, role: Role) -> Result<(), Refusal> {
         match self {
-            OlderPrograms::Admitted => Ok(()),
-            OlderPrograms::NotAsKeepers if role != Role::Keeper => Ok(()),
+            LegacyNodePolicy::Admitted => Ok(()),
+            LegacyNodePolicy::NotAsKeepers if role != Role::Keeper => Ok(()),
             // Of the refusals that an older program can read, only this one asks for an update.
-            OlderPrograms::NotAsKeepers | OlderPrograms::Refused => {
+            LegacyNodePolicy::NotAsKeepers | LegacyNodePolicy::Refused => {
                 Err(Refusal::VersionTooNew { known: VERSION })
             }
         }

@@ -5,45 +5,45 @@
 
 use attic_store::{CacheName, StorePathHash};
 
-use crate::directory::author::Seal;
-use crate::directory::position::Position;
-use crate::directory::views::PathUse;
-use crate::directory::{Directory, Removal, TouchRow};
+use crate::directory::author::CacheSeal;
+use crate::directory::position::RecordPos;
+use crate::directory::views::PathUsage;
+use crate::directory::{Directory, LastReadRow, RemovalRow};
 use crate::ids::CacheId;
-use crate::log::{Log, LogError};
+use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{PathTag, Record, Touch};
+use crate::record::{PathReads, PathTag, Record};
 
 impl Directory {
     /// The usage of up to `limit` published, unremoved paths after `after`, in order. Signatures are not checked.
     ///
     /// **Errors**: the log cannot be read or an indexed record is missing, so a path's references are unknown.
-    pub fn uses<L: Log>(
+    pub fn path_usages<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         after: Option<StorePathHash>,
         limit: usize,
-    ) -> Result<Vec<PathUse>, LogError> {
+    ) -> Result<Vec<PathUsage>, LogError> {
         let hashes = self.paths(cache, after, limit).into_iter();
-        let each = hashes.filter_map(|hash| self.path_use(log, cache, hash).transpose());
+        let each = hashes.filter_map(|hash| self.path_usage(log, cache, hash).transpose());
         each.collect()
     }
 
     /// The usage of one path, as in [`Directory::path_usages`]. `None` if it has no live record.
     ///
     /// **Errors**: the log cannot be read, or an indexed record is missing.
-    pub fn path_use<L: Log>(
+    pub fn path_usage<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Result<Option<PathUse>, LogError> {
-        let dots = self.dots(cache, hash);
+    ) -> Result<Option<PathUsage>, LogError> {
+        let dots = self.live_dots(cache, hash);
         if dots.is_empty() {
             return Ok(None);
         }
-        let mut path = PathUse {
+        let mut path = PathUsage {
             hash,
             dots,
             used_at: self.touched_at(cache, hash),
@@ -65,7 +65,7 @@ impl Directory {
         let Some(cache) = self.cache_numbers.number(&cache) else {
             return UnixTime(0);
         };
-        let of_path = self.touches_of(cache, PathTag::of(&hash));
+        let of_path = self.touch_rows(cache, PathTag::of(&hash));
         let last = of_path.map(|row| row.hour).max();
         UnixTime(last.map_or(0, |hour| (u64::from(hour) + 1) * HOUR))
     }
@@ -81,8 +81,13 @@ impl Directory {
         })
     }
 
-    pub(super) fn fold_touch(&mut self, author: u32, seal: Seal, touch: &Touch) -> Option<()> {
-        let cache = self.cache_number(author, touch.cache)?;
+    pub(super) fn fold_touch(
+        &mut self,
+        author: u32,
+        seal: CacheSeal,
+        touch: &PathReads,
+    ) -> Option<()> {
+        let cache = self.intern_cache(author, touch.cache)?;
         let hour = touch.hour;
         for &tag in &touch.paths {
             let last = self.last_touch(cache, tag, author);
@@ -92,11 +97,11 @@ impl Directory {
                 Some(last) => _ = self.touches.remove(&last),
                 None if quota.take(seal, TOUCHED_MAX).is_some() => {}
                 None => {
-                    self.ignored += 1;
+                    self.ignored_records += 1;
                     continue;
                 }
             }
-            self.touches.insert(TouchRow {
+            self.touches.insert(LastReadRow {
                 cache,
                 tag,
                 author,
@@ -107,19 +112,19 @@ impl Directory {
     }
 
     /// Whether a touch is too old, by its author's clock, to retain any path.
-    fn is_too_old(&self, author: u32, touch: &Touch) -> bool {
+    fn is_too_old(&self, author: u32, touch: &PathReads) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
         let (Some(period), Some(now)) = (period, now) else {
             return false;
         };
         let read_at = u64::from(touch.hour).saturating_mul(HOUR);
-        let counts = period.saturating_mul(2).saturating_add(FORGOTTEN_AFTER);
+        let counts = period.saturating_mul(2).saturating_add(TOUCH_MARGIN);
         read_at.saturating_add(counts) < now
     }
 
     /// The paths for which the record is its author's latest touch, unless it is too old.
-    pub(super) fn live_touches(&self, author: u32, touch: &Touch) -> Vec<PathTag> {
+    pub(super) fn live_touches(&self, author: u32, touch: &PathReads) -> Vec<PathTag> {
         let Some(cache) = self.cache_numbers.number(&touch.cache) else {
             return Vec::new();
         };
@@ -133,24 +138,24 @@ impl Directory {
 
     /// Keeps the paths of a CI job's touch that the administrator `heir` has to repeat before the job's log is dropped:
     /// nobody has read them later, and `heir` has not recorded this touch.
-    pub(super) fn retain_last_touches(&self, heir: u32, touch: &mut Touch) {
+    pub(super) fn retain_last_touches(&self, heir: u32, touch: &mut PathReads) {
         let Some((cache, _)) = self.live_cache(touch.cache) else {
             touch.paths.clear();
             return;
         };
         touch.paths.retain(|tag| {
             !self
-                .touches_of(cache, *tag)
+                .touch_rows(cache, *tag)
                 .any(|row| row.hour > touch.hour || (row.hour == touch.hour && row.author == heir))
         });
     }
 
-    fn last_touch(&self, cache: u16, tag: PathTag, author: u32) -> Option<TouchRow> {
-        let mut of_path = self.touches_of(cache, tag);
+    fn last_touch(&self, cache: u16, tag: PathTag, author: u32) -> Option<LastReadRow> {
+        let mut of_path = self.touch_rows(cache, tag);
         of_path.find(|row| row.author == author).copied()
     }
 
-    fn touches_of(&self, cache: u16, tag: PathTag) -> impl Iterator<Item = &TouchRow> {
+    fn touch_rows(&self, cache: u16, tag: PathTag) -> impl Iterator<Item = &LastReadRow> {
         self.touches
             .with_prefix((cache, tag), |row| (row.cache, row.tag))
     }
@@ -159,9 +164,9 @@ impl Directory {
     pub(super) fn removals_of(
         &self,
         author: u32,
-        position: Position,
+        position: RecordPos,
         name: &CacheName,
-    ) -> impl Iterator<Item = &Removal> {
+    ) -> impl Iterator<Item = &RemovalRow> {
         self.all_removals((author, position))
             .filter(move |removal| {
                 removal.by == author || self.records_count(self.nodes.name(removal.by), name)
@@ -169,9 +174,12 @@ impl Directory {
     }
 
     /// The removals of a record, authorised or not.
-    pub(super) fn all_removals(&self, place: (u32, Position)) -> impl Iterator<Item = &Removal> {
+    pub(super) fn all_removals(
+        &self,
+        location: (u32, RecordPos),
+    ) -> impl Iterator<Item = &RemovalRow> {
         self.removals
-            .with_prefix(place, |row| (row.author, row.position))
+            .with_prefix(location, |row| (row.author, row.position))
     }
 }
 
@@ -180,4 +188,4 @@ const TOUCHED_MAX: u32 = 1 << 20;
 const HOUR: u64 = 60 * 60;
 /// Touches are restated for twice the retention period plus this margin, which covers clock skew
 /// and propagation delay.
-const FORGOTTEN_AFTER: u64 = 7 * 24 * HOUR;
+const TOUCH_MARGIN: u64 = 7 * 24 * HOUR;

@@ -2,17 +2,17 @@
 
 use attic_store::{Signature, StorePathHash};
 
-use crate::directory::changes::Change;
-use crate::directory::position::Position;
+use crate::directory::changes::ViewChange;
+use crate::directory::position::RecordPos;
 use crate::directory::{Directory, NoteRow};
 use crate::ids::CacheId;
-use crate::log::{Log, LogError};
+use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, Notes, PathRecord, Record};
+use crate::record::{CacheConfig, PathRecord, Record, SignatureNotes};
 
 impl Directory {
     /// Adds the valid signatures from a path's notes, and removes the signatures of retired keys.
-    pub(super) fn apply_notes<L: Log>(
+    pub(super) fn apply_notes<L: LogStore>(
         &self,
         log: &L,
         config: &CacheConfig,
@@ -38,7 +38,7 @@ impl Directory {
         path.info
             .signatures
             .retain(|signature| !is_ended(signature) || is_valid(signature));
-        for row in self.notes_of(cache, hash).filter(|row| counts(row.author)) {
+        for row in self.note_rows(cache, hash).filter(|row| counts(row.author)) {
             let dot = self.dot(row.author, row.position);
             let Some(Record::Notes(notes)) = self.record(log, dot)? else {
                 continue;
@@ -46,7 +46,7 @@ impl Directory {
             let Some(note) = notes.paths.into_iter().find(|note| note.hash == hash) else {
                 continue;
             };
-            let signatures_max = config.public_keys.len() + SPARE;
+            let signatures_max = config.public_keys.len() + EXTRA_SIGNATURES_MAX;
             for signature in note.signatures.into_iter().take(signatures_max) {
                 if !path.info.signatures.contains(&signature) && is_valid(&signature) {
                     path.info.add_signature(signature);
@@ -59,17 +59,17 @@ impl Directory {
     /// Whether a note or a tombstone may make a path differ from what its record says.
     pub fn is_annotated(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let number = self.cache_numbers.number(&cache);
-        number.is_some_and(|number| self.notes_of(number, hash).next().is_some())
+        number.is_some_and(|number| self.note_rows(number, hash).next().is_some())
             || self.removed_since(cache, hash, UnixTime(0)).is_some()
     }
 
     pub(super) fn fold_notes(
         &mut self,
         author: u32,
-        position: Position,
-        notes: Notes,
+        position: RecordPos,
+        notes: SignatureNotes,
     ) -> Option<()> {
-        let cache = self.cache_number(author, notes.cache)?;
+        let cache = self.intern_cache(author, notes.cache)?;
         for name in notes.ended_keys {
             let names = self.ended_keys.entry((cache, author)).or_default();
             if names.len() < ENDED_KEYS_MAX && name.len() <= KEY_NAME_MAX {
@@ -78,7 +78,7 @@ impl Directory {
         }
         for note in notes.paths {
             let older = self
-                .notes_of(cache, note.hash)
+                .note_rows(cache, note.hash)
                 .find(|row| row.author == author);
             if let Some(older) = older.copied() {
                 self.notes.remove(&older);
@@ -90,7 +90,7 @@ impl Directory {
                 author,
                 position,
             });
-            self.changes.add(Change::Path {
+            self.changes.add(ViewChange::Path {
                 cache: notes.cache,
                 hash: note.hash,
             });
@@ -102,30 +102,30 @@ impl Directory {
     pub(super) fn retain_live_notes(
         &self,
         author: u32,
-        position: Position,
-        notes: &mut Notes,
+        position: RecordPos,
+        notes: &mut SignatureNotes,
     ) -> bool {
         let id = notes.cache;
         if let Some(cache) = self.cache_numbers.number(&id)
             && self.cache(id).is_some()
         {
             notes.paths.retain(|note| {
-                let mut rows = self.notes_of(cache, note.hash);
+                let mut rows = self.note_rows(cache, note.hash);
                 rows.any(|row| row.author == author && row.position == position)
-                    && !self.dots(id, note.hash).is_empty()
+                    && !self.live_dots(id, note.hash).is_empty()
             });
         }
         !notes.paths.is_empty() || !notes.ended_keys.is_empty()
     }
 
-    fn notes_of(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &NoteRow> {
+    fn note_rows(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &NoteRow> {
         let path = (cache, *hash.as_bytes());
         self.notes.with_prefix(path, |row| (row.cache, row.hash))
     }
 }
 
 /// A note may also have signatures of retired keys. So this many more are checked than the cache has keys.
-const SPARE: usize = 64;
+const EXTRA_SIGNATURES_MAX: usize = 64;
 /// Limits of the ended keys that one author can name for a cache.
 const ENDED_KEYS_MAX: usize = 1024;
 const KEY_NAME_MAX: usize = 256;

@@ -14,34 +14,34 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::multiaddr::socket_address;
-use crate::network::swarm::{Attempt, Task};
+use crate::network::swarm::{DialAttempt, SwarmTask};
 use crate::progress::FAR_ROUND_TRIP;
 
-impl Task<'_> {
+impl SwarmTask<'_> {
     pub(super) fn probe_nearer_addresses(&mut self, now: Instant) {
         if now < self.probe_nearer_at {
             return;
         }
         self.probe_nearer_at = now + PROBE_INTERVAL;
         let networks = LocalNetworks::of_this_machine();
-        let mut room = self.room_for_dials();
+        let mut capacity = self.dial_capacity();
         for (node, peer) in &self.peers {
             let Some(connection) = peer.only_direct() else {
                 continue;
             };
             let Some(limit) = connection
-                .least_rtt
+                .min_rtt
                 .and_then(|rtt| networks.round_trip_to_beat(&connection.address, rtt))
             else {
                 continue;
             };
             let mut candidates = peer.listening.clone();
             candidates.retain(|address| networks.may_be_nearer(address, &connection.address));
-            if candidates.is_empty() || room == 0 {
+            if candidates.is_empty() || capacity == 0 {
                 continue;
             }
-            room -= 1;
-            let attempt = Attempt {
+            capacity -= 1;
+            let attempt = DialAttempt {
                 target: None,
                 node: Some(*node),
                 fallbacks: Vec::new(),
@@ -51,7 +51,7 @@ impl Task<'_> {
             self.lookups.push(Box::pin(async move {
                 let probes = candidates
                     .into_iter()
-                    .map(|address| answers_within(address, limit));
+                    .map(|address| connects_within(address, limit));
                 (
                     attempt,
                     join_all(probes).await.into_iter().flatten().collect(),
@@ -62,12 +62,12 @@ impl Task<'_> {
 }
 
 /// Returns the address if a TCP handshake with it takes no longer than `limit`.
-async fn answers_within(address: Multiaddr, limit: Duration) -> Option<Multiaddr> {
-    let begun = Instant::now();
+async fn connects_within(address: Multiaddr, limit: Duration) -> Option<Multiaddr> {
+    let started_at = Instant::now();
     let connecting = TcpStream::connect(socket_address(&address)?);
     timeout(limit, connecting).await.ok()?.ok()?;
     // A timer that is polled late lets a slower handshake pass.
-    (begun.elapsed() <= limit).then_some(address)
+    (started_at.elapsed() <= limit).then_some(address)
 }
 
 /// This machine's addresses with their netmasks, except those of tunnels and of the loopback interface.

@@ -20,18 +20,18 @@ use crate::signed::{Signed, Statement};
 use crate::transport::gate::GATE_MESSAGE_LEN_MAX;
 
 /// Tracks the other starts of this node, and keeps the start notes of its peers.
-pub struct Starts {
+pub struct StartTracker {
     identity: Identity,
-    start: u64,
+    start_id: u64,
     notes_signed: u64,
     /// This node's other starts with the number of their latest note, oldest first.
-    others: VecDeque<(u64, u64)>,
+    other_starts: VecDeque<(u64, u64)>,
     /// The latest note of each peer's latest starts, oldest first.
-    kept: BTreeMap<NodeId, VecDeque<Signed<Note>>>,
+    peer_notes: BTreeMap<NodeId, VecDeque<Signed<StartNote>>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Note {
+struct StartNote {
     start: u64,
     /// Counts the notes of this start, so that an old one proves nothing a second time.
     number: u64,
@@ -39,40 +39,40 @@ struct Note {
     others: Vec<u64>,
 }
 
-impl Statement for Note {
+impl Statement for StartNote {
     const DOMAIN: &'static str = "attic-node start note 1";
     const LEN_MAX: usize = 256;
 }
 
 #[derive(Serialize, Deserialize)]
-struct Notes {
-    of_sender: Signed<Note>,
+struct HandshakeNotes {
+    of_sender: Signed<StartNote>,
     #[serde(deserialize_with = "bounded::list::<_, _, NOTES_MAX>")]
-    of_receiver: Vec<Signed<Note>>,
+    of_receiver: Vec<Signed<StartNote>>,
 }
 
-impl Starts {
+impl StartTracker {
     /// Creates the detector for one start of the node. `start_id` must be random.
-    pub fn new(identity: Identity, start: u64) -> Starts {
-        Starts {
+    pub fn new(identity: Identity, start_id: u64) -> StartTracker {
+        StartTracker {
             identity,
-            start,
+            start_id,
             notes_signed: 0,
-            others: VecDeque::new(),
-            kept: BTreeMap::new(),
+            other_starts: VecDeque::new(),
+            peer_notes: BTreeMap::new(),
         }
     }
 
     /// Appends the notes for `remote` to an admission message, if they fit.
     pub fn append(&mut self, remote: NodeId, message: &mut Vec<u8>) {
         self.notes_signed += 1;
-        let note = Note {
-            start: self.start,
+        let note = StartNote {
+            start: self.start_id,
             number: self.notes_signed,
-            others: self.others.iter().map(|(start, _)| *start).collect(),
+            others: self.other_starts.iter().map(|(start, _)| *start).collect(),
         };
-        let kept = self.kept.get(&remote).into_iter().flatten();
-        let notes = Notes {
+        let kept = self.peer_notes.get(&remote).into_iter().flatten();
+        let notes = HandshakeNotes {
             of_sender: Signed::new(note, &self.identity),
             of_receiver: kept.cloned().collect(),
         };
@@ -87,32 +87,32 @@ impl Starts {
     /// Reads the notes after the message of an admitted node. Returns whether they are new proof
     /// that a clone of this node runs.
     pub fn receive(&mut self, remote: NodeId, message: &[u8]) -> bool {
-        let Some(notes) = notes_in(message) else {
+        let Some(notes) = parse_notes(message) else {
             return false;
         };
         let me = self.identity.node_id();
         if remote == me {
             // With the same start, this node has dialed itself.
             let note = notes.of_sender.verify(&me);
-            return note.is_ok_and(|note| note.start != self.start);
+            return note.is_ok_and(|note| note.start != self.start_id);
         }
         if notes.of_sender.verify(&remote).is_ok() {
-            self.keep(remote, notes.of_sender);
+            self.store_peer_note(remote, notes.of_sender);
         }
         let mut is_proven = false;
         for note in &notes.of_receiver {
             if let Ok(note) = note.verify(&me) {
-                is_proven |= self.learn(note) && note.others.contains(&self.start);
+                is_proven |= self.record_own_note(note) && note.others.contains(&self.start_id);
             }
         }
         is_proven
     }
 
-    fn keep(&mut self, node: NodeId, note: Signed<Note>) {
-        if self.kept.len() >= PEERS_MAX && !self.kept.contains_key(&node) {
-            self.kept.pop_first();
+    fn store_peer_note(&mut self, node: NodeId, note: Signed<StartNote>) {
+        if self.peer_notes.len() >= PEERS_MAX && !self.peer_notes.contains_key(&node) {
+            self.peer_notes.pop_first();
         }
-        let kept = self.kept.entry(node).or_default();
+        let kept = self.peer_notes.entry(node).or_default();
         kept.retain(|old| old.value().start != note.value().start);
         if kept.len() == NOTES_MAX {
             kept.pop_front();
@@ -121,22 +121,22 @@ impl Starts {
     }
 
     /// Returns whether the note is of another start, and newer than those known of it.
-    fn learn(&mut self, note: &Note) -> bool {
+    fn record_own_note(&mut self, note: &StartNote) -> bool {
         let is_as_new =
             |&(start, number): &(u64, u64)| start == note.start && number >= note.number;
-        if note.start == self.start || self.others.iter().any(is_as_new) {
+        if note.start == self.start_id || self.other_starts.iter().any(is_as_new) {
             return false;
         }
-        self.others.retain(|(start, _)| *start != note.start);
-        if self.others.len() == OTHERS_MAX {
-            self.others.pop_front();
+        self.other_starts.retain(|(start, _)| *start != note.start);
+        if self.other_starts.len() == OTHERS_MAX {
+            self.other_starts.pop_front();
         }
-        self.others.push_back((note.start, note.number));
+        self.other_starts.push_back((note.start, note.number));
         true
     }
 }
 
-fn notes_in(message: &[u8]) -> Option<Notes> {
+fn parse_notes(message: &[u8]) -> Option<HandshakeNotes> {
     let (rest, len) = message.strip_suffix(MARK)?.split_last_chunk()?;
     let start = rest.len().checked_sub(u16::from_be_bytes(*len).into())?;
     postcard::from_bytes(&rest[start..]).ok()
@@ -152,12 +152,12 @@ const PEERS_MAX: usize = 1024;
 mod tests {
     use super::*;
 
-    fn start(node: u8, start: u64) -> Starts {
-        Starts::new(Identity::from_seed([node; 32]), start)
+    fn start(node: u8, start: u64) -> StartTracker {
+        StartTracker::new(Identity::from_seed([node; 32]), start)
     }
 
     /// Returns whether the dialer has got proof of a clone.
-    fn handshake(dialer: &mut Starts, listener: &mut Starts) -> bool {
+    fn handshake(dialer: &mut StartTracker, listener: &mut StartTracker) -> bool {
         let mut hello = b"hello".to_vec();
         dialer.append(listener.identity.node_id(), &mut hello);
         listener.receive(dialer.identity.node_id(), &hello);
@@ -199,12 +199,12 @@ mod tests {
     fn a_member_cannot_forge_a_proof() {
         let mut node = start(1, 1);
         let mut liar = start(2, 2);
-        let note = Note {
+        let note = StartNote {
             start: 9,
             number: 1,
             others: vec![1],
         };
-        liar.keep(node.identity.node_id(), Signed::new(note, &liar.identity));
+        liar.store_peer_note(node.identity.node_id(), Signed::new(note, &liar.identity));
         assert!(!handshake(&mut node, &mut liar));
     }
 }

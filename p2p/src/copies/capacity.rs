@@ -4,7 +4,7 @@ use attic_store::CapThreshold;
 
 /// A measurement of a member's storage, in bytes. Space that it does not promise is for its own pushes and downloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct StorageCapacity {
     /// The size cap, if there is one.
     pub cap: Option<u64>,
     /// The size of the store.
@@ -17,24 +17,24 @@ pub struct Room {
     pub free: u64,
 }
 
-impl Room {
+impl StorageCapacity {
     /// Whether the protected bytes stay within 60 % of the cap with a new promise of `len` bytes.
-    pub fn takes(&self, len: u64) -> bool {
+    pub fn fits_promise(&self, len: u64) -> bool {
         self.protected.saturating_add(len) <= CapThreshold::Promises.bytes_of(self.cap)
     }
 
     /// Whether the entire store stays within 60 % of the cap with a new copy that could be evicted again.
-    pub fn takes_spare(&self, len: u64) -> bool {
+    pub fn fits_evictable_copy(&self, len: u64) -> bool {
         self.used.saturating_add(len) <= CapThreshold::Promises.bytes_of(self.cap)
     }
 
     /// Whether `len` more bytes leave a fifth of the disk free, or 10 GiB of a large one.
     pub fn fits_on_disk(&self, len: u64) -> bool {
-        self.free.saturating_sub(len) >= (self.disk / 5).min(FREE_MAX)
+        self.free.saturating_sub(len) >= (self.disk / 5).min(FREE_RESERVE_MAX)
     }
 
     /// The bytes to hand over before a push of `incoming` bytes: none up to 70 % of the cap, else down to 60 %.
-    pub fn excess(&self, incoming: u64) -> u64 {
+    pub fn excess_bytes(&self, incoming: u64) -> u64 {
         let protected = self.protected.saturating_add(incoming);
         if protected <= CapThreshold::Handover.bytes_of(self.cap) {
             return 0;
@@ -43,4 +43,4 @@ impl Room {
     }
 }
 
-const FREE_MAX: u64 = 10 << 30;
+const FREE_RESERVE_MAX: u64 = 10 << 30;
