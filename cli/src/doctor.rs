@@ -6,9 +6,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::advice::{Place, Shell};
-use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
-use attic_node_core::api::insight::{About, Problem};
+use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
+use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
+use attic_node_core::api::inspect::{NodeSummary, Problem};
 use attic_node_core::nix_conf::system_conf_dir;
 use attic_node_core::sys::service_manager::{restart_command, start_command};
 use attic_store::clock_offset::ClockOffset;
@@ -42,7 +42,7 @@ const BALANCER_PROBES: usize = 8;
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
 pub(crate) fn examine(
     client: &Client,
-    about: &About,
+    about: &NodeSummary,
     settings: &Result<Settings, RunError>,
     caches: &[&CacheView],
 ) -> Vec<Problem> {
@@ -76,13 +76,13 @@ pub(crate) fn examine(
 }
 
 /// Whether the user is an outside client, who can change nothing about the node.
-pub(crate) fn is_tenant(client: &Client, about: &About) -> bool {
+pub(crate) fn is_tenant(client: &Client, about: &NodeSummary) -> bool {
     !about.admin && !client.is_of_machine()
 }
 
 /// Has Nix substitute a new path from `cache`, and returns that path.
 pub(crate) async fn prove(
-    shell: &Shell,
+    shell: &ShellContext,
     client: &Client,
     cache: &CacheView,
 ) -> Result<String, Problem> {
@@ -177,7 +177,7 @@ pub(crate) fn remembered_misses(settings: &Settings) -> Option<Problem> {
 }
 
 /// The caches of this node that Nix is set to use, and that the caller cannot see.
-pub(crate) fn unchecked(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn unchecked(client: &Client, about: &NodeSummary, settings: &Settings) -> Vec<Problem> {
     let notice = |url: &str| {
         let name = cache_name(url).parse().ok()?;
         let is_here = client.endpoint().is_url_of(&name, url);
@@ -232,7 +232,7 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
 }
 
 /// The tenants' caches whose keys Nix trusts, perhaps since before they were marked.
-pub(crate) fn trusted_tenants(about: &About, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &Settings) -> Vec<Problem> {
     let is_trusted = |cache: &CacheView| {
         let mut keys = cache.old_public_keys.iter().chain([&cache.public_key]);
         keys.any(|key| settings.has_key(key))
@@ -261,12 +261,12 @@ pub(crate) fn trusted_tenants(about: &About, settings: &Settings) -> Vec<Problem
 }
 
 /// Whether a tenant's cache is the caller's own. A token of the team may have rights on all caches.
-fn is_callers(about: &About, cache: &CacheView) -> bool {
-    let mut granted = about.caches.iter().filter(|cache| cache.rights.is_any());
+fn is_callers(about: &NodeSummary, cache: &CacheView) -> bool {
+    let mut granted = about.caches.iter().filter(|cache| cache.rights.has_any());
     granted.clone().all(|cache| cache.view.tenant) && granted.any(|own| own.view == *cache)
 }
 
-fn team_caches(about: &About) -> impl Iterator<Item = &CacheView> {
+fn team_caches(about: &NodeSummary) -> impl Iterator<Item = &CacheView> {
     about
         .caches
         .iter()
@@ -275,7 +275,7 @@ fn team_caches(about: &About) -> impl Iterator<Item = &CacheView> {
 }
 
 /// The public caches of the cluster that Nix is not set to use, although it uses others of this node.
-pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn unused(client: &Client, about: &NodeSummary, settings: &Settings) -> Vec<Problem> {
     let used = in_use(settings, client.endpoint(), about);
     let unused = team_caches(about)
         .filter(|cache| cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
@@ -290,7 +290,11 @@ pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec
 }
 
 /// The private caches of the cluster that the caller may read, and that Nix is not set to use.
-pub(crate) fn unused_private(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn unused_private(
+    client: &Client,
+    about: &NodeSummary,
+    settings: &Settings,
+) -> Vec<Problem> {
     let used = in_use(settings, client.endpoint(), about);
     let unused = team_caches(about)
         .filter(|cache| !cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
@@ -327,7 +331,7 @@ pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheV
     }
 }
 
-pub(crate) fn unreachable(shell: &Shell, client: &Client, error: ClientError) -> Problem {
+pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientError) -> Problem {
     let detail = chain(&error);
     let is_down = matches!(
         error,
@@ -362,8 +366,8 @@ pub(crate) fn unreachable(shell: &Shell, client: &Client, error: ClientError) ->
     }
 }
 
-fn start_advice(shell: &Shell) -> String {
-    if shell.place != Place::Service {
+fn start_advice(shell: &ShellContext) -> String {
+    if shell.location != NodeLocation::Service {
         "Start it with `attic-node up`, or set the service up with `attic-node install`.".to_owned()
     } else if service::is_from_module() {
         format!("Start it with `{}`.", start_command(SERVICE))
@@ -372,8 +376,8 @@ fn start_advice(shell: &Shell) -> String {
     }
 }
 
-fn restart_advice(shell: &Shell) -> String {
-    if shell.place == Place::Service {
+fn restart_advice(shell: &ShellContext) -> String {
+    if shell.location == NodeLocation::Service {
         format!("Restart it with `{}`.", restart_command(SERVICE))
     } else {
         "Continue or kill its process.".to_owned()
@@ -404,7 +408,7 @@ pub(crate) fn clock(node_now: u64) -> Option<Problem> {
     (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", remedy))
 }
 
-fn version(about: &About) -> Option<Problem> {
+fn version(about: &NodeSummary) -> Option<Problem> {
     let own = env!("CARGO_PKG_VERSION");
     let node = &about.version;
     let title = format!("This program is version {own}, and the node {node}");

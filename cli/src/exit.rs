@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use attic_node_core::api::ErrorKind;
-use attic_node_core::api::advice::{Place, Shell};
+use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::file::FileError;
@@ -160,10 +160,10 @@ impl CliError {
     }
 
     /// Turns a missing token into a missing `sudo`, if the command was for this machine's service.
-    pub(crate) fn fit(self, shell: &Shell) -> CliError {
+    pub(crate) fn fit(self, shell: &ShellContext) -> CliError {
         match self {
             CliError::Client(error)
-                if shell.place == Place::Service && error.is(ErrorKind::Unauthorized) =>
+                if shell.location == NodeLocation::Service && error.is(ErrorKind::Unauthorized) =>
             {
                 CliError::NeedsRoot
             }
@@ -200,8 +200,8 @@ impl CliError {
     }
 
     /// What the user can do about the error, if that is known.
-    pub(crate) fn hint(&self, shell: &Shell) -> Option<String> {
-        if let Place::Login(name) = &shell.place
+    pub(crate) fn hint(&self, shell: &ShellContext) -> Option<String> {
+        if let NodeLocation::Login(name) = &shell.location
             && let Some(hint) = self.of_client().and_then(|error| login_hint(error, name))
         {
             return Some(hint);
@@ -268,7 +268,7 @@ impl CliError {
     }
 }
 
-fn client_hint(error: &ClientError, shell: &Shell) -> Option<String> {
+fn client_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
     let hint: &str = match error {
         ClientError::Unreachable(endpoint, cause) => match cause.to_string() {
             cause if cause.contains("certificate") => CERTIFICATE_HINT,
@@ -306,7 +306,7 @@ fn client_hint(error: &ClientError, shell: &Shell) -> Option<String> {
     Some(hint.to_owned())
 }
 
-fn refusal_hint(error: &ClientError, shell: &Shell) -> Option<String> {
+fn refusal_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
     let hint: &str = match error.kind() {
         _ if error.is_unknown_route() || error.is_unknown_field() => {
             "the node is older than this program: upgrade it"
@@ -388,8 +388,8 @@ fn login_hint(error: &ClientError, name: &str) -> Option<String> {
 }
 
 /// `otherwise` is an alternative to suggest for a node that is run by hand.
-fn no_node_hint(shell: &Shell, otherwise: &str) -> String {
-    if shell.place == Place::Service {
+fn no_node_hint(shell: &ShellContext, otherwise: &str) -> String {
+    if shell.location == NodeLocation::Service {
         let start = start_command(SERVICE);
         return format!("start the service with `{start}`, or set it up with `attic-node install`");
     }
@@ -401,12 +401,12 @@ fn no_node_hint(shell: &Shell, otherwise: &str) -> String {
     format!("{hint}; if the node had a --listen, repeat that")
 }
 
-fn push_right_hint(cache: &CacheName, shell: &Shell) -> String {
+fn push_right_hint(cache: &CacheName, shell: &ShellContext) -> String {
     let token = format!(
         "`sudo attic-node token create --sub NAME --validity 1y --push {cache}` prints a token that may; pass it \
          with --token-file or ATTIC_NODE_TOKEN"
     );
-    if shell.place == Place::Service {
+    if shell.location == NodeLocation::Service {
         return format!("use sudo, or a token: {token}");
     }
     format!(
@@ -414,9 +414,9 @@ fn push_right_hint(cache: &CacheName, shell: &Shell) -> String {
     )
 }
 
-fn queue_hint(error: &io::Error, shell: &Shell) -> Option<&'static str> {
+fn queue_hint(error: &io::Error, shell: &ShellContext) -> Option<&'static str> {
     match error.kind() {
-        io::ErrorKind::PermissionDenied if shell.place == Place::Service => {
+        io::ErrorKind::PermissionDenied if shell.location == NodeLocation::Service => {
             Some("the service pushes this queue by itself; to list or flush it, use sudo")
         }
         io::ErrorKind::PermissionDenied => {
@@ -427,16 +427,16 @@ fn queue_hint(error: &io::Error, shell: &Shell) -> Option<&'static str> {
     }
 }
 
-fn peers_hint(shell: &Shell) -> String {
+fn peers_hint(shell: &ShellContext) -> String {
     format!("see them with: {}", shell.command("peers"))
 }
 
-fn quota_hint(shell: &Shell) -> String {
+fn quota_hint(shell: &ShellContext) -> String {
     let command = shell.command("cache configure CACHE --quota SIZE");
     format!("remove paths, or have the quota raised: {command}")
 }
 
-fn start_hint(error: &StartError, shell: &Shell) -> Option<String> {
+fn start_hint(error: &StartError, shell: &ShellContext) -> Option<String> {
     let hint: &str = match error {
         StartError::File(FileError::Io { path, source, .. })
             if path.starts_with("/var/lib") && is_denied(source) =>
@@ -456,7 +456,7 @@ fn start_hint(error: &StartError, shell: &Shell) -> Option<String> {
     Some(hint.to_owned())
 }
 
-fn data_file_hint(error: &FileError, shell: &Shell) -> Option<String> {
+fn data_file_hint(error: &FileError, shell: &ShellContext) -> Option<String> {
     Some(match error {
         FileError::Io { source, .. } if is_denied(source) => {
             "run as the user that runs the node, or pass --data-dir".to_owned()
@@ -522,7 +522,7 @@ mod tests {
         let endpoint = "https://cache.example.org".parse().unwrap();
         let error = ClientError::Unreachable(endpoint, "refused".into());
         assert_eq!(
-            client_hint(&error, &Shell::new(Place::ByHand)).as_deref(),
+            client_hint(&error, &ShellContext::new(NodeLocation::RunByUser)).as_deref(),
             Some(REMOTE_HINT)
         );
     }
@@ -552,7 +552,9 @@ mod tests {
                 retry_after: None,
             });
             assert_eq!(
-                error.hint(&Shell::new(Place::ByHand)).as_deref(),
+                error
+                    .hint(&ShellContext::new(NodeLocation::RunByUser))
+                    .as_deref(),
                 hint,
                 "{name}"
             );

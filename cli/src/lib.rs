@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use std::slice::from_ref;
 use std::time::Duration;
 
-use attic_node_core::api::advice::{Place, Shell};
+use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use attic_node_core::sys::redact::redact;
 use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue};
@@ -114,7 +114,7 @@ pub fn main() -> ExitCode {
     let mut context = Context::new(&cli.global, Ui::new());
     let chosen = login.and_then(|login| context.choose_login(login));
     context.ui.set_shell(match cli.verb {
-        Verb::Install(_) => Shell::new(Place::Service),
+        Verb::Install(_) => ShellContext::new(NodeLocation::Service),
         _ => context.shell(),
     });
     let ui = context.ui.clone();

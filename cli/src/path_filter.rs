@@ -1,8 +1,8 @@
 //! `--exclude` and `--size-max`, which all commands that push have in common. What they leave out is
 //! decided by [`PathFilter`].
 
-use attic_node_core::api::name_pattern::{NamePattern, RegexLike};
-use attic_node_core::api::path_filter::{Exclusion, Match, PathFilter};
+use attic_node_core::api::name_pattern::{NamePattern, RegexLikePattern};
+use attic_node_core::api::path_filter::{FilterMatch, PathExclusion, PathFilter};
 use attic_node_core::config::size;
 use attic_node_core::nix_store::holds::facts::{Facts, Kind};
 use attic_store::StorePath;
@@ -56,7 +56,7 @@ impl FilterArgs {
         }
     }
 
-    pub(crate) fn regex_like(&self) -> impl Iterator<Item = RegexLike> {
+    pub(crate) fn regex_like(&self) -> impl Iterator<Item = RegexLikePattern> {
         self.exclude.iter().filter_map(NamePattern::regex_like)
     }
 
@@ -113,10 +113,10 @@ impl FilterArgs {
 }
 
 /// Explains why a path is left out, in terms of the options. `name` formats the excluded path that it needs.
-pub(crate) fn explain(exclusion: &Exclusion, name: impl Fn(&StorePath) -> String) -> String {
+pub(crate) fn explain(exclusion: &PathExclusion, name: impl Fn(&StorePath) -> String) -> String {
     let cause = match &exclusion.cause {
-        Match::Name(pattern) => format!("matches --exclude '{pattern}'"),
-        Match::Size(size) => format!("exceeds --size-max with {}", bytes(*size)),
+        FilterMatch::Name(pattern) => format!("matches --exclude '{pattern}'"),
+        FilterMatch::Size(size) => format!("exceeds --size-max with {}", bytes(*size)),
     };
     match &exclusion.needs {
         Some(needed) => format!("it needs {}, which {cause}", name(needed)),

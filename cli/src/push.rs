@@ -28,9 +28,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::available_parallelism;
 
-use attic_node_core::api::path_filter::{Exclusion, PathFilter};
+use attic_node_core::api::path_filter::{PathExclusion, PathFilter};
 use attic_node_core::api::quarantine::Quarantine;
-use attic_node_core::api::{PlanPath, PushPlan, PushSession};
+use attic_node_core::api::{PlanPath, PushPlan, PushPlanReply};
 use attic_node_core::nix_store::holds::facts::Privacy;
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
@@ -160,7 +160,7 @@ pub struct Plan {
     pub(crate) client: Client,
     pub(crate) cache: CacheName,
     /// The node's response to the plan request.
-    reply: PushSession,
+    reply: PushPlanReply,
     params: ChunkerParams,
     paths: Vec<Planned>,
     /// The paths that [`PlanOptions::skip_removed`] has left out. They are not in `paths`.
@@ -262,7 +262,7 @@ impl Plan {
         // A dry run comes first: for a real plan, the node would evict other paths to fit the excluded ones.
         let (reply, whole) = survey(client, cache, whole, options).await?;
         let mut excluded = Vec::new();
-        let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, Exclusion>| {
+        let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, PathExclusion>| {
             let Some(reason) = reasons.get(&path.info.path) else {
                 return true;
             };
@@ -270,12 +270,13 @@ impl Plan {
             false
         };
         let in_cluster = reply.in_cluster.into_iter().collect();
-        let reasons = filter.left_out(whole.iter().map(|planned| planned.placed(&in_cluster)));
+        let reasons =
+            filter.find_exclusions(whole.iter().map(|planned| planned.placed(&in_cluster)));
         selected.paths.retain(|path| keeps(path, &reasons));
         let mut plan = Plan::make(client, cache, selected, options).await?;
         // A path that was cached a moment ago may be missing now.
         let all = whole.iter().chain(&plan.paths);
-        let reasons = filter.left_out(all.map(|planned| planned.placed(&in_cluster)));
+        let reasons = filter.find_exclusions(all.map(|planned| planned.placed(&in_cluster)));
         plan.paths.retain(|planned| keeps(&planned.path, &reasons));
         plan.excluded = excluded;
         Ok(plan)
@@ -493,7 +494,7 @@ pub(crate) async fn survey(
     cache: &CacheName,
     closure: Closure,
     options: PlanOptions,
-) -> Result<(PushSession, Vec<Planned>), ClientError> {
+) -> Result<(PushPlanReply, Vec<Planned>), ClientError> {
     let mut request = request(cache, closure.paths.iter());
     request.recheck = options.recheck;
     let reply = request_dry_run(client, request).await?;

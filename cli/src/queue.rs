@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use attic_node_core::api::path_filter::QueueTarget;
+use attic_node_core::api::path_filter::QueuePushTarget;
 pub(crate) use attic_node_core::push_queue::INCOMING;
 use attic_node_core::push_queue::dropped::{DropCause, Dropped};
 use attic_node_core::push_queue::stayed;
@@ -162,7 +162,7 @@ impl Queue {
         let _ = stayed::add(&self.dir, &builds, unix_now());
     }
 
-    pub(crate) fn set_target(&self, target: &QueueTarget) -> Result<(), QueueError> {
+    pub(crate) fn set_target(&self, target: &QueuePushTarget) -> Result<(), QueueError> {
         let file = self.dir.join(TARGET);
         let text = serde_json::to_vec(target).expect("plain data");
         files::write(&file, &text, PRIVATE_MODE).map_err(failed("write", &file))

@@ -9,8 +9,8 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_node_core::api::Revoked;
-use attic_node_core::api::advice::{Place, Shell};
+use attic_node_core::api::RevocationEvidence;
+use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 pub(crate) use attic_node_core::sys::clock::unix_now;
 use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
@@ -40,7 +40,7 @@ pub(crate) struct Ui {
     terminal: bool,
     colour: bool,
     bars: MultiProgress,
-    shell: Arc<Shell>,
+    shell: Arc<ShellContext>,
     /// The name of a stored login that the command did not use, to suggest if no local node is found.
     pub(crate) unused_login: Option<String>,
 }
@@ -59,7 +59,7 @@ impl Ui {
             terminal: terminal && !dumb,
             colour: terminal && !dumb && !set("NO_COLOR"),
             bars: MultiProgress::with_draw_target(target),
-            shell: Arc::new(Shell::new(Place::ByHand)),
+            shell: Arc::new(ShellContext::new(NodeLocation::RunByUser)),
             unused_login: None,
         }
     }
@@ -98,11 +98,11 @@ impl Ui {
         waiting
     }
 
-    pub(crate) fn shell(&self) -> &Shell {
+    pub(crate) fn shell(&self) -> &ShellContext {
         &self.shell
     }
 
-    pub(crate) fn set_shell(&mut self, mut shell: Shell) {
+    pub(crate) fn set_shell(&mut self, mut shell: ShellContext) {
         // These are inserted into messages after those were escaped, so they are escaped here.
         for words in [
             &mut shell.options,
@@ -121,7 +121,7 @@ impl Ui {
 
     /// Rewrites the commands in backticks in `text`, so that they work as typed on this machine.
     pub(crate) fn advice(&self, text: &str) -> String {
-        self.shell.fit(text)
+        self.shell.adapt_commands(text)
     }
 
     /// Writes one line to stdout. A closed pipe is an error that exits with 0.
@@ -310,7 +310,7 @@ fn validity((not_after, is_lasting): (u64, bool)) -> String {
 /// Describes a node's certificate: its expiry, or the fork or revocation and its evidence.
 pub(crate) fn certificate_status(
     term: (u64, bool),
-    revoked: Option<&Revoked>,
+    revoked: Option<&RevocationEvidence>,
     forked: bool,
 ) -> String {
     if forked {

@@ -45,47 +45,48 @@
 use serde::{Deserialize, Serialize};
 
 pub use self::caches::{
-    CacheCreate, CachePatch, CacheView, KeyImport, KeyRetire, KeyRotate, RetentionPeriod,
+    CacheCreateRequest, CachePatch, CacheView, KeyImport, KeyRetire, KeyRotate, RetentionPeriod,
     RetiringKey,
 };
 pub use self::cluster::{
-    ClusterCache, ClusterCreated, ClusterId, ClusterInit, ClusterStatus, ClusterView, CopiesLack,
-    Direction, InviteReply, InviteRequest, JoinReply, JoinRequest, JoinedCache, LeaveReply,
-    LeaveRequest, LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache,
-    Reporter, RevokeReply, Revoked, Role, Route, ticket_cluster,
+    ClusterCache, ClusterId, ClusterInitReply, ClusterInitRequest, ClusterStatus, ClusterView,
+    ConnectionDirection, CopyShortageCause, EmptyBody, InviteReply, InviteRequest, JoinReply,
+    JoinRequest, JoinedCache, LeaveReply, LeaveRequest, LogUsage, NodeId, PATTERNS_MAX, PeerRoute,
+    PeerState, PeerView, RenamedCache, RevocationEvidence, RevocationReporter, RevokeReply, Role,
+    ticket_cluster,
 };
 pub use self::error_kind::ErrorKind;
 pub use self::gc::{
     BucketGcStatus, EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, GcFailure, GcProgress,
-    GcReply, GcRequest, GcRun, GcStatus, HeldBack,
+    GcReply, GcRequest, GcRun, GcStatus, SuspendedExpiry,
 };
 pub use self::paths::{
-    AtticNars, Copies, Elsewhere, PATHS_PAGE_MAX, PageField, PathPage, PathView, PinnedPath,
-    PushedByReply, PushedByRequest, REMOVE_MAX, RemoveReply, RemoveRequest,
+    AtticNarKinds, PATHS_PAGE_MAX, PageField, PathCopies, PathPage, PathView, PinnedPath,
+    PushedByReply, PushedByRequest, REMOVE_MAX, RemotePathMode, RemoveReply, RemoveRequest,
 };
 pub use self::pins::{PinPut, PinView};
 pub use self::push::{
     COMMIT_PATHS_MAX, ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest,
-    CommitResult, LISTED_MAX, PLAN_PATHS_MAX, PlanPath, PrivateQuery, PrivateReply, PrivateReport,
-    PushPlan, PushSession, PushUses, SessionGrant,
+    CommitResult, LISTED_MAX, PLAN_PATHS_MAX, PlanPath, PrivatePathsReport, PrivateQuery,
+    PrivateReply, PushPlan, PushPlanReply, SessionGrant, UsedPathsRequest,
 };
-pub use self::status::{Status, UpstreamStatus};
+pub use self::status::{NodeStatus, UpstreamStatus};
 pub use self::usage::{CacheUsage, StoreUsage, UsageReply};
 pub use self::verify::{DAMAGED_LISTED_MAX, DamagedNar, VerifyReply, VerifyRequest};
 
 pub mod admins;
-pub mod advice;
 pub mod bucket;
 pub mod builds;
 mod caches;
 pub mod cluster;
+pub mod command_hints;
 mod defaults;
 pub mod diagnosis;
 mod error_kind;
 pub(crate) mod failure;
 mod gc;
 pub mod health;
-pub mod insight;
+pub mod inspect;
 pub mod name_pattern;
 pub mod own_builds;
 pub mod path_filter;

@@ -12,8 +12,8 @@ use attic_store::StorePath;
 use parking_lot::Mutex;
 
 use crate::api::builds::{
-    BuildAdvice, BuildEvent, BuildRequest, BuildView, Builder, HookReport, NixCommand, Offer,
-    Outputs, main_output,
+    BuildAdvice, BuildAdviceRequest, BuildEvent, BuildHookReport, BuildOffer, BuildOutputs,
+    BuildView, BuildingMember, NixCommand, main_output,
 };
 use crate::builds::own::{OwnBuilds, build_id};
 use crate::cluster::network::context::ClusterContext;
@@ -68,8 +68,8 @@ impl Builds {
 
     /// Advises the hook. A build that would start now is claimed, unless another member has claimed it first. If the
     /// future is dropped, the claim expires like one that is not renewed.
-    pub(crate) async fn advise(&self, request: BuildRequest) -> BuildAdvice {
-        let BuildRequest {
+    pub(crate) async fn advise(&self, request: BuildAdviceRequest) -> BuildAdvice {
+        let BuildAdviceRequest {
             command, outputs, ..
         } = &request;
         self.note_events(command, &request.events);
@@ -89,7 +89,7 @@ impl Builds {
     }
 
     /// Renews the claims of the running builds, and returns the offers for the builds that the command waits for.
-    pub(crate) fn report(&self, report: HookReport) -> Vec<Offer> {
+    pub(crate) fn report(&self, report: BuildHookReport) -> Vec<BuildOffer> {
         let command = &report.command;
         // This keeps the command's waiter from expiring while the command runs.
         self.with_waiter(command, |_| ());
@@ -105,7 +105,7 @@ impl Builds {
         report.waiting.iter().filter_map(offer).collect()
     }
 
-    fn note_events(&self, command: &NixCommand, events: &[(Outputs, BuildEvent)]) {
+    fn note_events(&self, command: &NixCommand, events: &[(BuildOutputs, BuildEvent)]) {
         for (outputs, event) in events {
             let Some(build) = build_id(outputs) else {
                 continue;
@@ -132,7 +132,7 @@ impl Builds {
         let mut views = self.own.views();
         views.extend(others.into_iter().map(|(build, builder)| {
             let path = self.awaited.lock().find(&build, Instant::now()).cloned();
-            let Builder { member, seconds } = self.describe(builder);
+            let BuildingMember { member, seconds } = self.describe(builder);
             BuildView {
                 is_awaited: path.is_some(),
                 member: Some(member),
@@ -172,7 +172,7 @@ impl Builds {
                     self.nix_stores.expect(builder.node, *output.hash());
                 }
                 name_of(builder.cache).map_or(BuildAdvice::Build, |cache| {
-                    BuildAdvice::Fetch(Offer {
+                    BuildAdvice::Fetch(BuildOffer {
                         outputs: outputs.to_vec(),
                         builder: self.describe(builder),
                         seconds_left: left.as_secs(),
@@ -207,8 +207,8 @@ impl Builds {
         work(waiter)
     }
 
-    fn describe(&self, builder: claims::RemoteBuilder) -> Builder {
-        Builder {
+    fn describe(&self, builder: claims::RemoteBuilder) -> BuildingMember {
+        BuildingMember {
             member: self.names.name_of(&self.context.network, builder.node),
             seconds: builder.time.as_secs_f64().round() as u64,
         }

@@ -15,7 +15,7 @@ use attic_store::bucket::s3::{S3Credentials, S3OptionsError};
 use attic_store::http_client::Proxies;
 use url::Url;
 
-use crate::api::name_pattern::{NamePattern, RegexLike};
+use crate::api::name_pattern::{NamePattern, RegexLikePattern};
 use crate::api::token::{CachePattern, CacheRights, Rights};
 use crate::config::error::Origin;
 use crate::config::table::{Setting, Table};
@@ -57,7 +57,7 @@ pub struct Config {
     /// it cannot tell which were meant. It still starts, because Nix relies on it.
     pub(crate) exclude_fault: Option<ConfigError>,
     /// The patterns that look like regular expressions, each with its key.
-    pub regex_like: Vec<(&'static str, RegexLike)>,
+    pub regex_like: Vec<(&'static str, RegexLikePattern)>,
     pub(crate) build_once: BuildOnceConfig,
     pub(crate) s3: Option<S3Config>,
     pub(crate) pull_through: PullThroughConfig,
@@ -352,17 +352,17 @@ impl Layers {
         };
 
         for pattern in nix.exclude.clone() {
-            if let Some(found) = RegexLike::find(&pattern) {
+            if let Some(found) = RegexLikePattern::detect(&pattern) {
                 // The pattern is excluded both as a glob and as the regular expression that was probably meant, since a
                 // wrong guess could offer a secret. The exception is `*`: nobody shares a store to exclude all of it.
-                if found.meant != "*" {
-                    nix.exclude.push(format!("*{}*", found.meant));
+                if found.suggestion != "*" {
+                    nix.exclude.push(format!("*{}*", found.suggestion));
                 }
                 config.regex_like.push(("nix-store.exclude", found));
             }
         }
         for (_, pattern) in config.oidc.iter().flat_map(|oidc| &oidc.claims) {
-            let found = RegexLike::find(pattern);
+            let found = RegexLikePattern::detect(pattern);
             config
                 .regex_like
                 .extend(found.map(|found| ("oidc.claims", found)));

@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::rights::{CacheRights, Rights};
-use crate::api::token::{TokenCreate, TokenId, TokenRevoke};
-use crate::api::wire::{commit_body, ids_body, parse_commit, parse_ids};
+use crate::api::token::{TokenCreateRequest, TokenId, TokenRevoke};
+use crate::api::wire::{encode_commit, encode_ids, parse_commit, parse_ids};
 use crate::api::{CachePatch, KeyImport, PinPut, PushPlan, RemoveRequest};
 use crate::auth::token::{TokenKeys, issue};
 use crate::cluster::network::nix_store_query::StoreReply;
@@ -47,7 +47,7 @@ pub fn token(bytes: &[u8]) {
         let Ok(cache) = pattern.as_str().parse::<CacheName>() else {
             continue;
         };
-        let rights = read.caches.of(&cache);
+        let rights = read.caches.for_cache(&cache);
         assert_eq!(rights.and(Rights::ALL), rights);
     }
 }
@@ -81,7 +81,7 @@ pub fn api_body(bytes: &[u8]) {
     match kind % 10 {
         0 => {
             if let Ok((commit, lists)) = parse_commit(body) {
-                let written = commit_body(&commit, lists.iter().flatten()).expect("short enough");
+                let written = encode_commit(&commit, lists.iter().flatten()).expect("short enough");
                 let (again, lists_again) = parse_commit(&written).expect("a round trip");
                 assert_eq!(again.paths.len(), commit.paths.len());
                 assert_eq!(lists_again, lists);
@@ -89,14 +89,14 @@ pub fn api_body(bytes: &[u8]) {
         }
         1 => {
             if let Ok(ids) = parse_ids(body) {
-                assert_eq!(ids_body(&ids), body);
+                assert_eq!(encode_ids(&ids), body);
             }
         }
         2 => json::<PushPlan>(body),
         3 => json::<CachePatch>(body),
         4 => json::<RemoveRequest>(body),
         5 => json::<PinPut>(body),
-        6 => json::<TokenCreate>(body),
+        6 => json::<TokenCreateRequest>(body),
         7 => json::<TokenRevoke>(body),
         8 => json::<KeyImport>(body),
         _ => attic::parse_bodies(body),

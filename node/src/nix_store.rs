@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use attic_store::{ChunkId, NarHash, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
 use parking_lot::{Mutex, RwLock};
 
-use crate::api::diagnosis::StoreOffer;
-use crate::api::sharing::{OfferStatus, ShareState};
+use crate::api::diagnosis::PathOfferStatus;
+use crate::api::sharing::{OwnStoreStatus, ShareState};
 use crate::caches::audience::Audience;
 use crate::caches::privacy::{Knowledge, Privacy};
 use crate::caches::signatures::{check_required, is_signed, may_show, sign};
@@ -69,7 +69,7 @@ pub(crate) struct NixStore {
     offered_builds: AtomicU64,
     scan: Mutex<Scan>,
     /// The current errors. Only the fields `unreadable` and `shut_out` are set.
-    errors: Mutex<OfferStatus>,
+    errors: Mutex<OwnStoreStatus>,
 }
 
 impl NixStore {
@@ -218,10 +218,10 @@ impl NixStore {
         caches: &Caches,
         cache: &Cache,
         hash: &StorePathHash,
-    ) -> StoreOffer {
+    ) -> PathOfferStatus {
         let _search = self.catalog.search();
         let Ok(Some(details)) = self.catalog.find(hash) else {
-            return StoreOffer::Absent;
+            return PathOfferStatus::Absent;
         };
         let is_private = || {
             let knowledge = self.privacy.now();
@@ -239,13 +239,13 @@ impl NixStore {
                 || is_held_back()
         };
         if !self.is_on() {
-            StoreOffer::NotShared
+            PathOfferStatus::NotShared
         } else if self.offered(caches, cache, hash).is_some() {
-            StoreOffer::Offered(details.entry.signers())
+            PathOfferStatus::Offered(details.entry.signers())
         } else if is_private() {
-            StoreOffer::Excluded
+            PathOfferStatus::Excluded
         } else if self.checks.damaged().iter().any(|path| path.hash() == hash) {
-            StoreOffer::Damaged
+            PathOfferStatus::Damaged
         } else {
             self.rules(caches).reason(&details.entry)
         }
@@ -411,12 +411,12 @@ impl NixStore {
         is_whole.then_some(closure)
     }
 
-    pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {
+    pub(crate) fn status(&self, caches: &Caches) -> OwnStoreStatus {
         let errors = self.is_on().then(|| self.errors.lock().clone());
         let offered_builds = self.offered_builds.load(Ordering::Relaxed);
         let inventory = self.inventory();
         let builds = inventory.local_builds.len() as u64;
-        OfferStatus {
+        OwnStoreStatus {
             state: self.switch.state(),
             pause: self.switch.pause(),
             paths: inventory.len() as u64 - builds.saturating_sub(offered_builds),
@@ -444,12 +444,12 @@ impl NixStore {
 }
 
 /// The sharing choices that are saved in this data directory or configured. Only `state` and `builds` are set.
-pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OfferStatus {
+pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OwnStoreStatus {
     let switch = Switch::open(data.sharing(), config);
-    OfferStatus {
+    OwnStoreStatus {
         state: switch.state(),
         builds: switch.builds(),
-        ..OfferStatus::default()
+        ..OwnStoreStatus::default()
     }
 }
 

@@ -9,8 +9,8 @@ use std::net::{IpAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::api::insight::Problem;
-use crate::api::insight::Severity::Warning;
+use crate::api::inspect::Problem;
+use crate::api::inspect::Severity::Warning;
 use crate::auth::key_files::add_key;
 use crate::config::{Config, TlsConfig, UnixSocket, UpstreamConfig};
 use crate::sys::access_key;

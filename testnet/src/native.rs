@@ -3,9 +3,9 @@
 use std::io::{Error, Result};
 use std::net::SocketAddr;
 
-use attic_node_core::api::wire::{ChunkHeader, commit_body};
+use attic_node_core::api::wire::{ChunkHeader, encode_commit};
 use attic_node_core::api::{
-    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PushPlan, PushSession,
+    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PushPlan, PushPlanReply,
 };
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
@@ -54,7 +54,7 @@ fn push_planned(
     };
     let plan = PushPlan::new("main".parse().expect("a name"), vec![path]);
     let plan = serde_json::to_vec(&plan).expect("JSON");
-    let session: PushSession = answer(address, token, Request::post("/_node/v1/push", plan))?;
+    let session: PushPlanReply = answer(address, token, Request::post("/_node/v1/push", plan))?;
     if let Some(room) = session.room
         && let Some(size) = nar_size
         && room < size
@@ -81,7 +81,7 @@ fn push_planned(
         build_seconds: None,
     };
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
-    let body = commit_body(&CommitRequest { paths: vec![path] }, &ids).expect("a body");
+    let body = encode_commit(&CommitRequest { paths: vec![path] }, &ids).expect("a body");
     let reply: CommitReply = answer(address, token, Request::post(&route("commit"), body))?;
     // A session's chunks are not collected until it ends.
     let end = Request::new("DELETE", route("").trim_end_matches('/'));

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::thread;
 
-use attic_node_core::api::{CacheView, ClusterView, Status, UsageReply};
+use attic_node_core::api::{CacheView, ClusterView, NodeStatus, UsageReply};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -345,7 +345,7 @@ impl TestNode {
 
     /// The node's status.
     #[track_caller]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> NodeStatus {
         self.api_get("status")
     }
 

@@ -292,7 +292,7 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
 mod tests {
     use std::path::Path;
 
-    use attic_node_core::api::advice::{Place, Shell};
+    use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 
     use super::*;
     use crate::args::login::LoginChoice;
@@ -309,7 +309,10 @@ mod tests {
         for entry in groups.flat_map(|(_, entries)| *entries) {
             for example in entry.examples {
                 if let Some(arguments) = example.strip_prefix("attic-node ") {
-                    assert_eq!(Shell::new(Place::Service).command(arguments), *example);
+                    assert_eq!(
+                        ShellContext::new(NodeLocation::Service).command(arguments),
+                        *example
+                    );
                 }
             }
         }
@@ -317,11 +320,11 @@ mod tests {
 
     #[test]
     fn each_example_still_parses_when_it_is_fitted_and_names_its_login() {
-        let by_hand = Shell {
+        let by_hand = ShellContext {
             options: " --data-dir /d".to_owned(),
-            ..Shell::new(Place::ByHand)
+            ..ShellContext::new(NodeLocation::RunByUser)
         };
-        let of_login = Shell::new(Place::Login("work".to_owned()));
+        let of_login = ShellContext::new(NodeLocation::Login("work".to_owned()));
         let parse = |line: &str| {
             let words = line.split(' ').skip_while(|word| *word != "attic-node");
             command().try_get_matches_from(words).expect(line)

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::builds::{
-    BuildAdvice, BuildEvent, BuildRequest, Builder, HookReport, NixCommand, Offer, Outputs,
-    main_output,
+    BuildAdvice, BuildAdviceRequest, BuildEvent, BuildHookReport, BuildOffer, BuildOutputs,
+    BuildingMember, NixCommand, main_output,
 };
 use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
 use tokio::runtime::{self, Runtime};
@@ -62,10 +62,10 @@ pub(super) struct Adviser {
     running: Running,
     fetches: Fetches,
     /// The postponed builds, each with the member that the last message to the user named, and that message's time.
-    waiting: BTreeMap<Outputs, (String, Instant)>,
+    waiting: BTreeMap<BuildOutputs, (String, Instant)>,
     slots: Slots,
     /// Events that have not been reported to the node yet.
-    events: Vec<(Outputs, BuildEvent)>,
+    events: Vec<(BuildOutputs, BuildEvent)>,
 }
 
 impl Adviser {
@@ -130,7 +130,7 @@ impl Adviser {
 
         let claim = self.when_to_claim(request, &outputs);
         let advice = self.command().and_then(|command| {
-            let request = BuildRequest {
+            let request = BuildAdviceRequest {
                 command,
                 outputs: outputs.clone(),
                 would_start: would_start && claim == Claim::Now,
@@ -150,7 +150,7 @@ impl Adviser {
 
     /// Decides when to claim a build, given that small local builds can take the free slot again and again. Their count
     /// may be too high, which risks a duplicate build, so it is used only once Nix has passed this build over.
-    fn when_to_claim(&self, request: &Request, outputs: &Outputs) -> Claim {
+    fn when_to_claim(&self, request: &Request, outputs: &BuildOutputs) -> Claim {
         if !self.running.was_passed_over(&request.derivation) {
             return Claim::Now;
         }
@@ -193,11 +193,11 @@ impl Adviser {
         Some(())
     }
 
-    fn follow(&mut self, advice: BuildAdvice, outputs: &Outputs) -> Answer {
+    fn follow(&mut self, advice: BuildAdvice, outputs: &BuildOutputs) -> Answer {
         let name = main_output(outputs).map_or("", |path| path.name());
         let told = self.waiting.remove(outputs);
         let was_tried = self.fetches.was_tried(outputs);
-        let (Builder { member, seconds }, verb, progress) = match advice {
+        let (BuildingMember { member, seconds }, verb, progress) = match advice {
             BuildAdvice::Wait(builder) if !was_tried => {
                 (builder, "waiting for", "has been building for")
             }
@@ -232,7 +232,7 @@ impl Adviser {
     }
 
     /// Starts to fetch the offered outputs. Returns whether the fetch is running or will start later.
-    fn fetch(&mut self, offer: &Offer) -> bool {
+    fn fetch(&mut self, offer: &BuildOffer) -> bool {
         let Some(url) = url_in_use(&self.settings, self.client.endpoint(), &offer.cache) else {
             return false;
         };
@@ -255,8 +255,8 @@ impl Adviser {
     }
 
     /// Sends each event only once. If events are lost, claims lapse, and still no build is fetched twice.
-    fn send_report(&mut self, waiting: Vec<Outputs>) -> Option<Vec<Offer>> {
-        let report = HookReport {
+    fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<BuildOffer>> {
+        let report = BuildHookReport {
             events: std::mem::take(&mut self.events),
             command: self.command()?,
             running: self.running.list(),
@@ -316,7 +316,7 @@ fn is_own_store(url: &str) -> bool {
 /// and the paths of a content-addressed derivation are not known yet.
 ///
 /// The derivation file exists even on a remote builder: Nix's `tryBuildHook` calls no hook without it.
-fn shared_outputs(request: &Request) -> Option<Outputs> {
+fn shared_outputs(request: &Request) -> Option<BuildOutputs> {
     let text = fs::read(&request.derivation).ok()?;
     let text = String::from_utf8_lossy(&text);
     let paths = outputs(&text);

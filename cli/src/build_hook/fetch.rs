@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::builds::{BuildEvent, Offer, Outputs};
+use attic_node_core::api::builds::{BuildEvent, BuildOffer, BuildOutputs};
 
 use crate::nix::effect::Settings;
 use crate::nix::program::nix_command;
 
 #[derive(Default)]
 pub(super) struct Fetches {
-    running: BTreeMap<Outputs, Fetch>,
+    running: BTreeMap<BuildOutputs, Fetch>,
     /// Each build is fetched at most once, so that no advice from the node can postpone it for ever.
-    tried: BTreeSet<Outputs>,
+    tried: BTreeSet<BuildOutputs>,
 }
 
 struct Fetch {
@@ -24,7 +24,7 @@ struct Fetch {
 }
 
 impl Fetches {
-    pub(super) fn is_running(&self, outputs: &Outputs) -> bool {
+    pub(super) fn is_running(&self, outputs: &BuildOutputs) -> bool {
         self.running.contains_key(outputs)
     }
 
@@ -32,12 +32,12 @@ impl Fetches {
         self.running.is_empty()
     }
 
-    pub(super) fn was_tried(&self, outputs: &Outputs) -> bool {
+    pub(super) fn was_tried(&self, outputs: &BuildOutputs) -> bool {
         self.tried.contains(outputs)
     }
 
     /// Starts a fetch. Does nothing while [`RUNNING_MAX`] fetches are running: the node will repeat its offer.
-    pub(super) fn start(&mut self, offer: &Offer, substituter: &str, settings: &Settings) {
+    pub(super) fn start(&mut self, offer: &BuildOffer, substituter: &str, settings: &Settings) {
         if self.running.len() >= RUNNING_MAX || !self.tried.insert(offer.outputs.clone()) {
             return;
         }
@@ -75,7 +75,7 @@ impl Fetches {
 
     /// Removes and returns the fetches that have ended. A running fetch holds locks that Nix waits for, so it is killed
     /// when it exceeds its time limit, or if `is_node_gone`.
-    pub(super) fn take_ended(&mut self, is_gone: bool) -> Vec<(Outputs, BuildEvent)> {
+    pub(super) fn take_ended(&mut self, is_gone: bool) -> Vec<(BuildOutputs, BuildEvent)> {
         let mut ended = Vec::new();
         self.running.retain(|outputs, fetch| {
             let event = fetch.outcome(is_gone);

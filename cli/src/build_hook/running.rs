@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::builds::Outputs;
+use attic_node_core::api::builds::BuildOutputs;
 use attic_store::StorePath;
 
 use crate::files::is_locked;
@@ -21,7 +21,7 @@ pub(super) struct Running {
 }
 
 struct Build {
-    outputs: Outputs,
+    outputs: BuildOutputs,
     started: Instant,
     is_claimed: bool,
 }
@@ -40,7 +40,7 @@ impl Running {
         self.builds.len()
     }
 
-    pub(super) fn add(&mut self, derivation: &str, outputs: Outputs, claim: Claim) {
+    pub(super) fn add(&mut self, derivation: &str, outputs: BuildOutputs, claim: Claim) {
         let build = Build {
             outputs,
             started: Instant::now(),
@@ -59,7 +59,7 @@ impl Running {
     ///
     /// Nix does not call the hook for a build with `preferLocalBuild`, but has locked its outputs by now. An output
     /// that exists does not count: it may belong to a substitution, which needs no build slot.
-    pub(super) fn count_ahead(&self, nix: u32, asked: &Outputs) -> Option<usize> {
+    pub(super) fn count_ahead(&self, nix: u32, asked: &BuildOutputs) -> Option<usize> {
         let own = self.builds.values().flat_map(|build| &build.outputs);
         let known: BTreeSet<&StorePath> = own.chain(asked).collect();
         let others = fs::read_dir(format!("/proc/{nix}/fd"))
@@ -74,7 +74,7 @@ impl Running {
     ///
     /// A newer Nix releases the lock for a moment before it builds. So builds that have just started are kept, unless
     /// Nix is blocked waiting for a reply.
-    pub(super) fn take_ended(&mut self, asked: Option<&str>) -> Vec<Outputs> {
+    pub(super) fn take_ended(&mut self, asked: Option<&str>) -> Vec<BuildOutputs> {
         let mut ended = Vec::new();
         self.builds.retain(|derivation, build| {
             let is_new = build.started.elapsed() < START_TIME;
@@ -92,7 +92,7 @@ impl Running {
     }
 
     /// The builds to claim, each with the milliseconds that it has run.
-    pub(super) fn list(&self) -> Vec<(Outputs, u64)> {
+    pub(super) fn list(&self) -> Vec<(BuildOutputs, u64)> {
         let claimed = self.builds.values().filter(|build| build.is_claimed);
         claimed
             .map(|build| {

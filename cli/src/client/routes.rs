@@ -7,28 +7,31 @@ use attic_node_core::api::admins::{
     BackupText, RedeemReply, RefoundReply, RefoundRequest, RestoreReply, RightsChange, RightsReply,
 };
 use attic_node_core::api::bucket::{
-    BucketCheck, BucketView, CollectReply, CollectRequest, DurableReply, DurableRequest,
+    BucketCheckReport, BucketGcReply, BucketGcRequest, BucketView, DurableReply, DurableRequest,
 };
-use attic_node_core::api::builds::{BuildAdvice, BuildRequest, HookReport, Offer};
+use attic_node_core::api::builds::{BuildAdvice, BuildAdviceRequest, BuildHookReport, BuildOffer};
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
-use attic_node_core::api::diagnosis::Diagnosis;
-use attic_node_core::api::insight::{About, Lifetimes, PathFacts, Progress};
-use attic_node_core::api::own_builds::{CopiesQuery, OwnBuilds};
-use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
-use attic_node_core::api::sharing::{MissingReference, Reservations, ShareChange, SharingStatus};
-use attic_node_core::api::tickets::{TicketRevoke, TicketRevoked, TicketView};
-use attic_node_core::api::token::{
-    TokenCreate, TokenCreated, TokenDerived, TokenExchange, TokenInspect, TokenReport, TokenRevoke,
-    TokenView,
+use attic_node_core::api::diagnosis::PathDiagnosis;
+use attic_node_core::api::inspect::{Lifetimes, NodeSummary, OperationProgress, PathDetails};
+use attic_node_core::api::own_builds::{ReplicationQuery, UnreplicatedBuilds};
+use attic_node_core::api::pushers::{KnownNode, MemberPushes, SameNamePath};
+use attic_node_core::api::sharing::{
+    BuildReservations, MissingReference, ShareChange, SharingStatus,
 };
-use attic_node_core::api::wire::{CHUNK_PROOF_LEN, commit_body, ids_body, parse_bitmap};
+use attic_node_core::api::tickets::{TicketRevoke, TicketRevokeReply, TicketView};
+use attic_node_core::api::token::{
+    DerivedTokenReply, TokenCreateReply, TokenCreateRequest, TokenExchangeRequest,
+    TokenInspectRequest, TokenReport, TokenRevoke, TokenView,
+};
+use attic_node_core::api::wire::{CHUNK_PROOF_LEN, encode_commit, encode_ids, parse_bitmap};
 use attic_node_core::api::{
-    AtticNars, CacheCreate, CachePatch, CacheView, ChunksReply, ClusterCreated, ClusterInit,
-    ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
-    InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire, KeyRotate,
-    LeaveReply, LeaveRequest, NodeId, Nothing, PathPage, PathView, PeerView, PinPut, PinView,
-    PrivateQuery, PrivateReply, PushPlan, PushSession, PushUses, PushedByReply, PushedByRequest,
-    RemoveReply, RemoveRequest, RevokeReply, Status, UsageReply, VerifyReply, VerifyRequest,
+    AtticNarKinds, CacheCreateRequest, CachePatch, CacheView, ChunksReply, ClusterInitReply,
+    ClusterInitRequest, ClusterView, CommitOutcome, CommitReply, CommitRequest, EmptyBody, GcReply,
+    GcRequest, GcStatus, InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire,
+    KeyRotate, LeaveReply, LeaveRequest, NodeId, NodeStatus, PathPage, PathView, PeerView, PinPut,
+    PinView, PrivateQuery, PrivateReply, PushPlan, PushPlanReply, PushedByReply, PushedByRequest,
+    RemoveReply, RemoveRequest, RevokeReply, UsageReply, UsedPathsRequest, VerifyReply,
+    VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
@@ -41,24 +44,24 @@ use super::{Call, Client, ClientError, Result, Written};
 
 /// Routes about the node itself.
 impl Client {
-    pub(crate) async fn status(&self) -> Result<Status> {
+    pub(crate) async fn status(&self) -> Result<NodeStatus> {
         self.get("status").await?.json()
     }
 
     /// Like [`Client::status`], for which the node need not probe its bucket again.
-    pub(crate) async fn recent_status(&self) -> Result<Status> {
+    pub(crate) async fn recent_status(&self) -> Result<NodeStatus> {
         self.get("status?recent=true").await?.json()
     }
 
     /// The node's health and caches, as far as this client may see them.
-    pub(crate) async fn about(&self) -> Result<About> {
+    pub(crate) async fn about(&self) -> Result<NodeSummary> {
         self.call(Call::new(Method::GET, "about").fail_fast())
             .await?
             .json()
     }
 
     /// Like [`Client::about`], after the node has compared its clock with those of its peers.
-    pub(crate) async fn about_with_clocks(&self) -> Result<About> {
+    pub(crate) async fn about_with_clocks(&self) -> Result<NodeSummary> {
         let call = Call::new(Method::GET, "about?clock=true").fail_fast();
         self.call(call).await?.json()
     }
@@ -69,7 +72,7 @@ impl Client {
     }
 
     /// The progress of a verification, join or rebuild; `None` if the node does not report it.
-    pub(crate) async fn progress(&self) -> Option<Progress> {
+    pub(crate) async fn progress(&self) -> Option<OperationProgress> {
         self.get("progress").await.ok()?.json().ok()
     }
 
@@ -97,11 +100,11 @@ impl Client {
         self.get("nix-store").await?.json()
     }
 
-    pub(crate) async fn build_advice(&self, request: &BuildRequest) -> Result<BuildAdvice> {
+    pub(crate) async fn build_advice(&self, request: &BuildAdviceRequest) -> Result<BuildAdvice> {
         self.post("builds/advice", request).await?.json()
     }
 
-    pub(crate) async fn report_builds(&self, report: &HookReport) -> Result<Vec<Offer>> {
+    pub(crate) async fn report_builds(&self, report: &BuildHookReport) -> Result<Vec<BuildOffer>> {
         self.post("builds/report", report).await?.json()
     }
 
@@ -128,22 +131,25 @@ impl Client {
         self.get("tokens").await?.json()
     }
 
-    pub(crate) async fn create_token(&self, create: &TokenCreate) -> Result<TokenCreated> {
+    pub(crate) async fn create_token(
+        &self,
+        create: &TokenCreateRequest,
+    ) -> Result<TokenCreateReply> {
         self.call(Call::post("tokens", create).once()).await?.json()
     }
 
-    pub(crate) async fn exchange_token(&self, token: String) -> Result<TokenCreated> {
-        let request = TokenExchange { token };
+    pub(crate) async fn exchange_token(&self, token: String) -> Result<TokenCreateReply> {
+        let request = TokenExchangeRequest { token };
         self.post("tokens/exchange", &request).await?.json()
     }
 
     pub(crate) async fn inspect_token(&self, token: String) -> Result<TokenReport> {
-        let request = TokenInspect { token };
+        let request = TokenInspectRequest { token };
         self.post("tokens/inspect", &request).await?.json()
     }
 
     /// A token that may pull what this client's may, and nothing else.
-    pub(crate) async fn pull_only_token(&self) -> Result<TokenDerived> {
+    pub(crate) async fn pull_only_token(&self) -> Result<DerivedTokenReply> {
         self.post("tokens/pull-only", &()).await?.json()
     }
 
@@ -162,7 +168,7 @@ impl Client {
         self.get(&format!("caches/{name}")).await?.json()
     }
 
-    pub(crate) async fn create_cache(&self, create: &CacheCreate) -> Result<CacheView> {
+    pub(crate) async fn create_cache(&self, create: &CacheCreateRequest) -> Result<CacheView> {
         self.call(Call::post("caches", create).once()).await?.json()
     }
 
@@ -199,7 +205,7 @@ impl Client {
         &self,
         name: &CacheName,
         hash: &StorePathHash,
-    ) -> Result<Diagnosis> {
+    ) -> Result<PathDiagnosis> {
         self.get(&format!("caches/{name}/diagnosis/{hash}?brief=true"))
             .await?
             .json()
@@ -210,9 +216,9 @@ impl Client {
         &self,
         name: &CacheName,
         hash: &StorePathHash,
-    ) -> Result<Option<OwnBuilds>> {
+    ) -> Result<Option<UnreplicatedBuilds>> {
         let route = format!("caches/{name}/diagnosis/{hash}");
-        let diagnosis: Diagnosis = self.get(&route).await?.json()?;
+        let diagnosis: PathDiagnosis = self.get(&route).await?.json()?;
         Ok(diagnosis.only_here)
     }
 
@@ -293,7 +299,7 @@ impl Client {
         &self,
         name: &CacheName,
         hash: &StorePathHash,
-    ) -> Result<Option<PathFacts>> {
+    ) -> Result<Option<PathDetails>> {
         let report: Value = match self.get(&format!("caches/{name}/paths/{hash}")).await {
             Err(error) if error.status() == Some(404) => return Ok(None),
             reply => reply?.json()?,
@@ -327,16 +333,16 @@ impl Client {
         self.call(call).await.map(drop)
     }
 
-    pub(crate) async fn reserve(&self, reservations: &Reservations) -> Result<()> {
+    pub(crate) async fn reserve(&self, reservations: &BuildReservations) -> Result<()> {
         let call = Call::post("queue/reservations", reservations).fail_fast();
         self.call(call).await.map(drop)
     }
 
-    pub(crate) async fn copies(&self, query: &CopiesQuery) -> Result<OwnBuilds> {
+    pub(crate) async fn copies(&self, query: &ReplicationQuery) -> Result<UnreplicatedBuilds> {
         self.post("push/copies", query).await?.json()
     }
 
-    pub(crate) async fn note_uses(&self, uses: &PushUses) -> Result<()> {
+    pub(crate) async fn note_uses(&self, uses: &UsedPathsRequest) -> Result<()> {
         self.post("push/uses", uses).await.map(drop)
     }
 
@@ -369,14 +375,18 @@ impl Client {
         &self,
         name: &CacheName,
         path: &StorePath,
-    ) -> Result<Vec<Namesake>> {
+    ) -> Result<Vec<SameNamePath>> {
         let path = path.to_string().replace('?', "%3F");
         self.get(&format!("caches/{name}/namesakes/{path}"))
             .await?
             .json()
     }
 
-    pub(crate) async fn note_attic_nars(&self, name: &CacheName, nars: &AtticNars) -> Result<()> {
+    pub(crate) async fn note_attic_nars(
+        &self,
+        name: &CacheName,
+        nars: &AtticNarKinds,
+    ) -> Result<()> {
         let path = format!("caches/{name}/attic-nars");
         self.post(&path, nars).await.map(drop)
     }
@@ -384,7 +394,7 @@ impl Client {
     /// Has the node make a tiny new path that Nix can substitute.
     pub(crate) async fn sample(&self, name: &CacheName) -> Result<StorePath> {
         let path = format!("caches/{name}/sample");
-        self.call(Call::post(&path, &Nothing {}).fail_fast())
+        self.call(Call::post(&path, &EmptyBody {}).fail_fast())
             .await?
             .json()
     }
@@ -400,7 +410,7 @@ impl Client {
 
     pub(crate) async fn roll_back_pin(&self, name: &CacheName, pin: &str) -> Result<PinView> {
         // A second try would go back two revisions.
-        let call = Call::post(&format!("caches/{name}/pins/{pin}/rollback"), &Nothing {}).once();
+        let call = Call::post(&format!("caches/{name}/pins/{pin}/rollback"), &EmptyBody {}).once();
         self.call(call).await?.json()
     }
 
@@ -417,7 +427,7 @@ impl Client {
         self.get("cluster").await?.json()
     }
 
-    pub(crate) async fn init_cluster(&self, init: &ClusterInit) -> Result<ClusterCreated> {
+    pub(crate) async fn init_cluster(&self, init: &ClusterInitRequest) -> Result<ClusterInitReply> {
         let call = Call::post("cluster/init", init).once();
         self.call(call).await?.json()
     }
@@ -438,7 +448,7 @@ impl Client {
         self.get("cluster/tickets").await?.json()
     }
 
-    pub(crate) async fn revoke_ticket(&self, which: &TicketRevoke) -> Result<TicketRevoked> {
+    pub(crate) async fn revoke_ticket(&self, which: &TicketRevoke) -> Result<TicketRevokeReply> {
         self.post("cluster/tickets/revoke", which).await?.json()
     }
 
@@ -504,7 +514,7 @@ impl Client {
     }
 
     pub(crate) async fn note_backup(&self) -> Result<()> {
-        self.post("cluster/backup", &Nothing {}).await.map(drop)
+        self.post("cluster/backup", &EmptyBody {}).await.map(drop)
     }
 
     pub(crate) async fn restore(&self, backup: &BackupText) -> Result<RestoreReply> {
@@ -529,20 +539,20 @@ impl Client {
 
     pub(crate) async fn revoke(&self, node: &NodeId) -> Result<RevokeReply> {
         let path = format!("peers/{node}/revoke");
-        self.post(&path, &Nothing {}).await?.json()
+        self.post(&path, &EmptyBody {}).await?.json()
     }
 
-    pub(crate) async fn check_bucket(&self) -> Result<BucketCheck> {
-        let call = Call::post("bucket/check", &Nothing {}).without_timeout();
+    pub(crate) async fn check_bucket(&self) -> Result<BucketCheckReport> {
+        let call = Call::post("bucket/check", &EmptyBody {}).without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn adopt_bucket(&self) -> Result<BucketView> {
-        let call = Call::post("bucket/adopt", &Nothing {}).without_timeout();
+        let call = Call::post("bucket/adopt", &EmptyBody {}).without_timeout();
         self.call(call).await?.json()
     }
 
-    pub(crate) async fn collect_bucket(&self, request: &CollectRequest) -> Result<CollectReply> {
+    pub(crate) async fn collect_bucket(&self, request: &BucketGcRequest) -> Result<BucketGcReply> {
         let call = Call::post("bucket/collect", request)
             .once()
             .without_timeout();
@@ -558,7 +568,7 @@ impl Client {
 /// Routes of a push session.
 impl Client {
     /// Opens a session, and learns which paths are missing. With `recheck`, the node first reads all NARs.
-    pub async fn plan(&self, plan: &PushPlan) -> Result<PushSession> {
+    pub async fn plan(&self, plan: &PushPlan) -> Result<PushPlanReply> {
         let call = Call::post("push", plan);
         let call = if plan.recheck {
             call.without_timeout()
@@ -579,7 +589,7 @@ impl Client {
         let part_len = (body_max / 32).max(1);
         for (number, part) in ids.chunks(part_len).enumerate() {
             let route = format!("push/{session}/list/{path}?from={}", number * part_len);
-            let call = Call::new(Method::PUT, &route).binary(vec![ids_body(part).into()]);
+            let call = Call::new(Method::PUT, &route).binary(vec![encode_ids(part).into()]);
             self.call(call).await?;
         }
         Ok(())
@@ -624,7 +634,7 @@ impl Client {
         let reading = Duration::from_secs(nar_bytes / COMMIT_SPEED_MIN);
         call.idle_timeout = Some(COMMIT_WAIT_MAX + reading);
         let body =
-            commit_body(request, ids).map_err(ClientError::bad_response(&call.describe()))?;
+            encode_commit(request, ids).map_err(ClientError::bad_response(&call.describe()))?;
         let reply = self.call(call.binary(vec![body.into()])).await?;
         let CommitReply { results } = reply.json()?;
         let answered = results.iter().map(|result| &result.path);

@@ -1,6 +1,6 @@
 //! `cache create | list | info | configure | destroy`: manages a node's caches through its API.
 
-use attic_node_core::api::{CacheCreate, CachePatch, CacheView, RetentionPeriod};
+use attic_node_core::api::{CacheCreateRequest, CachePatch, CacheView, RetentionPeriod};
 use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::cache_name::CacheName;
 
@@ -39,7 +39,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     if client.is_of_login() {
         settings.public.get_or_insert(false);
     }
-    let create = CacheCreate {
+    let create = CacheCreateRequest {
         name: args.cache,
         settings,
         key,

@@ -1,7 +1,7 @@
 //! `cluster init | info | rebuild`: creates a cluster, shows it, or rebuilds it from its bucket.
 
 use attic_node_core::api::cluster::RebuildRequest;
-use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};
+use attic_node_core::api::{ClusterCache, ClusterInitRequest, ClusterView, RenamedCache};
 use attic_node_core::pasted;
 
 use crate::args::cluster::ClusterVerb;
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
 async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let made = client.init_cluster(&ClusterInit { name }).await?;
+    let made = client.init_cluster(&ClusterInitRequest { name }).await?;
     if args.json {
         return ui.json(&made);
     }

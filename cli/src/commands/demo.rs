@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{env, fmt};
 
-use attic_node_core::api::{CopiesLack, JoinRequest};
+use attic_node_core::api::{CopyShortageCause, JoinRequest};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -127,7 +127,7 @@ async fn wait_for_copies(ui: &Ui, alice: &Member, bob: &Member, packages: &Packa
     let mut how = "in the background";
     until("the copies", async || {
         // A member with a nearly full disk takes no copies, but keeps the paths that it serves.
-        if alice.copies_lack().await? == Some(CopiesLack::NoRoom) {
+        if alice.copies_lack().await? == Some(CopyShortageCause::NoRoom) {
             how = "by fetching them there, since the disk is too full for automatic copies";
             for closure in [&packages.old, &packages.new] {
                 Fetcher::new(bob, closure).await?.without_nix().await?;

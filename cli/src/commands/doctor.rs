@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use attic_node_core::api::diagnosis::Diagnosis;
+use attic_node_core::api::diagnosis::PathDiagnosis;
 use attic_node_core::nix_store::derivation::split_outputs;
 use attic_store::cache_name::CacheName;
 use attic_store::{StorePath, StorePathHash};
@@ -99,7 +99,7 @@ async fn path_of_hash(context: &Context, text: &str) -> Result<Option<StorePath>
         if let Ok(Some(view)) = viewer.path(name, hash).await {
             return Ok(Some(view.info.path));
         }
-        if let Ok(Diagnosis {
+        if let Ok(PathDiagnosis {
             served: Some(served),
             ..
         }) = viewer.diagnosis(name, &hash).await

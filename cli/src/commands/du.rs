@@ -1,7 +1,7 @@
 //! `du`: shows the size of each cache and the disk usage of the node's store.
 
 use attic_node_core::api::CacheUsage;
-use attic_node_core::api::insight::PathTotals;
+use attic_node_core::api::inspect::PathTotals;
 
 use crate::args::DuArgs;
 use crate::context::Context;

@@ -1,6 +1,6 @@
 //! `gc` and `gc status`: run a garbage collection on the node, or show the results of the last ones.
 
-use attic_node_core::api::insight::Progress;
+use attic_node_core::api::inspect::OperationProgress;
 use attic_node_core::api::{ExpiringPaths, GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
 
 use crate::args::{GcArgs, GcVerb};
@@ -44,10 +44,10 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<()> {
     fail_with(stops.chain(reply.bucket_failed))
 }
 
-fn progress(at: &GcProgress) -> Option<Progress> {
+fn progress(at: &GcProgress) -> Option<OperationProgress> {
     let freed = bytes(at.freed_bytes);
     let step = format!("Deleting and rewriting packs, {freed} freed");
-    (at.packs_done < at.packs).then_some(Progress {
+    (at.packs_done < at.packs).then_some(OperationProgress {
         step,
         done: at.packs_done,
         total: at.packs,

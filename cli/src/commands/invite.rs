@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::advice::Place;
 use attic_node_core::api::cluster::ticket_public_addresses;
+use attic_node_core::api::command_hints::NodeLocation;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, InviteRequest};
 
@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
         ui.note(format_args!(
             "{SECRET} On the other machine: sudo attic-node install TICKET{options}, or attic-node join TICKET"
         ));
-    } else if ui.shell().place == Place::ByHand {
+    } else if ui.shell().location == NodeLocation::RunByUser {
         ui.note(format_args!("{SECRET} On the other machine, run this, or `sudo attic-node install TICKET` for a service:"));
         ui.data(format_args!("attic-node join {}", reply.ticket))?;
     } else {

@@ -1,6 +1,6 @@
 //! `join`: makes the node a member of the cluster that a ticket names, and shows how to use its caches.
 
-use attic_node_core::api::cluster::ticket_is_keyless;
+use attic_node_core::api::cluster::is_ticket_keyless;
 use attic_node_core::api::sharing::KEYLESS_BUILDS;
 use attic_node_core::api::{ClusterView, JoinRequest, JoinedCache, ticket_cluster};
 use attic_store::cache_name::CacheName;
@@ -32,7 +32,7 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
         pull: Vec::new(),
         ticket: ticket::read(&args.ticket.join(" "))?,
     };
-    if args.share.share_builds == Some(true) && ticket_is_keyless(&request.ticket) {
+    if args.share.share_builds == Some(true) && is_ticket_keyless(&request.ticket) {
         return Err(CliError::Incomplete(format!(
             "nothing was changed, since {KEYLESS_BUILDS}"
         )));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PathView;
-use attic_node_core::api::insight::Lifetimes;
+use attic_node_core::api::inspect::Lifetimes;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use tokio::task::JoinSet;
 

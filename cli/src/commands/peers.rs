@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::cluster::{Role, Route};
-use attic_node_core::api::insight::Severity;
+use attic_node_core::api::cluster::{PeerRoute, Role};
+use attic_node_core::api::inspect::Severity;
 use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::flags::JsonArgs;
@@ -158,7 +158,7 @@ fn fit(screen: Screen, peers: &[&PeerView]) -> Vec<String> {
     for (row, peer) in rows.zip(peers) {
         lines.push(row);
         let mut notes = troubles(peer);
-        if peer.route == Some(Route::OutOfReach) {
+        if peer.route == Some(PeerRoute::OutOfReach) {
             notes.extend(peer.route_text());
         }
         if peer.strikes > 0 {
@@ -193,7 +193,7 @@ fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
     let routes = cells(route).map(|route| shorten(&route, screen.columns / 5));
     columns.push(Column::left(
         "STATE",
-        cells(|peer| peer.state.word().to_owned()),
+        cells(|peer| peer.state.as_str().to_owned()),
     ));
     if peers.iter().any(|peer| peer.verdict.is_some()) {
         columns.push(Column::left("HEALTH", cells(health)));
@@ -213,9 +213,9 @@ fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
 
 fn route(peer: &PeerView) -> String {
     match peer.route {
-        Some(Route::Direct | Route::Relayed) => or_dash(peer.route_text()),
+        Some(PeerRoute::Direct | PeerRoute::Relayed) => or_dash(peer.route_text()),
         None if peer.is_dialed_on_demand() => "when needed".to_owned(),
-        Some(Route::OutOfReach) | None => "-".to_owned(),
+        Some(PeerRoute::OutOfReach) | None => "-".to_owned(),
     }
 }
 
@@ -234,7 +234,7 @@ fn role(peer: &PeerView) -> String {
 fn row(peer: &PeerView) -> [String; 13] {
     [
         or_dash(peer.name.as_ref()),
-        peer.state.word().to_owned(),
+        peer.state.as_str().to_owned(),
         peer.role.to_string(),
         or_dash(peer.version.as_ref()),
         round_trip(peer),
@@ -262,7 +262,7 @@ fn note(peer: &PeerView) -> String {
     notes.extend(troubles(peer));
     if peer.is_dialed_on_demand() {
         notes.push("dialed only when needed".to_owned());
-    } else if peer.route != Some(Route::Direct) {
+    } else if peer.route != Some(PeerRoute::Direct) {
         notes.extend(peer.route_text());
     }
     notes.join("; ")

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::path_filter::QueueTarget;
+use attic_node_core::api::path_filter::QueuePushTarget;
 use attic_node_core::config::BaseDir;
 use attic_node_core::nix_store::holds::facts::Pusher;
 use attic_node_core::push_queue::reservations::ExecReservations;
@@ -46,7 +46,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let queue = open(context, &args.queue)?;
     let observer = observer(&context.ui, args.json, false);
     let send = send_args(&queue, args);
-    let target = QueueTarget {
+    let target = QueuePushTarget {
         cache: args.cache.clone(),
         filter: send.filter.to_filter(),
         packages_only: send.filter.packages_only,

@@ -1,6 +1,6 @@
 //! `s3 check | gc | adopt`: tests the cluster's bucket, collects its garbage, or moves to another bucket.
 
-use attic_node_core::api::bucket::{BucketCheck, BucketCheckStep, CollectRequest};
+use attic_node_core::api::bucket::{BucketCheckReport, BucketCheckStep, BucketGcRequest};
 
 use crate::args::cluster::{S3GcArgs, S3Verb};
 use crate::args::flags::JsonArgs;
@@ -44,7 +44,7 @@ async fn check(context: &Context, args: JsonArgs) -> Result<()> {
 }
 
 /// The error message for a failed check, if any.
-fn verdict(report: &BucketCheck) -> Option<String> {
+fn verdict(report: &BucketCheckReport) -> Option<String> {
     let name = &report.name;
     let mut open = report.steps.iter().filter(|step| !step.holds);
     let first = open.next()?;
@@ -61,7 +61,7 @@ fn unknown(step: &BucketCheckStep) -> Option<&str> {
     step.found.strip_prefix("unknown: ")
 }
 
-fn print(ui: &Ui, report: &BucketCheck) -> Result<()> {
+fn print(ui: &Ui, report: &BucketCheckReport) -> Result<()> {
     // If nothing could be written, omit the untried steps and the leftovers.
     let answers = report.steps.iter().any(|step| unknown(step).is_none());
     for step in report.steps.iter().filter(|step| answers || step.tries > 0) {
@@ -99,7 +99,7 @@ fn life_cycle_rule(name: &str) -> String {
 }
 
 async fn gc(context: &Context, args: S3GcArgs) -> Result<()> {
-    let request = CollectRequest {
+    let request = BucketGcRequest {
         dry_run: args.dry_run,
         force: args.force,
     };
@@ -114,14 +114,14 @@ async fn gc(context: &Context, args: S3GcArgs) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn report(found: &[&str]) -> BucketCheck {
+    fn report(found: &[&str]) -> BucketCheckReport {
         let step = |found: &&str| BucketCheckStep {
             guarantee: "put, then get".to_owned(),
             tries: 1,
             holds: *found == "holds",
             found: (*found).to_owned(),
         };
-        BucketCheck {
+        BucketCheckReport {
             name: "s3://b/p/".to_owned(),
             holds: found.iter().all(|found| *found == "holds"),
             answered: true,

@@ -1,6 +1,6 @@
 //! `share on | off | pause | resume | status`: controls whether members may fetch from this machine's Nix store.
 
-use attic_node_core::api::diagnosis::StoreOffer;
+use attic_node_core::api::diagnosis::PathOfferStatus;
 use attic_node_core::api::sharing::{MissingReference, ShareChange, ShareState};
 use serde_json::json;
 
@@ -58,12 +58,12 @@ async fn status(context: &Context, json: bool) -> Result<()> {
     } in &missing
     {
         let push = ui.command(format_args!("push CACHE /nix/store/{reference}"));
-        if *offer == StoreOffer::Source {
+        if *offer == PathOfferStatus::Source {
             ui.note(format_args!(
                 "{build} needs the source or download {reference}, which is not offered: members get it from their own checkout"
             ));
             ui.hint(format_args!("for those without one, run: {push}"));
-        } else if *offer == StoreOffer::LocalBuild {
+        } else if *offer == PathOfferStatus::LocalBuild {
             // Builds are shared, or there would be no such reference.
             ui.warn(format_args!(
                 "to fetch {build}, members must build {reference} or get it elsewhere: it is not offered"

@@ -45,7 +45,7 @@ async fn show_taken(
             if error.status() == Some(403) && !context.names_endpoint() =>
         {
             let mut about = context.client()?.about().await?;
-            ui.shell().fit_problems(&mut about.problems);
+            ui.shell().adapt_problems(&mut about.problems);
             if args.json {
                 ui.json(&about)?;
             } else if let Some(screen) = ui.data_screen() {

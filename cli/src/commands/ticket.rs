@@ -1,7 +1,7 @@
 //! `ticket list | revoke`: lists the valid tickets for joining the cluster, and withdraws them.
 
 use attic_node_core::api::NodeId;
-use attic_node_core::api::tickets::{TicketRevoke, TicketView, Unheeding, ticket_id};
+use attic_node_core::api::tickets::{TicketRevoke, TicketView, UnawareMember, ticket_id};
 
 use crate::args::cluster::{TicketRevokeArgs, TicketVerb};
 use crate::client::Client;
@@ -85,7 +85,7 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
         "✅ Withdrew ticket {id}; nodes that have joined with it stay members"
     ));
     for member in &reply.unheeding {
-        let Unheeding {
+        let UnawareMember {
             node,
             name,
             too_old,

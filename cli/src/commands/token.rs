@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use attic_node_core::api::token::{
-    CacheRights, Rights, TokenCreate, TokenCreated, TokenReport, TokenRevoke, TokenView,
+    CacheRights, Rights, TokenCreateReply, TokenCreateRequest, TokenReport, TokenRevoke, TokenView,
 };
 use attic_node_core::pasted;
 
@@ -37,7 +37,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
                 CacheRights::LEN_MAX
             ))
         })?;
-    let wanted = TokenCreate {
+    let wanted = TokenCreateRequest {
         subject: args.sub.clone(),
         validity_seconds: args.validity.seconds(),
         caches,
@@ -51,7 +51,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
     context.ui.report(args.json.json, &created, print)
 }
 
-fn print(ui: &Ui, created: &TokenCreated) -> Result<()> {
+fn print(ui: &Ui, created: &TokenCreateReply) -> Result<()> {
     let view = &created.view;
     let until = date(view.expires_at);
     ui.note(format!(

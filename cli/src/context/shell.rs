@@ -3,7 +3,7 @@
 use std::env;
 use std::ffi::OsStr;
 
-use attic_node_core::api::advice::{Place, Shell};
+use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use rustix::process::geteuid;
 
 use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
@@ -11,27 +11,27 @@ use crate::machine::conf::sudo_user;
 use crate::shell::{file_option, quote, quote_path};
 
 impl Context {
-    pub(crate) fn shell(&self) -> Shell {
+    pub(crate) fn shell(&self) -> ShellContext {
         let token_file = file_option("--token-file", self.args.token_file.as_deref());
         if let Some(login) = &self.stored_login {
             let base = login.dir.parent().unwrap_or(&login.dir);
             let options = token_file + &file_option("--ca-file", login.ca_file.as_deref());
             let variable = format!("XDG_CONFIG_HOME={}", quote_path(base));
-            return Shell {
-                place: Place::Login(login.name.to_string()),
+            return ShellContext {
+                location: NodeLocation::Login(login.name.to_string()),
                 options: options.clone(),
                 root_program: format!("sudo env {variable} {}", program_for_root()),
                 root_options: options,
             };
         }
         if self.is_for_service() {
-            return Shell::new(Place::Service);
+            return ShellContext::new(NodeLocation::Service);
         }
-        Shell {
-            place: if self.names_endpoint() {
-                Place::Endpoint
+        ShellContext {
+            location: if self.names_endpoint() {
+                NodeLocation::Endpoint
             } else {
-                Place::ByHand
+                NodeLocation::RunByUser
             },
             options: self.options_for_user() + &token_file,
             root_program: format!("{}{}", sudo_with_token(), program_for_root()),

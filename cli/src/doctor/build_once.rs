@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use attic_node_core::api::insight::Problem;
-use attic_node_core::api::insight::Severity::{Error, Notice};
+use attic_node_core::api::inspect::Problem;
+use attic_node_core::api::inspect::Severity::{Error, Notice};
 use attic_node_core::api::sharing::ShareState;
 
 use crate::build_hook::{CHECK_PASSED, CHECK_SYSTEM};

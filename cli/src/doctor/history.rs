@@ -1,9 +1,9 @@
 //! The lines of `doctor PATH` about a path's history: who pushed it, who stores it, and whether it was removed.
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::diagnosis::Served;
-use attic_node_core::api::insight::Problem;
-use attic_node_core::api::insight::Severity::{Error, Notice};
+use attic_node_core::api::diagnosis::ServedPath;
+use attic_node_core::api::inspect::Problem;
+use attic_node_core::api::inspect::Severity::{Error, Notice};
 use attic_store::StorePath;
 
 use crate::client::Client;
@@ -11,7 +11,7 @@ use crate::format::count;
 use crate::show::path_facts::{expiry, places, reference_count};
 use crate::show::pushers::by_whom_and_when;
 
-pub(super) fn pushes(served: &Served) -> Vec<String> {
+pub(super) fn pushes(served: &ServedPath) -> Vec<String> {
     if !served.is_in_cache {
         return Vec::new();
     }

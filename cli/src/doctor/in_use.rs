@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use attic_node_core::api::advice::Place;
+use attic_node_core::api::command_hints::NodeLocation;
 use attic_node_core::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use tokio::task::spawn_blocking;
@@ -133,7 +133,7 @@ fn override_hint() -> &'static str {
 
 /// Instructions for adding the substituter system-wide.
 fn for_all_users(ui: &Ui, cache: &CacheName) -> String {
-    if ui.shell().place == Place::Service && service::is_from_module() {
+    if ui.shell().location == NodeLocation::Service && service::is_from_module() {
         return service::missing_include().unwrap_or_else(|| service::follow_advice(cache, true));
     }
     match SystemConf::find() {

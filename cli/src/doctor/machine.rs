@@ -2,8 +2,8 @@
 
 use std::env;
 
-use attic_node_core::api::insight::Problem;
-use attic_node_core::api::insight::Severity::Warning;
+use attic_node_core::api::inspect::Problem;
+use attic_node_core::api::inspect::Severity::Warning;
 use attic_node_core::sys::service_manager::is_launchd;
 
 use crate::client::Endpoint;

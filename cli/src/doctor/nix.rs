@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::insight::Problem;
-use attic_node_core::api::insight::Severity::{Error, Warning};
+use attic_node_core::api::inspect::Problem;
+use attic_node_core::api::inspect::Severity::{Error, Warning};
 use attic_node_core::nix_conf::{assignments, system_conf_dir};
 
 use crate::doctor::overrides;

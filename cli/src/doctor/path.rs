@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, mem};
 
-use attic_node_core::api::advice::{Place, Shell};
-use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
-use attic_node_core::api::insight::Severity::{Error, Notice};
-use attic_node_core::api::insight::{Problem, Severity};
-use attic_node_core::api::own_builds::OnlyHere;
-use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
+use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
+use attic_node_core::api::diagnosis::{PathDiagnosis, PathOfferStatus, ServedPath};
+use attic_node_core::api::inspect::Severity::{Error, Notice};
+use attic_node_core::api::inspect::{Problem, Severity};
+use attic_node_core::api::own_builds::OnlyHereReason;
+use attic_node_core::api::path_filter::{PathAvailability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
 use attic_node_core::nix_store::derivation::allows_substitutes;
@@ -32,7 +32,7 @@ use crate::show::own_builds;
 
 /// Explains one requested path. `client` reaches the node as Nix does; `viewer` makes this user's diagnostic requests.
 pub(crate) struct Search<'a> {
-    pub(crate) shell: &'a Shell,
+    pub(crate) shell: &'a ShellContext,
     pub(crate) client: &'a Client,
     pub(crate) viewer: &'a Client,
     pub(crate) is_admin: bool,
@@ -124,9 +124,9 @@ impl<'a> Search<'a> {
         }
         for cache in self.caches {
             if let Ok(Some(builds)) = self.viewer.not_with_team(&cache.name, path.hash()).await {
-                let remedy = if builds.count(&[OnlyHere::HeldBack]) > 0 {
+                let remedy = if builds.count(&[OnlyHereReason::HeldBack]) > 0 {
                     "`attic-node queue list` shows why, and the way out."
-                } else if builds.count(&[OnlyHere::Queued]) > 0 {
+                } else if builds.count(&[OnlyHereReason::Queued]) > 0 {
                     "`attic-node status` tells when it is. If its push fails, `attic-node queue list` shows why."
                 } else if builds.only_here_paths == 0 {
                     "Until a server has it and all that it needs, colleagues depend on other members being on."
@@ -297,7 +297,7 @@ impl<'a> Search<'a> {
     async fn find(
         &self,
         path: &StorePath,
-    ) -> Result<Result<(&'a CacheView, Served), Vec<Diagnosis>>> {
+    ) -> Result<Result<(&'a CacheView, ServedPath), Vec<PathDiagnosis>>> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
@@ -308,9 +308,9 @@ impl<'a> Search<'a> {
                             || error.is(ErrorKind::Unauthorized)) =>
                 {
                     let served = self.served_to_anybody(cache, path).await;
-                    Diagnosis {
+                    PathDiagnosis {
                         served,
-                        ..Diagnosis::default()
+                        ..PathDiagnosis::default()
                     }
                 }
                 diagnosis => diagnosis?,
@@ -322,7 +322,7 @@ impl<'a> Search<'a> {
         }
         if is_here(path) && self.is_guest_of_unshared_store().await {
             for diagnosis in &mut diagnoses {
-                diagnosis.own_store = StoreOffer::NotShared;
+                diagnosis.own_store = PathOfferStatus::NotShared;
             }
         }
         if !self.client.is_of_machine() {
@@ -336,18 +336,18 @@ impl<'a> Search<'a> {
         Ok(Err(diagnoses))
     }
 
-    async fn served_to_anybody(&self, cache: &CacheView, path: &StorePath) -> Option<Served> {
+    async fn served_to_anybody(&self, cache: &CacheView, path: &StorePath) -> Option<ServedPath> {
         let text = self.client.narinfo(&cache.name, path.hash()).await.ok()?;
         let narinfo = NarInfo::parse(text.as_bytes(), &StoreDir::default()).ok()?;
-        Some(Served::new("the node", narinfo.info))
+        Some(ServedPath::new("the node", narinfo.info))
     }
 
     /// The cache through which members get a path from the Nix store of the node's machine. The node
     /// does not serve that store to its own Nix.
-    fn offering_cache(&self, diagnoses: &[Diagnosis]) -> Option<&CacheView> {
+    fn offering_cache(&self, diagnoses: &[PathDiagnosis]) -> Option<&CacheView> {
         let place = diagnoses
             .iter()
-            .position(|diagnosis| matches!(diagnosis.own_store, StoreOffer::Offered(_)))?;
+            .position(|diagnosis| matches!(diagnosis.own_store, PathOfferStatus::Offered(_)))?;
         self.caches.get(place).copied()
     }
 
@@ -384,7 +384,7 @@ impl<'a> Search<'a> {
     fn stays_here(
         &self,
         path: &StorePath,
-        diagnoses: &[Diagnosis],
+        diagnoses: &[PathDiagnosis],
         is_queued: bool,
     ) -> Result<Option<Problem>> {
         let packages_only = push_filter().packages_only
@@ -431,25 +431,25 @@ impl<'a> Search<'a> {
         let extent = cache.map_or(Extent::Paths, |_| Extent::Closure);
         let closure = LocalStore::system().query(&BTreeSet::from([path.clone()]), extent)?;
         let upstream = cache
-            .map(|cache| UpstreamKeys::of(cache))
+            .map(|cache| UpstreamKeys::for_cache(cache))
             .unwrap_or_default();
         let mut placed = Vec::new();
         for LocalPath { info, .. } in &closure.paths {
-            let mut place = Availability::Nowhere;
-            if upstream.signer(info, &closure.store_dir).is_some() {
-                place = Availability::Upstream;
+            let mut place = PathAvailability::Nowhere;
+            if upstream.key_name(info, &closure.store_dir).is_some() {
+                place = PathAvailability::Upstream;
             } else if let Some(cache) = cache
                 // Only the availability of a path that the filter matches can affect other paths.
                 && filter.find_match(info).is_some()
             {
                 let diagnosis = self.viewer.diagnosis(&cache.name, info.path.hash()).await?;
                 if diagnosis.served.is_some_and(|served| served.is_in_cache) {
-                    place = Availability::Cluster;
+                    place = PathAvailability::Cluster;
                 }
             }
             placed.push((info, place));
         }
-        let Some(exclusion) = filter.left_out(placed).remove(path) else {
+        let Some(exclusion) = filter.find_exclusions(placed).remove(path) else {
             return Ok(None);
         };
         let why = explain(&exclusion, |needed| needed.name().to_owned());
@@ -457,11 +457,11 @@ impl<'a> Search<'a> {
     }
 
     /// Why this machine does not offer `what`, although its operator has turned sharing on.
-    async fn not_offered_now(&self, what: &str, diagnoses: &[Diagnosis]) -> Option<Problem> {
+    async fn not_offered_now(&self, what: &str, diagnoses: &[PathDiagnosis]) -> Option<Problem> {
         let is_withheld = diagnoses.iter().any(|diagnosis| {
             matches!(
                 diagnosis.own_store,
-                StoreOffer::NotShared | StoreOffer::LocalBuild
+                PathOfferStatus::NotShared | PathOfferStatus::LocalBuild
             )
         });
         if !is_withheld {
@@ -590,9 +590,9 @@ impl<'a> Search<'a> {
                     for diagnosis in &mut diagnoses {
                         diagnosis
                             .stores
-                            .retain(|(_, offer)| *offer != StoreOffer::NotShared);
-                        if diagnosis.own_store == StoreOffer::NotShared {
-                            diagnosis.own_store = StoreOffer::Absent;
+                            .retain(|(_, offer)| *offer != PathOfferStatus::NotShared);
+                        if diagnosis.own_store == PathOfferStatus::NotShared {
+                            diagnosis.own_store = PathOfferStatus::Absent;
                         }
                     }
                     let what = format!("its reference {}", path.name());
@@ -645,14 +645,14 @@ fn kept_from_this_client(path: &StorePath) -> Problem {
     Error.of(title, why, remedy)
 }
 
-fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
+fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
     let mut problems = causes(path.name(), diagnoses);
     // That this machine withholds the path does not say why Nix had to build it here.
     let own = withheld_here(path.name(), diagnoses);
     if problems.iter().all(|problem| own.contains(problem)) {
         let stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
         let closed = stores
-            .filter(|(_, offer)| *offer == StoreOffer::NotShared)
+            .filter(|(_, offer)| *offer == PathOfferStatus::NotShared)
             .map(|(name, _)| format!("{name} does not share its Nix store, or has paused that"));
         let unasked = diagnoses
             .iter()
@@ -674,15 +674,15 @@ fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
 }
 
 /// The reasons why `what` cannot be fetched, although some machine has it or had it.
-fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
+fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
     let mut problems = withheld_here(what, diagnoses);
     for diagnosis in diagnoses {
         let mut found = Vec::new();
         for (member, offer) in &diagnosis.stores {
             found.extend(match offer {
                 // A store that is not shared reveals nothing about the path.
-                StoreOffer::NotShared => None,
-                StoreOffer::Offered(keys) => {
+                PathOfferStatus::NotShared => None,
+                PathOfferStatus::Offered(keys) => {
                     let title =
                         format!("{member} offers {what}, but this node trusts none of its keys");
                     Some(Error.of(
@@ -692,7 +692,7 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                     ))
                 }
                 // A build is offered through one cache only.
-                StoreOffer::LocalBuild if is_offered_by(member, diagnoses) => None,
+                PathOfferStatus::LocalBuild if is_offered_by(member, diagnoses) => None,
                 offer => withheld_by_member(member, what, offer),
             });
         }
@@ -732,56 +732,56 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     problems
 }
 
-fn is_source(diagnosis: &Diagnosis) -> bool {
-    diagnosis.own_store == StoreOffer::Source
+fn is_source(diagnosis: &PathDiagnosis) -> bool {
+    diagnosis.own_store == PathOfferStatus::Source
         || diagnosis
             .stores
             .iter()
-            .any(|(_, offer)| *offer == StoreOffer::Source)
+            .any(|(_, offer)| *offer == PathOfferStatus::Source)
 }
 
-fn is_offered_by(member: &str, diagnoses: &[Diagnosis]) -> bool {
+fn is_offered_by(member: &str, diagnoses: &[PathDiagnosis]) -> bool {
     let mut stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
-    stores.any(|(name, offer)| name == member && matches!(offer, StoreOffer::Offered(_)))
+    stores.any(|(name, offer)| name == member && matches!(offer, PathOfferStatus::Offered(_)))
 }
 
 /// Why a Nix store does not offer a path that it has, and a hint.
-pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)> {
+pub(crate) fn why_withheld(offer: &PathOfferStatus) -> Option<(String, &'static str)> {
     Some(match offer {
-        StoreOffer::Absent | StoreOffer::Offered(_) => return None,
-        StoreOffer::NotShared => (
+        PathOfferStatus::Absent | PathOfferStatus::Offered(_) => return None,
+        PathOfferStatus::NotShared => (
             "its Nix store is not shared".to_owned(),
             "run `attic-node share on`, with `--builds` for what was built there",
         ),
-        StoreOffer::LocalBuild => (
+        PathOfferStatus::LocalBuild => (
             "it was built there, and builds are not shared".to_owned(),
             "run `attic-node share on --builds`",
         ),
-        StoreOffer::Source => (
+        PathOfferStatus::Source => (
             "it is a source or a download".to_owned(),
             "set `nix-store.share-sources`",
         ),
-        StoreOffer::UnknownKeys(keys) if keys.is_empty() => (
+        PathOfferStatus::UnknownKeys(keys) if keys.is_empty() => (
             "it has no signature, and came from a remote builder or an import".to_owned(),
             "build it with `attic-node exec CACHE -- COMMAND`",
         ),
-        StoreOffer::UnknownKeys(keys) => (
+        PathOfferStatus::UnknownKeys(keys) => (
             format!("it is signed only by {}", keys.join(", ")),
             "add the key to `nix-store.public-keys`",
         ),
-        StoreOffer::Excluded => (
+        PathOfferStatus::Excluded => (
             "it is excluded or no package, or belongs to a private cache, or was built with a private or quarantined path"
                 .to_owned(),
             "change `nix-store.exclude`",
         ),
-        StoreOffer::Damaged => (
+        PathOfferStatus::Damaged => (
             "its files are damaged".to_owned(),
             "run `sudo nix-store --repair-path PATH`",
         ),
     })
 }
 
-fn withheld_here(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
+fn withheld_here(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for diagnosis in diagnoses {
         let lead = "To let others fetch it";
@@ -791,24 +791,24 @@ fn withheld_here(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     problems
 }
 
-fn withheld_by_member(member: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
+fn withheld_by_member(member: &str, what: &str, offer: &PathOfferStatus) -> Option<Problem> {
     let mut problem = withheld(member, &format!("On {member}"), what, offer)?;
     // A member does not tell whether it shares no builds, or only not this one with this node.
-    if *offer == StoreOffer::LocalBuild {
+    if *offer == PathOfferStatus::LocalBuild {
         problem.detail = "it was built there, and builds are not shared with this node".to_owned();
         problem.remedy = format!(
             "On {member}, push it with `attic-node push CACHE PATH`. If it shares no builds yet, `attic-node share on --builds` helps too."
         );
     }
-    problem.remedy = Shell::new(Place::Service).fit(&problem.remedy);
+    problem.remedy = ShellContext::new(NodeLocation::Service).adapt_commands(&problem.remedy);
     Some(problem)
 }
 
-fn withheld(machine: &str, lead: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
+fn withheld(machine: &str, lead: &str, what: &str, offer: &PathOfferStatus) -> Option<Problem> {
     let (why, remedy) = why_withheld(offer)?;
     let title = format!("{machine} has {what}, but does not offer it");
     let remedy = match offer {
-        StoreOffer::Damaged => format!("{lead}, {remedy}."),
+        PathOfferStatus::Damaged => format!("{lead}, {remedy}."),
         _ => format!("{lead}, push it with `attic-node push CACHE PATH`, or {remedy}."),
     };
     Some(Error.of(title, why, remedy))

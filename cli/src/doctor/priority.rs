@@ -1,7 +1,7 @@
 //! Finds the substituters that Nix queries before the node, because of a `?priority=` in its settings.
 
-use attic_node_core::api::insight::Severity::Warning;
-use attic_node_core::api::insight::{About, Problem};
+use attic_node_core::api::inspect::Severity::Warning;
+use attic_node_core::api::inspect::{NodeSummary, Problem};
 use attic_node_core::config;
 use attic_node_core::nix_conf::assignments;
 use attic_node_core::sys::redact::redact_url;
@@ -10,7 +10,7 @@ use reqwest::Url;
 use crate::client::Endpoint;
 
 /// Warns of each such substituter. Nix queries by priority, the lowest first, and then in the order of `urls`.
-pub(super) fn asked_first(urls: &[&str], endpoint: &Endpoint, about: &About) -> Vec<Problem> {
+pub(super) fn asked_first(urls: &[&str], endpoint: &Endpoint, about: &NodeSummary) -> Vec<Problem> {
     let own = urls.iter().enumerate().filter_map(|(place, url)| {
         let mut caches = about.caches.iter().map(|cache| &cache.view);
         let cache = caches.find(|cache| endpoint.is_url_of(&cache.name, url))?;

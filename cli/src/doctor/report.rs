@@ -1,8 +1,8 @@
 //! Runs the checks of `doctor`, and collects and prints their results. `install` ends with the same report.
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::advice::{Place, Shell};
-use attic_node_core::api::insight::{Problem, Severity};
+use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
+use attic_node_core::api::inspect::{Problem, Severity};
 use attic_store::cache_name::CacheName;
 use serde::Serialize;
 
@@ -35,7 +35,7 @@ pub(crate) struct Report {
 impl Report {
     /// Checks the node and the cache `name`. Without a name, checks the caches that Nix is set to use, or else all.
     pub(crate) async fn make(
-        shell: &Shell,
+        shell: &ShellContext,
         client: &Client,
         name: Option<&CacheName>,
         dry_run: bool,
@@ -59,7 +59,7 @@ impl Report {
             let meant = about.caches.iter().filter(|cache| match name {
                 Some(name) => *name == cache.view.name,
                 None if cache.view.tenant => has_token && is_callers(&about, &cache.view),
-                None => !has_token || cache.rights.is_any(),
+                None => !has_token || cache.rights.has_any(),
             });
             caches = meant.map(|cache| &cache.view).collect();
         }
@@ -112,7 +112,7 @@ impl Report {
 
     /// Checks the node and Nix's settings, and then explains each requested path.
     pub(crate) async fn of_paths(
-        shell: &Shell,
+        shell: &ShellContext,
         client: &Client,
         viewer: &Client,
         subjects: &[Wanted],
@@ -173,7 +173,7 @@ impl Report {
         }
     }
 
-    async fn prove(&mut self, shell: &Shell, client: &Client, caches: &[&CacheView]) {
+    async fn prove(&mut self, shell: &ShellContext, client: &Client, caches: &[&CacheView]) {
         for cache in caches {
             match prove(shell, client, cache).await {
                 Ok(path) => self.passed.push(format!(
@@ -189,7 +189,8 @@ impl Report {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
         // First, since joining changes the caches that the problems below are about.
         if self.in_cluster == Some(false) && !self.is_for_tenant {
-            let is_installed = ui.shell().place == Place::Service && !service::is_from_module();
+            let is_installed =
+                ui.shell().location == NodeLocation::Service && !service::is_from_module();
             let join = if is_installed { "install" } else { "join" };
             let remedy = ui.advice(&format!(
                 "Join one with `attic-node {join} TICKET`, or start one with `attic-node invite`."
@@ -201,13 +202,13 @@ impl Report {
             )))?;
         }
         let mut problems = self.problems.clone();
-        ui.shell().fit_problems(&mut problems);
+        ui.shell().adapt_problems(&mut problems);
         ui.lines(problems.iter().flat_map(describe))
     }
 
     pub(crate) fn print_json(&self, ui: &Ui) -> Result<()> {
         let mut report = self.clone();
-        ui.shell().fit_problems(&mut report.problems);
+        ui.shell().adapt_problems(&mut report.problems);
         ui.json(&report)
     }
 

@@ -1,7 +1,7 @@
 //! Checks that the nix.conf lines that this program has written are still those that it would write now.
 
-use attic_node_core::api::insight::Problem;
-use attic_node_core::api::insight::Severity::Warning;
+use attic_node_core::api::inspect::Problem;
+use attic_node_core::api::inspect::Severity::Warning;
 use attic_node_core::nix_conf::assignments;
 
 use crate::machine::caches::NodeCaches;

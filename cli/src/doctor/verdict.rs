@@ -6,10 +6,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::advice::Shell;
-use attic_node_core::api::diagnosis::Served;
-use attic_node_core::api::insight::Problem;
-use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
+use attic_node_core::api::command_hints::ShellContext;
+use attic_node_core::api::diagnosis::ServedPath;
+use attic_node_core::api::inspect::Problem;
+use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
 use attic_node_core::nix_conf::parse_key;
 use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
 
@@ -36,7 +36,7 @@ pub(super) struct Needs<'a> {
 }
 
 impl<'a> Needs<'a> {
-    pub(super) fn add(&mut self, cache: &'a CacheView, served: &Served) {
+    pub(super) fn add(&mut self, cache: &'a CacheView, served: &ServedPath) {
         self.served.push((cache, served.info.clone()));
     }
 
@@ -55,7 +55,7 @@ impl<'a> Needs<'a> {
 }
 
 pub(super) struct Comparison<'a> {
-    pub(super) shell: &'a Shell,
+    pub(super) shell: &'a ShellContext,
     pub(super) client: &'a Client,
     pub(super) settings: &'a Settings,
     pub(super) needs: &'a Needs<'a>,

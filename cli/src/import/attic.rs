@@ -12,7 +12,7 @@ use std::path::Path;
 
 use self::database::{CacheRow, Database, ObjectRow};
 use self::storage::StoredChunk;
-use attic_node_core::api::{AtticNars, CachePatch, RetentionPeriod};
+use attic_node_core::api::{AtticNarKinds, CachePatch, RetentionPeriod};
 use attic_node_core::sys::decode::Decoder;
 use attic_store::cache_name::CacheName;
 use attic_store::hash::NarHash;
@@ -105,9 +105,9 @@ impl Attic {
         &self,
         cache: &AtticCache,
         objects: &[i64],
-    ) -> Result<(Entries, AtticNars)> {
+    ) -> Result<(Entries, AtticNarKinds)> {
         let mut found = Entries::default();
-        let mut nars = AtticNars::default();
+        let mut nars = AtticNarKinds::default();
         for row in self.database.paths(objects)? {
             match path(cache, &row) {
                 Ok(path) => {

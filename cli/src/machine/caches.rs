@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use attic_node_core::api::insight::About;
+use attic_node_core::api::inspect::NodeSummary;
 use attic_node_core::api::{CacheView, RenamedCache};
 use attic_store::cache_name::CacheName;
 use reqwest::Url;
@@ -51,7 +51,7 @@ impl NodeCaches {
     }
 
     /// The caches that the caller of `about` may see.
-    pub(crate) fn of(endpoint: &Endpoint, about: &About) -> NodeCaches {
+    pub(crate) fn of(endpoint: &Endpoint, about: &NodeSummary) -> NodeCaches {
         let views = about.caches.iter().map(|cache| &cache.view);
         NodeCaches::new(endpoint, views, about.admin)
     }
@@ -262,7 +262,7 @@ pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Subs
 pub(crate) fn in_use<'a>(
     settings: &Settings,
     endpoint: &Endpoint,
-    about: &'a About,
+    about: &'a NodeSummary,
 ) -> Vec<&'a CacheView> {
     about
         .caches

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use attic_node_core::api::token::{CacheRights, Rights, TokenCreate, TokenId, TokenRevoke};
+use attic_node_core::api::token::{CacheRights, Rights, TokenCreateRequest, TokenId, TokenRevoke};
 use attic_store::cache_name::CacheName;
 use data_encoding::BASE64URL_NOPAD;
 use rustix::system::uname;
@@ -254,7 +254,7 @@ async fn issue(
         "create a token that may only pull {}",
         names.join(", ")
     )) {
-        let create = TokenCreate {
+        let create = TokenCreateRequest {
             subject: subject(),
             validity_seconds: VALIDITY_SECONDS,
             caches: rights,
@@ -321,7 +321,7 @@ impl Used {
 }
 
 fn may_pull(token: &str, cache: &CacheName) -> bool {
-    claims(token).is_some_and(|claims| claims.attic.caches.of(cache).pull)
+    claims(token).is_some_and(|claims| claims.attic.caches.for_cache(cache).pull)
 }
 
 fn may_only_pull(token: &str) -> bool {

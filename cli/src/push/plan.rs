@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::PushSession;
-use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
+use attic_node_core::api::PushPlanReply;
+use attic_node_core::api::path_filter::{PathAvailability, UpstreamKeys};
 use attic_store::narinfo::PathInfo;
 use attic_store::signature::Signature;
 use attic_store::store_path::StorePathHash;
@@ -40,13 +40,16 @@ pub(crate) enum SendVerdict {
 
 impl Planned {
     /// The path as a filter sees it. `in_cluster` has the paths that other members keep.
-    pub(crate) fn placed(&self, in_cluster: &BTreeSet<StorePathHash>) -> (&PathInfo, Availability) {
+    pub(crate) fn placed(
+        &self,
+        in_cluster: &BTreeSet<StorePathHash>,
+    ) -> (&PathInfo, PathAvailability) {
         let info = &self.path.info;
         let place = match self.verdict {
-            SendVerdict::Cached => Availability::Node,
-            SendVerdict::Upstream { .. } => Availability::Upstream,
-            _ if in_cluster.contains(info.path.hash()) => Availability::Cluster,
-            _ => Availability::Nowhere,
+            SendVerdict::Cached => PathAvailability::Node,
+            SendVerdict::Upstream { .. } => PathAvailability::Upstream,
+            _ if in_cluster.contains(info.path.hash()) => PathAvailability::Cluster,
+            _ => PathAvailability::Nowhere,
         };
         (info, place)
     }
@@ -56,7 +59,7 @@ impl Planned {
 /// verify. Malformed upstream keys are ignored.
 pub(crate) fn decide(
     closure: Closure,
-    session: &PushSession,
+    session: &PushPlanReply,
     ignore_upstream: bool,
 ) -> Vec<Planned> {
     let upstream_keys = UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names);
@@ -71,7 +74,7 @@ pub(crate) fn decide(
         if !missing.contains(info.path.hash()) {
             return SendVerdict::Cached;
         }
-        let signer = upstream_keys.signer(info, &closure.store_dir);
+        let signer = upstream_keys.key_name(info, &closure.store_dir);
         let is_proven = signer.is_some_and(is_skipped_key);
         match signer {
             Some(key) if filters => SendVerdict::Upstream { key: key.into() },

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::Path;
 
-use attic_node_core::api::{PrivateQuery, PrivateReply, PrivateReport};
+use attic_node_core::api::{PrivatePathsReport, PrivateQuery, PrivateReply};
 use attic_node_core::nix_conf::trusted_keys;
 use attic_node_core::nix_store::holds::facts::Privacy;
 use attic_store::{CacheName, PathInfo, StorePathHash};
@@ -26,9 +26,9 @@ pub(crate) async fn find(
             trusted_keys: Some(trusted_keys(Path::new("/"))),
         };
         let report = match client.private_paths(&query).await? {
-            PrivateReply::Paths(private) => PrivateReport {
+            PrivateReply::Paths(private) => PrivatePathsReport {
                 private,
-                ..PrivateReport::default()
+                ..PrivatePathsReport::default()
             },
             PrivateReply::Report(report) => report,
         };

@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PushPlan, PushSession, SessionGrant};
+use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PushPlan, PushPlanReply, SessionGrant};
 use attic_store::hash::ChunkId;
 use attic_store::store_path::StorePathHash;
 use data_encoding::HEXLOWER;
@@ -157,7 +157,7 @@ impl Sessions {
 pub(crate) async fn request_dry_run(
     client: &Client,
     mut plan: PushPlan,
-) -> Result<PushSession, ClientError> {
+) -> Result<PushPlanReply, ClientError> {
     plan.dry_run = true;
     let reply = request_session(client, &plan).await?;
     if let Some(session) = &reply.session {
@@ -171,7 +171,7 @@ pub(crate) async fn request_dry_run(
 pub(super) async fn request_session(
     client: &Client,
     plan: &PushPlan,
-) -> Result<PushSession, ClientError> {
+) -> Result<PushPlanReply, ClientError> {
     let mut parts = plan.paths.chunks(PLAN_PATHS_MAX);
     let part = |paths: &[PlanPath], session: Option<&SessionGrant>| PushPlan {
         paths: paths.to_vec(),
@@ -210,7 +210,7 @@ pub(super) async fn request_session(
 }
 
 /// Sends one plan request. An older node refuses the list of references, so it gets them as ordinary pushes.
-async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushSession, ClientError> {
+async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushPlanReply, ClientError> {
     match client.plan(&plan).await {
         Err(error) if error.status() == Some(400) && !plan.references.is_empty() => {
             plan.references.clear();

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::wire::{ChunkProof, IDS_MAX, Possession, ids_body, proofs_body};
+use attic_node_core::api::wire::{
+    ChunkProof, IDS_MAX, PossessionHasher, encode_ids, encode_proofs,
+};
 use attic_node_core::api::{CommitOutcome, CommitPath, CommitRequest};
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
@@ -338,9 +340,9 @@ impl Upload {
         for unknown in unknown.chunks(IDS_MAX) {
             let _permit = self.permit().await;
             let body = if session.prove_chunks {
-                proofs_body(&prove(session, window, unknown))
+                encode_proofs(&prove(session, window, unknown))
             } else {
-                ids_body(unknown)
+                encode_ids(unknown)
             };
             let missing = self.client.missing(&session.id, hint, body, unknown.len());
             let pairs = unknown.iter().zip(missing.await?);
@@ -376,7 +378,7 @@ impl Upload {
                     already_sent.insert(piece.id);
                 }
                 ChunkAction::Prove => {
-                    let new = || Possession::new(&session.challenge);
+                    let new = || PossessionHasher::new(&session.challenge);
                     let proof = upload.proof.get_or_insert_with(new);
                     proof.update(window.plain(piece));
                 }
@@ -461,7 +463,7 @@ impl Upload {
                 info,
                 listed: listed.len() as u32,
                 chunks: inline.len() as u32,
-                proof: upload.proof.as_ref().map(Possession::finish),
+                proof: upload.proof.as_ref().map(PossessionHasher::finish),
             });
         }
         let request = CommitRequest { paths };
@@ -564,7 +566,7 @@ async fn cause_of_loss(mut sending: JoinSet<Result<(), RoundError>>) -> RoundErr
 /// State of one path in a round.
 struct PathUpload {
     chunks: Vec<ChunkId>,
-    proof: Option<Possession>,
+    proof: Option<PossessionHasher>,
     read_bytes: u64,
     /// Plain bytes of the chunks that were sent for it.
     sent_bytes: u64,

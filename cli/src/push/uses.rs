@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::{PLAN_PATHS_MAX, PushUses};
+use attic_node_core::api::{PLAN_PATHS_MAX, UsedPathsRequest};
 use attic_node_core::nix_store::holds::inputs::Inputs;
 use attic_store::{CacheName, StorePath, StorePathHash};
 use tokio::task::spawn_blocking;
@@ -49,7 +49,7 @@ impl Builds {
         };
         let hashes: Vec<StorePathHash> = used.iter().map(|path| *path.hash()).collect();
         for paths in hashes.chunks(PLAN_PATHS_MAX) {
-            let uses = PushUses {
+            let uses = UsedPathsRequest {
                 cache: cache.clone(),
                 paths: paths.to_vec(),
             };

@@ -1,16 +1,16 @@
 //! Formats the status line that says whether a machine's pushed builds are safe without it ("with the team").
 
-use attic_node_core::api::own_builds::{OwnBuilds, ServerState};
+use attic_node_core::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 
 use crate::format::{bytes, count, suffix};
 
 /// `3 paths (1.20 MiB) only here: 1 queued, 2 being copied; 1 path not on a server yet: attic is off`
-pub(crate) fn line(builds: &OwnBuilds) -> String {
+pub(crate) fn line(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "here")
 }
 
 /// The [`line()`] of another machine.
-pub(crate) fn line_of_member(builds: &OwnBuilds) -> String {
+pub(crate) fn line_of_member(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "there")
 }
 
@@ -20,7 +20,7 @@ pub(crate) fn stayed_line(builds: u64) -> String {
     format!("{builds} in the last week, by --packages-only; `attic-node doctor PATH` says why")
 }
 
-fn line_for(builds: &OwnBuilds, place: &str) -> String {
+fn line_for(builds: &UnreplicatedBuilds, place: &str) -> String {
     if builds.paths() == 0 {
         return "all that were pushed are with the team".to_owned();
     }
@@ -49,29 +49,31 @@ fn line_for(builds: &OwnBuilds, place: &str) -> String {
     parts.join("; ")
 }
 
-fn in_words(state: ServerState) -> &'static str {
+fn in_words(state: ServerCopyState) -> &'static str {
     match state {
-        ServerState::Copying => "copying",
-        ServerState::Full => "full",
-        ServerState::Off => "off or paused",
-        ServerState::Other => "not copying",
+        ServerCopyState::Copying => "copying",
+        ServerCopyState::Full => "full",
+        ServerCopyState::Off => "off or paused",
+        ServerCopyState::Other => "not copying",
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use attic_node_core::api::own_builds::OnlyHere;
+    use attic_node_core::api::own_builds::OnlyHereReason;
 
     use super::*;
 
     #[test]
     fn the_line_speaks_of_pushed_paths_and_of_where_they_are() {
-        let mut builds = OwnBuilds::default();
+        let mut builds = UnreplicatedBuilds::default();
         assert_eq!(line(&builds), "all that were pushed are with the team");
         builds.not_on_server_paths = 2;
-        builds.servers.insert("attic".to_owned(), ServerState::Full);
+        builds
+            .servers
+            .insert("attic".to_owned(), ServerCopyState::Full);
         assert_eq!(line(&builds), "2 paths not on a server yet: attic is full");
-        builds.add(OnlyHere::Queued, 1, 0);
+        builds.add(OnlyHereReason::Queued, 1, 0);
         assert_eq!(
             line_of_member(&builds),
             "1 path only there: queued; 2 paths not on a server yet: attic is full"

@@ -1,12 +1,12 @@
 //! Formats who stores a path, what refers to it, and when it expires.
 
-use attic_node_core::api::Copies;
-use attic_node_core::api::insight::{Expiry, Lifetime};
+use attic_node_core::api::PathCopies;
+use attic_node_core::api::inspect::{PathExpiry, PathLifetime};
 
 use crate::format::{count, date};
 
 /// `this node, server, the bucket`
-pub(crate) fn places(copies: &Copies) -> String {
+pub(crate) fn places(copies: &PathCopies) -> String {
     let mut places = Vec::new();
     if copies.here {
         places.push("this node".to_owned());
@@ -22,7 +22,7 @@ pub(crate) fn places(copies: &Copies) -> String {
 }
 
 /// `3 (the pin release, app-1.0, app-1.1)`
-pub(crate) fn reference_count(lifetime: &Lifetime) -> String {
+pub(crate) fn reference_count(lifetime: &PathLifetime) -> String {
     let pins = lifetime.pins.iter().map(|pin| format!("the pin {pin}"));
     let paths = lifetime.referrers.iter().map(|path| path.name().to_owned());
     let mut named: Vec<String> = pins.chain(paths).collect();
@@ -36,23 +36,23 @@ pub(crate) fn reference_count(lifetime: &Lifetime) -> String {
     format!("{total} ({})", named.join(", "))
 }
 
-pub(crate) fn expiry(lifetime: &Lifetime) -> String {
+pub(crate) fn expiry(lifetime: &PathLifetime) -> String {
     let pins = lifetime.pins.union(&lifetime.referrer_pins);
     let pins: Vec<&str> = pins.map(String::as_str).collect();
     match lifetime.expiry {
-        Expiry::Never => "It does not expire: the cache has no retention period".to_owned(),
-        Expiry::Pinned if pins.is_empty() => {
+        PathExpiry::Never => "It does not expire: the cache has no retention period".to_owned(),
+        PathExpiry::Pinned if pins.is_empty() => {
             "It does not expire while a pin keeps it, which only the node's admin can see"
                 .to_owned()
         }
-        Expiry::Pinned => format!(
+        PathExpiry::Pinned => format!(
             "It does not expire while a pin keeps it: {}",
             pins.join(", ")
         ),
-        Expiry::After { at } => format!(
+        PathExpiry::After { at } => format!(
             "It expires after {}, by its uses so far. Each read renews it, also one by `doctor` without --dry-run",
             date(at)
         ),
-        Expiry::NotBefore { at } => format!("It does not expire before {}", date(at)),
+        PathExpiry::NotBefore { at } => format!("It does not expire before {}", date(at)),
     }
 }

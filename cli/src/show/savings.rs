@@ -1,11 +1,11 @@
 //! Formats the build time and the downloads that the cache has saved, for `status` and `peers`.
 
-use attic_node_core::api::health::Savings;
+use attic_node_core::api::health::FetchSavings;
 
 use crate::format::{bytes, count, date, elapsed};
 
 /// The text that follows the label "Saved".
-pub(crate) fn line(savings: &Savings) -> String {
+pub(crate) fn line(savings: &FetchSavings) -> String {
     let since = date(savings.since);
     let mut parts = Vec::new();
     if savings.builds > 0 {
@@ -38,10 +38,10 @@ mod tests {
 
     #[test]
     fn the_time_is_a_lower_bound_if_a_build_has_none() {
-        let mut savings = Savings {
+        let mut savings = FetchSavings {
             builds: 2,
             build_seconds: 90,
-            ..Savings::default()
+            ..FetchSavings::default()
         };
         assert!(line(&savings).starts_with("2 builds (1 min 30 s of build time), since 1970"));
         savings.untimed_builds = 1;

@@ -1,7 +1,7 @@
 //! Prints the state of the disk and of the bucket.
 
 use attic_node_core::api::StoreUsage;
-use attic_node_core::api::bucket::{BucketView, CollectReply, Packs};
+use attic_node_core::api::bucket::{BucketGcReply, BucketView, PackTotals};
 
 use crate::exit::Result;
 use crate::format::{bytes, count, date, suffix};
@@ -27,8 +27,9 @@ pub(crate) fn disk_line(store: &StoreUsage) -> String {
     format!("{used} ({limit}{free})")
 }
 
-pub(crate) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
-    let packs = |packs: Packs| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
+pub(crate) fn print_collected(ui: &Ui, reply: &BucketGcReply) -> Result<()> {
+    let packs =
+        |packs: PackTotals| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
     ui.field("In the bucket", packs(reply.packs))?;
     ui.field("Unreferenced", packs(reply.going))?;
     if reply.in_grace.count > 0 {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PLAN_PATHS_MAX;
-use attic_node_core::api::own_builds::{CopiesQuery, OnlyHere, OwnBuilds};
+use attic_node_core::api::own_builds::{OnlyHereReason, ReplicationQuery, UnreplicatedBuilds};
 use attic_store::{CacheName, StorePathHash};
 use tokio::time::sleep;
 
@@ -45,7 +45,7 @@ pub(crate) async fn wait(
             ));
             return Ok(false);
         }
-        if left.count(&[OnlyHere::Unannounceable, OnlyHere::Absent]) > 0 {
+        if left.count(&[OnlyHereReason::Unannounceable, OnlyHereReason::Absent]) > 0 {
             return Err(CliError::Incomplete(format!("no copy can be made: {line}")));
         }
         if Instant::now() >= deadline {
@@ -55,7 +55,7 @@ pub(crate) async fn wait(
         }
         total = left.paths().max(total);
         bar.show(&line, total - left.paths(), total);
-        let only_here: Vec<OnlyHere> = left.reasons.into_keys().collect();
+        let only_here: Vec<OnlyHereReason> = left.reasons.into_keys().collect();
         let reasons = Some((only_here, left.servers));
         if !ui.is_terminal() && reasons != told {
             ui.note(line);
@@ -69,14 +69,14 @@ async fn ask(
     client: &Client,
     cache: &CacheName,
     paths: Option<&[StorePathHash]>,
-) -> Result<OwnBuilds> {
+) -> Result<UnreplicatedBuilds> {
     let parts: Vec<Option<&[StorePathHash]>> = match paths {
         Some(paths) if !paths.is_empty() => paths.chunks(PLAN_PATHS_MAX).map(Some).collect(),
         whole => vec![whole],
     };
-    let mut left = OwnBuilds::default();
+    let mut left = UnreplicatedBuilds::default();
     for part in parts {
-        let query = CopiesQuery {
+        let query = ReplicationQuery {
             cache: cache.clone(),
             paths: part.map(<[StorePathHash]>::to_vec),
         };

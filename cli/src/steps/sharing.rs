@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::sharing::{OfferStatus, ShareChange, ShareState, SharingStatus};
+use attic_node_core::api::sharing::{OwnStoreStatus, ShareChange, ShareState, SharingStatus};
 use attic_node_core::nix_store;
 use attic_store::StorePath;
 use tokio::task::spawn_blocking;
@@ -27,7 +27,7 @@ pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()>
 }
 
 /// Asks what neither `args` nor an earlier choice answers. Blocks on the terminal.
-pub(crate) fn ask(ui: &Ui, mut args: ShareArgs, offer: &OfferStatus) -> ShareArgs {
+pub(crate) fn ask(ui: &Ui, mut args: ShareArgs, offer: &OwnStoreStatus) -> ShareArgs {
     if args.store().is_some() || offer.state != ShareState::Undecided {
         return args;
     }
@@ -127,7 +127,7 @@ pub(crate) fn state(status: &SharingStatus) -> String {
     }
 }
 
-fn describe(state: ShareState, offer: &OfferStatus) -> String {
+fn describe(state: ShareState, offer: &OwnStoreStatus) -> String {
     match (state, &offer.unreadable) {
         (ShareState::Undecided | ShareState::Off, _) => "not shared".to_owned(),
         (ShareState::On, None) if offer.includes_builds() => {

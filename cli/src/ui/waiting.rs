@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use attic_node_core::api::insight::Progress;
+use attic_node_core::api::inspect::OperationProgress;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::sleep;
 
@@ -62,7 +62,7 @@ impl Waiting {
     pub(crate) async fn follow<T>(
         self,
         work: impl Future<Output = T>,
-        ask: impl AsyncFn() -> Option<Progress>,
+        ask: impl AsyncFn() -> Option<OperationProgress>,
     ) -> T {
         let watch = async {
             loop {

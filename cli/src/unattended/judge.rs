@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::quarantine::Quarantine;
-use attic_node_core::api::{PlanPath, PushPlan, PushSession};
+use attic_node_core::api::{PlanPath, PushPlan, PushPlanReply};
 use attic_node_core::nix_store::holds::facts::{Privacy, Push, Pusher};
 use attic_node_core::nix_store::holds::gather::{Answer, Gatherer};
 use attic_node_core::nix_store::holds::inputs::{Input, Inputs};
@@ -51,7 +51,7 @@ impl Judge<'_> {
         let (reply, planned) = survey(client, self.cache, closure, options).await?;
         let in_cluster = reply.in_cluster.iter().copied().collect();
         let placed = planned.iter().map(|planned| planned.placed(&in_cluster));
-        let exclusions = self.args.filter.to_filter().left_out(placed);
+        let exclusions = self.args.filter.to_filter().find_exclusions(placed);
         let valid = planned.iter().map(|planned| planned.path.clone().into());
         let mut inputs = Inputs::of(valid.collect());
         for (input, Planned { verdict, .. }) in inputs.all.iter_mut().zip(&planned) {
@@ -155,7 +155,7 @@ impl Judge<'_> {
         &self,
         client: &Client,
         round: Vec<&Input>,
-        reply: &PushSession,
+        reply: &PushPlanReply,
     ) -> Result<Vec<Answer>> {
         let mut privacy = BTreeMap::new();
         if reply.check_private {

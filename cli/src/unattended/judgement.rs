@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_node_core::api::PushSession;
-use attic_node_core::api::path_filter::Exclusion;
+use attic_node_core::api::PushPlanReply;
+use attic_node_core::api::path_filter::PathExclusion;
 use attic_node_core::nix_store::holds::facts::{Kind, NoPackageReason};
 use attic_node_core::nix_store::holds::gather::Gatherer;
 use attic_node_core::nix_store::holds::inputs::Input;
@@ -17,11 +17,11 @@ use crate::push::plan::Planned;
 /// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; inputs follow.
 pub(super) struct Judgement {
     /// The node's response to a dry run.
-    pub(super) reply: PushSession,
+    pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<Planned>,
     pub(super) gatherer: Gatherer,
     pub(super) decisions: Vec<Decision>,
-    pub(super) exclusions: BTreeMap<StorePath, Exclusion>,
+    pub(super) exclusions: BTreeMap<StorePath, PathExclusion>,
 }
 
 impl Judgement {
@@ -155,7 +155,7 @@ impl Judgement {
         for place in &inputs {
             let info = &self.at(*place).valid.as_ref()?.info;
             command += &format!(" {}", info.path.full(store_dir));
-            if self.gatherer.upstream.signer(info, store_dir).is_some() {
+            if self.gatherer.upstream.key_name(info, store_dir).is_some() {
                 options = " --no-closure --ignore-upstream-cache-filter";
             }
         }

@@ -55,12 +55,12 @@ pub struct BucketView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncollected: Option<String>,
     /// Requests since the start, by operation.
-    pub requests: BucketRequests,
+    pub requests: BucketRequestCounts,
 }
 
 /// Requests to a bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketRequests {
+pub struct BucketRequestCounts {
     /// Object writes.
     pub put: u64,
     /// Full or partial object reads.
@@ -107,7 +107,7 @@ pub struct DurableReply {
 /// Deletes unreferenced data from the bucket. Keepers only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct CollectRequest {
+pub struct BucketGcRequest {
     /// Report the outcome without changing anything.
     pub dry_run: bool,
     /// Allow deleting more than a fifth of all packs at once.
@@ -116,7 +116,7 @@ pub struct CollectRequest {
 
 /// Count and size of a set of packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Packs {
+pub struct PackTotals {
     /// Number of packs.
     pub count: u64,
     /// Total size.
@@ -125,20 +125,20 @@ pub struct Packs {
 
 /// Result of a [`BucketGcRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CollectReply {
+pub struct BucketGcReply {
     /// Whether this was a dry run.
     pub dry_run: bool,
     /// Packs in the bucket before the run.
-    pub packs: Packs,
+    pub packs: PackTotals,
     /// Unreferenced packs.
-    pub going: Packs,
+    pub going: PackTotals,
     /// Packs seen unreferenced for less than `s3.grace`.
-    pub in_grace: Packs,
+    pub in_grace: PackTotals,
     /// When `s3.grace` is over for all of those.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ends_at: Option<u64>,
     /// Deleted packs.
-    pub deleted: Packs,
+    pub deleted: PackTotals,
     /// Packs due for deletion that are referenced again.
     pub saved: u64,
     /// Packs for which this node cannot determine references.
@@ -164,7 +164,7 @@ pub struct CollectReply {
 
 /// Result of testing a bucket server's guarantees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketCheck {
+pub struct BucketCheckReport {
     /// `s3://<bucket>/<prefix>`.
     pub name: String,
     /// Whether all required guarantees hold.

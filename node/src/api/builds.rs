@@ -12,7 +12,7 @@ use crate::api::name_pattern::NamePattern;
 use crate::api::path_filter::PathFilter;
 
 /// Names a build: its output paths, in the order of the derivation.
-pub type Outputs = Vec<StorePath>;
+pub type BuildOutputs = Vec<StorePath>;
 
 /// Returns the output with the shortest name. That is `out`, by which people know a build.
 pub fn main_output(outputs: &[StorePath]) -> Option<&StorePath> {
@@ -46,16 +46,16 @@ impl NixCommand {
 
 /// The hook's request for advice when Nix is ready to build a derivation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BuildRequest {
+pub struct BuildAdviceRequest {
     /// The Nix process that wants to build.
     pub command: NixCommand,
     /// The build.
-    pub outputs: Outputs,
+    pub outputs: BuildOutputs,
     /// Whether it starts at once if the advice is to build.
     pub would_start: bool,
     /// The events since the last [`BuildHookReport`]. A separate report would delay Nix's next request.
     #[serde(default)]
-    pub events: Vec<(Outputs, BuildEvent)>,
+    pub events: Vec<(BuildOutputs, BuildEvent)>,
 }
 
 /// The response to a [`BuildAdviceRequest`].
@@ -65,14 +65,14 @@ pub enum BuildAdvice {
     /// No member will deliver the outputs, so Nix should build them.
     Build,
     /// A member is building it.
-    Wait(Builder),
+    Wait(BuildingMember),
     /// A member has built it.
-    Fetch(Offer),
+    Fetch(BuildOffer),
 }
 
 /// The member that builds a derivation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Builder {
+pub struct BuildingMember {
     /// Its name, or else its id.
     pub member: String,
     /// How long the build has run, or took.
@@ -81,11 +81,11 @@ pub struct Builder {
 
 /// Outputs that a member has built.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct BuildOffer {
     /// The build.
-    pub outputs: Outputs,
+    pub outputs: BuildOutputs,
     /// The member that has built them.
-    pub builder: Builder,
+    pub builder: BuildingMember,
     /// The cache that serves the outputs.
     pub cache: CacheName,
     /// The time that the fetch may take.
@@ -94,15 +94,15 @@ pub struct Offer {
 
 /// The hook's report, sent several times a second. A claim on a build ends three seconds after its last report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HookReport {
+pub struct BuildHookReport {
     /// The Nix process whose hook reports.
     pub command: NixCommand,
     /// Its builds, each with the milliseconds that it has run.
-    pub running: Vec<(Outputs, u64)>,
+    pub running: Vec<(BuildOutputs, u64)>,
     /// The builds that it has postponed.
-    pub waiting: Vec<Outputs>,
+    pub waiting: Vec<BuildOutputs>,
     /// What has happened since the last report.
-    pub events: Vec<(Outputs, BuildEvent)>,
+    pub events: Vec<(BuildOutputs, BuildEvent)>,
 }
 
 /// The end of a build or of its fetch.

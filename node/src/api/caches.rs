@@ -90,7 +90,7 @@ pub struct RetiringKey {
 /// Creates a cache. Omitted fields take their defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct CacheCreate {
+pub struct CacheCreateRequest {
     /// Name of the new cache; must be free.
     pub name: CacheName,
     /// Settings that differ from the defaults.

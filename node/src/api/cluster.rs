@@ -17,7 +17,7 @@
 //! | 400 | `BadTicket` | no ticket, a damaged one, or one of a newer version |
 //! | 403 | `NotIssuer` | this node is no administrator |
 //! | 403 | `NotAdmitted` | a member replied and refused; the message has the reason |
-//! | 403 | `Revoked` | a member replied and refused: this node is out of the cluster for good |
+//! | 403 | `RevocationEvidence` | a member replied and refused: this node is out of the cluster for good |
 //! | 404 | `NoCluster` | this node is in no cluster |
 //! | 404 | `NoSuchPeer` | no member of the cluster has this id |
 //! | 409 | `InCluster` | this node is in a cluster already |
@@ -37,7 +37,7 @@ use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
-use crate::api::health::HealthVerdict;
+use crate::api::health::HealthReport;
 use crate::api::text;
 
 pub use attic_p2p::ids::{ClusterId, NodeId};
@@ -48,13 +48,13 @@ pub use attic_p2p::record::CopyPolicy;
 /// An empty object, for when the request line and status carry all the information.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Nothing {}
+pub struct EmptyBody {}
 
 /// Creates a cluster with this node as its only member. Public caches become shared; private caches
 /// stay local until shared explicitly.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ClusterInit {
+pub struct ClusterInitRequest {
     /// Display name: 1 to 64 of `[0-9A-Za-z ._-]`. Defaults to the host name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -62,7 +62,7 @@ pub struct ClusterInit {
 
 /// The cluster that [`ClusterInitRequest`] created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterCreated {
+pub struct ClusterInitReply {
     /// The cluster's permanent id.
     #[serde(with = "text")]
     pub cluster: ClusterId,
@@ -152,13 +152,13 @@ pub fn ticket_may_write(text: &str, cache: &CacheName) -> bool {
 }
 
 /// Whether a ticket was made with `--no-key`.
-pub fn ticket_is_keyless(text: &str) -> bool {
+pub fn is_ticket_keyless(text: &str) -> bool {
     let ticket = text.trim().parse::<Ticket>();
     ticket.is_ok_and(|ticket| ticket.terms().scopes.is_keyless())
 }
 
 /// The patterns of the caches that a ticket may write; none if it is malformed.
-pub fn ticket_writes(text: &str) -> Vec<String> {
+pub fn ticket_write_patterns(text: &str) -> Vec<String> {
     let Ok(ticket) = text.trim().parse::<Ticket>() else {
         return Vec::new();
     };
@@ -274,7 +274,7 @@ pub struct ClusterView {
     pub certificate_expires: u64,
     /// Set if this node has received notice of its revocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub revoked: Option<Revoked>,
+    pub revoked: Option<RevocationEvidence>,
     /// Whether this node's records are ignored because its log forked: its data directory was
     /// copied, or restored while no peer could report the log's head. Also set while a copy runs.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -356,7 +356,7 @@ pub struct ClusterStatus {
     pub certificate_expires: u64,
     /// Set if this node has received notice of its revocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub revoked: Option<Revoked>,
+    pub revoked: Option<RevocationEvidence>,
     /// Whether this node's records are ignored because its log forked: its data directory was
     /// copied, or restored while no peer could report the log's head. Also set while a copy runs.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -379,7 +379,7 @@ pub struct ClusterStatus {
     pub one_copy_is_on_server: bool,
     /// Why copying is stuck for some paths, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copies_lack_because: Option<CopiesLack>,
+    pub copies_lack_because: Option<CopyShortageCause>,
     /// For how many seconds `paths_lacking_copies` has not fallen.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies_stalled_seconds: u64,
@@ -418,7 +418,7 @@ pub struct ClusterStatus {
 /// Why paths do not get their copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CopiesLack {
+pub enum CopyShortageCause {
     /// No other member that could take them is connected.
     NoMember,
     /// The other members are at their size caps, or their disks are nearly full.
@@ -427,18 +427,18 @@ pub enum CopiesLack {
 
 /// Evidence that this node was revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revoked {
+pub struct RevocationEvidence {
     /// Time of the revocation signed by the cluster key, if this node has it. Without this proof,
     /// peers' claims may be false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proven_at: Option<u64>,
     /// Dialled members that refused this node as revoked, ordered by id.
-    pub said_by: Vec<Reporter>,
+    pub said_by: Vec<RevocationReporter>,
 }
 
 /// A member that reported this node as revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reporter {
+pub struct RevocationReporter {
     /// The member's id.
     #[serde(with = "text")]
     pub node: NodeId,
@@ -508,10 +508,10 @@ pub struct PeerView {
     pub address: Option<String>,
     /// The side that opened the connection; absent if not connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub direction: Option<Direction>,
+    pub direction: Option<ConnectionDirection>,
     /// How this node reaches the peer; absent if the peer is offline as far as this node knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub route: Option<Route>,
+    pub route: Option<PeerRoute>,
     /// The id of the peer's relay, or of a member that is connected to the peer while this node cannot reach it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
@@ -591,7 +591,7 @@ pub struct PeerView {
     pub certificate_expires: u64,
     /// The peer's own health report, if it has replied. Only with `peers?verdicts=true` on an administrator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub verdict: Option<HealthVerdict>,
+    pub verdict: Option<HealthReport>,
 }
 
 impl PeerView {
@@ -604,9 +604,9 @@ impl PeerView {
     pub fn route_text(&self) -> Option<String> {
         let via = self.via_name.as_deref().unwrap_or("a member");
         Some(match self.route? {
-            Route::Direct => "direct".to_owned(),
-            Route::Relayed => format!("through {via}"),
-            Route::OutOfReach => format!("out of reach, seen by {via}"),
+            PeerRoute::Direct => "direct".to_owned(),
+            PeerRoute::Relayed => format!("through {via}"),
+            PeerRoute::OutOfReach => format!("out of reach, seen by {via}"),
         })
     }
 }
@@ -614,7 +614,7 @@ impl PeerView {
 /// How this node reaches another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Route {
+pub enum PeerRoute {
     /// Without a relay.
     Direct,
     /// Through another member.
@@ -658,7 +658,7 @@ impl PeerState {
     }
 
     /// The state in one word, as in JSON.
-    pub fn word(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             PeerState::Connected => "connected",
             PeerState::Away { .. } => "away",
@@ -671,7 +671,7 @@ impl PeerState {
 /// The side that opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Direction {
+pub enum ConnectionDirection {
     /// The other node.
     Inbound,
     /// This node.
@@ -823,7 +823,7 @@ mod tests {
             ),
         ];
         for (fields, state) in rows {
-            assert_eq!(fields["state"], state.word());
+            assert_eq!(fields["state"], state.as_str());
             let text = peer(fields);
             let view: PeerView = from_value(text.clone()).unwrap();
             assert_eq!(view.state, state);
@@ -836,11 +836,11 @@ mod tests {
     #[test]
     fn ids_are_text_and_must_be_ids() {
         let made = json!({ "cluster": "0f".repeat(16), "name": "office" });
-        let parsed: ClusterCreated = from_value(made.clone()).unwrap();
+        let parsed: ClusterInitReply = from_value(made.clone()).unwrap();
         assert_eq!(to_value(parsed).unwrap(), made);
         for bad in [json!("0f"), json!([1, 2]), json!(null)] {
             let made = json!({ "cluster": bad, "name": "office" });
-            assert!(from_value::<ClusterCreated>(made).is_err());
+            assert!(from_value::<ClusterInitReply>(made).is_err());
         }
     }
 

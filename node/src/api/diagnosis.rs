@@ -8,14 +8,14 @@
 use attic_store::narinfo::PathInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::api::own_builds::OwnBuilds;
+use crate::api::own_builds::UnreplicatedBuilds;
 use crate::api::pushers::PusherView;
 
 /// The locations of a path, as far as the node and the connected members know them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Diagnosis {
+pub struct PathDiagnosis {
     /// Set if the node would serve it now.
-    pub served: Option<Served>,
+    pub served: Option<ServedPath>,
     /// The members that store it in the cache, but are not connected.
     pub absent_holders: Vec<String>,
     /// The absent holders that are running, each with the reason why it cannot send paths.
@@ -36,22 +36,22 @@ pub struct Diagnosis {
     #[serde(default)]
     pub quarantined: bool,
     /// Whether this machine's Nix store offers the path.
-    pub own_store: StoreOffer,
+    pub own_store: PathOfferStatus,
     /// Whether this machine pushes with `--packages-only`, or has left the path out because of that.
     #[serde(default)]
     pub packages_only: bool,
     /// The offer of each connected member, by its name.
-    pub stores: Vec<(String, StoreOffer)>,
+    pub stores: Vec<(String, PathOfferStatus)>,
     /// The members that could not be queried.
     pub unasked: Vec<String>,
     /// Set if the path, or one that it needs, is not safe without this machine yet. `?brief=true` leaves it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub only_here: Option<OwnBuilds>,
+    pub only_here: Option<UnreplicatedBuilds>,
 }
 
 /// A path that the node serves.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServedPath {
     /// The source, in words.
     pub from: String,
     /// Whether the cache itself has it, and not only an upstream or a Nix store.
@@ -79,10 +79,10 @@ pub struct Served {
     pub other_source_fault: Option<String>,
 }
 
-impl Served {
+impl ServedPath {
     /// Describes a path of which only the source and the narinfo are known.
-    pub fn new(from: &str, info: PathInfo) -> Served {
-        Served {
+    pub fn new(from: &str, info: PathInfo) -> ServedPath {
+        ServedPath {
             from: from.to_owned(),
             is_in_cache: false,
             is_in_own_store: false,
@@ -101,7 +101,7 @@ impl Served {
 /// Only the node's admin learns anything of a store that is not shared, or of excluded and private paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum StoreOffer {
+pub enum PathOfferStatus {
     /// The store does not have it.
     #[default]
     Absent,

@@ -30,7 +30,7 @@ pub struct GcReply {
     pub expiring: Vec<ExpiringPaths>,
     /// Caches in which expiry is suspended.
     #[serde(default)]
-    pub held_back: Vec<HeldBack>,
+    pub held_back: Vec<SuspendedExpiry>,
     /// Paths evicted because of the size cap.
     pub evicted_paths: u64,
     /// NARs that no path names any more.
@@ -51,7 +51,7 @@ pub struct GcReply {
     pub millis: u64,
     /// Result of collecting the bucket; absent if this node does not collect a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bucket: Option<bucket::CollectReply>,
+    pub bucket: Option<bucket::BucketGcReply>,
     /// Whether there is a bucket whose collection is left to keepers.
     #[serde(default)]
     pub bucket_is_keepers: bool,
@@ -97,7 +97,7 @@ pub struct BucketGcStatus {
     pub next_at: u64,
     /// The last collection that ended without error, even if it was stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last: Option<GcRun<bucket::CollectReply>>,
+    pub last: Option<GcRun<bucket::BucketGcReply>>,
     /// Set if the last collection failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<GcFailure>,
@@ -150,7 +150,7 @@ pub struct ExpiringPaths {
 
 /// A cache in which expiry is suspended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldBack {
+pub struct SuspendedExpiry {
     /// The cache.
     pub cache: CacheName,
     /// The reason.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::own_builds::OwnBuilds;
+use crate::api::own_builds::UnreplicatedBuilds;
 
 /// Something that is wrong now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,13 +35,13 @@ impl Severity {
         self,
         title: impl Into<String>,
         detail: impl Into<String>,
-        remedy: impl Into<String>,
+        hint: impl Into<String>,
     ) -> Problem {
         Problem {
             severity: self,
             title: title.into(),
             detail: detail.into(),
-            remedy: remedy.into(),
+            remedy: hint.into(),
         }
     }
 }
@@ -49,7 +49,7 @@ impl Severity {
 /// The builds and downloads that Nix has avoided by fetching from a node. Each complete fetch counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Savings {
+pub struct FetchSavings {
     /// When counting began: midnight UTC six days ago, or later on a new node.
     pub since: u64,
     /// Derivations whose outputs Nix fetched, and that no upstream has signed.
@@ -62,9 +62,9 @@ pub struct Savings {
     pub bytes: u64,
 }
 
-impl Savings {
+impl FetchSavings {
     /// Adds the figures of another node or day. The sum counts from the earlier beginning.
-    pub fn add(&mut self, more: &Savings) {
+    pub fn add(&mut self, more: &FetchSavings) {
         self.since = self.since.min(more.since);
         self.builds = self.builds.saturating_add(more.builds);
         self.build_seconds = self.build_seconds.saturating_add(more.build_seconds);
@@ -76,12 +76,12 @@ impl Savings {
 /// A member's report on its own health, which it sends to an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HealthVerdict {
+pub struct HealthReport {
     /// Its errors and warnings, without their details. Empty if it is healthy.
     pub problems: Vec<Problem>,
     /// The work that it has saved.
-    pub savings: Savings,
+    pub savings: FetchSavings,
     /// As in [`NodeStatus`](super::NodeStatus).
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub own_builds: Option<OwnBuilds>,
+    pub own_builds: Option<UnreplicatedBuilds>,
 }

@@ -24,8 +24,8 @@ pub struct NamePatternError;
 
 impl NamePattern {
     /// Returns a suggested correction if the pattern was probably written as a regular expression.
-    pub fn regex_like(&self) -> Option<RegexLike> {
-        RegexLike::find(&self.0)
+    pub fn regex_like(&self) -> Option<RegexLikePattern> {
+        RegexLikePattern::detect(&self.0)
     }
 
     /// Whether it matches the whole name of the path.
@@ -36,16 +36,16 @@ impl NamePattern {
 
 /// A pattern that was probably written as a regular expression. It stays valid, since it may be intended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RegexLike {
+pub struct RegexLikePattern {
     written: String,
     /// The pattern that does what the regular expression would.
-    pub(crate) meant: String,
+    pub(crate) suggestion: String,
 }
 
-impl RegexLike {
+impl RegexLikePattern {
     /// Returns `None` for a plain pattern. In `*.tar.*`, `app.tar.*` and `python3.*` the dot is part of a name.
-    pub fn find(pattern: &str) -> Option<RegexLike> {
-        let mut meant = pattern
+    pub fn detect(pattern: &str) -> Option<RegexLikePattern> {
+        let mut suggestion = pattern
             .trim_start_matches('^')
             .trim_end_matches('$')
             .replace("\\.", ".");
@@ -55,31 +55,37 @@ impl RegexLike {
         let is_part_of_name =
             last_word.contains('.') || last_word.ends_with(|c: char| c.is_ascii_digit());
         if !has_own_star && (!is_part_of_name || pattern.matches(".*").count() > 1) {
-            meant = meant.replace(".*", "*");
+            suggestion = suggestion.replace(".*", "*");
         }
-        meant = meant.replace(".+", "*").replace(".?", "*");
+        suggestion = suggestion.replace(".+", "*").replace(".?", "*");
         // `?` makes the character before it optional. In the name of a download it begins a query.
-        while !meant.contains('=')
-            && let Some((before, after)) = meant.split_once('?')
+        while !suggestion.contains('=')
+            && let Some((before, after)) = suggestion.split_once('?')
         {
             let before = before.strip_suffix(char::is_alphanumeric).unwrap_or(before);
-            meant = format!("{before}*{after}");
+            suggestion = format!("{before}*{after}");
         }
         // No name begins like this, but a regular expression also matches inside a name.
-        if meant.starts_with('-') {
-            meant.insert(0, '*');
+        if suggestion.starts_with('-') {
+            suggestion.insert(0, '*');
         }
         let written = pattern.to_owned();
-        (meant != written).then_some(RegexLike { written, meant })
+        (suggestion != written).then_some(RegexLikePattern {
+            written,
+            suggestion,
+        })
     }
 }
 
-impl fmt::Display for RegexLike {
+impl fmt::Display for RegexLikePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RegexLike { written, meant } = self;
+        let RegexLikePattern {
+            written,
+            suggestion,
+        } = self;
         write!(
             f,
-            "'{written}' looks like a regular expression, but only * is special in a pattern: write '{meant}'"
+            "'{written}' looks like a regular expression, but only * is special in a pattern: write '{suggestion}'"
         )
     }
 }
@@ -117,8 +123,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_regular_expression_is_told_from_a_pattern() {
-        for (written, meant) in [
+    fn a_regular_expression_is_distinguished_from_a_pattern() {
+        for (written, suggestion) in [
             (".*", "*"),
             (".*-vendor", "*-vendor"),
             (".*docker-image.*", "*docker-image*"),
@@ -132,9 +138,9 @@ mod tests {
             ("refs/heads/.*", "refs/heads/*"),
             ("^v1\\.0$", "v1.0"),
         ] {
-            let found = RegexLike::find(written).map(|found| found.meant);
-            assert_eq!(found.as_deref(), Some(meant), "{written}");
-            assert_eq!(RegexLike::find(meant), None, "{meant}");
+            let found = RegexLikePattern::detect(written).map(|found| found.suggestion);
+            assert_eq!(found.as_deref(), Some(suggestion), "{written}");
+            assert_eq!(RegexLikePattern::detect(suggestion), None, "{suggestion}");
         }
         for plain in [
             "*",
@@ -147,7 +153,7 @@ mod tests {
             "get?id=*",
             "source",
         ] {
-            assert_eq!(RegexLike::find(plain), None, "{plain}");
+            assert_eq!(RegexLikePattern::detect(plain), None, "{plain}");
         }
     }
 }

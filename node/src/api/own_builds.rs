@@ -20,7 +20,7 @@ use crate::api::defaults::is_default;
 /// Paths that an upstream has, excluded paths and caches that are not shared do not count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct OwnBuilds {
+pub struct UnreplicatedBuilds {
     /// The number of paths that are only here.
     pub only_here_paths: u64,
     /// The size of their NARs.
@@ -29,20 +29,20 @@ pub struct OwnBuilds {
     #[serde(skip_serializing_if = "is_default")]
     pub is_estimate: bool,
     /// The number of paths for each reason why they are only here.
-    pub reasons: BTreeMap<OnlyHere, u64>,
+    pub reasons: BTreeMap<OnlyHereReason, u64>,
     /// The reasons in words.
     pub because: String,
     /// The number of paths that another member keeps, but no server. They do not count as only here.
     pub not_on_server_paths: u64,
     /// The servers that do not have these paths yet, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub servers: BTreeMap<String, ServerState>,
+    pub servers: BTreeMap<String, ServerCopyState>,
 }
 
 /// Why a server does not have some paths yet. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ServerState {
+pub enum ServerCopyState {
     /// The server is online, and has not refused the paths.
     Copying,
     /// The server has no space for the paths.
@@ -57,7 +57,7 @@ pub enum ServerState {
 /// Why a path is only on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum OnlyHere {
+pub enum OnlyHereReason {
     /// It waits for its push.
     Queued,
     /// It is private or quarantined, or needs such a path.
@@ -81,7 +81,7 @@ pub enum OnlyHere {
 
 /// A request to find out which pushed paths are not with the team.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopiesQuery {
+pub struct ReplicationQuery {
     /// The cache.
     pub cache: CacheName,
     /// At most [`PLAN_PATHS_MAX`](super::PLAN_PATHS_MAX) paths. Their references in the cache count too.
@@ -89,7 +89,7 @@ pub struct CopiesQuery {
     pub paths: Option<Vec<StorePathHash>>,
 }
 
-impl OwnBuilds {
+impl UnreplicatedBuilds {
     /// The number of paths that are not with the team.
     pub fn paths(&self) -> u64 {
         self.only_here_paths
@@ -99,11 +99,11 @@ impl OwnBuilds {
     /// Whether a client should keep waiting for copies: a path is only here, or a server is copying one.
     pub fn is_worth_waiting(&self) -> bool {
         let mut states = self.servers.values();
-        self.only_here_paths > 0 || states.any(|state| *state == ServerState::Copying)
+        self.only_here_paths > 0 || states.any(|state| *state == ServerCopyState::Copying)
     }
 
     /// Adds the counts for another set of paths.
-    pub fn merge(&mut self, more: OwnBuilds) {
+    pub fn merge(&mut self, more: UnreplicatedBuilds) {
         let mut bytes = more.only_here_bytes;
         for (reason, paths) in more.reasons {
             self.add(reason, paths, std::mem::take(&mut bytes));
@@ -116,7 +116,7 @@ impl OwnBuilds {
     }
 
     /// Records a server's state. A server that is copying some paths and refuses others counts as copying.
-    pub(crate) fn add_server(&mut self, name: String, state: ServerState) {
+    pub(crate) fn add_server(&mut self, name: String, state: ServerCopyState) {
         let known = self.servers.entry(name).or_insert(state);
         *known = state.min(*known);
     }
@@ -129,25 +129,25 @@ impl OwnBuilds {
     }
 
     /// Counts more paths that are only here.
-    pub fn add(&mut self, reason: OnlyHere, paths: u64, bytes: u64) {
+    pub fn add(&mut self, reason: OnlyHereReason, paths: u64, bytes: u64) {
         if paths == 0 {
             return;
         }
         self.only_here_paths += paths;
         self.only_here_bytes = self.only_here_bytes.saturating_add(bytes);
         *self.reasons.entry(reason).or_default() += paths;
-        let mut words = Vec::new();
+        let mut parts = Vec::new();
         for (reason, paths) in &self.reasons {
-            words.push(match self.reasons.len() {
-                1 => reason.words().to_owned(),
-                _ => format!("{paths} {}", reason.words()),
+            parts.push(match self.reasons.len() {
+                1 => reason.description().to_owned(),
+                _ => format!("{paths} {}", reason.description()),
             });
         }
-        self.because = words.join(", ");
+        self.because = parts.join(", ");
     }
 
     /// The number of paths that have one of these reasons.
-    pub fn count(&self, reasons: &[OnlyHere]) -> u64 {
+    pub fn count(&self, reasons: &[OnlyHereReason]) -> u64 {
         reasons
             .iter()
             .filter_map(|reason| self.reasons.get(reason))
@@ -155,18 +155,18 @@ impl OwnBuilds {
     }
 }
 
-impl OnlyHere {
-    fn words(self) -> &'static str {
+impl OnlyHereReason {
+    fn description(self) -> &'static str {
         match self {
-            OnlyHere::Queued => "queued",
-            OnlyHere::HeldBack => "held back",
-            OnlyHere::NoSigner => "waiting for a signer",
-            OnlyHere::Copying => "being copied",
-            OnlyHere::NobodyOn => "waiting, as nobody who takes copies is on",
-            OnlyHere::NoRoom => "waiting, as no member has room",
-            OnlyHere::Unannounceable => "with too many references to announce",
-            OnlyHere::Absent => "no longer in the cache",
-            OnlyHere::Other => "waiting",
+            OnlyHereReason::Queued => "queued",
+            OnlyHereReason::HeldBack => "held back",
+            OnlyHereReason::NoSigner => "waiting for a signer",
+            OnlyHereReason::Copying => "being copied",
+            OnlyHereReason::NobodyOn => "waiting, as nobody who takes copies is on",
+            OnlyHereReason::NoRoom => "waiting, as no member has room",
+            OnlyHereReason::Unannounceable => "with too many references to announce",
+            OnlyHereReason::Absent => "no longer in the cache",
+            OnlyHereReason::Other => "waiting",
         }
     }
 }
@@ -177,30 +177,30 @@ mod tests {
 
     #[test]
     fn several_reasons_are_given_with_their_numbers() {
-        let mut builds = OwnBuilds::default();
-        builds.add(OnlyHere::Copying, 2, 10);
-        builds.add(OnlyHere::NoRoom, 0, 0);
+        let mut builds = UnreplicatedBuilds::default();
+        builds.add(OnlyHereReason::Copying, 2, 10);
+        builds.add(OnlyHereReason::NoRoom, 0, 0);
         assert_eq!(builds.because, "being copied");
-        builds.add(OnlyHere::Queued, 1, 5);
+        builds.add(OnlyHereReason::Queued, 1, 5);
         assert_eq!(builds.because, "1 queued, 2 being copied");
         assert_eq!((builds.only_here_paths, builds.only_here_bytes), (3, 15));
     }
 
     #[test]
     fn a_wait_goes_on_while_any_server_gets_any_path() {
-        use ServerState::{Copying, Full, Off};
+        use ServerCopyState::{Copying, Full, Off};
         for (answers, goes_on) in [
             ([("a", Off), ("b", Full)], false),
             ([("a", Off), ("b", Copying)], true),
             ([("a", Copying), ("a", Full)], true),
             ([("a", Full), ("a", Copying)], true),
         ] {
-            let mut all = OwnBuilds::default();
+            let mut all = UnreplicatedBuilds::default();
             for (name, state) in answers {
-                all.merge(OwnBuilds {
+                all.merge(UnreplicatedBuilds {
                     not_on_server_paths: 1,
                     servers: [(name.to_owned(), state)].into(),
-                    ..OwnBuilds::default()
+                    ..UnreplicatedBuilds::default()
                 });
             }
             assert_eq!((all.paths(), all.only_here_paths), (2, 0));
@@ -213,7 +213,8 @@ mod tests {
 
     #[test]
     fn a_reason_of_a_later_version_is_read() {
-        let builds: OwnBuilds = serde_json::from_str(r#"{"reasons": {"asleep": 2}}"#).unwrap();
-        assert_eq!(builds.count(&[OnlyHere::Other]), 2);
+        let builds: UnreplicatedBuilds =
+            serde_json::from_str(r#"{"reasons": {"asleep": 2}}"#).unwrap();
+        assert_eq!(builds.count(&[OnlyHereReason::Other]), 2);
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::caches::CacheView;
 use crate::api::name_pattern::NamePattern;
-use crate::api::push::PushSession;
+use crate::api::push::PushPlanReply;
 
 /// The options `--exclude` and `--size-max` of a push.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct PathFilter {
 
 /// The file in which the push queue's worker tells the node where and how it pushes the queued paths.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueTarget {
+pub struct QueuePushTarget {
     /// The cache that it pushes to.
     pub cache: CacheName,
     /// The paths that it leaves out.
@@ -33,7 +33,7 @@ pub struct QueueTarget {
 
 /// Why a filter matches a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Match {
+pub enum FilterMatch {
     /// Its name matches this pattern.
     Name(NamePattern),
     /// Its NAR has this many bytes.
@@ -42,16 +42,16 @@ pub enum Match {
 
 /// Why a path is left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exclusion {
+pub struct PathExclusion {
     /// The matching path that the excluded path needs; `None` if the excluded path itself matches.
     pub needs: Option<StorePath>,
     /// Why that path matches.
-    pub cause: Match,
+    pub cause: FilterMatch,
 }
 
 /// Where the readers of a cache can get a path before it is pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Availability {
+pub enum PathAvailability {
     /// The readers cannot get it.
     Nowhere,
     /// The node has it in the cache.
@@ -74,40 +74,40 @@ impl PathFilter {
     }
 
     /// Returns why the filter matches this path itself. Its references are not considered.
-    pub fn find_match(&self, info: &PathInfo) -> Option<Match> {
+    pub fn find_match(&self, info: &PathInfo) -> Option<FilterMatch> {
         if let Some(pattern) = self.pattern_for(&info.path) {
-            return Some(Match::Name(pattern.clone()));
+            return Some(FilterMatch::Name(pattern.clone()));
         }
-        (info.nar_size > self.size_max?).then_some(Match::Size(info.nar_size))
+        (info.nar_size > self.size_max?).then_some(FilterMatch::Size(info.nar_size))
     }
 
     /// Returns the paths of a closure that match, and all paths that need one of them.
     ///
     /// A matching path that readers can already get leaves no gap in the closure, so it excludes no other path.
     /// Otherwise one large compiler from cache.nixos.org would exclude most builds.
-    pub fn left_out<'a>(
+    pub fn find_exclusions<'a>(
         &self,
-        closure: impl IntoIterator<Item = (&'a PathInfo, Availability)>,
-    ) -> BTreeMap<StorePath, Exclusion> {
+        closure: impl IntoIterator<Item = (&'a PathInfo, PathAvailability)>,
+    ) -> BTreeMap<StorePath, PathExclusion> {
         let mut excluded = BTreeMap::new();
-        let mut referrers = BTreeMap::<&StorePath, Vec<(&StorePath, Availability)>>::new();
+        let mut referrers = BTreeMap::<&StorePath, Vec<(&StorePath, PathAvailability)>>::new();
         let mut todo = Vec::new();
-        for (info, place) in closure {
+        for (info, index) in closure {
             // An upstream has the references of its paths, which the cache need not have.
-            if place == Availability::Upstream {
+            if index == PathAvailability::Upstream {
                 continue;
             }
-            if place != Availability::Node
+            if index != PathAvailability::Node
                 && let Some(cause) = self.find_match(info)
             {
-                let own = Exclusion {
+                let own = PathExclusion {
                     needs: None,
                     cause: cause.clone(),
                 };
                 excluded.insert(info.path.clone(), own);
-                if place == Availability::Nowhere {
+                if index == PathAvailability::Nowhere {
                     let needs = Some(info.path.clone());
-                    todo.push((&info.path, Exclusion { needs, cause }));
+                    todo.push((&info.path, PathExclusion { needs, cause }));
                     continue;
                 }
             }
@@ -115,12 +115,12 @@ impl PathFilter {
                 referrers
                     .entry(reference)
                     .or_default()
-                    .push((&info.path, place));
+                    .push((&info.path, index));
             }
         }
         while let Some((needed, exclusion)) = todo.pop() {
-            for (path, place) in referrers.remove(needed).unwrap_or_default() {
-                if place != Availability::Node {
+            for (path, index) in referrers.remove(needed).unwrap_or_default() {
+                if index != PathAvailability::Node {
                     excluded.insert(path.clone(), exclusion.clone());
                 }
                 todo.push((path, exclusion.clone()));
@@ -149,20 +149,20 @@ impl UpstreamKeys {
     }
 
     /// Returns the keys whose paths are skipped for a cache: none if it has `cache_everything`.
-    pub fn of(cache: &CacheView) -> UpstreamKeys {
+    pub fn for_cache(cache: &CacheView) -> UpstreamKeys {
         if cache.cache_everything {
             return UpstreamKeys::default();
         }
-        UpstreamKeys::all_of(cache)
+        UpstreamKeys::all_for_cache(cache)
     }
 
     /// Returns all upstream keys of a cache, even if it has `cache_everything`.
-    pub fn all_of(cache: &CacheView) -> UpstreamKeys {
+    pub fn all_for_cache(cache: &CacheView) -> UpstreamKeys {
         UpstreamKeys::new(&cache.skip_signed_by, &cache.upstream_key_names)
     }
 
     /// Returns the keys for evaluating the inputs of a push: the cache's upstream keys, and the node's public ones.
-    pub fn for_inputs(session: &PushSession) -> UpstreamKeys {
+    pub fn for_inputs(session: &PushPlanReply) -> UpstreamKeys {
         UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names)
             .with_public(parse_keys(&session.public_upstream_keys))
     }
@@ -188,7 +188,7 @@ impl UpstreamKeys {
     }
 
     /// The name of the key that has signed a path, if one has.
-    pub fn signer<'a>(&'a self, info: &'a PathInfo, store_dir: &StoreDir) -> Option<&'a str> {
+    pub fn key_name<'a>(&'a self, info: &'a PathInfo, store_dir: &StoreDir) -> Option<&'a str> {
         if let Some(key) = self
             .keys
             .verify(&info.fingerprint(store_dir), &info.signatures)

@@ -14,7 +14,7 @@ use crate::api::pushers;
 /// and its compression for a month.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AtticNars {
+pub struct AtticNarKinds {
     /// Keyed by the path's hash part.
     pub compressions: BTreeMap<StorePathHash, Compression>,
 }
@@ -39,7 +39,7 @@ pub struct PathPage {
 /// How a [`PathPage`] treats the paths that this node does not store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Elsewhere {
+pub enum RemotePathMode {
     /// The page only counts them.
     Count,
     /// The page lists them too, and gives every path its [`PathCopies`].
@@ -69,12 +69,12 @@ pub struct PathView {
     pub pushed_by: Option<pushers::PusherView>,
     /// Only with [`RemotePathMode::List`].
     #[serde(flatten)]
-    pub copies: Option<Copies>,
+    pub copies: Option<PathCopies>,
 }
 
 /// Where a path is stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copies {
+pub struct PathCopies {
     /// Whether this node stores it.
     pub here: bool,
     /// The names of the other members that store it, connected or not.

@@ -62,7 +62,7 @@ pub struct PlanPath {
 
 /// Response to a plan: the paths to send and the limits that apply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PushSession {
+pub struct PushPlanReply {
     /// The session to push in. Absent when nothing is missing: then there is nothing to end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<SessionGrant>,
@@ -149,7 +149,7 @@ pub struct PushSession {
 
 /// Names the paths that pushed builds were made with, so that those do not expire.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PushUses {
+pub struct UsedPathsRequest {
     /// Destination of the push.
     pub cache: CacheName,
     /// At most [`PLAN_PATHS_MAX`].
@@ -179,12 +179,12 @@ pub enum PrivateReply {
     /// The paths that are private, or may be.
     Paths(Vec<StorePathHash>),
     /// A report that separates the private paths from those that may be private.
-    Report(PrivateReport),
+    Report(PrivatePathsReport),
 }
 
 /// The paths of a [`PrivateQuery`] that are not known to be public, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrivateReport {
+pub struct PrivatePathsReport {
     /// The paths that come from a private cache.
     pub private: Vec<StorePathHash>,
     /// The paths that neither the node nor an online member can classify.

@@ -31,7 +31,7 @@ pub struct PusherView {
 
 /// A path with the name of another, but from other inputs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Namesake {
+pub struct SameNamePath {
     /// The path.
     pub path: StorePath,
     /// The derivation that has built it.

@@ -4,7 +4,7 @@
 use attic_p2p::record::NarTag;
 use attic_store::StorePathHash;
 
-use crate::api::push::PushSession;
+use crate::api::push::PushPlanReply;
 
 /// A path's quarantine, as a node reports it. An older node reports fewer fields.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +16,7 @@ pub struct Quarantine {
 
 impl Quarantine {
     /// Reads the quarantine of a path that is listed in [`PushPlanReply::quarantined`].
-    pub fn of(reply: &PushSession, hash: &StorePathHash) -> Quarantine {
+    pub fn of(reply: &PushPlanReply, hash: &StorePathHash) -> Quarantine {
         Quarantine {
             at: reply.quarantined_at.get(hash).copied(),
             is_of_these_contents: reply.quarantined_contents.get(hash).copied(),
@@ -25,9 +25,9 @@ impl Quarantine {
 }
 
 /// Whether `nar` is among a path's quarantined versions, each given with its time. `None` if none is known.
-pub(crate) fn has_quarantined_contents<T>(builds: &[(T, NarTag)], nar: NarTag) -> Option<bool> {
-    if builds.is_empty() {
+pub(crate) fn has_quarantined_contents<T>(versions: &[(T, NarTag)], nar: NarTag) -> Option<bool> {
+    if versions.is_empty() {
         return None;
     }
-    Some(builds.iter().any(|(_, quarantined)| *quarantined == nar))
+    Some(versions.iter().any(|(_, quarantined)| *quarantined == nar))
 }

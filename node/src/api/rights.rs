@@ -68,7 +68,7 @@ impl Rights {
     }
 
     /// Whether any right is granted.
-    pub fn is_any(self) -> bool {
+    pub fn has_any(self) -> bool {
         self != Rights::default()
     }
 
@@ -125,21 +125,21 @@ impl CacheRights {
                 continue;
             }
             // Narrower patterns go first, because the first match wins.
-            let place = sorted
+            let index = sorted
                 .iter()
                 .position(|(known, _)| pattern.is_within(known))
                 .unwrap_or(sorted.len());
-            sorted.insert(place, (pattern.clone(), total(pattern)));
+            sorted.insert(index, (pattern.clone(), total(pattern)));
         }
         (sorted.len() <= CacheRights::LEN_MAX).then_some(CacheRights(sorted))
     }
 
     /// The rights on `cache`.
-    pub fn of(&self, cache: &CacheName) -> Rights {
+    pub fn for_cache(&self, cache: &CacheName) -> Rights {
         let mut entries = self.0.iter();
         let exact = entries.find(|(pattern, _)| pattern.as_str() == cache.as_str());
-        let fitting = || self.0.iter().find(|(pattern, _)| pattern.matches(cache));
-        let entry = exact.or_else(fitting);
+        let first_match = || self.0.iter().find(|(pattern, _)| pattern.matches(cache));
+        let entry = exact.or_else(first_match);
         entry.map_or(Rights::default(), |(_, rights)| *rights)
     }
 
@@ -166,13 +166,13 @@ impl Serialize for CacheRights {
 
 impl<'de> Deserialize<'de> for CacheRights {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CacheRights, D::Error> {
-        deserializer.deserialize_map(Entries)
+        deserializer.deserialize_map(CacheRightsVisitor)
     }
 }
 
-struct Entries;
+struct CacheRightsVisitor;
 
-impl<'de> Visitor<'de> for Entries {
+impl<'de> Visitor<'de> for CacheRightsVisitor {
     type Value = CacheRights;
 
     fn expecting(&self, f: &mut Formatter<'_>) -> FmtResult {
@@ -197,7 +197,7 @@ mod flag {
 
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Written {
+    enum FlagEncoding {
         Number(u8),
         Truth(bool),
     }
@@ -207,10 +207,10 @@ mod flag {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
-        Ok(match Written::deserialize(from)? {
+        Ok(match FlagEncoding::deserialize(from)? {
             // Only 1 grants the right.
-            Written::Number(number) => number == 1,
-            Written::Truth(flag) => flag,
+            FlagEncoding::Number(number) => number == 1,
+            FlagEncoding::Truth(flag) => flag,
         })
     }
 }
@@ -223,8 +223,8 @@ mod tests {
         serde_json::from_str(json).unwrap()
     }
 
-    fn of(rights: &CacheRights, cache: &str) -> String {
-        let json = serde_json::to_string(&rights.of(&cache.parse().unwrap()));
+    fn for_cache(rights: &CacheRights, cache: &str) -> String {
+        let json = serde_json::to_string(&rights.for_cache(&cache.parse().unwrap()));
         json.unwrap()
     }
 
@@ -240,10 +240,13 @@ mod tests {
             ("other", r#"{"w":1}"#),
         ];
         for (cache, wanted) in rows {
-            assert_eq!(of(&claim, cache), wanted, "{cache}");
+            assert_eq!(for_cache(&claim, cache), wanted, "{cache}");
         }
-        assert_eq!(of(&rights("{}"), "any"), "{}");
-        assert_eq!(of(&rights(r#"{"a":{"r":0,"w":true}}"#), "a"), r#"{"w":1}"#);
+        assert_eq!(for_cache(&rights("{}"), "any"), "{}");
+        assert_eq!(
+            for_cache(&rights(r#"{"a":{"r":0,"w":true}}"#), "a"),
+            r#"{"w":1}"#
+        );
     }
 
     #[test]
@@ -289,9 +292,9 @@ mod tests {
         reversed.reverse();
         for entries in [asked, reversed] {
             let claim = CacheRights::cumulative(entries).unwrap();
-            assert_eq!(of(&claim, "team-a"), r#"{"r":1,"w":1,"d":1}"#);
-            assert_eq!(of(&claim, "team-b"), r#"{"r":1,"w":1}"#);
-            assert_eq!(of(&claim, "other"), pull);
+            assert_eq!(for_cache(&claim, "team-a"), r#"{"r":1,"w":1,"d":1}"#);
+            assert_eq!(for_cache(&claim, "team-b"), r#"{"r":1,"w":1}"#);
+            assert_eq!(for_cache(&claim, "other"), pull);
         }
     }
 }

@@ -12,14 +12,14 @@
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-use crate::api::diagnosis::StoreOffer;
+use crate::api::diagnosis::PathOfferStatus;
 
 /// What this node offers to members and takes from them. Byte counts are of plain NARs, over all runs of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharingStatus {
     /// This machine's store.
     #[serde(flatten)]
-    pub offer: OfferStatus,
+    pub offer: OwnStoreStatus,
     /// Connected members that offer paths to this node.
     pub sources: u64,
     /// The memory taken by the filters that describe those members' paths.
@@ -34,7 +34,7 @@ pub struct SharingStatus {
 
 /// The state of this machine's Nix store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OfferStatus {
+pub struct OwnStoreStatus {
     /// Whether it is shared.
     #[serde(flatten)]
     pub state: ShareState,
@@ -57,7 +57,7 @@ pub struct OfferStatus {
     pub cannot_sign: Option<String>,
 }
 
-impl OfferStatus {
+impl OwnStoreStatus {
     /// Whether local builds are offered whenever the store is.
     pub fn includes_builds(&self) -> bool {
         self.builds == Some(true) && self.cannot_sign.is_none()
@@ -66,7 +66,7 @@ impl OfferStatus {
 
 /// Reserves the builds of an `exec` for a private cache, so that the service does not push them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reservations {
+pub struct BuildReservations {
     /// A number that this `exec` has chosen.
     pub exec: u64,
     /// The derivations that have begun since its last request.
@@ -83,7 +83,7 @@ pub struct MissingReference {
     /// The reference.
     pub reference: StorePath,
     /// Why it is not offered.
-    pub offer: StoreOffer,
+    pub offer: PathOfferStatus,
 }
 
 /// Whether a Nix store is shared.

@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::cluster::ClusterStatus;
 use crate::api::usage::StoreUsage;
-use crate::api::{bucket, builds, health, insight, own_builds, sharing};
+use crate::api::{bucket, builds, health, inspect, own_builds, sharing};
 use crate::push_queue::dropped::Dropped;
 
 /// Status of a running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct NodeStatus {
     /// Version of the running program.
     pub version: String,
     /// The node's libp2p peer id, in its text form.
@@ -48,10 +48,10 @@ pub struct Status {
     pub upstreams: Vec<UpstreamStatus>,
     /// Everything that is wrong now, worst first.
     #[serde(default)]
-    pub problems: Vec<insight::Problem>,
+    pub problems: Vec<inspect::Problem>,
     /// Bytes sent to clients, by origin.
     #[serde(default)]
-    pub sent: insight::SentBytes,
+    pub sent: inspect::SentBytes,
     /// Bytes that members did not have to send, because they sent deltas.
     #[serde(default)]
     pub delta_saved_bytes: u64,
@@ -72,10 +72,10 @@ pub struct Status {
     pub now: Option<u64>,
     /// The work that this node has spared its clients lately; `None` from an older node.
     #[serde(default)]
-    pub savings: Option<health::Savings>,
+    pub savings: Option<health::FetchSavings>,
     /// The builds that would be lost with this machine; `None` if the node pushes none, or needs no copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub own_builds: Option<own_builds::OwnBuilds>,
+    pub own_builds: Option<own_builds::UnreplicatedBuilds>,
     /// The builds that were dropped from the queue in the last seven days.
     #[serde(default)]
     pub dropped_builds: Dropped,

@@ -56,17 +56,17 @@ impl Debug for TicketRevoke {
 
 /// Result of withdrawing a ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TicketRevoked {
+pub struct TicketRevokeReply {
     /// The ticket.
     #[serde(with = "text")]
     pub id: NodeId,
     /// The members that may still admit nodes with this ticket.
-    pub unheeding: Vec<Unheeding>,
+    pub unheeding: Vec<UnawareMember>,
 }
 
 /// A member that does not know of a ticket's withdrawal yet, or is too old to apply it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unheeding {
+pub struct UnawareMember {
     /// Its id.
     #[serde(with = "text")]
     pub node: NodeId,

@@ -13,7 +13,7 @@ pub use crate::api::rights::{CacheRights, Rights};
 /// Issues a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TokenCreate {
+pub struct TokenCreateRequest {
     /// A human-readable name for the token's user; tokens can be revoked by subject.
     pub subject: String,
     /// Lifetime in seconds.
@@ -24,7 +24,7 @@ pub struct TokenCreate {
 
 /// A newly issued token. No other response includes its text.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenCreated {
+pub struct TokenCreateReply {
     /// The bearer token. Anyone holding it has its rights.
     pub token: String,
     /// The stored metadata.
@@ -34,7 +34,7 @@ pub struct TokenCreated {
 
 /// A token that may only pull, and that becomes invalid with the token from which it was derived.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct TokenDerived {
+pub struct DerivedTokenReply {
     /// The bearer token.
     pub token: String,
 }
@@ -71,7 +71,7 @@ pub enum TokenRevoke {
 /// token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TokenExchange {
+pub struct TokenExchangeRequest {
     /// The provider's token.
     pub token: String,
 }
@@ -79,7 +79,7 @@ pub struct TokenExchange {
 /// Checks a token's validity and rights on this node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TokenInspect {
+pub struct TokenInspectRequest {
     /// Its text.
     pub token: String,
 }

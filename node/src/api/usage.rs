@@ -4,7 +4,7 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
-use crate::api::insight;
+use crate::api::inspect;
 
 /// Usage of the node's store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,5 +57,5 @@ pub struct CacheUsage {
     pub quota: Option<u64>,
     /// Why the paths are on this node. Only with `usage?reasons=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reasons: Option<insight::UsageReasons>,
+    pub reasons: Option<inspect::UsageByReason>,
 }

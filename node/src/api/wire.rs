@@ -68,7 +68,7 @@ impl ChunkHeader {
 }
 
 /// The body of a `missing` request.
-pub fn ids_body<'a>(ids: impl IntoIterator<Item = &'a ChunkId>) -> Vec<u8> {
+pub fn encode_ids<'a>(ids: impl IntoIterator<Item = &'a ChunkId>) -> Vec<u8> {
     ids.into_iter().flat_map(|id| *id.as_bytes()).collect()
 }
 
@@ -107,7 +107,7 @@ impl ChunkProof {
 }
 
 /// The body of a `missing` request with proofs.
-pub fn proofs_body(proofs: &[ChunkProof]) -> Vec<u8> {
+pub fn encode_proofs(proofs: &[ChunkProof]) -> Vec<u8> {
     let record = |proof: &ChunkProof| [*proof.id.as_bytes(), *proof.proof.as_bytes()];
     proofs.iter().flat_map(record).flatten().collect()
 }
@@ -127,7 +127,7 @@ pub fn parse_proofs(body: &[u8]) -> Result<Vec<ChunkProof>, WireError> {
 }
 
 /// Encodes the response to a `missing` request: bit *i* is `missing[i]`.
-pub fn bitmap(missing: &[bool]) -> Vec<u8> {
+pub fn encode_bitmap(missing: &[bool]) -> Vec<u8> {
     let push = |byte: u8, bit: &bool| byte << 1 | u8::from(*bit);
     let byte = |bits: &[bool]| bits.iter().rfold(0, push);
     missing.chunks(8).map(byte).collect()
@@ -144,7 +144,7 @@ pub fn parse_bitmap(bytes: &[u8], count: usize) -> Result<Vec<bool>, WireError> 
 }
 
 /// The body of a commit. `ids` are those of all paths, in order.
-pub fn commit_body<'a>(
+pub fn encode_commit<'a>(
     request: &CommitRequest,
     ids: impl IntoIterator<Item = &'a ChunkId>,
 ) -> Result<Vec<u8>, WireError> {
@@ -153,7 +153,7 @@ pub fn commit_body<'a>(
         return Err(WireError::CommitHead(json.len()));
     }
     let len = (json.len() as u32).to_le_bytes();
-    Ok([&len[..], &json, &ids_body(ids)].concat())
+    Ok([&len[..], &json, &encode_ids(ids)].concat())
 }
 
 /// Reads the body of a commit: the request and each path's chunk ids.
@@ -175,7 +175,7 @@ pub fn parse_commit(body: &[u8]) -> Result<(CommitRequest, Vec<Vec<ChunkId>>), W
         lists.push(list.ok_or(WireError::Truncated)?.to_vec());
     }
     if !rest.is_empty() {
-        return Err(WireError::Surplus(rest.len()));
+        return Err(WireError::SurplusIds(rest.len()));
     }
     Ok((request, lists))
 }
@@ -185,12 +185,12 @@ pub fn parse_commit(body: &[u8]) -> Result<(CommitRequest, Vec<Vec<ChunkId>>), W
 /// BLAKE3 keyed with the session's challenge over the plain bytes, in NAR order, of every chunk
 /// that this session did not upload; a chunk that occurs twice counts twice. Knowing a hash is
 /// not enough to compute it, and the challenge keeps an old proof from being used again.
-pub struct Possession(Box<blake3::Hasher>);
+pub struct PossessionHasher(Box<blake3::Hasher>);
 
-impl Possession {
+impl PossessionHasher {
     /// An empty proof under `challenge`.
-    pub fn new(challenge: &[u8; 32]) -> Possession {
-        Possession(Box::new(blake3::Hasher::new_keyed(challenge)))
+    pub fn new(challenge: &[u8; 32]) -> PossessionHasher {
+        PossessionHasher(Box::new(blake3::Hasher::new_keyed(challenge)))
     }
 
     /// Adds the plain bytes of the next chunk.
@@ -218,7 +218,7 @@ pub enum WireError {
     Truncated,
     /// More ids than the paths of a commit need.
     #[error("{0} chunk ids too many")]
-    Surplus(usize),
+    SurplusIds(usize),
     /// Not a whole number of ids.
     #[error("{0} bytes are not a whole number of chunk ids")]
     IdsLength(usize),
@@ -264,12 +264,12 @@ mod tests {
     fn chunk_proofs_keep_their_shape() {
         let id = ChunkId::of(b"data");
         let proof = ChunkProof::new(&[7; 32], id, b"data");
-        let body = proofs_body(&[proof]);
+        let body = encode_proofs(&[proof]);
         assert_eq!(HEXLOWER.encode(&body), GOLDEN_CHUNK_PROOF);
         let other = ChunkProof::new(&[7; 32], id, b"date");
         assert_ne!(proof, other, "the id alone proves nothing");
         assert_ne!(proof, ChunkProof::new(&[8; 32], id, b"data"));
-        let both = proofs_body(&[proof, other]);
+        let both = encode_proofs(&[proof, other]);
         assert_eq!(parse_proofs(&both).unwrap(), [proof, other]);
         assert!(parse_proofs(&[]).unwrap().is_empty());
         for len in [1, 32, 63, 65, 96, 127] {
@@ -281,8 +281,8 @@ mod tests {
     #[test]
     fn bitmaps_round_trip_least_significant_bit_first() {
         let missing = [true, false, false, true, false, false, false, false, true];
-        assert_eq!(bitmap(&missing), [0b1001, 1]);
-        assert_eq!(parse_bitmap(&bitmap(&missing), 9).unwrap(), missing);
+        assert_eq!(encode_bitmap(&missing), [0b1001, 1]);
+        assert_eq!(parse_bitmap(&encode_bitmap(&missing), 9).unwrap(), missing);
         assert!(parse_bitmap(&[0], 9).is_err());
         assert!(parse_bitmap(&[0, 0, 0], 9).is_err());
     }
@@ -290,13 +290,16 @@ mod tests {
     #[test]
     fn a_commit_body_must_hold_exactly_its_ids() {
         let request = CommitRequest { paths: Vec::new() };
-        let whole = commit_body(&request, []).unwrap();
-        assert_eq!(parse_commit(&whole).unwrap().0, request);
-        let surplus = commit_body(&request, [&ChunkId::of(b"x")]).unwrap();
-        assert!(matches!(parse_commit(&surplus), Err(WireError::Surplus(1))));
+        let complete = encode_commit(&request, []).unwrap();
+        assert_eq!(parse_commit(&complete).unwrap().0, request);
+        let surplus = encode_commit(&request, [&ChunkId::of(b"x")]).unwrap();
+        assert!(matches!(
+            parse_commit(&surplus),
+            Err(WireError::SurplusIds(1))
+        ));
         let error = |body: &[u8]| parse_commit(body).unwrap_err();
-        let len = whole.len();
-        assert!(matches!(error(&whole[..len - 1]), WireError::Truncated));
+        let len = complete.len();
+        assert!(matches!(error(&complete[..len - 1]), WireError::Truncated));
         let cut = error(&surplus[..len + 31]);
         assert!(matches!(cut, WireError::IdsLength(31)));
         assert!(matches!(error(&[255; 8]), WireError::CommitHead(_)));
@@ -305,7 +308,7 @@ mod tests {
     #[test]
     fn a_proof_depends_on_challenge_and_bytes() {
         let proof = |challenge: u8, bytes: &[u8]| {
-            let mut possession = Possession::new(&[challenge; 32]);
+            let mut possession = PossessionHasher::new(&[challenge; 32]);
             possession.update(bytes);
             possession
         };

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::api::builds::{BuildView, NixCommand, main_output};
-use crate::api::path_filter::{Availability, PathFilter, UpstreamKeys};
+use crate::api::path_filter::{PathAvailability, PathFilter, UpstreamKeys};
 use crate::api::sharing::ShareState;
 use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
@@ -315,11 +315,11 @@ impl OwnBuilds {
         let Some(closure) = store.closure(&own.outputs) else {
             return false;
         };
-        let upstream = UpstreamKeys::of(&own.cache.view());
+        let upstream = UpstreamKeys::for_cache(&own.cache.view());
         let placed = closure
             .iter()
             .map(|info| (info, self.place(own, &upstream, info)));
-        let left_out = own.filter.left_out(placed);
+        let left_out = own.filter.find_exclusions(placed);
         let passes = own.outputs.iter().all(|path| !left_out.contains_key(path));
         if let Some(own) = self.builds.lock().get_mut(&build) {
             own.passes_filter = passes;
@@ -327,17 +327,17 @@ impl OwnBuilds {
         passes
     }
 
-    fn place(&self, own: &OwnBuild, upstream: &UpstreamKeys, info: &PathInfo) -> Availability {
+    fn place(&self, own: &OwnBuild, upstream: &UpstreamKeys, info: &PathInfo) -> PathAvailability {
         let settings = &own.cache.settings;
         let is_in_cluster = |id| self.context.view.is_kept_elsewhere(id, info.path.hash());
         if self.is_cached(own, &info.path) {
-            Availability::Node
-        } else if upstream.signer(info, &settings.store_dir).is_some() {
-            Availability::Upstream
+            PathAvailability::Node
+        } else if upstream.key_name(info, &settings.store_dir).is_some() {
+            PathAvailability::Upstream
         } else if settings.shared_as.is_some_and(is_in_cluster) {
-            Availability::Cluster
+            PathAvailability::Cluster
         } else {
-            Availability::Nowhere
+            PathAvailability::Nowhere
         }
     }
 

@@ -8,7 +8,7 @@ use attic_store::bucket::{BucketError, BucketOp};
 use parking_lot::Mutex;
 
 use crate::api::ErrorKind;
-use crate::api::bucket::{BucketCheck, BucketCheckStep};
+use crate::api::bucket::{BucketCheckReport, BucketCheckStep};
 use crate::api::failure::Failure;
 use crate::local::Local;
 use crate::sys::log::chain;
@@ -53,7 +53,7 @@ impl BucketChecker {
         Err(Failure::new(ErrorKind::Conflict, message))
     }
 
-    pub(crate) async fn run(&self) -> Result<BucketCheck, Failure> {
+    pub(crate) async fn run(&self) -> Result<BucketCheckReport, Failure> {
         let (report, name) = self.report().await?;
         let steps = report.steps.iter().map(|step| BucketCheckStep {
             guarantee: step.guarantee.to_string(),
@@ -61,7 +61,7 @@ impl BucketChecker {
             holds: step.status == CheckStatus::Holds,
             found: step.status.to_string(),
         });
-        Ok(BucketCheck {
+        Ok(BucketCheckReport {
             name,
             holds: report.is_consistent(),
             answered: is_answered(&report),

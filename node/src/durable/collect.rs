@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::api::ErrorKind;
-use crate::api::bucket::{CollectReply, CollectRequest};
+use crate::api::bucket::{BucketGcReply, BucketGcRequest};
 use crate::api::failure::Failure;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::promises::bucket_copies::find_in_bucket;
@@ -64,8 +64,8 @@ impl BucketCollector {
     /// Deletes unreferenced data from the bucket and records the result.
     pub(crate) async fn collect(
         self: &Arc<Self>,
-        request: CollectRequest,
-    ) -> Result<CollectReply, Failure> {
+        request: BucketGcRequest,
+    ) -> Result<BucketGcReply, Failure> {
         let outcome = self.collect_once(request, HashSet::new()).await;
         if request.dry_run {
             return outcome;
@@ -110,7 +110,7 @@ impl BucketCollector {
         self: &Arc<Self>,
         force: bool,
         without: Paths,
-    ) -> Result<CollectReply, Failure> {
+    ) -> Result<BucketGcReply, Failure> {
         let gone = self.writer.blocking(move |writer| {
             let ClusterContext { local, view, .. } = &writer.context;
             let dots = without.iter().filter_map(|(cache, path)| {
@@ -120,15 +120,15 @@ impl BucketCollector {
             dots.flatten().collect()
         });
         let dry_run = true;
-        let request = CollectRequest { dry_run, force };
+        let request = BucketGcRequest { dry_run, force };
         self.collect_once(request, gone.await).await
     }
 
     async fn collect_once(
         self: &Arc<Self>,
-        request: CollectRequest,
+        request: BucketGcRequest,
         gone: HashSet<RecordId>,
-    ) -> Result<CollectReply, Failure> {
+    ) -> Result<BucketGcReply, Failure> {
         let started = Instant::now();
         let shared = &self.writer.bucket;
         // Any response shows that the bucket is reachable, even an error.
@@ -153,7 +153,7 @@ impl BucketCollector {
         let collected = collected.await;
         let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let conflict = match collected {
-            Ok(Ok(reply)) => return Ok(CollectReply { millis, ..reply }),
+            Ok(Ok(reply)) => return Ok(BucketGcReply { millis, ..reply }),
             Ok(Err(error @ CollectError::NotReady)) => {
                 let trouble = self.writer.backlog.progress().error;
                 trouble.unwrap_or_else(|| error.to_string())
@@ -199,7 +199,7 @@ impl Worker for PeriodicCollector {
             return Ok(until_next_second());
         }
         if Instant::now() >= self.due {
-            log_outcome(collector.collect(CollectRequest::default()).await);
+            log_outcome(collector.collect(BucketGcRequest::default()).await);
             self.due = Instant::now() + context.local.config.gc.interval;
         }
         let pause = self.due.saturating_duration_since(Instant::now());
@@ -208,7 +208,7 @@ impl Worker for PeriodicCollector {
     }
 }
 
-fn log_outcome(outcome: Result<CollectReply, Failure>) {
+fn log_outcome(outcome: Result<BucketGcReply, Failure>) {
     match outcome {
         Ok(reply) if !reply.stops.is_empty() => {
             tracing::warn!(stops = ?reply.stops, "garbage stays in the bucket");

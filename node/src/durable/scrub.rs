@@ -18,7 +18,7 @@ use attic_p2p::placement::rank;
 use attic_store::PackId;
 use tokio::time::sleep;
 
-use crate::api::bucket::CollectRequest;
+use crate::api::bucket::BucketGcRequest;
 use crate::bucket::SharedBucket;
 use crate::bucket::damage::PACKS_MAX;
 use crate::bucket::examine::Examined;
@@ -224,7 +224,7 @@ async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) ->
         );
         return false;
     }
-    match collector.collect(CollectRequest::default()).await {
+    match collector.collect(BucketGcRequest::default()).await {
         Ok(reply) => {
             tracing::info!(healed = reply.healed, "finished a repair run on the bucket");
             shared

@@ -20,9 +20,9 @@ use crate::api::pushers::{KnownNode, MemberPushes};
 use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
-    CacheCreate, CachePatch, CacheView, Elsewhere, GcReply, GcStatus, KeyImport, KeyRotate,
+    CacheCreateRequest, CachePatch, CacheView, GcReply, GcStatus, KeyImport, KeyRotate, NodeStatus,
     ONLY_ADMIN, PATHS_PAGE_MAX, PageField, PathPage, PinView, PushedByReply, PushedByRequest,
-    REMOVE_MAX, RemoveReply, RemoveRequest, Status, UsageReply, VerifyReply, VerifyRequest,
+    REMOVE_MAX, RemotePathMode, RemoveReply, RemoveRequest, UsageReply, VerifyReply, VerifyRequest,
 };
 use crate::auth::Caller;
 use crate::caches::CacheError;
@@ -199,7 +199,7 @@ async fn status(
     server: Shared,
     caller: Extension<Caller>,
     query: Query<StatusQuery>,
-) -> Json<Status> {
+) -> Json<NodeStatus> {
     if *caller != Caller::Admin {
         return Json(overview::for_guest(
             overview::node(&server.services, Freshness::Recent).await,
@@ -222,7 +222,7 @@ async fn list(server: Shared, caller: Extension<Caller>) -> Json<Vec<CacheView>>
                 server
                     .services
                     .rights(&caller, cache.name.as_str())
-                    .is_any()
+                    .has_any()
             })
             .map(|cache| server.local.caches.listed(cache))
             .collect(),
@@ -230,7 +230,7 @@ async fn list(server: Shared, caller: Extension<Caller>) -> Json<Vec<CacheView>>
 }
 
 async fn create(server: Shared, caller: Extension<Caller>, request: Request) -> Created<CacheView> {
-    let new: CacheCreate = server.json(request).await?;
+    let new: CacheCreateRequest = server.json(request).await?;
     let name = new.name;
     let settings = new.settings;
     if !server.services.rights(&caller, name.as_str()).create {
@@ -319,7 +319,7 @@ async fn retire_key(server: Shared, name: Path<String>, request: Request) -> Rep
 struct PageQuery {
     after: Option<StorePathHash>,
     limit: Option<usize>,
-    elsewhere: Option<Elsewhere>,
+    elsewhere: Option<RemotePathMode>,
     only: Option<PageField>,
 }
 

@@ -81,7 +81,7 @@ fn check(server: &Server, caller: &Caller, name: &str, right: Right) -> Result<(
     if right(&rights) {
         return Ok(());
     }
-    if rights.is_any() {
+    if rights.has_any() {
         server.cache(name)?;
     }
     Err(denial(&rights))
@@ -90,7 +90,7 @@ fn check(server: &Server, caller: &Caller, name: &str, right: Right) -> Result<(
 type Right = fn(&Rights) -> bool;
 
 fn denial(rights: &Rights) -> Failure {
-    if rights.is_any() {
+    if rights.has_any() {
         Failure::new(ErrorKind::Forbidden, "the token does not allow this")
     } else {
         Failure::new(ErrorKind::Unauthorized, "Unauthorized.")

@@ -12,7 +12,7 @@ use axum::extract::{Path, Request};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
-use crate::api::AtticNars;
+use crate::api::AtticNarKinds;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
@@ -89,7 +89,7 @@ pub(super) async fn note_attic_nars(
     name: Path<String>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let nars: AtticNars = server.json_within(request, NARS_LEN_MAX).await?;
+    let nars: AtticNarKinds = server.json_within(request, NARS_LEN_MAX).await?;
     let cache = server.cache(&name)?;
     let note = move || -> Result<(), Failure> {
         let mut names = Vec::new();

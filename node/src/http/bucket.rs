@@ -6,7 +6,7 @@ use axum::extract::Request;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 
-use crate::api::bucket::{BucketCheck, BucketView, CollectReply, DurableReply};
+use crate::api::bucket::{BucketCheckReport, BucketGcReply, BucketView, DurableReply};
 use crate::api::cluster::RebuildReply;
 use crate::durable::check::no_bucket;
 use crate::http::request::{Reply, Shared};
@@ -35,11 +35,11 @@ async fn adopt(server: Shared) -> Reply<BucketView> {
     show(server).await
 }
 
-async fn run_check(server: Shared) -> Reply<BucketCheck> {
+async fn run_check(server: Shared) -> Reply<BucketCheckReport> {
     Ok(Json(server.services.bucket_checker.run().await?))
 }
 
-async fn run_collect(server: Shared, request: Request) -> Reply<CollectReply> {
+async fn run_collect(server: Shared, request: Request) -> Reply<BucketGcReply> {
     let reply = collect_bucket(&server.services, server.json(request).await?);
     Ok(Json(reply.await?))
 }

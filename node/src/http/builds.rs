@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::routing::post;
 use axum::{Json, Router};
 
-use crate::api::builds::{BuildAdvice, Offer};
+use crate::api::builds::{BuildAdvice, BuildOffer};
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 
@@ -25,7 +25,7 @@ async fn advice(server: Shared, request: Request) -> Reply<BuildAdvice> {
     }))
 }
 
-async fn report(server: Shared, request: Request) -> Reply<Vec<Offer>> {
+async fn report(server: Shared, request: Request) -> Reply<Vec<BuildOffer>> {
     let report = server.json(request).await?;
     let cluster = server.services.cluster.get();
     let offers = cluster.map(|cluster| cluster.builds.report(report));

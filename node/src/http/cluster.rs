@@ -9,10 +9,10 @@ use axum::{Json, Router};
 use serde::Deserialize;
 
 use crate::api::cluster::{
-    ClusterCreated, ClusterInit, ClusterView, InviteReply, JoinReply, JoinRequest, LeaveReply,
-    LeaveRequest, PeerView, RevokeReply,
+    ClusterInitReply, ClusterInitRequest, ClusterView, InviteReply, JoinReply, JoinRequest,
+    LeaveReply, LeaveRequest, PeerView, RevokeReply,
 };
-use crate::api::tickets::{TicketRevoked, TicketView};
+use crate::api::tickets::{TicketRevokeReply, TicketView};
 use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
 use crate::service::members::{joining, membership, tickets, withdrawals};
@@ -33,8 +33,8 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/peers/{node}/revoke", post(revoke))
 }
 
-async fn init(server: Shared, request: Request) -> Created<ClusterCreated> {
-    let ClusterInit { name } = server.json(request).await?;
+async fn init(server: Shared, request: Request) -> Created<ClusterInitReply> {
+    let ClusterInitRequest { name } = server.json(request).await?;
     let reply = membership::init(&server.services, name);
     Ok((StatusCode::CREATED, Json(reply.await?)))
 }
@@ -49,7 +49,7 @@ async fn list_tickets(server: Shared) -> Reply<Vec<TicketView>> {
     Ok(Json(blocking(move || withdrawals::list(&cluster)).await?))
 }
 
-async fn revoke_ticket(server: Shared, request: Request) -> Reply<TicketRevoked> {
+async fn revoke_ticket(server: Shared, request: Request) -> Reply<TicketRevokeReply> {
     let which = server.json(request).await?;
     Ok(Json(
         withdrawals::withdraw(server.services.require_cluster()?, &which).await?,

@@ -34,7 +34,7 @@ pub(crate) fn etag(digits: &str) -> HeaderValue {
     HeaderValue::try_from(format!("\"{digits}\"")).expect("digits make a header value")
 }
 
-/// Whether `If-None-Match` matches `etag`.
+/// Whether `If-None-FilterMatch` matches `etag`.
 pub(crate) fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
     let known = headers.get(IF_NONE_MATCH);
     known.is_some_and(|known| none_match(known.as_bytes(), etag))

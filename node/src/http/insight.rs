@@ -1,5 +1,5 @@
 //! The admin routes with which the web page and the CLI inspect a node: search, details and diagnosis of a path, recent
-//! pushes and traffic. [`crate::api::insight`] has their types.
+//! pushes and traffic. [`crate::api::inspect`] has their types.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use axum::{Extension, Json, Router};
 use serde::Deserialize;
 
 use crate::api::GcReply;
-use crate::api::diagnosis::Diagnosis;
+use crate::api::diagnosis::PathDiagnosis;
 use crate::api::failure::Failure;
-use crate::api::insight::{
-    About, Lifetimes, Matches, PathReport, Progress, RecentPush, SentInHour,
+use crate::api::inspect::{
+    HourlyTraffic, Lifetimes, NodeSummary, OperationProgress, PathReport, RecentPush, SearchResults,
 };
-use crate::api::pushers::Namesake;
+use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
 use crate::http::client::own_paths;
 use crate::http::request::{Reply, Shared};
@@ -52,7 +52,11 @@ struct Options {
     after: Option<String>,
 }
 
-async fn about(server: Shared, caller: Extension<Caller>, query: Query<Options>) -> Reply<About> {
+async fn about(
+    server: Shared,
+    caller: Extension<Caller>,
+    query: Query<Options>,
+) -> Reply<NodeSummary> {
     let freshness = if query.clock {
         Freshness::Current
     } else {
@@ -72,7 +76,7 @@ async fn search(
     caller: Extension<Caller>,
     name: Path<String>,
     query: Query<Options>,
-) -> Reply<Matches> {
+) -> Reply<SearchResults> {
     let cache = server.cache(&name)?;
     let after = query
         .after
@@ -109,7 +113,7 @@ async fn diagnosis(
     Path((name, hash)): Path<(String, StorePathHash)>,
     query: Query<Options>,
     head: Parts,
-) -> Reply<Diagnosis> {
+) -> Reply<PathDiagnosis> {
     let cache = server.cache(&name)?;
     let services = &server.services;
     let mut found = diagnose(services, &caller, cache.clone(), hash, own_paths(&head)).await?;
@@ -123,7 +127,7 @@ async fn namesakes(
     server: Shared,
     caller: Extension<Caller>,
     Path((name, path)): Path<(String, StorePath)>,
-) -> Reply<Vec<Namesake>> {
+) -> Reply<Vec<SameNamePath>> {
     let cache = server.cache(&name)?;
     let hides_pushers = is_outsider(&caller, &cache);
     let mut found = blocking(move || browse::namesakes(&server.services, &cache, &path)).await?;
@@ -139,7 +143,7 @@ async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPus
     Json(blocking(move || browse::recent_pushes(&server.services, &caller)).await)
 }
 
-async fn traffic(server: Shared) -> Json<Vec<SentInHour>> {
+async fn traffic(server: Shared) -> Json<Vec<HourlyTraffic>> {
     let local = &server.local;
     Json(local.traffic.last_day(&local.metrics, unix_now()))
 }
@@ -148,6 +152,6 @@ async fn next_collection(server: Shared) -> Reply<GcReply> {
     server.services.next_collection.get().await.map(Json)
 }
 
-async fn progress(server: Shared) -> Json<Progress> {
+async fn progress(server: Shared) -> Json<OperationProgress> {
     Json(server.services.progress.now())
 }

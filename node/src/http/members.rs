@@ -7,7 +7,7 @@ use axum::extract::{Path, Request};
 use axum::routing::{get, patch, post, put};
 use axum::{Json, Router};
 
-use crate::api::Nothing;
+use crate::api::EmptyBody;
 use crate::api::admins::{BackupText, RedeemReply, RefoundReply, RestoreReply, RightsReply};
 use crate::api::cluster::JoinRequest;
 use crate::http::request::{Reply, Shared};
@@ -56,9 +56,9 @@ async fn show_backup(server: Shared) -> Reply<BackupText> {
     Ok(Json(backup::backup(&*server.services.require_cluster()?)?))
 }
 
-async fn note_backup(server: Shared) -> Reply<Nothing> {
+async fn note_backup(server: Shared) -> Reply<EmptyBody> {
     backup::note_backup(&*server.services.require_cluster()?).await?;
-    Ok(Json(Nothing {}))
+    Ok(Json(EmptyBody {}))
 }
 
 async fn restore(server: Shared, request: Request) -> Reply<RestoreReply> {

@@ -18,11 +18,13 @@ use hyper::http::request::Parts;
 use serde::Deserialize;
 
 use crate::api::failure::Failure;
-use crate::api::own_builds::{CopiesQuery, OwnBuilds};
-use crate::api::wire::{CHUNK_PROOF_LEN, IDS_MAX, bitmap, parse_commit, parse_ids, parse_proofs};
+use crate::api::own_builds::{ReplicationQuery, UnreplicatedBuilds};
+use crate::api::wire::{
+    CHUNK_PROOF_LEN, IDS_MAX, encode_bitmap, parse_commit, parse_ids, parse_proofs,
+};
 use crate::api::{
     COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PrivateQuery,
-    PrivateReply, PushPlan, PushSession, PushUses,
+    PrivateReply, PushPlan, PushPlanReply, UsedPathsRequest,
 };
 use crate::auth::Caller;
 use crate::cluster::requests::countersign::reach_signer;
@@ -111,7 +113,7 @@ fn check(server: &Server, caller: &Caller, name: &CacheName) -> Result<(), Failu
     Err(Failure::new(ErrorKind::Forbidden, message))
 }
 
-async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Reply<PushSession> {
+async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Reply<PushPlanReply> {
     let plan: PushPlan = server.json_within(request, body_max(&server)).await?;
     check_count("plan", plan.paths.len())?;
     check(&server, &caller, &plan.cache)?;
@@ -154,8 +156,12 @@ async fn private(
     )))
 }
 
-async fn copies(server: Shared, caller: Extension<Caller>, request: Request) -> Reply<OwnBuilds> {
-    let query: CopiesQuery = server.json_within(request, body_max(&server)).await?;
+async fn copies(
+    server: Shared,
+    caller: Extension<Caller>,
+    request: Request,
+) -> Reply<UnreplicatedBuilds> {
+    let query: ReplicationQuery = server.json_within(request, body_max(&server)).await?;
     check_count("query", query.paths.as_ref().map_or(0, Vec::len))?;
     check(&server, &caller, &query.cache)?;
     let cache = find_cache(&server.services, &query.cache)?;
@@ -173,7 +179,7 @@ async fn uses(
     caller: Extension<Caller>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let uses: PushUses = server.json_within(request, body_max(&server)).await?;
+    let uses: UsedPathsRequest = server.json_within(request, body_max(&server)).await?;
     check_count("list", uses.paths.len())?;
     check(&server, &caller, &uses.cache)?;
     blocking(move || note_uses(&server.services, &caller, &uses.paths)).await?;
@@ -238,7 +244,7 @@ async fn missing(
     metrics.chunks_asked.inc_by(missing.len() as u64);
     let known = missing.iter().filter(|missing| !**missing).count();
     metrics.chunks_known.inc_by(known as u64);
-    Ok(bitmap(&missing))
+    Ok(encode_bitmap(&missing))
 }
 
 /// The offset of this part of a chunk list.

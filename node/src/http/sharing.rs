@@ -14,7 +14,7 @@ use hyper::StatusCode;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::sharing::{MissingReference, Reservations, ShareChange, SharingStatus};
+use crate::api::sharing::{BuildReservations, MissingReference, ShareChange, SharingStatus};
 use crate::auth::Caller;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{Reply, Shared};
@@ -33,7 +33,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
 }
 
 async fn reserve(server: Shared, request: Request) -> Result<StatusCode, Failure> {
-    let reservations: Reservations = server.json(request).await?;
+    let reservations: BuildReservations = server.json(request).await?;
     let files = ExecReservations::of_queue(&server.local.data.queue());
     blocking(move || {
         files.renew(

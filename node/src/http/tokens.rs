@@ -10,8 +10,8 @@ use hyper::StatusCode;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::token::{
-    CacheRights, TokenCreate, TokenCreated, TokenDerived, TokenExchange, TokenId, TokenInspect,
-    TokenReport, TokenRevoke, TokenView,
+    CacheRights, DerivedTokenReply, TokenCreateReply, TokenCreateRequest, TokenExchangeRequest,
+    TokenId, TokenInspectRequest, TokenReport, TokenRevoke, TokenView,
 };
 use crate::auth::Caller;
 use crate::auth::token::{derive_pull_only, issue};
@@ -39,8 +39,8 @@ async fn list(server: Shared) -> Json<Vec<TokenView>> {
     Json(server.services.tokens.list(unix_now()))
 }
 
-async fn create(server: Shared, request: Request) -> Created<TokenCreated> {
-    let wanted: TokenCreate = server.json(request).await?;
+async fn create(server: Shared, request: Request) -> Created<TokenCreateReply> {
+    let wanted: TokenCreateRequest = server.json(request).await?;
     let subject = wanted.subject.trim().to_owned();
     if !(1..=SUBJECT_LEN_MAX).contains(&subject.len()) || subject.contains(char::is_control) {
         let message =
@@ -64,7 +64,7 @@ fn made(
     subject: String,
     caches: CacheRights,
     (issued_at, expires_at): (u64, u64),
-) -> Result<TokenCreated, Failure> {
+) -> Result<TokenCreateReply, Failure> {
     let identity = server.local.identity();
     let token =
         issue(&identity, &subject, &caches, (issued_at, expires_at)).map_err(Failure::internal)?;
@@ -76,12 +76,12 @@ fn made(
         caches,
         revoked_at: None,
     };
-    Ok(TokenCreated { token, view })
+    Ok(TokenCreateReply { token, view })
 }
 
 /// Exchanges an identity provider's token. A refusal does not disclose its reason.
-async fn exchange(server: Shared, request: Request) -> Reply<TokenCreated> {
-    let TokenExchange { token } = server.json_within(request, EXCHANGE_LEN_MAX).await?;
+async fn exchange(server: Shared, request: Request) -> Reply<TokenCreateReply> {
+    let TokenExchangeRequest { token } = server.json_within(request, EXCHANGE_LEN_MAX).await?;
     let refused = |cause: &str| {
         tracing::info!(cause, "a token of an identity provider was refused");
         Failure::new(
@@ -103,7 +103,7 @@ async fn exchange(server: Shared, request: Request) -> Reply<TokenCreated> {
     Ok(Json(created))
 }
 
-async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<TokenDerived> {
+async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<DerivedTokenReply> {
     let Caller::Token(parent) = &*caller else {
         return Err(Failure::bad_request(
             "no token is derived from the admin token: create one",
@@ -116,7 +116,7 @@ async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<TokenDeri
         if let Caller::Token(derived) = services.authenticator.identify(token.as_bytes())
             && (!services.seems_revoked(&derived) || services.seems_revoked(parent))
         {
-            return Ok(Json(TokenDerived { token }));
+            return Ok(Json(DerivedTokenReply { token }));
         }
     }
     let message = "all tokens that can be derived from this one were revoked";
@@ -124,7 +124,7 @@ async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<TokenDeri
 }
 
 async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {
-    let TokenInspect { token } = server.json(request).await?;
+    let TokenInspectRequest { token } = server.json(request).await?;
     let text = token.trim();
     let mut report = TokenReport {
         id: TokenId::of(text),

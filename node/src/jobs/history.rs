@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::api::bucket::CollectReply;
+use crate::api::bucket::BucketGcReply;
 use crate::api::failure::Failure;
 use crate::api::{BucketGcStatus, GcFailure, GcReply, GcRun, GcStatus};
 use crate::cluster::paths::retention::uses::ExpireError;
@@ -21,7 +21,7 @@ impl GcHistory {
         record(last, failed, outcome.cloned().map_err(|error| chain(error)));
     }
 
-    pub(crate) fn note_bucket(&self, outcome: Result<&CollectReply, &Failure>) {
+    pub(crate) fn note_bucket(&self, outcome: Result<&BucketGcReply, &Failure>) {
         let mut status = self.0.lock();
         let BucketGcStatus { last, failed, .. } = status.bucket.get_or_insert_default();
         record(last, failed, outcome.cloned().map_err(Failure::to_string));

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::health::Savings;
-use crate::api::insight::{SentBytes, SentInHour};
+use crate::api::health::FetchSavings;
+use crate::api::inspect::{HourlyTraffic, SentBytes};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
 use crate::sys::file::{FileError, Secrecy, read_file, replace_file};
@@ -44,7 +44,7 @@ struct History {
     hours: BTreeMap<u64, SentBytes>,
     /// By days since 1970.
     #[serde(default)]
-    days: BTreeMap<u64, Savings>,
+    days: BTreeMap<u64, FetchSavings>,
     /// When `days` began. Older versions count none.
     #[serde(default)]
     days_since: Option<u64>,
@@ -110,17 +110,17 @@ impl TrafficFile {
     }
 
     /// Returns the bytes sent in each of the last 24 hours, oldest first. The last hour contains `now`.
-    pub(crate) fn last_day(&self, metrics: &Metrics, now: u64) -> Vec<SentInHour> {
+    pub(crate) fn last_day(&self, metrics: &Metrics, now: u64) -> Vec<HourlyTraffic> {
         let hours = self.record(metrics, now).hours;
         day_until(now)
-            .map(|hour| SentInHour {
+            .map(|hour| HourlyTraffic {
                 start: hour * HOUR_SECONDS,
                 sent: hours.get(&hour).copied().unwrap_or_default(),
             })
             .collect()
     }
 
-    pub(crate) fn add_savings(&self, more: &Savings, now: u64) {
+    pub(crate) fn add_savings(&self, more: &FetchSavings, now: u64) {
         let days = &mut self.history.lock().days;
         days.retain(|day, _| week_until(now).contains(day));
         days.entry(now / DAY_SECONDS).or_default().add(more);
@@ -135,10 +135,10 @@ impl TrafficFile {
     }
 
     /// The sum of the day that `now` is in, and the six before it.
-    pub(crate) fn savings(&self, now: u64) -> Savings {
+    pub(crate) fn savings(&self, now: u64) -> FetchSavings {
         let history = self.history.lock();
         let week = week_until(now);
-        let mut sum = Savings::default();
+        let mut sum = FetchSavings::default();
         for (_, day) in history.days.range(week.clone()) {
             sum.add(day);
         }
@@ -237,10 +237,10 @@ mod tests {
         for day in 0..10 {
             let now = first + day * DAY_SECONDS;
             let traffic = TrafficFile::open(file.clone());
-            let fetch = Savings {
+            let fetch = FetchSavings {
                 builds: 1,
                 build_seconds: day,
-                ..Savings::default()
+                ..FetchSavings::default()
             };
             traffic.add_savings(&fetch, now);
             traffic.save(&Metrics::new(), now).unwrap();

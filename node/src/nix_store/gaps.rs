@@ -6,7 +6,7 @@ use std::io;
 
 use attic_store::{Store, StorePath};
 
-use crate::api::diagnosis::StoreOffer;
+use crate::api::diagnosis::PathOfferStatus;
 use crate::api::sharing::MissingReference;
 use crate::caches::Caches;
 use crate::nix_store::NixStore;
@@ -51,7 +51,7 @@ impl NixStore {
         let missing = referrers.into_iter().filter_map(|(reference, build)| {
             let is_cached = matches!(store.path(&cache.name, reference.hash()), Ok(Some(_)));
             match self.explain(caches, &cache, reference.hash()) {
-                StoreOffer::Offered(_) => None,
+                PathOfferStatus::Offered(_) => None,
                 offer => (!is_cached).then_some(MissingReference {
                     build,
                     reference,

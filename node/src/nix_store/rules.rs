@@ -8,7 +8,7 @@ use attic_p2p::membership::scopes::glob;
 use attic_store::{PublicKey, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
-use crate::api::diagnosis::StoreOffer;
+use crate::api::diagnosis::PathOfferStatus;
 use crate::caches::audience::Audience;
 use crate::caches::{Cache, samples};
 use crate::config::NixStoreConfig;
@@ -114,7 +114,7 @@ impl Rules {
     }
 
     /// Why [`OfferRules::apply`] does not offer a path that is not private.
-    pub(super) fn reason(&self, entry: &CatalogEntry) -> StoreOffer {
+    pub(super) fn reason(&self, entry: &CatalogEntry) -> PathOfferStatus {
         let name = store_path(&entry.path)
             .map(|path| path.name().to_owned())
             .unwrap_or_default();
@@ -122,13 +122,13 @@ impl Rules {
         let is_download = entry.built_here && !entry.content_address.is_empty();
         let is_added = !entry.built_here && signers.is_empty() && !entry.content_address.is_empty();
         if is_excluded(&self.config, &name) {
-            StoreOffer::Excluded
+            PathOfferStatus::Excluded
         } else if !self.config.share_sources && (is_download || is_added || is_source(&name)) {
-            StoreOffer::Source
+            PathOfferStatus::Source
         } else if entry.built_here {
-            StoreOffer::LocalBuild
+            PathOfferStatus::LocalBuild
         } else {
-            StoreOffer::UnknownKeys(signers)
+            PathOfferStatus::UnknownKeys(signers)
         }
     }
 

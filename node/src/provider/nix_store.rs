@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::api::diagnosis::StoreOffer;
+use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
@@ -394,23 +394,23 @@ impl NixStoreProvider {
         })
     }
 
-    fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> StoreOffer {
+    fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> PathOfferStatus {
         let local = &self.local;
         if !local.nix_store.is_on() {
-            return StoreOffer::NotShared;
+            return PathOfferStatus::NotShared;
         }
         if is_barred_from_stores(&self.context.view, id, &hash) {
-            return StoreOffer::default();
+            return PathOfferStatus::default();
         }
         let may_know = !self.context.audience((id, hash), vec![member]).is_empty();
         if !may_know {
-            return StoreOffer::default();
+            return PathOfferStatus::default();
         }
         local
             .caches
             .find_shared(&id)
             .map(|cache| local.nix_store.explain(&local.caches, &cache, &hash))
-            .filter(|offer| *offer != StoreOffer::Excluded)
+            .filter(|offer| *offer != PathOfferStatus::Excluded)
             .unwrap_or_default()
     }
 

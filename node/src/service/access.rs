@@ -33,8 +33,8 @@ impl Services {
         let Ok(name) = name.parse::<CacheName>() else {
             return Rights::default();
         };
-        let claimed = token.caches.of(&name);
-        if !claimed.is_any() || self.tokens.has_revoked(token) {
+        let claimed = token.caches.for_cache(&name);
+        if !claimed.has_any() || self.tokens.has_revoked(token) {
             return Rights::default();
         }
         let cache = self.local.caches.find(name.as_str());

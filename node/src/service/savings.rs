@@ -6,7 +6,7 @@ use std::time::Instant;
 use attic_p2p::ids::BuildId;
 use attic_store::{NarHash, PathInfo, StoreError, StorePath, StorePathHash, TrustedKeys};
 
-use crate::api::health::Savings;
+use crate::api::health::FetchSavings;
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
@@ -59,7 +59,7 @@ impl Fetch {
         let Some(fetched) = fetched else {
             return Ok(());
         };
-        let mut savings = Savings::default();
+        let mut savings = FetchSavings::default();
         if self.outside.is_none() {
             savings.bytes = fetched.nar_size;
         }
@@ -113,8 +113,8 @@ impl Fetch {
             .verify(&info.fingerprint(store_dir), &info.signatures)
             .is_some();
         is_configured
-            || UpstreamKeys::all_of(&self.cache.view())
-                .signer(info, store_dir)
+            || UpstreamKeys::all_for_cache(&self.cache.view())
+                .key_name(info, store_dir)
                 .is_some()
     }
 

@@ -13,7 +13,7 @@ use attic_store::{SecretKey, StorePath, StorePathHash};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::api::PushSession;
+use crate::api::PushPlanReply;
 use crate::caches::announce::Cause;
 use crate::cluster::replica::writer::Writes;
 use crate::service::Services;
@@ -314,7 +314,7 @@ async fn repush_signs_a_path_without_a_valid_signature() {
 
 impl Member {
     /// Sends a push plan for a stored path.
-    async fn plan(&self, cache: &str, hash: StorePathHash, dry_run: bool) -> PushSession {
+    async fn plan(&self, cache: &str, hash: StorePathHash, dry_run: bool) -> PushPlanReply {
         let nar_hash = self.row(cache, &hash).expect("it is stored").info.nar_hash;
         let paths = [json!({ "hash": hash, "nar_hash": nar_hash })];
         let plan = json!({ "cache": cache, "paths": paths, "dry_run": dry_run });

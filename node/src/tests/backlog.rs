@@ -3,7 +3,7 @@
 use attic_store::StorePathHash;
 use serde_json::json;
 
-use crate::api::CopiesLack;
+use crate::api::CopyShortageCause;
 use crate::jobs::copies::shortfalls::find_shortfalls;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -73,7 +73,7 @@ async fn paths_that_no_member_takes_are_counted() {
     let status = || crate::service::status::overview::brief(&one.services).unwrap();
     // Until the new member has announced itself, the reason is that there is none.
     until("the reason", || {
-        status().copies_lack_because == Some(CopiesLack::NoRoom)
+        status().copies_lack_because == Some(CopyShortageCause::NoRoom)
     })
     .await;
     assert_eq!(status().paths_with_one_copy, 1);

@@ -8,7 +8,7 @@ use http_body_util::BodyExt;
 use hyper::Method;
 use serde_json::json;
 
-use crate::api::PushSession;
+use crate::api::PushPlanReply;
 use crate::cluster::replica::writer::Writes;
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
@@ -61,7 +61,7 @@ impl Site {
 /// Whether a push to this node would send the path.
 async fn is_missing(node: &Member, hash: StorePathHash, nar_hash: NarHash) -> bool {
     let plan = json!({ "cache": "main", "paths": [{ "hash": hash, "nar_hash": nar_hash }] });
-    let reply: PushSession = serde_json::from_value(node.post("/push", plan).await).unwrap();
+    let reply: PushPlanReply = serde_json::from_value(node.post("/push", plan).await).unwrap();
     reply.missing == [hash]
 }
 

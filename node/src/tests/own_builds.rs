@@ -9,8 +9,8 @@ use attic_store::{PathInfo, StorePath, StorePathHash};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::api::insight::Severity;
-use crate::api::own_builds::{OnlyHere, OwnBuilds, ServerState};
+use crate::api::inspect::Severity;
+use crate::api::own_builds::{OnlyHereReason, ServerCopyState, UnreplicatedBuilds};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
@@ -21,11 +21,11 @@ use crate::service::status::overview;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
-fn line(member: &Member) -> Option<OwnBuilds> {
+fn line(member: &Member) -> Option<UnreplicatedBuilds> {
     own_builds::all(&member.services, &BTreeMap::new()).map(|findings| findings.builds)
 }
 
-async fn until_reason(member: &Member, reason: OnlyHere) -> OwnBuilds {
+async fn until_reason(member: &Member, reason: OnlyHereReason) -> UnreplicatedBuilds {
     until("the reason", || {
         line(member).is_some_and(|builds| builds.count(&[reason]) > 0)
     })
@@ -46,14 +46,14 @@ async fn many_paths_are_estimated_until_each_is_with_the_team() {
             .await;
         assert!(line(&laptop).unwrap().only_here_paths > 0);
     }
-    let builds = until_reason(&laptop, OnlyHere::NobodyOn).await;
+    let builds = until_reason(&laptop, OnlyHereReason::NobodyOn).await;
     assert!(builds.is_estimate);
     assert_eq!(builds.only_here_paths, 100);
     assert!((100_000..120_000).contains(&builds.only_here_bytes));
 
     let server = Member::boot(server).await;
     until("all to be with the team", || {
-        line(&laptop) == Some(OwnBuilds::default())
+        line(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
     let totals = server
@@ -98,16 +98,20 @@ async fn office(settings: &[(&'static str, &str)]) -> [Member; 3] {
 }
 
 /// Waits until a wait for `hash` is told that "nas" lacks one path, and none is only here.
-async fn until_server_is(state: ServerState, laptop: &Member, hash: StorePathHash) -> OwnBuilds {
-    let wanted = OwnBuilds {
+async fn until_server_is(
+    state: ServerCopyState,
+    laptop: &Member,
+    hash: StorePathHash,
+) -> UnreplicatedBuilds {
+    let wanted = UnreplicatedBuilds {
         not_on_server_paths: 1,
         servers: [("nas".to_owned(), state)].into(),
-        ..OwnBuilds::default()
+        ..UnreplicatedBuilds::default()
     };
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let query = json!({ "cache": "main", "paths": [hash] });
-        let found: OwnBuilds =
+        let found: UnreplicatedBuilds =
             serde_json::from_value(laptop.post("/push/copies", query).await).unwrap();
         if found == wanted {
             return found;
@@ -126,7 +130,7 @@ async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() 
     colleague.until_signer(laptop.cache_id("main")).await;
     colleague.publish("main", 1, noise("app", 1000)).await;
     let (app, _) = laptop.publish("main", 1, noise("app", 1000)).await;
-    let found = until_server_is(ServerState::Copying, &laptop, app).await;
+    let found = until_server_is(ServerCopyState::Copying, &laptop, app).await;
     assert!(found.is_worth_waiting());
     until("the line to count it", || {
         line(&laptop).is_some_and(|builds| builds.not_on_server_paths == 1)
@@ -135,7 +139,7 @@ async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() 
 
     drop(busy);
     until("it to be with the team", || {
-        line(&laptop) == Some(OwnBuilds::default())
+        line(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
     assert!(server.row("main", &app).is_some());
@@ -160,14 +164,14 @@ async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_lacks_what_it
         server.row("main", &app).is_some()
     })
     .await;
-    let found = until_server_is(ServerState::Full, &laptop, app).await;
+    let found = until_server_is(ServerCopyState::Full, &laptop, app).await;
     assert!(!found.is_worth_waiting());
     let of_app = own_builds::of_path(&laptop.services, &laptop.cache("main"), app);
     assert_eq!(of_app.unwrap().builds.not_on_server_paths, 1);
 
     let pause = json!({ "pause": { "seconds": null } });
     server.post("/nix-store", pause).await;
-    until_server_is(ServerState::Off, &laptop, app).await;
+    until_server_is(ServerCopyState::Off, &laptop, app).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,11 +182,11 @@ async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back
         let contents = noise(&number.to_string(), 1000);
         laptop.publish("main", number, contents).await;
     }
-    let wanted = OwnBuilds {
+    let wanted = UnreplicatedBuilds {
         not_on_server_paths: 100,
         is_estimate: true,
-        servers: [("nas".to_owned(), ServerState::Off)].into(),
-        ..OwnBuilds::default()
+        servers: [("nas".to_owned(), ServerCopyState::Off)].into(),
+        ..UnreplicatedBuilds::default()
     };
     until("the colleague to have all", || {
         line(&laptop).as_ref() == Some(&wanted)
@@ -191,7 +195,7 @@ async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back
 
     let server = Member::boot(server).await;
     until("all to be with the team", || {
-        line(&laptop) == Some(OwnBuilds::default())
+        line(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
     let store = &server.services.local.store;
@@ -204,7 +208,7 @@ async fn full_laptops_are_no_cause_for_a_warning_while_the_server_has_the_paths(
     let laptop = Member::with(&SMALL).await;
     server.admit(&laptop, "*", &[]).await;
     server.publish("main", 1, noise("large", 3 << 20)).await;
-    until_reason(&server, OnlyHere::NoRoom).await;
+    until_reason(&server, OnlyHereReason::NoRoom).await;
     let status = overview::node(&server.services, Freshness::Current).await;
     let mut problems = status.problems.iter();
     let problem = problems

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
 
-use crate::api::diagnosis::StoreOffer;
+use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{Pull, Pulled, PulledChunk, Query, Reply, SignReply};
 use crate::fuzz;
@@ -99,7 +99,7 @@ fn reply() -> impl Strategy<Value = Reply> {
                 BaseRegion { offset: 1, len: 2 },
                 frame.clone(),
             )),
-            Reply::Store(StoreReply::Explanation(StoreOffer::UnknownKeys(vec![
+            Reply::Store(StoreReply::Explanation(PathOfferStatus::UnknownKeys(vec![
                 text.clone(),
             ]))),
             Reply::Sign(SignReply::Refused(text)),

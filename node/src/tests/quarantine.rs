@@ -3,7 +3,7 @@
 use attic_store::StorePathHash;
 use serde_json::json;
 
-use crate::api::PushSession;
+use crate::api::PushPlanReply;
 use crate::exchange::announced::AnnouncedNar;
 use crate::tests::lifetimes::pair;
 use crate::tests::member::Member;
@@ -12,7 +12,7 @@ use crate::tests::world::{noise, until};
 async fn is_quarantined(member: &Member, hash: StorePathHash, build: &AnnouncedNar) -> bool {
     let paths = json!([{ "hash": hash, "nar_hash": build.nar }]);
     let plan = json!({ "cache": "main", "paths": paths, "dry_run": true });
-    let session: PushSession = member.node.post("push", &plan).await;
+    let session: PushPlanReply = member.node.post("push", &plan).await;
     session.quarantined == [hash] && session.quarantined_at.contains_key(&hash)
 }
 

@@ -79,25 +79,25 @@ async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
             && rights(&reader, &of_writer, "main") == writes
     })
     .await;
-    assert!(!rights(&owner, &of_writer, "absent").is_any());
+    assert!(!rights(&owner, &of_writer, "absent").has_any());
     assert_eq!(rights(&reader, &of_reader, "absent"), Rights::ALL);
 
     // A reader cannot revoke other nodes' write tokens cluster-wide.
     reader.revoke("ci").await;
     owner.revoke("laptop").await;
     until("the revocation arrives", || {
-        !rights(&writer, &of_reader, "main").is_any()
-            && !rights(&reader, &of_reader, "absent").is_any()
+        !rights(&writer, &of_reader, "main").has_any()
+            && !rights(&reader, &of_reader, "absent").has_any()
     })
     .await;
     assert_eq!(rights(&owner, &of_writer, "main"), writes);
     assert!(
-        !rights(&reader, &of_writer, "main").is_any(),
+        !rights(&reader, &of_writer, "main").has_any(),
         "there it counts"
     );
     writer.revoke("ci").await;
     until("its issuer's word counts", || {
-        !rights(&owner, &of_writer, "main").is_any()
+        !rights(&owner, &of_writer, "main").has_any()
     })
     .await;
     let report = owner
@@ -121,7 +121,7 @@ async fn tokens_of_a_node_that_left_count_no_more() {
     })
     .await;
     leaver.post("/cluster/leave", json!({})).await;
-    until("it has left", || !rights(&owner, &token, "main").is_any()).await;
+    until("it has left", || !rights(&owner, &token, "main").has_any()).await;
     let stranger = holder(&owner, &token);
     assert!(matches!(stranger, Caller::Invalid(_)), "{stranger:?}");
     assert_eq!(rights(&leaver, &token, "main"), Rights::ALL, "at home");

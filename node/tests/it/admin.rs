@@ -1,7 +1,8 @@
 //! The admin API and the probes.
 
 use attic_node_core::api::{
-    CacheView, ErrorBody, GcReply, PathPage, PinView, RemoveReply, Status, UsageReply, VerifyReply,
+    CacheView, ErrorBody, GcReply, NodeStatus, PathPage, PinView, RemoveReply, UsageReply,
+    VerifyReply,
 };
 use attic_store::{PublicKey, SecretKey, StoreDir, TrustedKeys};
 use hyper::Method;
@@ -48,7 +49,7 @@ async fn probes_and_metrics() {
 #[tokio::test]
 async fn status_reports_addresses_and_state() {
     let node = TestNode::start().await;
-    let status: Status = node.api(Method::GET, "status").ok().await;
+    let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     assert!(status.ready);
     assert_eq!(status.data_dir, node.data_dir().display().to_string());
     assert!(status.addresses.contains(&node.address().to_string()));

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::Status;
+use attic_node_core::api::NodeStatus;
 use attic_node_core::sys::tls::client_config;
 use attic_node_core::sys::web::Web;
 use attic_store::StoreDir;
@@ -46,7 +46,7 @@ async fn an_upstream_serving_html_is_unhealthy() {
     upstream.put(&sample.narinfo_name(), page);
     upstream.add(&good, Compression::Xz);
     let seen = async || {
-        let status: Status = node.api(Method::GET, "status").ok().await;
+        let status: NodeStatus = node.api(Method::GET, "status").ok().await;
         status.upstreams.into_iter().next().unwrap()
     };
     assert!(seen().await.healthy);
@@ -124,7 +124,7 @@ async fn an_upstream_that_forbids_everything_is_unhealthy() {
     for name in ["a", "b", "c"] {
         assert!(!node.has(&Sample::file(name, b"x")).await);
     }
-    let status: Status = node.api(Method::GET, "status").ok().await;
+    let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     assert!(!status.upstreams[0].healthy && status.upstreams[1].healthy);
     let mut problems = status.problems.iter();
     assert!(problems.any(|problem| {
@@ -134,7 +134,7 @@ async fn an_upstream_that_forbids_everything_is_unhealthy() {
 
     let node = TestNode::with_file(&private.config(""), &[]).await;
     until("it shows without a lookup", async || {
-        let status: Status = node.api(Method::GET, "status").ok().await;
+        let status: NodeStatus = node.api(Method::GET, "status").ok().await;
         !status.upstreams[0].healthy
     })
     .await;

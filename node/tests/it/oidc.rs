@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use attic_node_core::api::token::{TokenCreated, TokenView};
+use attic_node_core::api::token::{TokenCreateReply, TokenView};
 use attic_node_core::testing::Reply;
 use hyper::{Method, StatusCode};
 use jsonwebtoken::jwk::{Jwk, JwkSet};
@@ -125,10 +125,10 @@ async fn oidc_claims_are_exchanged_for_rights() {
     let node = TestNode::with_file(&file, &[]).await;
     let good = exchange(&node, &issuer.token(1, json!({}))).await;
     assert_eq!(good.status, 200, "{}", good.text());
-    let created: TokenCreated = good.json();
+    let created: TokenCreateReply = good.json();
     assert_eq!(created.view.subject, "repo:acme/app");
     assert!(created.view.expires_at <= get_current_timestamp() + 3600);
-    let rights = created.view.caches.of(&"main".parse().unwrap());
+    let rights = created.view.caches.for_cache(&"main".parse().unwrap());
     assert!(rights.push && !rights.delete);
 
     let wrong = [
@@ -209,7 +209,7 @@ async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     let id_token = issuer.token(1, json!({}));
     let exchanged = async || {
         let reply = exchange(&owner, &id_token).await.expect(200);
-        let created: TokenCreated = reply.json();
+        let created: TokenCreateReply = reply.json();
         created.token
     };
     let subject = json!({"subject": "repo:acme/app"});
@@ -221,7 +221,7 @@ async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     let create = json!({
         "subject": "repo:acme/app", "validity_seconds": 600, "caches": {"main": {"r": 1}},
     });
-    let of_reader: TokenCreated = reader.post("tokens", &create).await;
+    let of_reader: TokenCreateReply = reader.post("tokens", &create).await;
     until_answered(&owner, &of_reader.token, 403).await;
     revoke(&reader).await;
     until_answered(&owner, &of_reader.token, 401).await;

@@ -1,9 +1,11 @@
 //! The push API, with honest and dishonest clients.
 
-use attic_node_core::api::wire::{ChunkHeader, Possession, commit_body, ids_body, parse_bitmap};
+use attic_node_core::api::wire::{
+    ChunkHeader, PossessionHasher, encode_commit, encode_ids, parse_bitmap,
+};
 use attic_node_core::api::{
     ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest, GcReply, PLAN_PATHS_MAX,
-    PlanPath, PushPlan, PushSession, SessionGrant,
+    PlanPath, PushPlan, PushPlanReply, SessionGrant,
 };
 use attic_node_core::testing::Reply;
 use attic_store::chunker::{Chunker, ChunkerParams};
@@ -51,7 +53,7 @@ fn records(chunks: &[Vec<u8>]) -> Vec<u8> {
 
 fn proof(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
     let challenge = HEXLOWER.decode(grant.challenge.as_bytes()).unwrap();
-    let mut possession = Possession::new(challenge.as_slice().try_into().unwrap());
+    let mut possession = PossessionHasher::new(challenge.as_slice().try_into().unwrap());
     for chunk in chunks {
         possession.update(chunk);
     }
@@ -72,7 +74,7 @@ impl<'a> Push<'a> {
         Push::of(node, plan(node, "main", samples).await)
     }
 
-    fn of(node: &'a TestNode, planned: PushSession) -> Push<'a> {
+    fn of(node: &'a TestNode, planned: PushPlanReply) -> Push<'a> {
         let grant = planned.session.unwrap();
         Push { node, grant }
     }
@@ -83,7 +85,7 @@ impl<'a> Push<'a> {
     }
 
     async fn missing(&self, chunks: &[Vec<u8>]) -> Vec<bool> {
-        let reply = self.call(Method::POST, "/missing", ids_body(&ids(chunks)));
+        let reply = self.call(Method::POST, "/missing", encode_ids(&ids(chunks)));
         parse_bitmap(&reply.await.expect(200).body, chunks.len()).unwrap()
     }
 
@@ -104,7 +106,7 @@ impl<'a> Push<'a> {
 
     async fn list(&self, sample: &Sample, from: usize, ids: &[ChunkId]) {
         let part = format!("/list/{}?from={from}", sample.hash());
-        let reply = self.call(Method::PUT, &part, ids_body(ids));
+        let reply = self.call(Method::PUT, &part, encode_ids(ids));
         reply.await.expect(204);
     }
 
@@ -134,7 +136,7 @@ fn body_of(paths: &[Committed], listed: usize) -> Vec<u8> {
         build_seconds: None,
     };
     let paths = paths.iter().map(path).collect();
-    commit_body(&CommitRequest { paths }, &ids).unwrap()
+    encode_commit(&CommitRequest { paths }, &ids).unwrap()
 }
 
 pub(crate) fn plan_of(cache: &str, samples: &[&Sample]) -> PushPlan {
@@ -146,7 +148,7 @@ pub(crate) fn plan_of(cache: &str, samples: &[&Sample]) -> PushPlan {
     PushPlan::new(cache.parse().unwrap(), paths.collect())
 }
 
-async fn plan(node: &TestNode, cache: &str, samples: &[&Sample]) -> PushSession {
+async fn plan(node: &TestNode, cache: &str, samples: &[&Sample]) -> PushPlanReply {
     node.post("push", &plan_of(cache, samples)).await
 }
 
@@ -309,7 +311,7 @@ async fn large_closures_and_chunk_lists_travel_in_parts() {
     for part in paths.chunks(PLAN_PATHS_MAX) {
         let mut plan = PushPlan::new("main".parse().unwrap(), part.to_vec());
         plan.session = opened.as_ref().map(|grant| grant.id.clone());
-        let reply: PushSession = node.post("push", &plan).await;
+        let reply: PushPlanReply = node.post("push", &plan).await;
         assert_eq!(reply.missing.len(), part.len());
         let grant = reply.session.unwrap();
         assert!(opened.is_none_or(|opened| opened == grant));
@@ -344,7 +346,7 @@ async fn large_closures_and_chunk_lists_travel_in_parts() {
     let again = push.commit_listed(&sample, ids.len()).await;
     assert_eq!(again, outcome, "its answer may have been lost");
     let gap = format!("/list/{}?from=1", sample.hash());
-    let reply = push.call(Method::PUT, &gap, ids_body(&ids)).await;
+    let reply = push.call(Method::PUT, &gap, encode_ids(&ids)).await;
     reply.expect(409);
 }
 
@@ -358,7 +360,7 @@ async fn recheck_repairs_undetected_corruption() {
     assert!(unchecked.missing.is_empty(), "no chunk is read for this");
     let mut plan = plan_of("main", &[&sample]);
     plan.recheck = true;
-    let session: PushSession = node.post("push", &plan).await;
+    let session: PushPlanReply = node.post("push", &plan).await;
     assert_eq!(session.missing, [sample.hash()]);
     assert!(!node.has(&sample).await);
     let push = Push::of(&node, session);
@@ -375,7 +377,7 @@ async fn recheck_repairs_undetected_corruption() {
     let proof = crate::push::proof(&push.grant, &pick(&kept));
     assert_ok(&push.commit(&[(&sample, &cut, Some(proof))]).await[0]);
     node.assert_serves(&sample).await;
-    let session: PushSession = node.post("push", &plan).await;
+    let session: PushPlanReply = node.post("push", &plan).await;
     assert!(session.missing.is_empty());
 }
 

@@ -1,8 +1,8 @@
 //! Scoped tokens, and unauthorized requests to attic's API.
 
-use attic_node_core::api::PushSession;
-use attic_node_core::api::token::{TokenCreated, TokenView};
-use attic_node_core::api::wire::{ChunkProof, parse_bitmap, proofs_body};
+use attic_node_core::api::PushPlanReply;
+use attic_node_core::api::token::{TokenCreateReply, TokenView};
+use attic_node_core::api::wire::{ChunkProof, encode_proofs, parse_bitmap};
 use attic_node_core::testing::Reply;
 use attic_store::ChunkId;
 use data_encoding::HEXLOWER;
@@ -15,7 +15,7 @@ use crate::harness::{Sample, TIMEOUT, TestNode, nar, store_path};
 use crate::push::plan_of;
 
 impl TestNode {
-    pub(crate) async fn issue(&self, caches: Value) -> TokenCreated {
+    pub(crate) async fn issue(&self, caches: Value) -> TokenCreateReply {
         let create = json!({"subject": "ci", "validity_seconds": 600, "caches": caches});
         self.post("tokens", &create).await
     }
@@ -79,7 +79,7 @@ async fn a_token_lets_push_to_its_cache_alone() {
     let bearer = format!("Bearer {}", created.token);
     let sample = Sample::file("sample", b"contents");
     let planned = node.plan(&bearer, "one", &sample).await;
-    let session: PushSession = planned.json();
+    let session: PushPlanReply = planned.json();
     for cache in ["main", "absent"] {
         let refused = node.plan(&bearer, cache, &sample).await;
         assert_eq!(refused.status, StatusCode::FORBIDDEN);
@@ -122,7 +122,7 @@ async fn a_request_checks_each_chunk_once() {
     let bearer = format!("Bearer {}", created.token);
     let twin = sample.twin();
     let planned = node.plan(&bearer, "main", &twin).await;
-    let session: PushSession = planned.json();
+    let session: PushPlanReply = planned.json();
     let grant = session.session.unwrap();
     let challenge = HEXLOWER.decode(grant.challenge.as_bytes()).unwrap();
     let challenge: [u8; 32] = challenge.try_into().unwrap();
@@ -135,7 +135,7 @@ async fn a_request_checks_each_chunk_once() {
     for (proofs, missing) in [([wrong, right], true), ([right, wrong], false)] {
         let call = node.request(Method::POST, &target);
         let call = call.header("authorization", &bearer);
-        let reply = call.body(proofs_body(&proofs)).send().await;
+        let reply = call.body(encode_proofs(&proofs)).send().await;
         assert_eq!(reply.status, StatusCode::OK, "{}", reply.text());
         assert_eq!(parse_bitmap(&reply.body, 2).unwrap(), [missing; 2]);
     }

@@ -6,7 +6,7 @@ pub(crate) mod server;
 
 use std::time::Duration;
 
-use attic_node_core::api::Status;
+use attic_node_core::api::NodeStatus;
 use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarInfo, StoreDir};
 use futures::future::join_all;
@@ -105,7 +105,7 @@ async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
     assert!(node.metric("sent_bytes_total{source=\"upstream\"}").await > 0.0);
     let hits = "narinfo_hits_total{source=\"upstream\"}";
     assert_eq!(node.metric(hits).await, 6.0);
-    let status: Status = node.api(Method::GET, "status").ok().await;
+    let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     let seen = &status.upstreams[0];
     assert!(seen.healthy && seen.latency_ms.is_some(), "{seen:?}");
     assert_eq!((seen.priority, seen.narinfo_hits, seen.errors), (1, 6, 0));
@@ -136,7 +136,7 @@ async fn an_untrusted_signature_falls_back_to_the_next_upstream() {
     assert!(!node.has(&forged).await);
     node.get(&forged.nar_target("")).await.expect(404);
     assert_eq!(first.requests("nar/"), []);
-    let status: Status = node.api(Method::GET, "status").ok().await;
+    let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     assert_eq!(status.upstreams[0].errors, 2);
     assert_eq!(status.upstreams[0].narinfo_hits, 0);
 }
@@ -275,7 +275,7 @@ async fn a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
 
     second.add(&sample, Compression::Br);
     assert_eq!(node.download(&sample).await, sample.nar);
-    let status: Status = node.api(Method::GET, "status").ok().await;
+    let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     assert!(status.upstreams[0].last_error.is_some(), "{status:?}");
 }
 
@@ -391,7 +391,7 @@ async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
     assert_eq!(dead.requests("").len(), 1);
     assert_eq!(node.metric(&series(&dead, "unavailable")).await, 1.0);
     assert_eq!(node.metric(&series(&second, "unavailable")).await, 0.0);
-    let status: Status = node.api(Method::GET, "status").ok().await;
+    let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     assert!(!status.upstreams[0].healthy && status.upstreams[1].healthy);
     assert!(status.upstreams[0].failing_since.is_some());
     let missing = Sample::file("missing", b"x");
@@ -462,7 +462,7 @@ async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     let file: String = tables.map(|(server, rank)| server.config(rank)).collect();
     let node = TestNode::with_file(&format!("{DEADLINE}{file}"), &[]).await;
     loop {
-        let status: Status = node.api(Method::GET, "status").ok().await;
+        let status: NodeStatus = node.api(Method::GET, "status").ok().await;
         if status.upstreams[2].priority == 7 {
             break;
         }

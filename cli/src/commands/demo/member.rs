@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use attic_node_core::api::insight::Lifetime;
-use attic_node_core::api::{CopiesLack, GcRequest, InviteRequest, RemoveRequest, Role};
+use attic_node_core::api::inspect::PathLifetime;
+use attic_node_core::api::{CopyShortageCause, GcRequest, InviteRequest, RemoveRequest, Role};
 use attic_node_core::data_dir::DataDir;
 use attic_store::{CacheName, StorePath};
 
@@ -92,7 +92,7 @@ impl Member {
         Ok(cluster.is_some_and(|cluster| cluster.connected == connected))
     }
 
-    pub(super) async fn copies_lack(&self) -> Result<Option<CopiesLack>> {
+    pub(super) async fn copies_lack(&self) -> Result<Option<CopyShortageCause>> {
         let cluster = self.client.status().await?.cluster;
         Ok(cluster.and_then(|cluster| cluster.copies_lack_because))
     }
@@ -108,7 +108,7 @@ impl Member {
     }
 
     /// `None` if the cache does not have the path.
-    pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Option<Lifetime>> {
+    pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Option<PathLifetime>> {
         let facts = self.client.path_facts(&self.cache, path.hash()).await?;
         Ok(facts.map(|facts| facts.lifetime))
     }

@@ -5,7 +5,7 @@
 
 use std::mem;
 
-use attic_node_core::api::sharing::Reservations;
+use attic_node_core::api::sharing::BuildReservations;
 use attic_node_core::push_queue::reservations::RENEW_EVERY;
 use attic_store::{CacheName, StorePath};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -31,9 +31,9 @@ impl Reserver {
     pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Reserver> {
         warn_of_shared_builds(context, cache).await;
         let other = OtherPusher::find(&Settings::of_user().unwrap_or_default(), cache)?;
-        let mut reservations = Reservations {
+        let mut reservations = BuildReservations {
             exec: std::process::id().into(),
-            ..Reservations::default()
+            ..BuildReservations::default()
         };
         if let Err(cause) = send(context, &mut reservations).await {
             let reason = format!("its node cannot be told to leave them out: {cause}");
@@ -62,7 +62,7 @@ impl Reserver {
 
 async fn send_all(
     context: Context,
-    mut reservations: Reservations,
+    mut reservations: BuildReservations,
     mut derivations: UnboundedReceiver<String>,
     mut stopped: oneshot::Receiver<()>,
 ) {
@@ -97,7 +97,7 @@ async fn send_all(
 }
 
 /// Sends the reservations to the node. Derivations that it has not accepted stay in `reservations`.
-async fn send(context: &Context, reservations: &mut Reservations) -> Result<(), String> {
+async fn send(context: &Context, reservations: &mut BuildReservations) -> Result<(), String> {
     // The node may have restarted with another address or token.
     let node = context.own_node().map_err(|error| chain(&error))?;
     loop {

@@ -1,7 +1,7 @@
 //! Prepares the node's cache that an attic cache is imported into, without making any path readable to more people.
 
 use attic_node_core::api::{
-    CacheCreate, CachePatch, CacheView, ErrorKind, KeyImport, PeerState, RetentionPeriod,
+    CacheCreateRequest, CachePatch, CacheView, ErrorKind, KeyImport, PeerState, RetentionPeriod,
 };
 use attic_store::signature::PublicKey;
 
@@ -148,7 +148,7 @@ impl Import<'_> {
             self.client.import_key(name, &key).await?;
             return Ok(());
         }
-        let create = CacheCreate {
+        let create = CacheCreateRequest {
             name: name.clone(),
             settings: settings.clone(),
             key: Some(key),

@@ -1,6 +1,6 @@
 //! The questions of `install`. They come before the first change, so Ctrl-C leaves nothing behind.
 
-use attic_node_core::api::sharing::OfferStatus;
+use attic_node_core::api::sharing::OwnStoreStatus;
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::nix_store::saved_offer;
 
@@ -35,7 +35,7 @@ pub(super) async fn ask(
 }
 
 /// The offer that the node will report once it runs and has joined.
-async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<OfferStatus> {
+async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<OwnStoreStatus> {
     let config = service.config()?.nix_store;
     let mut offer = if let Ok(client) = service.client()
         && let Ok(status) = client.sharing().await

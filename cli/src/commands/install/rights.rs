@@ -1,6 +1,6 @@
 //! Predicts, before the node has started or joined, whether it may write the caches that `install` is to push to.
 
-use attic_node_core::api::cluster::{ticket_is_keyless, ticket_may_write, ticket_writes};
+use attic_node_core::api::cluster::{is_ticket_keyless, ticket_may_write, ticket_write_patterns};
 use attic_node_core::api::sharing::KEYLESS_BUILDS;
 use attic_store::CacheName;
 
@@ -30,7 +30,7 @@ pub(super) async fn check(
     for (option, cache) in written {
         if !may_write(service, ticket, &cache).await {
             // A mistyped name is more likely than a missing right.
-            let writable = ticket.map(ticket_writes).unwrap_or_default();
+            let writable = ticket.map(ticket_write_patterns).unwrap_or_default();
             if !writable.is_empty() {
                 return Err(CliError::Incomplete(format!(
                     "nothing was changed, since {option} needs the right to write \"{cache}\", and the ticket may write only {}: check the name, or ask for another ticket",
@@ -55,7 +55,7 @@ pub(super) async fn may_write(service: &Context, ticket: Option<&str>, cache: &C
 }
 
 pub(super) async fn is_keyless(service: &Context, ticket: Option<&str>) -> bool {
-    if ticket.is_some_and(ticket_is_keyless) {
+    if ticket.is_some_and(is_ticket_keyless) {
         return true;
     }
     let Ok(client) = service.client() else {

@@ -1,8 +1,8 @@
 //! Prints a summary of what the machine does after `install`, including what earlier commands have set.
 
 use attic_node_core::api::cluster::CopyPolicy;
-use attic_node_core::api::insight::ReadableCache;
-use attic_node_core::api::sharing::{OfferStatus, ShareState};
+use attic_node_core::api::inspect::ReadableCache;
+use attic_node_core::api::sharing::{OwnStoreStatus, ShareState};
 
 use crate::context::Context;
 use crate::exit::Result;
@@ -56,7 +56,7 @@ fn fetches(cache: &ReadableCache) -> String {
     format!("fetches from \"{}\", whose paths {expiry}", cache.view.name)
 }
 
-fn shares(offer: &OfferStatus) -> &'static str {
+fn shares(offer: &OwnStoreStatus) -> &'static str {
     match offer.state {
         ShareState::Undecided | ShareState::Off => "does not share its Nix store (--share-store)",
         ShareState::Paused { .. } | ShareState::PausedByHook => {

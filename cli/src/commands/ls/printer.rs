@@ -1,7 +1,7 @@
 //! Prints the paths of a listing: as names, as JSON, or in columns.
 
 use attic_node_core::api::PathView;
-use attic_node_core::api::insight::{Expiry, LifetimeSummary, Lifetimes};
+use attic_node_core::api::inspect::{LifetimeSummary, Lifetimes, PathExpiry};
 use attic_store::store_path::{StoreDir, StorePath};
 use serde::Serialize;
 
@@ -156,11 +156,11 @@ fn lifetime_cells(lifetime: &LifetimeSummary, now: u64) -> [String; 3] {
         None => UNKNOWN.to_owned(),
     };
     let expires = match lifetime.expiry {
-        Expiry::Never => "never".to_owned(),
-        Expiry::Pinned => "pinned".to_owned(),
-        Expiry::After { at } if at <= now => "due".to_owned(),
-        Expiry::After { at } => format!("in {}", elapsed(at - now)),
-        Expiry::NotBefore { at } => format!("in {}+", elapsed(at.saturating_sub(now))),
+        PathExpiry::Never => "never".to_owned(),
+        PathExpiry::Pinned => "pinned".to_owned(),
+        PathExpiry::After { at } if at <= now => "due".to_owned(),
+        PathExpiry::After { at } => format!("in {}", elapsed(at - now)),
+        PathExpiry::NotBefore { at } => format!("in {}+", elapsed(at.saturating_sub(now))),
     };
     [lifetime.reference_count.to_string(), used, expires]
 }

@@ -1,6 +1,6 @@
 //! Shortens the output of `status` to fit the terminal, so that its headline stays in view. Does no I/O.
 
-use attic_node_core::api::insight::Problem;
+use attic_node_core::api::inspect::Problem;
 
 use crate::doctor::describe;
 use crate::ui::screen::Screen;
@@ -88,7 +88,7 @@ const FACT_ROWS: usize = 4;
 
 #[cfg(test)]
 mod tests {
-    use attic_node_core::api::insight::Severity::Warning;
+    use attic_node_core::api::inspect::Severity::Warning;
 
     use super::*;
     use crate::ui::screen::width;

@@ -1,8 +1,8 @@
 //! The output of `status` for a pipe: one line for each field. Scripts rely on these lines.
 
 use attic_node_core::api::bucket::BucketView;
-use attic_node_core::api::insight::{Problem, Severity};
-use attic_node_core::api::{ClusterStatus, CopiesLack, Status, UpstreamStatus};
+use attic_node_core::api::inspect::{Problem, Severity};
+use attic_node_core::api::{ClusterStatus, CopyShortageCause, NodeStatus, UpstreamStatus};
 
 use super::snapshot::Snapshot;
 use crate::doctor::describe;
@@ -66,7 +66,7 @@ pub(super) fn backlog_line(bucket: &BucketView) -> String {
     format!("{waiting}; {outlook}")
 }
 
-fn print_node(ui: &Ui, status: &Status) -> Result<()> {
+fn print_node(ui: &Ui, status: &NodeStatus) -> Result<()> {
     let hits = status.narinfo_hits;
     let misses = status.narinfo_misses;
     let ratio = 100.0 * hits as f64 / (hits + misses).max(1) as f64;
@@ -147,11 +147,11 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
 pub(super) fn copies_line(cluster: &ClusterStatus) -> String {
     let paths = count(cluster.paths_lacking_copies, "path");
     let because = match cluster.copies_lack_because {
-        Some(CopiesLack::NoRoom) if cluster.one_copy_is_on_server => {
+        Some(CopyShortageCause::NoRoom) if cluster.one_copy_is_on_server => {
             "the member that keeps all copies has them, and the rest are full"
         }
-        Some(CopiesLack::NoRoom) => "no other member has room",
-        Some(CopiesLack::NoMember) => {
+        Some(CopyShortageCause::NoRoom) => "no other member has room",
+        Some(CopyShortageCause::NoMember) => {
             "no member is connected that could take them, by its rights and its `mesh.copies`"
         }
         None => "copies are being made",

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::{GcReply, Status};
+use attic_node_core::api::{GcReply, NodeStatus};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -17,7 +17,7 @@ use crate::ui::unix_now;
 #[derive(Serialize)]
 pub(super) struct Snapshot {
     #[serde(flatten)]
-    pub(super) status: Status,
+    pub(super) status: NodeStatus,
     /// A dry run of the next garbage collection; `None` if it took too long.
     next_collection: Option<GcReply>,
     /// Whether the node refuses the dry run, as it does to a guest.
@@ -44,7 +44,7 @@ impl Snapshot {
         if !context.names_endpoint() {
             status.problems.extend(doctor::build_once::misconfigured());
         }
-        context.ui.shell().fit_problems(&mut status.problems);
+        context.ui.shell().adapt_problems(&mut status.problems);
         status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {

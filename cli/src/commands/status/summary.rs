@@ -1,8 +1,8 @@
 //! The output of `status` for a terminal: a headline, the problems, and only the most important fields.
 
-use attic_node_core::api::insight::{Problem, Severity};
+use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::sharing::ShareState;
-use attic_node_core::api::{ClusterStatus, Status};
+use attic_node_core::api::{ClusterStatus, NodeStatus};
 
 use super::layout::{Fact, Summary};
 use super::plain::{backlog_line, copies_line, healthy_line, upstream_line};
@@ -112,7 +112,7 @@ fn cluster_facts(ui: &Ui, cluster: &ClusterStatus, now: u64) -> Vec<Fact> {
     facts
 }
 
-fn source_facts(status: &Status, now: u64) -> Vec<Fact> {
+fn source_facts(status: &NodeStatus, now: u64) -> Vec<Fact> {
     let mut facts = Vec::new();
     if let Some(bucket) = &status.bucket
         && status.cluster.is_some()
@@ -129,7 +129,7 @@ fn source_facts(status: &Status, now: u64) -> Vec<Fact> {
 }
 
 fn sharing_facts(ui: &Ui, snapshot: &Snapshot) -> Vec<Fact> {
-    let Status {
+    let NodeStatus {
         nix_store, builds, ..
     } = &snapshot.status;
     let mut facts = Vec::new();
@@ -146,7 +146,7 @@ fn sharing_facts(ui: &Ui, snapshot: &Snapshot) -> Vec<Fact> {
     facts
 }
 
-fn node_fact(status: &Status, now: u64) -> Fact {
+fn node_fact(status: &NodeStatus, now: u64) -> Fact {
     let version = &status.version;
     let uptime = elapsed(now.saturating_sub(status.started_at));
     let unready = suffix((!status.ready).then_some("not ready, "));

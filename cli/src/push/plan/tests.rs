@@ -1,6 +1,6 @@
 //! Tests of the decision which paths a push sends.
 
-use attic_node_core::api::PushSession;
+use attic_node_core::api::PushPlanReply;
 use attic_store::signature::SecretKey;
 use attic_store::store_path::StoreDir;
 
@@ -23,8 +23,8 @@ fn signed(number: u64, key: &SecretKey, message: Option<&[u8]>) -> LocalPath {
     path
 }
 
-fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
-    PushSession {
+fn session(missing: &[u64], keys: &[&SecretKey]) -> PushPlanReply {
+    PushPlanReply {
         is_private: false,
         wait_because: None,
         lacks_signer: false,
@@ -57,12 +57,16 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
     }
 }
 
-fn plan(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -> Vec<Planned> {
+fn plan(paths: &[LocalPath], session: &PushPlanReply, ignore_upstream: bool) -> Vec<Planned> {
     let closure = Closure::new(StoreDir::default(), paths.to_vec());
     decide(closure, session, ignore_upstream)
 }
 
-fn verdicts(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -> Vec<SendVerdict> {
+fn verdicts(
+    paths: &[LocalPath],
+    session: &PushPlanReply,
+    ignore_upstream: bool,
+) -> Vec<SendVerdict> {
     let plan = plan(paths, session, ignore_upstream);
     plan.into_iter().map(|planned| planned.verdict).collect()
 }

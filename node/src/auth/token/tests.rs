@@ -106,7 +106,7 @@ fn only_configured_keys_are_accepted() {
     let token = keys.verify(&by(&second)).unwrap();
     assert_eq!(token.subject.as_deref(), Some("ci"));
     assert!(matches!(token.issuer, Issuer::Configured(_)));
-    assert!(token.caches.of(&"a".parse().unwrap()).pull);
+    assert!(token.caches.for_cache(&"a".parse().unwrap()).pull);
     assert_eq!(keys.verify(&by(&third)), Err(UnknownKey));
     let longer = signed(Algorithm::HS512, &first, &claims(json!({})));
     assert_eq!(keys.verify(&longer), Err(UnknownKey), "another algorithm");
@@ -212,7 +212,7 @@ fn a_derived_token_ends_with_its_parents_key_and_has_no_claim_for_older_members(
     let parent = keys(&[&old]).verify(&parent).unwrap();
     let text = super::derive_pull_only(&Identity::from_seed([1; 32]), &parent, 0).unwrap();
     let derived = keys(&[&new, &old]).verify(&text).unwrap();
-    assert!(derived.caches.of(&"a".parse().unwrap()).pull);
+    assert!(derived.caches.for_cache(&"a".parse().unwrap()).pull);
     assert_eq!(keys(&[&new]).verify(&text), Err(UnknownKey));
 
     let payload = text.split('.').nth(1).unwrap().as_bytes();

@@ -9,7 +9,7 @@ use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::api::diagnosis::StoreOffer;
+use crate::api::diagnosis::PathOfferStatus;
 use crate::nix_store::checked::Check;
 use crate::nix_store::filter::Summary;
 use crate::nix_store::rules::Scope;
@@ -66,7 +66,7 @@ pub(crate) enum StoreReply {
     Later,
     Offer(Vec<(Scope, Summary)>),
     Bytes(Bytes),
-    Explanation(StoreOffer),
+    Explanation(PathOfferStatus),
     /// A piece of a NAR, as a delta against the query's region.
     Delta(Bytes),
     /// A piece of a path that the sharer has not hashed, as one zstd frame.

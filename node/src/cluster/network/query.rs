@@ -399,7 +399,7 @@ mod tests {
     use data_encoding::HEXLOWER;
 
     use super::*;
-    use crate::api::diagnosis::StoreOffer;
+    use crate::api::diagnosis::PathOfferStatus;
     use crate::nix_store::checked::Check;
 
     #[test]
@@ -611,7 +611,7 @@ mod tests {
             assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
             assert_eq!(Query::decode(&query.encode()), Some(query));
         }
-        let explanation = StoreReply::Explanation(StoreOffer::NotShared);
+        let explanation = StoreReply::Explanation(PathOfferStatus::NotShared);
         let placed = StoreReply::PlacedDelta(BaseRegion { offset: 1, len: 2 }, ab().into());
         for (reply, golden) in [
             (Reply::Blob(Some(ab().into())), "0c01026162"),

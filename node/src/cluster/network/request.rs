@@ -11,7 +11,7 @@ use attic_p2p::request_queue::SlotPolicy;
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
-use crate::api::health::HealthVerdict;
+use crate::api::health::HealthReport;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
@@ -135,7 +135,7 @@ request! {
 /// Requests a member's health. The response is `None` if it is malformed.
 pub(crate) struct ReadVerdict;
 request! {
-    ReadVerdict => Option<HealthVerdict>, PROMPT;
+    ReadVerdict => Option<HealthReport>, PROMPT;
     send ReadVerdict => Query::Verdict;
     receive Reply::Verdict(json) => serde_json::from_str(&json).ok();
 }

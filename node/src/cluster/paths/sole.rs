@@ -32,7 +32,7 @@ impl SoleCopies<'_> {
         SoleCopies {
             promises,
             members: promises.copy_counter(cache.id).members,
-            upstream: UpstreamKeys::all_of(&cache.view()),
+            upstream: UpstreamKeys::all_for_cache(&cache.view()),
             cache,
         }
     }
@@ -60,7 +60,7 @@ impl SoleCopies<'_> {
     pub(crate) fn is_upstream(&self, info: &PathInfo) -> bool {
         let store_dir = &self.cache.settings.store_dir;
         is_upstream(&self.promises.context.local, &self.cache, info)
-            || self.upstream.signer(info, store_dir).is_some()
+            || self.upstream.key_name(info, store_dir).is_some()
     }
 
     pub(crate) fn stored(&self, hash: &StorePathHash) -> Option<PathInfo> {

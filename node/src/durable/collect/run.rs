@@ -29,7 +29,7 @@ use thiserror::Error;
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
-use crate::api::bucket::{CollectReply, CollectRequest, Packs};
+use crate::api::bucket::{BucketGcReply, BucketGcRequest, PackTotals};
 use crate::bucket::clock::server_time;
 use crate::bucket::{SharedBucket, at_once, keys};
 use crate::cluster::directory::view::{PathKey, key_of};
@@ -67,9 +67,9 @@ pub(crate) enum CollectError {
 pub(super) async fn collect(
     writer: &Arc<WriteBehind>,
     journals: &mut Journals,
-    request: CollectRequest,
+    request: BucketGcRequest,
     gone: HashSet<RecordId>,
-) -> Result<CollectReply, CollectError> {
+) -> Result<BucketGcReply, CollectError> {
     let shared = &writer.bucket;
     let is_ready = writer.context.am_keeper() && (request.dry_run || writer.journal_logs().await?);
     if !is_ready {
@@ -125,7 +125,7 @@ pub(super) async fn find_broken(
     let run = Run {
         writer,
         shared: &writer.bucket,
-        request: CollectRequest::default(),
+        request: BucketGcRequest::default(),
         gone: HashSet::new(),
     };
     run.read_journals(journals).await?;
@@ -169,7 +169,7 @@ fn is_lost(plan: &CollectionPlan) -> bool {
 struct Run<'a> {
     writer: &'a Arc<WriteBehind>,
     shared: &'a Arc<SharedBucket>,
-    request: CollectRequest,
+    request: BucketGcRequest,
     /// The records that count as dead even if the directory has them.
     gone: HashSet<RecordId>,
 }
@@ -304,7 +304,7 @@ impl Run<'_> {
     fn past_grace(
         &self,
         plan: &CollectionPlan,
-        reply: &mut CollectReply,
+        reply: &mut BucketGcReply,
     ) -> Result<BTreeSet<PackId>, FileError> {
         let files = &self.writer.files;
         let s3 = &self.writer.context.local.config.s3;
@@ -345,7 +345,7 @@ impl Run<'_> {
         going: BTreeSet<PackId>,
         plan: &CollectionPlan,
         journals: &mut Journals,
-        reply: &mut CollectReply,
+        reply: &mut BucketGcReply,
     ) -> Result<(), CollectError> {
         let lens: HashMap<_, _> = plan.packs.iter().map(|(of, _)| (of.pack, of.len)).collect();
         let mut going = going.into_iter().peekable();
@@ -524,20 +524,20 @@ impl Run<'_> {
     }
 }
 
-fn summary(plan: &CollectionPlan) -> CollectReply {
-    let packs = |count, bytes| Packs { count, bytes };
+fn summary(plan: &CollectionPlan) -> BucketGcReply {
+    let packs = |count, bytes| PackTotals { count, bytes };
     let count = |wanted| plan.packs.iter().filter(|(_, of)| *of == wanted).count() as u64;
-    CollectReply {
+    BucketGcReply {
         packs: packs(plan.totals.packs as u64, plan.totals.bytes),
         going: packs(plan.totals.garbage as u64, plan.totals.freed),
         sparse: plan.repack().count() as u64,
         unknown: count(PackState::Kept(KeepReason::Unknown)),
         young: count(PackState::Kept(KeepReason::Young)),
-        ..CollectReply::default()
+        ..BucketGcReply::default()
     }
 }
 
-fn add(packs: &mut Packs, len: u64) {
+fn add(packs: &mut PackTotals, len: u64) {
     packs.count += 1;
     packs.bytes += len;
 }

@@ -12,7 +12,7 @@ use attic_p2p::record::CopyPolicy;
 use attic_store::StorePathHash;
 use tokio::time::{Instant, sleep};
 
-use crate::api::cluster::CopiesLack;
+use crate::api::cluster::CopyShortageCause;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
@@ -129,9 +129,9 @@ impl Repair {
                 continue;
             }
             let because = if search.has(KeepReply::NoCapacity) {
-                CopiesLack::NoRoom
+                CopyShortageCause::NoRoom
             } else {
-                CopiesLack::NoMember
+                CopyShortageCause::NoMember
             };
             stuck.because = stuck.because.max(Some(because));
             if search.count_promises() <= 1 {

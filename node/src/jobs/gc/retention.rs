@@ -25,7 +25,7 @@ use attic_p2p::placement::rank;
 use attic_store::liveness::UnusedPaths;
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
-use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, HeldBack};
+use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, SuspendedExpiry};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::deletion::{self, may_delete};
 use crate::cluster::network::context::ClusterContext;
@@ -68,7 +68,7 @@ pub(crate) fn expire(
         expired.later.extend(expiring(cache, period, &later));
         expired
             .held_back
-            .extend(outcome.held_back.map(|why| HeldBack {
+            .extend(outcome.held_back.map(|why| SuspendedExpiry {
                 cache: cache.name.clone(),
                 why,
             }));
@@ -123,7 +123,7 @@ pub(crate) struct ExpireOptions {
 pub(crate) struct Expired {
     pub(crate) paths: Vec<ExpiredPaths>,
     pub(crate) later: Vec<ExpiringPaths>,
-    pub(crate) held_back: Vec<HeldBack>,
+    pub(crate) held_back: Vec<SuspendedExpiry>,
     /// All expired paths, whereas `paths` has a summary for each cache.
     pub(crate) gone: Paths,
 }

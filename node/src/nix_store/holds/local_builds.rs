@@ -6,7 +6,7 @@ use std::path::Path;
 
 use attic_p2p::ids::CacheId;
 
-use crate::api::path_filter::{QueueTarget, UpstreamKeys};
+use crate::api::path_filter::{QueuePushTarget, UpstreamKeys};
 use crate::caches::Cache;
 use crate::caches::audience::audience;
 use crate::caches::privacy::Knowledge;
@@ -42,7 +42,7 @@ impl LocalJudge<'_> {
         build: ValidPath,
     ) -> Result<Decision, S::Error> {
         let public_keys = self.knowledge.public_keys().keys().iter().cloned();
-        let upstream = UpstreamKeys::all_of(&self.cache.view()).with_public(public_keys);
+        let upstream = UpstreamKeys::all_for_cache(&self.cache.view()).with_public(public_keys);
         let push = Push {
             is_public: self.cache.settings.public,
             ..push_of(self.queue)
@@ -107,7 +107,7 @@ pub(crate) fn judge_kind<S: InputStore>(
 }
 
 /// The cache and the options of the last worker of a queue. `None` until one has run.
-pub fn queue_target(queue: &Path) -> Option<QueueTarget> {
+pub fn queue_target(queue: &Path) -> Option<QueuePushTarget> {
     serde_json::from_slice(&fs::read(queue.join(TARGET)).ok()?).ok()
 }
 

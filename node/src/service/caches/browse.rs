@@ -11,8 +11,8 @@ use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::insight::{Matches, PathFacts, PathReport, RecentPush, SizedPath};
-use crate::api::pushers::Namesake;
+use crate::api::inspect::{PathDetails, PathReport, RecentPush, SearchResults, SizedPath};
+use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::requests::nix_store_request::is_removed;
@@ -28,7 +28,7 @@ pub(crate) fn search(
     cache: &Cache,
     query: &str,
     after: Option<StorePathHash>,
-) -> Result<Matches, StoreError> {
+) -> Result<SearchResults, StoreError> {
     let mut words = query.split(|c: char| !c.is_ascii_alphanumeric());
     let hash = words.find_map(|word| word.parse().ok());
     let words = query.to_lowercase();
@@ -56,7 +56,7 @@ pub(crate) fn search(
         None
     };
     paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
-    Ok(Matches { paths, more, next })
+    Ok(SearchResults { paths, more, next })
 }
 
 /// Returns the first matches after `start` in hash order. It returns more than a page if there is a next page.
@@ -175,7 +175,7 @@ pub(crate) fn report(
     }
     closure.sort_by_key(|path| Reverse(path.nar_size));
     let here = services.local.store.path(&cache.name, &hash)?.is_some();
-    let facts = PathFacts {
+    let facts = PathDetails {
         copies: Listing::new(services, cache).copies(&root, here),
         has_bucket: services
             .shared(cache)
@@ -188,7 +188,7 @@ pub(crate) fn report(
         closure_bytes: sizes.fold(0, u64::saturating_add),
         closure_missing: seen.len() - closure.len(),
         closure: closure.into_iter().take(LISTED_MAX).collect(),
-        facts,
+        details: facts,
         pushed_by: services.first_pusher(&services.pushers_of(cache, &root)?),
         path: SizedPath {
             from_nix_store,
@@ -202,11 +202,11 @@ pub(crate) fn namesakes(
     services: &Services,
     cache: &Cache,
     path: &StorePath,
-) -> Result<Vec<Namesake>, StoreError> {
+) -> Result<Vec<SameNamePath>, StoreError> {
     let is_namesake = |info: &PathInfo| info.path.name() == path.name() && info.path != *path;
     let mut found = Vec::new();
     for info in scan(services, cache, is_namesake, LISTED_MAX)? {
-        found.push(Namesake {
+        found.push(SameNamePath {
             pushed_by: services.first_pusher(&services.pushers_of(cache, &info)?),
             path: info.path,
             deriver: info.deriver,

@@ -14,7 +14,7 @@ use attic_store::record::Pin;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
-use crate::api::insight::{Expiry, Lifetime, LifetimeSummary, Lifetimes};
+use crate::api::inspect::{LifetimeSummary, Lifetimes, PathExpiry, PathLifetime};
 use crate::auth::Caller;
 use crate::caches::{Cache, SharedCache};
 use crate::jobs::gc::retention::expires_at;
@@ -27,7 +27,7 @@ pub(super) fn of_path(
     caller: &Caller,
     cache: &Cache,
     path: &StorePath,
-) -> Result<Lifetime, Failure> {
+) -> Result<PathLifetime, Failure> {
     let period = period(&services.local, cache);
     let inherits_uses = period.is_some() && cache.settings.reach() == GcScope::Closure;
     let mut pins = services.pins(cache, None)?;
@@ -49,12 +49,12 @@ pub(super) fn of_path(
     }
     pins.retain(|pin| walk.found.contains(pin.path.hash()));
     let expiry = match period {
-        _ if !pins.is_empty() => Expiry::Pinned,
-        None => Expiry::Never,
-        Some(period) if walk.is_late() => Expiry::NotBefore {
+        _ if !pins.is_empty() => PathExpiry::Pinned,
+        None => PathExpiry::Never,
+        Some(period) if walk.is_late() => PathExpiry::NotBefore {
             at: expires_at(cache, period, used_at),
         },
-        Some(period) => Expiry::After {
+        Some(period) => PathExpiry::After {
             at: expires_at(cache, period, used_at),
         },
     };
@@ -65,7 +65,7 @@ pub(super) fn of_path(
     let reference_count = (referrers.len() + pins.len()) as u64;
     referrers.sort_unstable_by(|a, b| (a.name(), a).cmp(&(b.name(), b)));
     referrers.truncate(REFERRERS_LISTED_MAX);
-    Ok(Lifetime {
+    Ok(PathLifetime {
         reference_count,
         referrers,
         pins,
@@ -86,9 +86,9 @@ pub(crate) fn of_all_paths(
     let mut lifetimes = Lifetimes::new();
     for (hash, summary) in all_uses(services, cache)?.summaries(cache.settings.reach(), pinned) {
         let expiry = match (summary.protected_at, period) {
-            (None, _) => Expiry::Pinned,
-            (Some(_), None) => Expiry::Never,
-            (Some(used_at), Some(period)) => Expiry::After {
+            (None, _) => PathExpiry::Pinned,
+            (Some(_), None) => PathExpiry::Never,
+            (Some(used_at), Some(period)) => PathExpiry::After {
                 at: expires_at(cache, period, used_at),
             },
         };

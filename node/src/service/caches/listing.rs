@@ -9,7 +9,7 @@ use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 
-use crate::api::{Copies, Elsewhere, PageField, PathPage, PathView};
+use crate::api::{PageField, PathCopies, PathPage, PathView, RemotePathMode};
 use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -38,7 +38,7 @@ impl<'a> Listing<'a> {
         &self,
         after: Option<StorePathHash>,
         limit: usize,
-        elsewhere: Option<Elsewhere>,
+        elsewhere: Option<RemotePathMode>,
         only: Option<PageField>,
     ) -> Result<PathPage, StoreError> {
         let mut rows = BTreeMap::new();
@@ -57,7 +57,7 @@ impl<'a> Listing<'a> {
             rows.insert(*row.info.path.hash(), Some(row));
         }
         let next = rows.keys().nth(limit - 1).copied();
-        let lists_all = elsewhere == Some(Elsewhere::List);
+        let lists_all = elsewhere == Some(RemotePathMode::List);
         let mut paths = Vec::new();
         let mut names = Vec::new();
         let mut not_here = 0;
@@ -127,10 +127,10 @@ impl<'a> Listing<'a> {
         })
     }
 
-    pub(super) fn copies(&self, info: &PathInfo, here: bool) -> Copies {
-        let mut copies = Copies {
+    pub(super) fn copies(&self, info: &PathInfo, here: bool) -> PathCopies {
+        let mut copies = PathCopies {
             here,
-            ..Copies::default()
+            ..PathCopies::default()
         };
         let Some((shared, cluster)) = &self.shared else {
             return copies;

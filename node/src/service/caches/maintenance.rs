@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 
 use crate::api::ErrorKind;
 use crate::api::bucket::{
-    CollectReply, CollectRequest, DURABLE_PATHS_MAX, DurableReply, DurableRequest,
+    BucketGcReply, BucketGcRequest, DURABLE_PATHS_MAX, DurableReply, DurableRequest,
 };
 use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
@@ -38,7 +38,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
         let outcome = if dry_run {
             keeper.dry_run(force, expired).await
         } else {
-            keeper.collect(CollectRequest { dry_run, force }).await
+            keeper.collect(BucketGcRequest { dry_run, force }).await
         };
         match outcome {
             Ok(bucket) => reply.bucket = Some(bucket),
@@ -100,8 +100,8 @@ async fn repair_all(services: &Services, nars: Vec<NarHash>) -> u64 {
 /// Collects the bucket on request.
 pub(crate) async fn collect_bucket(
     services: &Services,
-    request: CollectRequest,
-) -> Result<CollectReply, Failure> {
+    request: BucketGcRequest,
+) -> Result<BucketGcReply, Failure> {
     let cluster = services.require_cluster()?;
     if let Some(collector) = &cluster.collector {
         return collector.collect(request).await;

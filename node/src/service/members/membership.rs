@@ -9,7 +9,7 @@ use attic_p2p::membership::revocation::RevokeTarget;
 use attic_p2p::record::{CopyPolicy, Record, Right};
 
 use crate::api::ErrorKind;
-use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
+use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest, RevokeReply};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::caches::steps::Step;
@@ -40,10 +40,10 @@ use crate::sys::task::blocking;
 pub(crate) async fn init(
     services: &Arc<Services>,
     name: Option<String>,
-) -> Result<ClusterCreated, Failure> {
+) -> Result<ClusterInitReply, Failure> {
     let _membership = services.preempt_membership().await;
     let cluster = found(services, name, |cache| cache.settings.public).await?;
-    Ok(ClusterCreated {
+    Ok(ClusterInitReply {
         cluster: cluster.id,
         name: cluster.name.clone(),
     })

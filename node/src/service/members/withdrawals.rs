@@ -13,7 +13,7 @@ use attic_p2p::record::Record;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::tickets::{TicketRevoke, TicketRevoked, TicketView, Unheeding};
+use crate::api::tickets::{TicketRevoke, TicketRevokeReply, TicketView, UnawareMember};
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::flush::not_reached;
 use crate::service::cluster::Cluster;
@@ -69,14 +69,14 @@ pub(crate) fn open_to(cluster: &Cluster, certificate: Option<&Certificate>) -> V
 pub(crate) async fn withdraw(
     cluster: Arc<Cluster>,
     which: &TicketRevoke,
-) -> Result<TicketRevoked, Failure> {
+) -> Result<TicketRevokeReply, Failure> {
     require_admin(&cluster)?;
     let (id, is_open) = find(&cluster, which).await?;
     let members = Arc::clone(&cluster.members);
     // Only the administrator that has printed a counted ticket redeems it.
     if blocking(move || members.withdraw_counted(id)).await? {
         let unheeding = Vec::new();
-        return Ok(TicketRevoked { id, unheeding });
+        return Ok(TicketRevokeReply { id, unheeding });
     }
     log_withdrawal(&cluster, id).await?;
     // Any member can admit a node with an open ticket, so all of them must learn of the withdrawal.
@@ -87,7 +87,7 @@ pub(crate) async fn withdraw(
         cluster.view.admins().into_iter().collect()
     };
     let unheeding = unheeding(&cluster, admitting).await;
-    Ok(TicketRevoked { id, unheeding })
+    Ok(TicketRevokeReply { id, unheeding })
 }
 
 /// Applies the withdrawal here, and writes it to the log for the other members.
@@ -107,7 +107,7 @@ async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure
 
 /// The members that may still accept the ticket: the withdrawal has not reached them, or they are
 /// too old to understand it.
-async fn unheeding(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<Unheeding> {
+async fn unheeding(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<UnawareMember> {
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
@@ -122,7 +122,7 @@ async fn unheeding(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<Un
             .with_directory(|directory| directory.presence(node).is_none());
         if too_old || away.contains(&node) {
             let name = cluster.names.of(&node, None).name;
-            unheeding.push(Unheeding {
+            unheeding.push(UnawareMember {
                 node,
                 name,
                 too_old,

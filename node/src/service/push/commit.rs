@@ -6,7 +6,7 @@ use std::sync::Arc;
 use attic_store::{AssembleResult, ChunkId, ImportError, PathInfo, StorePathHash};
 
 use crate::api::failure::Failure;
-use crate::api::wire::Possession;
+use crate::api::wire::PossessionHasher;
 use crate::api::{CommitOutcome, CommitPath, CommitResult};
 use crate::auth::Caller;
 use crate::caches::Cache;
@@ -195,7 +195,7 @@ impl Committer {
     fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<CheckedPath, Failure> {
         let session = &self.session;
         let store = &self.services.local.store;
-        let mut possession = Possession::new(&session.challenge);
+        let mut possession = PossessionHasher::new(&session.challenge);
         let mut counted = BTreeSet::new();
         let mut new_bytes = 0;
         let mut owes_proof = false;

@@ -11,10 +11,10 @@ use attic_p2p::copies::{CopyStatus, SweepDepth};
 use attic_store::{StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
-use crate::api::cluster::CopiesLack;
+use crate::api::cluster::CopyShortageCause;
 use crate::api::failure::Failure;
-use crate::api::own_builds::OnlyHere;
-use crate::api::path_filter::{PathFilter, QueueTarget};
+use crate::api::own_builds::OnlyHereReason;
+use crate::api::path_filter::{PathFilter, QueuePushTarget};
 use crate::caches::Cache;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
@@ -174,7 +174,7 @@ pub(crate) fn count_stayed(services: &Services) -> u64 {
 }
 
 /// Returns where the queue is pushed to, or `None` until a worker has run.
-pub(crate) fn queue_target(services: &Services) -> Option<QueueTarget> {
+pub(crate) fn queue_target(services: &Services) -> Option<QueuePushTarget> {
     local_builds::queue_target(&services.local.data.queue())
 }
 
@@ -204,7 +204,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn is_target(&self, target: Option<&QueueTarget>) -> bool {
+    fn is_target(&self, target: Option<&QueuePushTarget>) -> bool {
         target.is_none_or(|target| target.cache == self.copies.cache.name)
     }
 
@@ -280,7 +280,9 @@ impl<'a> Search<'a> {
         for (Build { hash, .. }, size) in sample.paths {
             self.counted.insert(hash);
             if announcer.is_unannounceable(self.copies.cache.id, &hash) {
-                self.findings.builds.add(OnlyHere::Unannounceable, 1, size);
+                self.findings
+                    .builds
+                    .add(OnlyHereReason::Unannounceable, 1, size);
             } else {
                 paths += 1;
                 bytes += size;
@@ -296,10 +298,10 @@ impl<'a> Search<'a> {
             .filter(|hash| copies.is_only_here(**hash) && copies.stored(hash).is_none());
         self.findings
             .builds
-            .add(OnlyHere::Absent, absent.count() as u64, 0);
+            .add(OnlyHereReason::Absent, absent.count() as u64, 0);
     }
 
-    fn add_queued(&mut self, mut queued: Queued<'_>, target: Option<&QueueTarget>) {
+    fn add_queued(&mut self, mut queued: Queued<'_>, target: Option<&QueuePushTarget>) {
         let no_filter = PathFilter::default();
         let filter = target.map_or(&no_filter, |target| &target.filter);
         queued.retain(|(path, entry)| {
@@ -315,18 +317,18 @@ impl<'a> Search<'a> {
             .into_iter()
             .partition(|(_, entry)| entry.hold.is_some());
         let reason = match Hindrance::of(self.services, &self.copies.cache) {
-            Some(Hindrance::NoSigner) => OnlyHere::NoSigner,
-            Some(Hindrance::NotJoined) | None => OnlyHere::Queued,
+            Some(Hindrance::NoSigner) => OnlyHereReason::NoSigner,
+            Some(Hindrance::NotJoined) | None => OnlyHereReason::Queued,
         };
-        self.add_queued_for(OnlyHere::HeldBack, &held_back, filter);
+        self.add_queued_for(OnlyHereReason::HeldBack, &held_back, filter);
         self.add_queued_for(reason, &waiting, filter);
     }
 
-    fn add_queued_for(&mut self, reason: OnlyHere, queued: &Queued<'_>, filter: &PathFilter) {
+    fn add_queued_for(&mut self, reason: OnlyHereReason, queued: &Queued<'_>, filter: &PathFilter) {
         let (sample, rest) = queued.split_at(queued.len().min(SAMPLE_LEN));
         let mut hashes: Vec<StorePathHash> = sample.iter().map(|(path, _)| *path.hash()).collect();
         hashes.retain(|hash| self.copies.is_only_here(*hash));
-        if reason == OnlyHere::HeldBack && !hashes.is_empty() {
+        if reason == OnlyHereReason::HeldBack && !hashes.is_empty() {
             // Paths that are in a private cache do not count, because the queue's next attempt drops them.
             let knowledge = self.services.local.privacy.now();
             hashes.retain(|hash| !knowledge.is_held(hash));
@@ -346,14 +348,14 @@ impl<'a> Search<'a> {
     }
 
     /// Adds a sample and `more` further paths, which are assumed to have the sample's average size.
-    fn add_sample(&mut self, reason: OnlyHere, (paths, bytes): (u64, u64), more: u64) {
+    fn add_sample(&mut self, reason: OnlyHereReason, (paths, bytes): (u64, u64), more: u64) {
         let more_bytes = (bytes / paths.max(1)).saturating_mul(more);
         let builds = &mut self.findings.builds;
         builds.add(reason, paths + more, bytes.saturating_add(more_bytes));
         builds.is_estimate |= more > 0;
     }
 
-    fn why_not_copied(&self) -> OnlyHere {
+    fn why_not_copied(&self) -> OnlyHereReason {
         let context = &self.cluster.context;
         let view = &context.view;
         let writes_bucket = context.am_keeper()
@@ -367,13 +369,13 @@ impl<'a> Search<'a> {
         let has_server_room =
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {
-            OnlyHere::Copying
+            OnlyHereReason::Copying
         } else if !self.copies.members.has_available_recipient() {
-            OnlyHere::NobodyOn
-        } else if stuck.because == Some(CopiesLack::NoRoom) && !has_server_room {
-            OnlyHere::NoRoom
+            OnlyHereReason::NobodyOn
+        } else if stuck.because == Some(CopyShortageCause::NoRoom) && !has_server_room {
+            OnlyHereReason::NoRoom
         } else {
-            OnlyHere::Copying
+            OnlyHereReason::Copying
         }
     }
 }

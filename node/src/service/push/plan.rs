@@ -16,7 +16,7 @@ use data_encoding::HEXLOWER;
 
 use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
-use crate::api::{ErrorKind, PlanPath, PushPlan, PushSession, SessionGrant};
+use crate::api::{ErrorKind, PlanPath, PushPlan, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::push::Push;
@@ -39,7 +39,7 @@ pub(crate) fn plan(
     caller: &Caller,
     cache: &Cache,
     plan: &PushPlan,
-) -> Result<PushSession, Failure> {
+) -> Result<PushPlanReply, Failure> {
     let local = &services.local;
     let check = QuarantineCheck::of(services, cache)?;
     let quarantines = check.among(&plan.paths)?;
@@ -121,7 +121,7 @@ pub(crate) fn plan(
         plan.paths.iter().map(|path| path.hash).collect()
     };
     let not_with_team = not_with_team(services, cache, planned);
-    Ok(PushSession {
+    Ok(PushPlanReply {
         session: granted,
         missing: hashes(&paths.absent),
         removed,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use attic_store::{PathInfo, StorePathHash};
 
-use crate::api::{PrivateQuery, PrivateReport};
+use crate::api::{PrivatePathsReport, PrivateQuery};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::audience::{Audience, Missing, PathFacts, PrivateCache, audience};
@@ -35,7 +35,7 @@ pub(crate) async fn find_private(
     services: &Arc<Services>,
     caller: Caller,
     query: PrivateQuery,
-) -> PrivateReport {
+) -> PrivatePathsReport {
     // Until the cluster has started, the paths of other members are unknown.
     services.cluster.started().await;
     let query = Arc::new(query);
@@ -78,7 +78,7 @@ fn report(
     caller: &Caller,
     query: &PrivateQuery,
     told: Option<&PrivateFacts>,
-) -> PrivateReport {
+) -> PrivatePathsReport {
     let privacy = &services.local.privacy;
     let knowledge = match &query.trusted_keys {
         Some(keys) => privacy.for_client(keys),
@@ -88,7 +88,7 @@ fn report(
     for (hash, cache) in told.iter().flat_map(|told| &told.paths) {
         holders.entry(*hash).or_default().push(cache.clone());
     }
-    let mut report = PrivateReport::default();
+    let mut report = PrivatePathsReport::default();
     for info in &query.paths {
         let hash = *info.path.hash();
         let mut facts = knowledge.facts(info);

@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::own_builds::{OwnBuilds, ServerState};
+use crate::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::KeepRequest;
@@ -21,7 +21,7 @@ use crate::service::cluster::Cluster;
 /// The paths that would be lost with this machine, and the queries to online servers that will explain why.
 #[derive(Default)]
 pub(crate) struct Findings {
-    pub(crate) builds: OwnBuilds,
+    pub(crate) builds: UnreplicatedBuilds,
     questions: Vec<Question>,
 }
 
@@ -67,14 +67,14 @@ impl Findings {
                     request: request.clone(),
                 });
             } else {
-                self.builds.add_server(name, ServerState::Off);
+                self.builds.add_server(name, ServerCopyState::Off);
             }
         }
     }
 
     /// Queries the online servers. A refusal comes at once, while a busy server delays its consent. So a server that
     /// is silent for `wait` beyond its round trips counts as copying. Cancel safe.
-    pub(crate) async fn ask_servers(mut self, patience: Duration) -> OwnBuilds {
+    pub(crate) async fn ask_servers(mut self, patience: Duration) -> UnreplicatedBuilds {
         let questions = self.questions.into_iter();
         for (name, state) in join_all(questions.map(|question| question.ask(patience))).await {
             self.builds.add_server(name, state);
@@ -84,12 +84,12 @@ impl Findings {
 }
 
 impl Question {
-    async fn ask(self, patience: Duration) -> (String, ServerState) {
+    async fn ask(self, patience: Duration) -> (String, ServerCopyState) {
         let round_trip = self.context.round_trip(&self.server);
         let limit = patience + (2 * round_trip).min(DELAY_MAX);
         let state = match timeout(limit, self.context.call(self.server, self.request)).await {
-            Ok(Ok(answers)) if is_refusal(&answers) => ServerState::Full,
-            _ => ServerState::Copying,
+            Ok(Ok(answers)) if is_refusal(&answers) => ServerCopyState::Full,
+            _ => ServerCopyState::Copying,
         };
         (self.name, state)
     }

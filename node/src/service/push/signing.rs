@@ -489,7 +489,7 @@ fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
         pin: true,
         ..Rights::NONE
     };
-    let mut given = rights.entries().iter().filter(|(_, given)| given.is_any());
+    let mut given = rights.entries().iter().filter(|(_, given)| given.has_any());
     given.all(|(pattern, given)| {
         pattern.as_str() == cache.as_str() && given.and(of_writer) == *given
     })

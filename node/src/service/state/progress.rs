@@ -2,11 +2,11 @@
 
 use parking_lot::Mutex;
 
-use crate::api::insight::Progress;
+use crate::api::inspect::OperationProgress;
 
 /// The progress that `GET progress` returns. There is one for the node, so concurrent operations overwrite each other.
 #[derive(Default)]
-pub(crate) struct ProgressBoard(Mutex<Progress>);
+pub(crate) struct ProgressBoard(Mutex<OperationProgress>);
 
 /// One named step of an operation. It updates the board, and clears it when it is dropped.
 pub(crate) struct Step<'a>(&'a ProgressBoard, String);
@@ -18,7 +18,7 @@ impl ProgressBoard {
         step
     }
 
-    pub(crate) fn now(&self) -> Progress {
+    pub(crate) fn now(&self) -> OperationProgress {
         self.0.lock().clone()
     }
 }
@@ -26,7 +26,7 @@ impl ProgressBoard {
 impl Step<'_> {
     pub(crate) fn reached(&self, done: u64, total: u64) {
         let Step(ProgressBoard(shown), step) = self;
-        *shown.lock() = Progress {
+        *shown.lock() = OperationProgress {
             step: step.clone(),
             done,
             total,
@@ -37,6 +37,6 @@ impl Step<'_> {
 impl Drop for Step<'_> {
     fn drop(&mut self) {
         let Step(ProgressBoard(shown), _) = self;
-        *shown.lock() = Progress::default();
+        *shown.lock() = OperationProgress::default();
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
 
-use crate::api::health::HealthVerdict;
+use crate::api::health::HealthReport;
 
 /// For each member, its latest report and whether a request is pending. `status/health_reports.rs` fills it.
 #[derive(Default)]
@@ -16,7 +16,7 @@ pub(crate) struct Verdicts(Mutex<BTreeMap<NodeId, VerdictEntry>>);
 struct VerdictEntry {
     is_awaited: bool,
     /// With the time of its arrival.
-    latest: Option<(Instant, HealthVerdict)>,
+    latest: Option<(Instant, HealthReport)>,
 }
 
 impl Verdicts {
@@ -27,7 +27,7 @@ impl Verdicts {
     }
 
     /// Ends a request with the member's report, or with `None` if it failed. Also drops the reports that are too old.
-    pub(crate) fn end_asking(&self, node: NodeId, verdict: Option<HealthVerdict>) {
+    pub(crate) fn end_asking(&self, node: NodeId, verdict: Option<HealthReport>) {
         let mut entries = self.0.lock();
         match verdict {
             Some(verdict) => {
@@ -42,13 +42,13 @@ impl Verdicts {
         entries.retain(|_, entry| entry.is_awaited || entry.recent().is_some());
     }
 
-    pub(crate) fn of(&self, node: &NodeId) -> Option<HealthVerdict> {
+    pub(crate) fn of(&self, node: &NodeId) -> Option<HealthReport> {
         self.0.lock().get(node)?.recent().cloned()
     }
 }
 
 impl VerdictEntry {
-    fn recent(&self) -> Option<&HealthVerdict> {
+    fn recent(&self) -> Option<&HealthReport> {
         let (at, verdict) = self.latest.as_ref()?;
         (at.elapsed() < AGE_MAX).then_some(verdict)
     }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use url::Url;
 
-use crate::api::advice::{Place, Shell};
+use crate::api::command_hints::{NodeLocation, ShellContext};
 use crate::api::failure::Failure;
-use crate::api::insight::{About, ReadableCache};
+use crate::api::inspect::{NodeSummary, ReadableCache};
 use crate::auth::Caller;
 use crate::cluster::network::names::{NodeLabel, agent};
 use crate::local::period;
@@ -19,7 +19,7 @@ pub(crate) async fn about(
     services: &Arc<Services>,
     caller: &Caller,
     freshness: Freshness,
-) -> Result<About, Failure> {
+) -> Result<NodeSummary, Failure> {
     match caller {
         Caller::Anonymous => {}
         Caller::Token(token) if services.revocation_reason(token).is_none() => {}
@@ -35,7 +35,7 @@ pub(crate) async fn about(
         }
     }
     if service {
-        Shell::new(Place::Service).fit_problems(&mut problems);
+        ShellContext::new(NodeLocation::Service).adapt_problems(&mut problems);
     }
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {
@@ -45,7 +45,7 @@ pub(crate) async fn about(
     });
     let readable = caches.filter(|cache| cache.view.public || cache.rights.pull);
     let cluster = services.cluster.started().await;
-    let mut about = About {
+    let mut about = NodeSummary {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         now: unix_now(),
         public_url: local.config.http.url_for_nix().map(Url::to_string),

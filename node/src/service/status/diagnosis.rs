@@ -9,9 +9,9 @@ use attic_store::{Signature, StorePathHash};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::diagnosis::{Diagnosis, Served, StoreOffer};
+use crate::api::diagnosis::{PathDiagnosis, PathOfferStatus, ServedPath};
 use crate::api::failure::Failure;
-use crate::api::own_builds::{OnlyHere, OwnBuilds};
+use crate::api::own_builds::{OnlyHereReason, UnreplicatedBuilds};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
@@ -35,7 +35,7 @@ pub(crate) async fn diagnose(
     cache: Arc<Cache>,
     hash: StorePathHash,
     own: OwnPaths,
-) -> Result<Diagnosis, Failure> {
+) -> Result<PathDiagnosis, Failure> {
     let local = Arc::clone(&services.local);
     let here = Arc::clone(&cache);
     let (row, mut own_store) = blocking(move || {
@@ -45,24 +45,28 @@ pub(crate) async fn diagnose(
         )
     })
     .await;
-    if *caller != Caller::Admin && matches!(own_store, StoreOffer::NotShared | StoreOffer::Excluded)
+    if *caller != Caller::Admin
+        && matches!(
+            own_store,
+            PathOfferStatus::NotShared | PathOfferStatus::Excluded
+        )
     {
-        own_store = StoreOffer::Absent;
+        own_store = PathOfferStatus::Absent;
     }
     let (mut served, origin) = match row? {
         Some(row) => {
-            let served = Served {
+            let served = ServedPath {
                 is_in_cache: true,
-                ..Served::new("this node's disk", row.info)
+                ..ServedPath::new("this node's disk", row.info)
             };
             (Some(served), None)
         }
         None => from_source(services, &cache, hash, own).await.unzip(),
     };
     if is_outsider(caller, &cache) {
-        return Ok(Diagnosis {
+        return Ok(PathDiagnosis {
             served,
-            ..Diagnosis::default()
+            ..PathDiagnosis::default()
         });
     }
     if let Some(served) = served.as_mut().filter(|served| served.is_in_cache) {
@@ -81,10 +85,10 @@ pub(crate) async fn diagnose(
         let first = served.pushers.first().map(|pusher| pusher.node);
         served.was_pushed_here_first = first == Some(services.local.identity().node_id());
     }
-    let mut diagnosis = Diagnosis {
+    let mut diagnosis = PathDiagnosis {
         served,
         own_store,
-        ..Diagnosis::default()
+        ..PathDiagnosis::default()
     };
     // A narinfo from a member's Nix store stays cached for a while after the member goes offline, so check again.
     if (diagnosis.served.is_none() || origin == Some(Origin::NixStore))
@@ -92,7 +96,7 @@ pub(crate) async fn diagnose(
     {
         ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
         let mut offers = diagnosis.stores.iter().map(|(_, offer)| offer);
-        if !offers.any(|offer| matches!(offer, StoreOffer::Offered(_))) {
+        if !offers.any(|offer| matches!(offer, PathOfferStatus::Offered(_))) {
             diagnosis.served = None;
         }
         diagnosis.bucket_readers = bucket_readers(&cluster, shared.id, hash).await;
@@ -135,15 +139,15 @@ pub(crate) async fn not_with_team(
     caller: &Caller,
     cache: Arc<Cache>,
     hash: StorePathHash,
-    diagnosis: &Diagnosis,
-) -> Option<OwnBuilds> {
+    diagnosis: &PathDiagnosis,
+) -> Option<UnreplicatedBuilds> {
     if is_outsider(caller, &cache) {
         return None;
     }
     let findings = services
         .blocking(move |services| own_builds::of_path(services, &cache, hash))
         .await?;
-    let held_back = findings.builds.count(&[OnlyHere::HeldBack]);
+    let held_back = findings.builds.count(&[OnlyHereReason::HeldBack]);
     // A token learns nothing about held-back paths, because they may be private builds.
     if held_back > 0 && matches!(caller, Caller::Token(_)) {
         return None;
@@ -152,7 +156,7 @@ pub(crate) async fn not_with_team(
     let queued = held_back
         + findings
             .builds
-            .count(&[OnlyHere::Queued, OnlyHere::NoSigner]);
+            .count(&[OnlyHereReason::Queued, OnlyHereReason::NoSigner]);
     if diagnosis.served.is_none() && queued == 0 {
         return None;
     }
@@ -170,7 +174,7 @@ async fn ask_members(
     cluster: &Arc<Cluster>,
     cache: CacheId,
     hash: StorePathHash,
-    diagnosis: &mut Diagnosis,
+    diagnosis: &mut PathDiagnosis,
 ) {
     let context = cluster.context.clone();
     let (record, members, audience) = blocking(move || {
@@ -270,7 +274,7 @@ async fn from_source(
     cache: &Arc<Cache>,
     hash: StorePathHash,
     own: OwnPaths,
-) -> Option<(Served, Origin)> {
+) -> Option<(ServedPath, Origin)> {
     let path = services.resolver.path(cache, hash, own).await?;
     let sides = services.resolver.sides(cache, &path, own).await;
     let config = &services.local.config;
@@ -284,10 +288,10 @@ async fn from_source(
     let is_comparison_off = !config.pull_through.public_caches
         && !matches!(path.origin, Origin::Local | Origin::Upstream)
         && path.info.signatures.iter().any(is_public);
-    let mut served = Served {
+    let mut served = ServedPath {
         is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
         is_in_own_store: path.origin == Origin::Local,
-        ..Served::new(in_words(path.origin), path.info)
+        ..ServedPath::new(in_words(path.origin), path.info)
     };
     if let Some(sides) = sides {
         describe_public_cache(&mut served, &sides).await;
@@ -298,7 +302,7 @@ async fn from_source(
     Some((served, path.origin))
 }
 
-async fn describe_public_cache(served: &mut Served, sides: &Sides) {
+async fn describe_public_cache(served: &mut ServedPath, sides: &Sides) {
     let url = sides.public_cache.public_url().map(ToString::to_string);
     let public_cache = url.as_deref().unwrap_or(in_words(Origin::Upstream));
     let found = timeout(TIMEOUT, sides.at_public_cache()).await;

@@ -3,20 +3,20 @@
 use attic_store::clock_offset::ClockOffset;
 
 use crate::api::bucket::BucketView;
-use crate::api::cluster::{CopiesLack, LostPaths, RenamedCache};
-use crate::api::insight::Problem;
-use crate::api::insight::Severity::{Error, Notice, Warning};
-use crate::api::name_pattern::RegexLike;
-use crate::api::sharing::{OfferStatus, ShareState};
+use crate::api::cluster::{CopyShortageCause, LostPaths, RenamedCache};
+use crate::api::inspect::Problem;
+use crate::api::inspect::Severity::{Error, Notice, Warning};
+use crate::api::name_pattern::RegexLikePattern;
+use crate::api::sharing::{OwnStoreStatus, ShareState};
 use crate::api::{
-    ClusterStatus, GcStatus, PeerState, PeerView, Status, StoreUsage, UpstreamStatus,
+    ClusterStatus, GcStatus, NodeStatus, PeerState, PeerView, StoreUsage, UpstreamStatus,
 };
 use crate::config::ConfigError;
 use crate::service::state::join_state::JoinState;
 
 /// Runs the checks that need only these inputs. `overview.rs` calls the other functions of this file itself.
 pub(crate) fn problems(
-    status: &Status,
+    status: &NodeStatus,
     peers: &[PeerView],
     gc: &GcStatus,
     now: u64,
@@ -206,7 +206,7 @@ fn copies(cluster: &ClusterStatus) -> Option<Problem> {
         single => format!("{paths} of those stored here, {single} with one copy"),
     };
     let has_bucket = cluster.has_bucket;
-    if cluster.copies_lack_because == Some(CopiesLack::NoRoom) {
+    if cluster.copies_lack_because == Some(CopyShortageCause::NoRoom) {
         if cluster.one_copy_is_on_server {
             let title = "Paths are kept only by the member that keeps all copies";
             let remedy = if has_bucket {
@@ -357,7 +357,7 @@ fn relayed_older_members(peers: &[PeerView]) -> Option<Problem> {
     (!names.is_empty()).then(|| Notice.of(title, names.join(", "), "Upgrade attic-node on them."))
 }
 
-fn bucket(status: &Status) -> Option<Problem> {
+fn bucket(status: &NodeStatus) -> Option<Problem> {
     let bucket = status.bucket.as_ref()?;
     let cause = bucket
         .trouble
@@ -445,7 +445,7 @@ pub(crate) fn unapplied(cause: &String) -> Problem {
     Warning.of("The configuration is not applied in full", cause, remedy)
 }
 
-fn nix_store(offer: &OfferStatus) -> Option<Problem> {
+fn nix_store(offer: &OwnStoreStatus) -> Option<Problem> {
     let admit =
         "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
     let damaged = offer
@@ -499,7 +499,7 @@ pub(crate) fn exclude(fault: &ConfigError) -> Problem {
     Warning.of(title, fault.to_string(), remedy)
 }
 
-pub(crate) fn regex_like(key: &str, pattern: &RegexLike) -> Problem {
+pub(crate) fn regex_like(key: &str, pattern: &RegexLikePattern) -> Problem {
     let title = format!("A pattern in `{key}` may not do what was meant");
     let remedy = "Correct it, and restart the node.";
     Warning.of(title, pattern.to_string(), remedy)

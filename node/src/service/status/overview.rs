@@ -8,15 +8,16 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::certificate::{CertIssuer, Certificate};
 
-use crate::api::bucket::{BucketRequests, BucketView};
+use crate::api::bucket::{BucketRequestCounts, BucketView};
 use crate::api::cluster::{
-    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Reporter, Revoked,
+    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, RevocationEvidence,
+    RevocationReporter,
 };
 use crate::api::failure::Failure;
-use crate::api::insight::Problem;
-use crate::api::own_builds::OnlyHere;
+use crate::api::inspect::Problem;
+use crate::api::own_builds::OnlyHereReason;
 use crate::api::sharing::SharingStatus;
-use crate::api::{Role, Status};
+use crate::api::{NodeStatus, Role};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::port;
@@ -38,7 +39,7 @@ use crate::sys::file::read_file;
 use crate::sys::task::blocking;
 
 /// Gathers the node's status, including all its problems.
-pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
+pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> NodeStatus {
     let metrics = &services.local.metrics;
     let mut stalls = Stalls::find(services).await;
     let patience = match freshness {
@@ -56,13 +57,17 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         && let Some(own) = &own_builds
     {
         // The summary's figures come from the last count of copies, which misses the latest pushes.
-        let pushed = own.count(&[OnlyHere::Copying, OnlyHere::NobodyOn, OnlyHere::NoRoom]);
+        let pushed = own.count(&[
+            OnlyHereReason::Copying,
+            OnlyHereReason::NobodyOn,
+            OnlyHereReason::NoRoom,
+        ]);
         cluster.paths_lacking_copies = cluster.paths_lacking_copies.max(pushed);
         cluster.paths_with_one_copy = cluster.paths_with_one_copy.max(pushed);
     }
     let gc = services.jobs.history.status();
     let traffic = services.local.traffic.total(metrics);
-    let mut status = Status {
+    let mut status = NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         peer_id: services.local.identity().peer_id().to_string(),
         data_dir: services.local.config.data_dir.display().to_string(),
@@ -250,7 +255,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
 }
 
 /// Removes the names and causes, which may be private, for a local user without a token.
-pub(crate) fn for_guest(mut status: Status) -> Status {
+pub(crate) fn for_guest(mut status: NodeStatus) -> NodeStatus {
     for problem in &mut status.problems {
         problem.detail.clear();
     }
@@ -336,19 +341,20 @@ fn shadowed(services: &Services) -> Vec<RenamedCache> {
 }
 
 /// Evidence of this node's revocation. Claims by non-members are ignored.
-fn revoked(cluster: &Cluster) -> Option<Revoked> {
+fn revoked(cluster: &Cluster) -> Option<RevocationEvidence> {
     let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
     let said_by: Vec<_> = cluster
         .members
         .revocation_reporters()
         .into_iter()
         .filter(|node| cluster.view.member(*node).is_some())
-        .map(|node| Reporter {
+        .map(|node| RevocationReporter {
             node,
             name: cluster.names.of(&node, None).name,
         })
         .collect();
-    (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
+    (proven_at.is_some() || !said_by.is_empty())
+        .then_some(RevocationEvidence { proven_at, said_by })
 }
 
 /// The bucket's status after a probe; `None` without a bucket.
@@ -419,7 +425,7 @@ fn known(services: &Services) -> Option<BucketView> {
         written_per_hour: progress.written_per_hour,
         trouble: progress.error,
         uncollected: services.jobs.history.uncollected_reason(),
-        requests: BucketRequests {
+        requests: BucketRequestCounts {
             put: counters.put.requests,
             get: counters.get.requests,
             head: counters.head.requests,

@@ -11,7 +11,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerBan, PeerInfo};
 use attic_p2p::record::CopyPolicy;
 
-use crate::api::cluster::{Direction, PeerState, PeerView, Role, Route};
+use crate::api::cluster::{ConnectionDirection, PeerRoute, PeerState, PeerView, Role};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::names::{NodeLabel, agent};
@@ -108,8 +108,8 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         version,
         address: address.or_else(|| cluster.addresses.address_of(&node)),
         direction: peer.map(|peer| match peer.direction {
-            NetworkDirection::Inbound => Direction::Inbound,
-            NetworkDirection::Outbound => Direction::Outbound,
+            NetworkDirection::Inbound => ConnectionDirection::Inbound,
+            NetworkDirection::Outbound => ConnectionDirection::Outbound,
         }),
         route,
         via: via.map(|via| via.to_string()),
@@ -182,13 +182,13 @@ fn route(
     node: NodeId,
     peer: Option<&PeerInfo>,
     state: &PeerState,
-) -> (Option<Route>, Option<NodeId>) {
+) -> (Option<PeerRoute>, Option<NodeId>) {
     match (peer, state) {
-        (Some(peer), _) if peer.relay.is_some() => (Some(Route::Relayed), peer.relay),
-        (Some(_), _) => (Some(Route::Direct), None),
+        (Some(peer), _) if peer.relay.is_some() => (Some(PeerRoute::Relayed), peer.relay),
+        (Some(_), _) => (Some(PeerRoute::Direct), None),
         (None, PeerState::Away { reason: None }) => {
             let seen_by = cluster.context.seen_by(&node);
-            (seen_by.and(Some(Route::OutOfReach)), seen_by)
+            (seen_by.and(Some(PeerRoute::OutOfReach)), seen_by)
         }
         (None, _) => (None, None),
     }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use attic_store::{StorePath, StorePathHash};
 
-use crate::api::insight::Problem;
-use crate::api::insight::Severity::{Notice, Warning};
+use crate::api::inspect::Problem;
+use crate::api::inspect::Severity::{Notice, Warning};
 use crate::metrics::Metrics;
 use crate::nix_conf::installed::{Lost, RECORD};
 use crate::nix_conf::system_conf_dir;

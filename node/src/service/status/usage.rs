@@ -4,7 +4,7 @@ use attic_p2p::record::PathOrigin;
 use attic_store::StoreError;
 use attic_store::record::PathRow;
 
-use crate::api::insight::UsageReasons;
+use crate::api::inspect::UsageByReason;
 use crate::api::path_filter::UpstreamKeys;
 use crate::api::{CacheUsage, UsageReply};
 use crate::caches::Cache;
@@ -39,10 +39,10 @@ enum Reason {
     Copy,
 }
 
-fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageReasons, StoreError> {
+fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReason, StoreError> {
     let store = &services.local.store;
-    let upstream = UpstreamKeys::all_of(&cache.view());
-    let mut reasons = UsageReasons::default();
+    let upstream = UpstreamKeys::all_for_cache(&cache.view());
+    let mut reasons = UsageByReason::default();
     let mut seen = 0;
     let mut after = None;
     // The order is that of the hashes, so the first paths are a fair sample.
@@ -84,7 +84,7 @@ fn reason(services: &Services, cache: &Cache, upstream: &UpstreamKeys, row: &Pat
         return Reason::Pushed;
     }
     // An older version has stored a path without pushers, or the node has fetched it by itself.
-    let own = || match upstream.signer(&row.info, &cache.settings.store_dir) {
+    let own = || match upstream.key_name(&row.info, &cache.settings.store_dir) {
         Some(_) => Reason::Fetched,
         None => Reason::Pushed,
     };

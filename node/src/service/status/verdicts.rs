@@ -10,8 +10,8 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::api::cluster::{PeerState, PeerView};
-use crate::api::health::HealthVerdict;
-use crate::api::insight::Severity;
+use crate::api::health::HealthReport;
+use crate::api::inspect::Severity;
 use crate::cluster::network::query::Reply;
 use crate::cluster::network::request::ReadVerdict;
 use crate::service::Services;
@@ -70,13 +70,13 @@ pub(crate) async fn answer(
     Some(Reply::Verdict(json))
 }
 
-async fn own(services: &Arc<Services>) -> HealthVerdict {
+async fn own(services: &Arc<Services>) -> HealthReport {
     // The details may name paths of local caches, which no other member may read.
     let status = overview::for_guest(overview::node(services, Freshness::Known).await);
     let mut problems = status.problems;
     problems.retain(|problem| problem.severity != Severity::Notice);
     problems.truncate(PROBLEMS_MAX);
-    HealthVerdict {
+    HealthReport {
         problems,
         savings: status.savings.unwrap_or_default(),
         own_builds: status.own_builds,

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::VAULT;
 use super::builder::{Builder, PATIENT};
 use super::outsider::{Group, Outsider};
-use crate::api::PrivateReport;
+use crate::api::PrivatePathsReport;
 use crate::auth::Caller;
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
@@ -368,7 +368,10 @@ impl Office {
         for info in &mut fresh {
             info.path = format!("{}-fresh", "1".repeat(32)).parse().unwrap();
         }
-        assert_eq!(ask_private(&job, &fresh).await, PrivateReport::default());
+        assert_eq!(
+            ask_private(&job, &fresh).await,
+            PrivatePathsReport::default()
+        );
         if self.admin.is_err() {
             look_up(&job, &self.pushed()).await;
             // A job of an older version would not have asked.
@@ -416,7 +419,7 @@ async fn look_up(member: &Member, groups: &[&Group]) {
 }
 
 /// As an unattended push to `main` does.
-async fn ask_private(member: &Member, group: &Group) -> PrivateReport {
+async fn ask_private(member: &Member, group: &Group) -> PrivatePathsReport {
     let query = json!({ "cache": "main", "paths": group, "report_unknown": true });
     member.node.post("push/private", &query).await
 }

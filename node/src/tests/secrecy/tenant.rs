@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::VAULT;
 use super::builder::{Builder, PATIENT};
-use crate::api::{CacheView, PrivateReport};
+use crate::api::{CacheView, PrivatePathsReport};
 use crate::caches::publish::Arrival;
 use crate::sys::random::random;
 use crate::testing::Reply;
@@ -291,7 +291,7 @@ async fn held_back(
         "cache": "main", "paths": paths, "report_unknown": true, "trusted_keys": trusted_keys,
     });
     let call = member.node.request(Method::POST, "/_node/v1/push/private");
-    let report: PrivateReport = call.token(token).json(&query).ok().await;
+    let report: PrivatePathsReport = call.token(token).json(&query).ok().await;
     [report.private, report.unknown].concat()
 }
 

@@ -1,6 +1,6 @@
 //! Tests which members may claim a build, so that others wait for it, and which members see the claim.
 
-use attic_node_core::api::builds::{BuildAdvice, BuildRequest, NixCommand};
+use attic_node_core::api::builds::{BuildAdvice, BuildAdviceRequest, NixCommand};
 use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::nix::{KeyPair, NixClient, built_path, random_path};
@@ -35,7 +35,7 @@ fn request_for(output: &str, cache: &str, would_start: bool) -> Request {
     Request::json(
         "POST",
         "/_node/v1/builds/advice",
-        &BuildRequest {
+        &BuildAdviceRequest {
             command,
             outputs,
             would_start,

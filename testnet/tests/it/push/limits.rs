@@ -1,8 +1,8 @@
 //! Pushes at the limits of a disk, a quota, a request and a record.
 
 use attic_node_cli::client::Client;
-use attic_node_core::api::wire::{Possession, commit_body};
-use attic_node_core::api::{CommitPath, CommitRequest, PushSession};
+use attic_node_core::api::wire::{PossessionHasher, encode_commit};
+use attic_node_core::api::{CommitPath, CommitRequest, PushPlanReply};
 use attic_store::hash::ChunkId;
 use data_encoding::HEXLOWER;
 use serde_json::json;
@@ -92,7 +92,7 @@ fn a_chunk_list_that_is_longer_than_a_body_arrives_in_order_even_if_repeated() {
     let paths = [json!({ "hash": twin.hash, "nar_hash": info.nar_hash })];
     let plan = json!({ "cache": "main", "paths": paths });
     let planned = node.api("push", Some(&plan.to_string()));
-    let planned: PushSession = serde_json::from_slice(&planned.body).expect("a plan");
+    let planned: PushPlanReply = serde_json::from_slice(&planned.body).expect("a plan");
     let session = planned.session.expect("the path is missing");
 
     let chunks = native::chunks(&twin.nar);
@@ -111,7 +111,7 @@ fn a_chunk_list_that_is_longer_than_a_body_arrives_in_order_even_if_repeated() {
 
     let challenge = HEXLOWER.decode(session.challenge.as_bytes());
     let challenge: [u8; 32] = challenge.expect("hex").try_into().expect("32 bytes");
-    let mut possession = Possession::new(&challenge);
+    let mut possession = PossessionHasher::new(&challenge);
     possession.update(&twin.nar);
     let path = CommitPath {
         info,
@@ -120,7 +120,7 @@ fn a_chunk_list_that_is_longer_than_a_body_arrives_in_order_even_if_repeated() {
         proof: Some(possession.finish()),
         build_seconds: None,
     };
-    let body = commit_body(&CommitRequest { paths: vec![path] }, &ids[..0]).expect("a body");
+    let body = encode_commit(&CommitRequest { paths: vec![path] }, &ids[..0]).expect("a body");
     let target = format!("/_node/v1/push/{}/commit", session.id);
     let committed = node.send_as_admin(Request::post(&target, body)).text();
     assert!(committed.contains(r#""status":"ok""#), "{committed}");

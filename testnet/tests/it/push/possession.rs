@@ -1,11 +1,11 @@
 //! Tests that a push must prove possession of its chunks: knowing their hashes grants no access.
 
-use attic_node_core::api::token::TokenCreated;
+use attic_node_core::api::token::TokenCreateReply;
 use attic_node_core::api::wire::{
-    ChunkProof, Possession, commit_body, ids_body, parse_bitmap, proofs_body,
+    ChunkProof, PossessionHasher, encode_commit, encode_ids, encode_proofs, parse_bitmap,
 };
 use attic_node_core::api::{
-    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PushPlan, PushSession,
+    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PushPlan, PushPlanReply,
     SessionGrant,
 };
 use attic_store::hash::ChunkId;
@@ -50,7 +50,7 @@ impl Pusher<'_> {
         let plan = PushPlan::new(cache.parse().expect("a name"), vec![path]);
         let response = self.post("push", serde_json::to_vec(&plan).expect("JSON"));
         response.assert_accepted();
-        let session: PushSession = serde_json::from_slice(&response.body).expect("a session");
+        let session: PushPlanReply = serde_json::from_slice(&response.body).expect("a session");
         assert_eq!(session.missing, [*info.path.hash()]);
         session.session.expect("something is missing")
     }
@@ -70,7 +70,7 @@ impl Pusher<'_> {
             proof,
             build_seconds: None,
         };
-        let body = commit_body(&CommitRequest { paths: vec![path] }, ids).expect("a body");
+        let body = encode_commit(&CommitRequest { paths: vec![path] }, ids).expect("a body");
         let response = self.post(&format!("push/{}/commit", grant.id), body);
         assert_eq!(response.status, 200, "{}", response.text());
         let mut reply: CommitReply = serde_json::from_slice(&response.body).expect("a reply");
@@ -82,7 +82,7 @@ impl Pusher<'_> {
 fn push_token(node: &TestNode) -> String {
     let create = r#"{"subject":"ci","validity_seconds":600,"caches":{"main":{"w":1}}}"#;
     let response = node.api("tokens", Some(create));
-    let created: TokenCreated = serde_json::from_slice(&response.body).expect("a token");
+    let created: TokenCreateReply = serde_json::from_slice(&response.body).expect("a token");
     created.token
 }
 
@@ -94,7 +94,7 @@ fn key(grant: &SessionGrant) -> [u8; 32] {
 
 /// The proof of possession of `chunks` in a session.
 fn prove(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
-    let mut possession = Possession::new(&key(grant));
+    let mut possession = PossessionHasher::new(&key(grant));
     for chunk in chunks {
         possession.update(chunk);
     }
@@ -114,7 +114,7 @@ fn knowing_every_hash_is_not_possession() {
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
 
     let grant = pusher.plan(&upload, "main");
-    let missing = pusher.post(&format!("push/{}/missing", grant.id), ids_body(&ids));
+    let missing = pusher.post(&format!("push/{}/missing", grant.id), encode_ids(&ids));
     let missing = parse_bitmap(&missing.body, ids.len()).expect("a bitmap");
     assert!(
         missing.iter().all(|missing| !missing),
@@ -174,7 +174,7 @@ fn a_token_reveals_no_chunk_that_its_holder_lacks() {
         let proof = |(at, id): (usize, &ChunkId)| ChunkProof::new(challenge, *id, &plain(at));
         let proofs: Vec<_> = ids.iter().enumerate().map(proof).collect();
         let route = format!("push/{}/missing", grant.id);
-        let answer = pusher.post(&route, proofs_body(&proofs));
+        let answer = pusher.post(&route, encode_proofs(&proofs));
         assert_eq!(answer.status, 200, "{}", answer.text());
         parse_bitmap(&answer.body, ids.len()).expect("a bitmap")
     };

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use attic_node_core::api::diagnosis::{Diagnosis, Served};
+use attic_node_core::api::diagnosis::{PathDiagnosis, ServedPath};
 use tempfile::TempDir;
 use testnet::cluster::Network;
 use testnet::http::Request;
@@ -140,11 +140,11 @@ impl World {
         ))
     }
 
-    fn served(&self, path: &str) -> Served {
+    fn served(&self, path: &str) -> ServedPath {
         let route = format!("caches/main/diagnosis/{}", hash_part(path));
         self.laptop
             .node
-            .api_get::<Diagnosis>(&route)
+            .api_get::<PathDiagnosis>(&route)
             .served
             .unwrap()
     }

@@ -6,7 +6,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
-use crate::api::cluster::CopiesLack;
+use crate::api::cluster::CopyShortageCause;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::clock::unix_now;
 
@@ -60,7 +60,7 @@ pub(crate) struct Stuck {
     /// Whether there are such paths, and all of them are on a member with `copies = "all"`.
     pub(crate) is_single_on_server: bool,
     /// Why paths are left without their copies.
-    pub(crate) because: Option<CopiesLack>,
+    pub(crate) because: Option<CopyShortageCause>,
     /// The paths that this node should keep but has no capacity for, and that no upstream has.
     pub(crate) without_room: u64,
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use attic_node_core::api::CopiesLack;
+use attic_node_core::api::CopyShortageCause;
 use testnet::cluster::Cluster;
 use testnet::mount::Disk;
 use testnet::nix::random_path;
@@ -121,7 +121,8 @@ fn full_members_say_how_many_paths_have_one_copy_and_why() {
     }
     until("the reason", || {
         let status = cluster[0].status().cluster.unwrap();
-        status.paths_with_one_copy > 0 && status.copies_lack_because == Some(CopiesLack::NoRoom)
+        status.paths_with_one_copy > 0
+            && status.copies_lack_because == Some(CopyShortageCause::NoRoom)
     });
     cluster[0]
         .run(&["status"])
@@ -141,7 +142,7 @@ fn promises_make_room_for_a_large_push() {
         cluster[0].publish("main", upload);
     }
     until("the small member to be full", || {
-        cluster[0].status().cluster.unwrap().copies_lack_because == Some(CopiesLack::NoRoom)
+        cluster[0].status().cluster.unwrap().copies_lack_because == Some(CopyShortageCause::NoRoom)
     });
 
     let large = random_path("copies-large", 16 << 20);

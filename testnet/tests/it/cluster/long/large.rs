@@ -1,6 +1,6 @@
 //! Clusters that are too large for a full mesh, under a lowered limit.
 
-use attic_node_core::api::{PeerState, Route};
+use attic_node_core::api::{PeerRoute, PeerState};
 use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
 use testnet::nix::random_path;
 use testnet::program::{soon, until};
@@ -119,7 +119,7 @@ fn a_holder_behind_a_router_is_reached_through_a_hub() {
     let paths = join_and_push(&cluster);
     let route = |holder: usize| cluster.peer(6, &cluster[holder].id())?.route;
     let holder = soon("a member that is not connected", || {
-        (1..6).find(|holder| route(*holder) != Some(Route::Relayed))
+        (1..6).find(|holder| route(*holder) != Some(PeerRoute::Relayed))
     });
     // It has the only copy, and neither router lets a connection in.
     realise(&cluster, 6, &[&paths[holder]]);

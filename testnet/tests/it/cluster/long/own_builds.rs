@@ -1,6 +1,6 @@
 //! Follows one build through each state of the line "Own builds" in `status`.
 
-use attic_node_core::api::own_builds::OnlyHere;
+use attic_node_core::api::own_builds::OnlyHereReason;
 use testnet::cluster::Cluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
@@ -9,7 +9,7 @@ use testnet::program::{soon, until};
 use crate::cluster::realise;
 
 #[track_caller]
-fn await_reason(laptop: &TestNode, reason: OnlyHere) {
+fn await_reason(laptop: &TestNode, reason: OnlyHereReason) {
     let builds = soon(&format!("{reason:?}"), || {
         let builds = laptop.status().own_builds.expect("a line");
         assert_eq!(builds.only_here_paths, 1, "{builds:?}");
@@ -34,10 +34,10 @@ fn a_build_is_followed_from_the_queue_to_a_colleague_on_a_slow_line() {
     cluster[laptop]
         .user_with(&[("OUT_PATHS", &path), ("DRV_PATH", DERIVATION)])
         .run_ok(&["hook"]);
-    await_reason(&cluster[laptop], OnlyHere::Queued);
+    await_reason(&cluster[laptop], OnlyHereReason::Queued);
 
     cluster[server].stop();
-    await_reason(&cluster[laptop], OnlyHere::NoSigner);
+    await_reason(&cluster[laptop], OnlyHereReason::NoSigner);
     cluster[server].start_again();
     let id = cluster[laptop].id();
     cluster[server].run_ok(&["member", "set", &id, "--no-key=false"]);
@@ -49,20 +49,20 @@ fn a_build_is_followed_from_the_queue_to_a_colleague_on_a_slow_line() {
     // The queue would drop a path that the private cache still has.
     cluster[laptop].run_ok(&["rm", "vault", &path]);
     cluster[laptop].run(&["queue", "flush", "main"]).fails();
-    await_reason(&cluster[laptop], OnlyHere::HeldBack);
+    await_reason(&cluster[laptop], OnlyHereReason::HeldBack);
 
     cluster[server].stop();
     cluster[laptop].push(&[&path]).succeeds();
-    await_reason(&cluster[laptop], OnlyHere::NobodyOn);
+    await_reason(&cluster[laptop], OnlyHereReason::NobodyOn);
 
     cluster[server].configure("[store]\nsize-cap = \"2 MiB\"\npack-size = \"1 MiB\"");
     cluster[server].start_again();
-    await_reason(&cluster[laptop], OnlyHere::NoRoom);
+    await_reason(&cluster[laptop], OnlyHereReason::NoRoom);
 
     cluster[server].stop();
     cluster[server].configure("");
     cluster[server].start_again();
-    await_reason(&cluster[laptop], OnlyHere::Copying);
+    await_reason(&cluster[laptop], OnlyHereReason::Copying);
     cluster[laptop]
         .push(&[&path, "--wait=copied"])
         .succeeds()

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::Route;
+use attic_node_core::api::PeerRoute;
 use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
 use testnet::nix::random_path;
 use testnet::program::until;
@@ -135,7 +135,7 @@ fn around_hub(settings: &str) -> Cluster {
 }
 
 #[track_caller]
-fn wait_for_route_to_desk(cluster: &Cluster, route: Route) {
+fn wait_for_route_to_desk(cluster: &Cluster, route: PeerRoute) {
     let desk = cluster[DESK].id();
     let hub = Some(cluster[HUB].id());
     until("the route to the desk", || {
@@ -148,7 +148,7 @@ fn wait_for_route_to_desk(cluster: &Cluster, route: Route) {
 #[test]
 fn peers_names_the_relay() {
     let cluster = around_hub("");
-    wait_for_route_to_desk(&cluster, Route::Relayed);
+    wait_for_route_to_desk(&cluster, PeerRoute::Relayed);
     cluster[LAPTOP]
         .run_ok(&["peers"])
         .prints(" through hub")
@@ -158,7 +158,7 @@ fn peers_names_the_relay() {
 #[test]
 fn a_member_that_nobody_relays_is_out_of_reach() {
     let cluster = around_hub("relay-server = false");
-    wait_for_route_to_desk(&cluster, Route::OutOfReach);
+    wait_for_route_to_desk(&cluster, PeerRoute::OutOfReach);
     cluster[LAPTOP]
         .run_ok(&["peers"])
         .prints("out of reach, seen by hub");
@@ -172,7 +172,7 @@ fn a_member_that_nobody_relays_is_out_of_reach() {
 #[test]
 fn doctor_says_serves_only_of_a_path_whose_bytes_come() {
     let cluster = around_hub("");
-    wait_for_route_to_desk(&cluster, Route::Relayed);
+    wait_for_route_to_desk(&cluster, PeerRoute::Relayed);
     let path = push_on_desk(&cluster, "doctor-fetches");
     cluster[DESK].freeze();
     let failed = cluster[LAPTOP].run(&["doctor", &path]).fails();

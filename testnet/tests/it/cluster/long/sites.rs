@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use attic_node_core::api::{PeerView, Route};
+use attic_node_core::api::{PeerRoute, PeerView};
 use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
 use testnet::link::Link;
 use testnet::nix::{KeyPair, NixClient, random_path};
@@ -114,7 +114,7 @@ fn each_desk_behind_one_router_gets_a_direct_link() {
     let laptop = cluster.add_at(home);
     let mut cluster = cluster.join_all();
     for desk in desks {
-        wait_for_route(&cluster, laptop, desk, Route::Direct);
+        wait_for_route(&cluster, laptop, desk, PeerRoute::Direct);
     }
     let holes = |node: usize| cluster[node].cluster_metric("holes_punched");
     until("a node to count a hole", || {
@@ -135,9 +135,9 @@ fn a_laptop_fetches_again_in_each_new_network() {
     let mut cluster = cluster.join_all();
     let cafe = cluster.sites().add_site(Nat::RandomPorts);
     for (name, site, route) in [
-        ("sites-cafe", cafe, Route::Relayed),
-        ("sites-office", office, Route::Direct),
-        ("sites-cafe-again", cafe, Route::Relayed),
+        ("sites-cafe", cafe, PeerRoute::Relayed),
+        ("sites-office", office, PeerRoute::Direct),
+        ("sites-cafe-again", cafe, PeerRoute::Relayed),
     ] {
         cluster.sites().move_host(LAPTOP, site);
         let path = spread(&cluster, DESK, &[LAPTOP], name, SHORT_LEN);
@@ -179,8 +179,8 @@ fn a_hub_relays_only_if_there_is_no_way_past_it() {
     let path = random_path("sites-hub", SHORT_LEN);
     let round_trip = Duration::from_millis(30);
     for (link, route) in [
-        (Link::past_hub(50, round_trip), Route::Direct),
-        (Link::through_hub(50, round_trip), Route::Relayed),
+        (Link::past_hub(50, round_trip), PeerRoute::Direct),
+        (Link::through_hub(50, round_trip), PeerRoute::Relayed),
     ] {
         let [receiver, member, _hub] = link.cache_beyond_hub(&path, 1, "");
         fetch_verified(&NixClient::fresh(&receiver, "main"), &[&path]);
@@ -214,7 +214,7 @@ fn a_forwarded_port_is_found_by_asking_others() {
 }
 
 #[track_caller]
-fn wait_for_route(cluster: &Cluster, from: usize, to: usize, route: Route) {
+fn wait_for_route(cluster: &Cluster, from: usize, to: usize, route: PeerRoute) {
     let id = cluster[to].id();
     until(
         &format!("the route from {from} to {to} to be {route:?}"),
@@ -227,7 +227,8 @@ fn wait_for_route(cluster: &Cluster, from: usize, to: usize, route: Route) {
 fn relay_to_desk(cluster: &Cluster) -> String {
     soon("the laptop to reach the desk through a relay", || {
         let desk = cluster.peer(LAPTOP, &cluster[DESK].id());
-        desk.filter(|desk| desk.route == Some(Route::Relayed))?.via
+        desk.filter(|desk| desk.route == Some(PeerRoute::Relayed))?
+            .via
     })
 }
 

@@ -6,13 +6,13 @@
 //! - `attic-node …` is for this machine, and for the node that the message is about.
 //! - `sudo attic-node …` is for another machine, or for a service. It gets none of this shell's options.
 
-use crate::api::insight::Problem;
+use crate::api::inspect::Problem;
 
 /// How a user runs the program, and reaches one node with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shell {
+pub struct ShellContext {
     /// Where the node runs.
-    pub place: Place,
+    pub location: NodeLocation,
     /// The options that select the node, each after a space.
     pub options: String,
     /// The words that run the program as root.
@@ -23,22 +23,22 @@ pub struct Shell {
 
 /// Where a node runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum NodeLocation {
     /// It is this machine's service, whose admin token only root can read.
     Service,
     /// The user runs it on this machine.
-    ByHand,
+    RunByUser,
     /// At an address that the user has named.
     Endpoint,
     /// At the address of the login with this name.
     Login(String),
 }
 
-impl Shell {
+impl ShellContext {
     /// Creates a context in which commands need no options.
-    pub fn new(place: Place) -> Shell {
-        Shell {
-            place,
+    pub fn new(location: NodeLocation) -> ShellContext {
+        ShellContext {
+            location,
             options: String::new(),
             root_program: format!("sudo {PROGRAM}"),
             root_options: String::new(),
@@ -54,11 +54,13 @@ impl Shell {
         };
         // Everything after `--` belongs to another program.
         let (own, foreign) = arguments.split_at(arguments.find(" -- ").unwrap_or(arguments.len()));
-        let own = match &self.place {
-            _ if names_node(own) || !takes_node(own) => None,
-            Place::Endpoint if is_any(own, ["up"]) => None,
-            Place::Login(name) => with_login(own, name),
-            Place::Service | Place::ByHand | Place::Endpoint => Some(own.to_owned()),
+        let own = match &self.location {
+            _ if has_node_option(own) || !accepts_node_options(own) => None,
+            NodeLocation::Endpoint if is_one_of(own, ["up"]) => None,
+            NodeLocation::Login(name) => with_login(own, name),
+            NodeLocation::Service | NodeLocation::RunByUser | NodeLocation::Endpoint => {
+                Some(own.to_owned())
+            }
         };
         match own {
             Some(own) => format!("{program} {own}{options}{foreign}"),
@@ -67,33 +69,33 @@ impl Shell {
     }
 
     /// Returns `text` with each command in backticks rewritten for this shell.
-    pub fn fit(&self, text: &str) -> String {
+    pub fn adapt_commands(&self, text: &str) -> String {
         let mut spans: Vec<String> = text.split('`').map(str::to_owned).collect();
         for span in spans.iter_mut().skip(1) {
             if let Some(arguments) = span.strip_prefix("attic-node ") {
                 *span = self.command(arguments);
             } else if let Some(arguments) = span.strip_prefix("sudo attic-node ")
-                && self.place == Place::ByHand
+                && self.location == NodeLocation::RunByUser
             {
                 // The best guess is that the other machine runs its node as this one does.
-                *span = Shell::new(Place::ByHand).command(arguments);
+                *span = ShellContext::new(NodeLocation::RunByUser).command(arguments);
             }
         }
         spans.join("`")
     }
 
     /// Applies [`ShellContext::adapt_commands`] to the detail and the hint of each problem.
-    pub fn fit_problems(&self, problems: &mut [Problem]) {
+    pub fn adapt_problems(&self, problems: &mut [Problem]) {
         for problem in problems {
-            problem.detail = self.fit(&problem.detail);
-            problem.remedy = self.fit(&problem.remedy);
+            problem.detail = self.adapt_commands(&problem.detail);
+            problem.remedy = self.adapt_commands(&problem.remedy);
         }
     }
 
     fn needs_root(&self, arguments: &str) -> bool {
-        is_any(arguments, MACHINE_COMMANDS)
+        is_one_of(arguments, MACHINE_COMMANDS)
             || has_option(arguments, "--system")
-            || (self.place == Place::Service && is_any(arguments, ADMIN_COMMANDS))
+            || (self.location == NodeLocation::Service && is_one_of(arguments, ADMIN_COMMANDS))
     }
 }
 
@@ -110,12 +112,12 @@ fn with_login(arguments: &str, name: &str) -> Option<String> {
     })
 }
 
-fn takes_node(arguments: &str) -> bool {
-    !is_any(arguments, MACHINE_COMMANDS) && !is_any(arguments, ["ci finish", "login"])
+fn accepts_node_options(arguments: &str) -> bool {
+    !is_one_of(arguments, MACHINE_COMMANDS) && !is_one_of(arguments, ["ci finish", "login"])
 }
 
 /// Whether the arguments already select a node, as those of a command that was adapted before do.
-fn names_node(arguments: &str) -> bool {
+fn has_node_option(arguments: &str) -> bool {
     [
         "--config",
         "--data-dir",
@@ -131,7 +133,7 @@ fn has_option(arguments: &str, option: &str) -> bool {
     arguments.split(' ').any(|word| word == option)
 }
 
-fn is_any<const N: usize>(arguments: &str, commands: [&str; N]) -> bool {
+fn is_one_of<const N: usize>(arguments: &str, commands: [&str; N]) -> bool {
     commands
         .iter()
         .filter_map(|command| arguments.strip_prefix(command))
@@ -211,11 +213,11 @@ const CACHE_COMMANDS: [&str; 25] = [
 
 #[cfg(test)]
 mod tests {
-    use super::{Place, Shell};
+    use super::{NodeLocation, ShellContext};
 
-    fn shell(place: Place, options: &str) -> Shell {
-        Shell {
-            place,
+    fn shell(location: NodeLocation, options: &str) -> ShellContext {
+        ShellContext {
+            location,
             options: options.to_owned(),
             root_program: "sudo /opt/an".to_owned(),
             root_options: options.to_owned(),
@@ -224,20 +226,20 @@ mod tests {
 
     /// Each row has a command as a message names it, and as it is shown.
     #[track_caller]
-    fn check(shell: &Shell, rows: &[(&str, &str)]) {
+    fn check(shell: &ShellContext, rows: &[(&str, &str)]) {
         for (written, shown) in rows {
-            let fitted = shell.fit(&format!("Run `{written}`."));
+            let fitted = shell.adapt_commands(&format!("Run `{written}`."));
             assert_eq!(fitted, format!("Run `{shown}`."));
             if !written.starts_with("sudo") {
-                assert_eq!(shell.fit(&fitted), fitted);
+                assert_eq!(shell.adapt_commands(&fitted), fitted);
             }
         }
     }
 
     #[test]
-    fn beside_the_service_only_commands_that_need_root_get_sudo() {
+    fn with_a_service_only_commands_that_need_root_get_sudo() {
         check(
-            &Shell::new(Place::Service),
+            &ShellContext::new(NodeLocation::Service),
             &[
                 ("attic-node share on", "sudo attic-node share on"),
                 ("attic-node share status", "attic-node share status"),
@@ -255,7 +257,7 @@ mod tests {
     #[test]
     fn a_node_run_by_hand_is_named_only_in_commands_for_it() {
         check(
-            &shell(Place::ByHand, " --data-dir /d"),
+            &shell(NodeLocation::RunByUser, " --data-dir /d"),
             &[
                 ("attic-node leave", "attic-node leave --data-dir /d"),
                 ("attic-node up", "attic-node up --data-dir /d"),
@@ -282,7 +284,7 @@ mod tests {
     #[test]
     fn an_endpoint_is_repeated() {
         check(
-            &shell(Place::Endpoint, " --endpoint U"),
+            &shell(NodeLocation::Endpoint, " --endpoint U"),
             &[
                 (
                     "attic-node cache list",
@@ -297,7 +299,7 @@ mod tests {
     #[test]
     fn a_login_is_named_before_the_cache() {
         check(
-            &shell(Place::Login("work".to_owned()), ""),
+            &shell(NodeLocation::Login("work".to_owned()), ""),
             &[
                 ("attic-node key rotate a", "attic-node key rotate work:a"),
                 (
@@ -319,8 +321,14 @@ mod tests {
             "`ATTIC_NODE_TOKEN=TOKEN attic-node push main`",
             "failed: attic-node push is not a path",
         ] {
-            assert_eq!(shell(Place::ByHand, " --data-dir /d").fit(text), text);
-            assert_eq!(Shell::new(Place::Service).fit(text), text);
+            assert_eq!(
+                shell(NodeLocation::RunByUser, " --data-dir /d").adapt_commands(text),
+                text
+            );
+            assert_eq!(
+                ShellContext::new(NodeLocation::Service).adapt_commands(text),
+                text
+            );
         }
     }
 }

@@ -20,13 +20,13 @@ use serde::{Deserialize, Serialize};
 use crate::api::caches::CacheView;
 use crate::api::defaults::is_default;
 pub use crate::api::health::{Problem, Severity};
-use crate::api::paths::Copies;
+use crate::api::paths::PathCopies;
 use crate::api::pushers::PusherView;
 use crate::api::rights::Rights;
 
 /// A description of the node, limited to what the caller may see.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct About {
+pub struct NodeSummary {
     /// The version of the program.
     pub version: String,
     /// The node's clock.
@@ -83,7 +83,7 @@ pub struct SentBytes {
 
 /// The paths of a cache on this node, by the reason why they are here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsageReasons {
+pub struct UsageByReason {
     /// Paths that were pushed to this node.
     pub pushed: PathTotals,
     /// Paths that Nix has fetched through this node.
@@ -105,7 +105,7 @@ pub struct PathTotals {
 
 /// The bytes sent to clients in one hour.
 #[derive(Serialize)]
-pub(crate) struct SentInHour {
+pub(crate) struct HourlyTraffic {
     /// When the hour began.
     pub(crate) start: u64,
     pub(crate) sent: SentBytes,
@@ -113,7 +113,7 @@ pub(crate) struct SentInHour {
 
 /// The progress of a long operation, such as a verification or a join.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Progress {
+pub struct OperationProgress {
     /// The present step; empty while nothing runs.
     pub step: String,
     /// Items that this step has finished.
@@ -134,7 +134,7 @@ pub(crate) struct SizedPath {
 
 /// One page of the paths that match a search.
 #[derive(Serialize)]
-pub(crate) struct Matches {
+pub(crate) struct SearchResults {
     pub(crate) paths: Vec<SizedPath>,
     pub(crate) more: bool,
     /// `after` for the next page.
@@ -154,25 +154,25 @@ pub(crate) struct PathReport {
     pub(crate) closure_missing: usize,
     pub(crate) pushed_by: Option<PusherView>,
     #[serde(flatten)]
-    pub(crate) facts: PathFacts,
+    pub(crate) details: PathDetails,
 }
 
 /// The part of a path's report that says who stores it, why it is kept, and when it expires.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PathFacts {
+pub struct PathDetails {
     /// Who has it.
     #[serde(flatten)]
-    pub copies: Copies,
+    pub copies: PathCopies,
     /// Whether a bucket takes the paths of its cache.
     pub has_bucket: bool,
     /// Why it is kept, and until when.
     #[serde(flatten)]
-    pub lifetime: Lifetime,
+    pub lifetime: PathLifetime,
 }
 
 /// The paths and pins that keep a path in its cache. Only the admin sees unpublished pins.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Lifetime {
+pub struct PathLifetime {
     /// The number of its pins, and of the cache's other paths that refer to it, on any member.
     pub reference_count: u64,
     /// The first few of those paths, by name.
@@ -186,7 +186,7 @@ pub struct Lifetime {
     #[serde(default)]
     pub last_used_at: Option<u64>,
     /// When it expires.
-    pub expiry: Expiry,
+    pub expiry: PathExpiry,
 }
 
 /// The figures of a [`PathLifetime`], for a listing.
@@ -197,13 +197,13 @@ pub struct LifetimeSummary {
     /// See [`PathLifetime::last_used_at`].
     pub last_used_at: Option<u64>,
     /// See [`PathLifetime::expiry`].
-    pub expiry: Expiry,
+    pub expiry: PathExpiry,
 }
 
 /// The response to `GET caches/{name}/lifetimes`.
 pub type Lifetimes = HashMap<StorePathHash, LifetimeSummary>;
 
-impl Lifetime {
+impl PathLifetime {
     /// Returns the figures, without the names of referrers and pins.
     pub fn summary(&self) -> LifetimeSummary {
         LifetimeSummary {
@@ -217,7 +217,7 @@ impl Lifetime {
 /// When a path expires, unless it or a path that refers to it is used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "when", rename_all = "snake_case")]
-pub enum Expiry {
+pub enum PathExpiry {
     /// Its cache has no retention period.
     Never,
     /// It is in the closure of a pin.
