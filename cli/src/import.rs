@@ -13,7 +13,7 @@ use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::objects::ObjectsError;
+use attic_node_core::objects::BucketUrlError;
 use attic_node_core::sys::web::WebError;
 use attic_store::narinfo::NarInfoError;
 use reqwest::Url;
@@ -58,7 +58,7 @@ pub(crate) enum ImportError {
     File(PathBuf, #[source] io::Error),
     /// The bucket client cannot be set up; not a server error.
     #[error(transparent)]
-    Bucket(#[from] ObjectsError),
+    Bucket(#[from] BucketUrlError),
     #[error("{} is not an SQLite database", .0.display())]
     NotSqlite(PathBuf),
     #[error("open {}", path.display())]

@@ -4,7 +4,7 @@
 //! listing the bucket at startup and periodically, and in between from the journals of the keepers (the members that
 //! may write the bucket). The index may be stale, so data may be gone, and is verified before use.
 
-use crate::bucket::losses::Losses;
+use crate::bucket::losses::LossTracker;
 use crate::sys::recent::recent;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -27,8 +27,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::bucket::damage::Damage;
-use crate::bucket::outage::Outage;
+use crate::bucket::damage::PackDamage;
+use crate::bucket::outage::OutageLog;
 use crate::sys::log::chain;
 use crate::sys::recent::Recent;
 use crate::sys::task::{blocking, joined, spawn};
@@ -37,16 +37,16 @@ pub(crate) mod chunks;
 pub(crate) mod clock;
 pub(crate) mod confirm;
 pub(crate) mod damage;
-pub(crate) mod examine;
 pub(crate) mod journals;
+pub(crate) mod listing_order;
 pub(crate) mod losses;
 pub mod objects;
-pub(crate) mod order;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
 pub(crate) mod refresh;
 mod runs;
 pub(crate) mod s3;
+pub(crate) mod verify;
 
 /// The cluster's bucket, with its local index and all that this node knows about damage, losses and outages.
 ///
@@ -57,25 +57,25 @@ pub(crate) struct SharedBucket {
     pub(crate) name: String,
     pub(crate) cluster: ClusterId,
     pub(crate) index: BucketIndex,
-    pub(crate) outage: Outage,
-    pub(crate) losses: Losses,
+    pub(crate) outage: OutageLog,
+    pub(crate) losses: LossTracker,
     /// The key of an entry of this node's own journal that was seen in the bucket.
     pub(crate) own_entry: Mutex<Option<String>>,
     /// Whether the log records in the keepers' journals have been read since startup, or reading them has failed.
-    pub(crate) has_read_news: AtomicBool,
+    pub(crate) has_read_journals: AtomicBool,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
     dir: PathBuf,
-    damage: Mutex<Damage>,
+    damage: Mutex<PackDamage>,
     /// Notified when damage is found or suspected.
     pub(crate) damage_found: Notify,
     /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
-    lens: Mutex<HashMap<PackId, u64>>,
+    pack_lens: Mutex<HashMap<PackId, u64>>,
     packs_written: AtomicU64,
     packs_indexed: AtomicU64,
     /// Notified on a durability announcement, an index miss or a failed request.
     pub(crate) refresh_due: Notify,
-    pub(crate) missed: Notify,
+    pub(crate) index_missed: Notify,
     /// Recent index misses and when each first occurred.
     misses: Mutex<Recent<ManifestId, Instant>>,
     /// NARs with missing or damaged chunks, and one affected chunk of each.
@@ -109,24 +109,24 @@ impl SharedBucket {
         })?;
         Ok(SharedBucket {
             remote,
-            losses: Losses::open(dir, format!("{name} {endpoint}")),
+            losses: LossTracker::open(dir, format!("{name} {endpoint}")),
             own_entry: Mutex::default(),
-            has_read_news: AtomicBool::new(false),
+            has_read_journals: AtomicBool::new(false),
             name,
             cluster,
             index,
-            outage: Outage::default(),
+            outage: OutageLog::default(),
             read: Mutex::default(),
             dir: dir.to_owned(),
-            damage: Mutex::new(Damage::new()),
+            damage: Mutex::new(PackDamage::new()),
             damage_found: Notify::new(),
-            lens: Mutex::default(),
+            pack_lens: Mutex::default(),
             packs_written: AtomicU64::new(0),
             packs_indexed: AtomicU64::new(0),
             refresh_due: Notify::new(),
-            missed: Notify::new(),
+            index_missed: Notify::new(),
             misses: Mutex::new(recent(MISS_TTL, MISSES_MAX)),
-            incomplete: Mutex::new(recent(INCOMPLETE_FOR, MISSES_MAX)),
+            incomplete: Mutex::new(recent(INCOMPLETE_TTL, MISSES_MAX)),
             refreshed: watch::Sender::new(None),
         })
     }
@@ -151,35 +151,35 @@ impl SharedBucket {
         let entry = own.or_else(|| self.read.lock().values().next().cloned());
         let len = self
             .remote
-            .head(entry.as_deref().unwrap_or(NO_OBJECT))
+            .head(entry.as_deref().unwrap_or(ABSENT_KEY))
             .await?;
         if entry.is_some() && len.is_none() {
             self.own_entry.lock().take();
-            self.note_loss().await;
+            self.record_loss().await;
         }
         Ok(())
     }
 
     /// Records a sign of data loss: a journal entry is gone, or a path that a keeper has just made durable.
-    pub(crate) async fn note_loss(self: &Arc<Self>) {
-        self.blocking(|shared| shared.losses.note_sign()).await;
+    pub(crate) async fn record_loss(self: &Arc<Self>) {
+        self.blocking(|shared| shared.losses.record_sign()).await;
         self.refresh_due.notify_one();
     }
 
     /// Drops a pack that no longer exists from the index. A keeper may have collected it, so this does not count as a
     /// loss until the workers find a path that needs it.
-    fn note_vanished(&self, pack: PackId) {
+    fn forget_vanished_pack(&self, pack: PackId) {
         tracing::debug!(%pack, "a pack is not in the bucket any more");
         self.index.forget(pack);
-        self.losses.note_vanished();
+        self.losses.record_vanished_pack();
         self.refresh_due.notify_one();
         self.damage_found.notify_one();
     }
 
     /// Like `forget_vanished_pack`, but also has a keeper verify the pack, since its next listing may be far off.
-    fn report_vanished(&self, pack: PackId) {
-        self.suspect(pack);
-        self.note_vanished(pack);
+    fn report_vanished_pack(&self, pack: PackId) {
+        self.suspect_pack(pack);
+        self.forget_vanished_pack(pack);
     }
 
     /// Whether the bucket can be read, as far as recent requests tell.
@@ -203,7 +203,7 @@ impl SharedBucket {
     }
 
     /// Records that a chunk of this NAR cannot be read from the bucket.
-    pub(crate) fn note_incomplete(&self, manifest: ManifestId, missing: ChunkId) {
+    pub(crate) fn record_incomplete_nar(&self, manifest: ManifestId, missing: ChunkId) {
         let now = Instant::now();
         self.incomplete.lock().keep(manifest, missing, 1, now);
     }
@@ -225,15 +225,15 @@ impl SharedBucket {
         let since = self.first_miss_at(manifest);
         let mut refreshed = self.refreshed.subscribe();
         loop {
-            let is_over = refreshed.borrow_and_update().is_some_and(|at| at >= since);
+            let is_conclusive = refreshed.borrow_and_update().is_some_and(|at| at >= since);
             if self.blocking(move |shared| shared.has(&manifest)).await {
                 return true;
             }
-            if is_over {
+            if is_conclusive {
                 return false;
             }
             self.refresh_due.notify_one();
-            self.missed.notify_one();
+            self.index_missed.notify_one();
             // The sender lives as long as `self`.
             let _ = refreshed.changed().await;
         }
@@ -251,20 +251,20 @@ impl SharedBucket {
     }
 
     /// Reads and verifies an encoded manifest. `None` if the bucket no longer has it.
-    pub(crate) async fn manifest(
+    pub(crate) async fn read_manifest(
         self: &Arc<Self>,
         id: ManifestId,
     ) -> Result<Option<Bytes>, ReadError> {
         let found = self.blocking(move |shared| shared.find(id.as_bytes()));
-        let Some(place) = found.await? else {
+        let Some(location) = found.await? else {
             return Ok(None);
         };
         let bytes = self
-            .read(&place.pack, place.range())
+            .read(&location.pack, location.range())
             .await?
             .filter(|bytes| is_manifest(id.as_bytes(), bytes));
         if bytes.is_none() {
-            self.avoid_copy(id.as_bytes(), &place);
+            self.avoid_copy(id.as_bytes(), &location);
         }
         Ok(bytes)
     }
@@ -279,14 +279,14 @@ impl SharedBucket {
         match self.remote.get_range(&pack.object_key(), range).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(BucketError::NotFound { .. }) => {
-                self.report_vanished(*pack);
+                self.report_vanished_pack(*pack);
                 Ok(None)
             }
             Err(BucketError::Truncated { .. } | BucketError::Archived { .. }) => Ok(None),
             Err(error) => {
                 // A server aborts the response when it reaches data that it cannot read.
                 if matches!(error, BucketError::InvalidResponse { .. }) {
-                    self.suspect(*pack);
+                    self.suspect_pack(*pack);
                 }
                 // Fetches now skip the bucket, until the index worker finds that it responds again.
                 self.refresh_due.notify_one();
@@ -296,17 +296,17 @@ impl SharedBucket {
     }
 
     /// Marks a pack as damaged so that keepers do not rely on it.
-    pub(crate) fn note_damaged(&self, pack: PackId) {
-        if self.damage().note(pack) {
+    pub(crate) fn record_damaged_pack(&self, pack: PackId) {
+        if self.damage().record_damaged(pack) {
             tracing::warn!(%pack, "a pack in the bucket is damaged");
             self.damage_found.notify_one();
         }
     }
 
     /// Records a pack's length. Packs are immutable, so a changed length means damage.
-    pub(crate) fn note_len(&self, pack: PackId, len: u64) {
-        if *self.lens.lock().entry(pack).or_insert(len) != len {
-            self.note_damaged(pack);
+    pub(crate) fn record_pack_len(&self, pack: PackId, len: u64) {
+        if *self.pack_lens.lock().entry(pack).or_insert(len) != len {
+            self.record_damaged_pack(pack);
         }
     }
 
@@ -319,16 +319,16 @@ impl SharedBucket {
     }
 
     /// Waits for the first listing since startup, so that existing data is not uploaded again.
-    pub(crate) async fn known(&self) {
+    pub(crate) async fn wait_for_first_listing(&self) {
         // The sender lives as long as `self`.
         let _ = self.refreshed.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Indexes a pack that is in the bucket.
-    pub(crate) async fn add(self: &Arc<Self>, pack: PackId, contents: PackContents) {
+    pub(crate) async fn index_pack(self: &Arc<Self>, pack: PackId, contents: PackContents) {
         let add = move |shared: &SharedBucket| {
             shared.index.add(pack, &contents);
-            shared.losses.note_pack_found();
+            shared.losses.record_pack_found();
             let indexed = shared.packs_indexed.fetch_add(1, Ordering::Relaxed) + 1;
             if indexed.is_multiple_of(UNSAVED_PACKS_MAX) {
                 shared.index.flush()?;
@@ -340,10 +340,10 @@ impl SharedBucket {
     }
 
     /// Indexes a pack that this node has uploaded.
-    pub(crate) async fn add_written(self: &Arc<Self>, pack: BuiltPack) {
+    pub(crate) async fn index_written_pack(self: &Arc<Self>, pack: BuiltPack) {
         self.packs_written.fetch_add(1, Ordering::Relaxed);
-        self.note_len(pack.id, pack.bytes.len() as u64);
-        self.add(pack.id, pack.contents).await;
+        self.record_pack_len(pack.id, pack.bytes.len() as u64);
+        self.index_pack(pack.id, pack.contents).await;
     }
 
     /// The number of packs that this node has uploaded since startup.
@@ -351,7 +351,7 @@ impl SharedBucket {
         self.packs_written.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn damage(&self) -> MutexGuard<'_, Damage> {
+    pub(crate) fn damage(&self) -> MutexGuard<'_, PackDamage> {
         self.damage.lock()
     }
 }
@@ -384,7 +384,7 @@ pub(crate) async fn keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String
 /// Reads an entry of a keeper's journal. Logs and returns `None` if it is invalid.
 ///
 /// **Errors**: bucket errors, including a missing object.
-pub(crate) async fn read_entry(
+pub(crate) async fn read_journal_entry(
     remote: &dyn Bucket,
     cluster: &ClusterId,
     keeper: &NodeId,
@@ -402,10 +402,10 @@ pub(crate) async fn read_entry(
 const REQUESTS_MAX: usize = 16;
 /// The index is flushed after this many packs. After a crash, each unflushed pack costs one request.
 const UNSAVED_PACKS_MAX: u64 = 32;
-const NO_OBJECT: &str = "check/none";
+const ABSENT_KEY: &str = "check/none";
 /// The maximum size of a journal entry with its signature.
 const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;
 /// Lifetime and maximum number of cached index misses.
 const MISS_TTL: Duration = Duration::from_secs(30);
 const MISSES_MAX: usize = 4096;
-const INCOMPLETE_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+const INCOMPLETE_TTL: Duration = Duration::from_secs(24 * 60 * 60);

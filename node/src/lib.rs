@@ -122,7 +122,7 @@ pub mod testing;
 mod tests;
 
 pub use bucket::objects;
-pub use bucket::s3::S3Error;
+pub use bucket::s3::BucketSetupError;
 pub use caches::CacheError;
 pub use cluster::error::ClusterError;
 pub use cluster::files::ClusterFileError;

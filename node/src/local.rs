@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::api::StoreUsage;
-use crate::bucket::prefixed::Prefixed;
+use crate::bucket::prefixed::PrefixedBucket;
 use crate::caches::announce::AnnounceSlot;
 use crate::caches::narinfo_memory::{Key, NarinfoMemory, Rendered};
 use crate::caches::privacy::Privacy;
@@ -113,7 +113,7 @@ impl Local {
     /// The part of the bucket below `prefix`, and its name; `None` without a bucket.
     pub(crate) fn open_bucket(&self, prefix: &str) -> Option<(Arc<dyn Bucket>, String)> {
         let (whole, name) = self.bucket.get()?;
-        let part = Prefixed::new(Arc::clone(whole), prefix.to_owned());
+        let part = PrefixedBucket::new(Arc::clone(whole), prefix.to_owned());
         Some((Arc::new(part), format!("{name}{prefix}")))
     }
 

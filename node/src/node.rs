@@ -17,7 +17,7 @@ use crate::auth::key_files::KeyFileReader;
 use crate::auth::token::TokenKeys;
 use crate::auth::token_store::{TokenStore, TokenStoreError};
 use crate::auth::{AdminToken, Authenticator};
-use crate::bucket::s3::S3Error;
+use crate::bucket::s3::BucketSetupError;
 use crate::caches::{CacheError, Caches};
 use crate::cluster::error::ClusterError;
 use crate::config::{Config, StoreConfig, UnixSocket};
@@ -424,7 +424,7 @@ pub enum StartError {
     Store(#[from] StoreError),
     /// The bucket that is configured cannot be used.
     #[error(transparent)]
-    S3(#[from] S3Error),
+    S3(#[from] BucketSetupError),
     /// The node's part of its cluster cannot start.
     #[error("start the cluster")]
     Cluster(#[from] ClusterError),

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::bucket::runs::{Run, runs};
+use crate::bucket::runs::{ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::exchange::link::Caller;
 use crate::exchange::link::{
@@ -38,16 +38,16 @@ pub(crate) struct BucketChunks {
     memory: Arc<Semaphore>,
     /// Limits chunk requests in flight.
     reads: Semaphore,
-    located: Mutex<Recent<NarObject, Arc<Located>>>,
+    located: Mutex<Recent<NarObject, Arc<LocatedNar>>>,
 }
 
 /// A NAR with the locations of its chunks.
-struct Located {
+struct LocatedNar {
     object: NarObject,
     encoded: Bytes,
     manifest: Manifest,
     have: Have,
-    places: Vec<Option<BucketLocation>>,
+    locations: Vec<Option<BucketLocation>>,
     at: Instant,
 }
 
@@ -67,7 +67,7 @@ impl BucketChunks {
         let caller = Caller::new(BUCKET, listener);
         let call = caller.call;
         let task = spawn(async move {
-            if let Err(error) = source.answer(request, &caller).await {
+            if let Err(error) = source.respond(request, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
                 source.shared.refresh_due.notify_one();
                 caller.send(ResponseBody::Busy(RETRY_AFTER)).await;
@@ -77,7 +77,7 @@ impl BucketChunks {
     }
 
     /// Describes which parts of a NAR the bucket has. Returns `None` if the manifest is missing or cannot be read.
-    pub(crate) async fn copy_of(&self, object: NarObject) -> Option<LocalCopy> {
+    pub(crate) async fn describe_copy(&self, object: NarObject) -> Option<LocalCopy> {
         let located = self.locate(object).await.ok()??;
         Some(LocalCopy {
             is_remote: true,
@@ -115,12 +115,12 @@ impl BucketChunks {
         chunks.map_while(|chunk| frames.remove(&chunk)).collect()
     }
 
-    async fn answer(self: &Arc<Self>, request: Request, to: &Caller) -> Result<(), ReadError> {
+    async fn respond(self: &Arc<Self>, request: Request, caller: &Caller) -> Result<(), ReadError> {
         let (Request::Have(object)
         | Request::Manifest(object)
         | Request::Whole(object)
         | Request::Chunks { object, .. }) = request;
-        let answer = match (request, self.locate(object).await?) {
+        let body = match (request, self.locate(object).await?) {
             (Request::Have(_), None) => ResponseBody::Have(Have::Nothing),
             (_, None) | (Request::Whole(_), _) => ResponseBody::NotFound(None),
             (Request::Have(_), Some(located)) => ResponseBody::Have(located.have.clone()),
@@ -130,35 +130,35 @@ impl BucketChunks {
                 bytes: located.encoded.clone(),
             },
             (Request::Chunks { ranges, .. }, Some(located)) => {
-                return self.chunks(located, &ranges, to).await;
+                return self.send_chunks(located, &ranges, caller).await;
             }
         };
-        to.send(answer).await;
+        caller.send(body).await;
         Ok(())
     }
 
-    async fn chunks(
+    async fn send_chunks(
         self: &Arc<Self>,
-        located: Arc<Located>,
+        located: Arc<LocatedNar>,
         ranges: &[ChunkRange],
-        reply: &Caller,
+        caller: &Caller,
     ) -> Result<(), ReadError> {
-        let wanted = ranges
+        let requested = ranges
             .iter()
             .flat_map(|range| range.first..range.first.saturating_add(range.count));
         let mut found = Vec::new();
-        for chunk in wanted {
-            match located.places.get(chunk as usize) {
-                Some(Some(place)) => found.push((chunk, *place)),
-                Some(None) | None => reply.send(ResponseBody::NotFound(Some(chunk))).await,
+        for chunk in requested {
+            match located.locations.get(chunk as usize) {
+                Some(Some(location)) => found.push((chunk, *location)),
+                Some(None) | None => caller.send(ResponseBody::NotFound(Some(chunk))).await,
             }
         }
         let mut reading = JoinSet::new();
-        for run in runs(found) {
+        for run in group_into_runs(found) {
             let source = self.clone();
             let located = Arc::clone(&located);
-            let reply = reply.clone();
-            reading.spawn(async move { source.read(run, &located, &reply).await });
+            let caller = caller.clone();
+            reading.spawn(async move { source.read_run(run, &located, &caller).await });
         }
         while let Some(read) = reading.join_next().await {
             joined(read)?;
@@ -167,11 +167,11 @@ impl BucketChunks {
     }
 
     /// Reads one run of neighbouring chunks, verifies them, and sends them to the caller.
-    async fn read(
+    async fn read_run(
         &self,
-        run: Run<u32>,
-        located: &Located,
-        reply: &Caller,
+        run: ReadRun<u32>,
+        located: &LocatedNar,
+        caller: &Caller,
     ) -> Result<(), ReadError> {
         let Ok(_read) = self.reads.acquire().await else {
             return Ok(());
@@ -183,11 +183,11 @@ impl BucketChunks {
         };
         let bytes = self.shared.read(&run.pack, run.range.clone()).await?;
         let mut missing = Vec::new();
-        for &(chunk, place) in &run.items {
+        for &(chunk, location) in &run.items {
             let entry = &located.manifest.chunks()[chunk as usize];
-            let frame = bytes.as_ref().map(|bytes| run.cut(bytes, &place));
+            let frame = bytes.as_ref().map(|bytes| run.slice_item(bytes, &location));
             let Some(frame) = frame.filter(|frame| matches_entry(frame, entry)) else {
-                self.shared.avoid_copy(entry.id.as_bytes(), &place);
+                self.shared.avoid_copy(entry.id.as_bytes(), &location);
                 missing.push(chunk);
                 continue;
             };
@@ -196,7 +196,7 @@ impl BucketChunks {
                 return Ok(());
             };
             let bytes = ReceivedFrame::of_bucket(frame, memory);
-            reply.send(ResponseBody::Chunk { chunk, bytes }).await;
+            caller.send(ResponseBody::Chunk { chunk, bytes }).await;
         }
         if !missing.is_empty() {
             self.located.lock().forget(&located.object);
@@ -204,45 +204,45 @@ impl BucketChunks {
             self.locate(located.object).await?;
         }
         for chunk in missing {
-            reply.send(ResponseBody::NotFound(Some(chunk))).await;
+            caller.send(ResponseBody::NotFound(Some(chunk))).await;
         }
         Ok(())
     }
 
     /// Locates a NAR's chunks. `None` if its manifest is missing from the bucket.
-    async fn locate(&self, object: NarObject) -> Result<Option<Arc<Located>>, ReadError> {
+    async fn locate(&self, object: NarObject) -> Result<Option<Arc<LocatedNar>>, ReadError> {
         // Incomplete entries expire, as missing chunks may appear.
         if let Some(known) = self.located.lock().find(&object, Instant::now())
-            && (known.have == Have::Complete || known.at.elapsed() < INCOMPLETE_FOR)
+            && (known.have == Have::Complete || known.at.elapsed() < INCOMPLETE_TTL)
         {
             return Ok(Some(Arc::clone(known)));
         }
-        let Some(encoded) = self.shared.manifest(object.manifest).await? else {
+        let Some(encoded) = self.shared.read_manifest(object.manifest).await? else {
             return Ok(None);
         };
         let Ok(manifest) = Manifest::decode(&encoded) else {
             return Ok(None);
         };
-        let looked = self.shared.blocking(move |shared| {
+        let lookup = self.shared.blocking(move |shared| {
             let find = |entry: &ManifestEntry| shared.find(entry.id.as_bytes());
-            let places: Result<Vec<_>, _> = manifest.chunks().iter().map(find).collect();
-            places.map(|places| (manifest, places))
+            let locations: Result<Vec<_>, _> = manifest.chunks().iter().map(find).collect();
+            locations.map(|locations| (manifest, locations))
         });
-        let (manifest, places) = looked.await?;
-        let Some(have) = have(&manifest, &places) else {
+        let (manifest, locations) = lookup.await?;
+        let Some(have) = available_sections(&manifest, &locations) else {
             return Ok(None);
         };
-        if let Some(missing) = places.iter().position(Option::is_none) {
+        if let Some(missing) = locations.iter().position(Option::is_none) {
             let chunk = manifest.chunks()[missing].id;
-            self.shared.note_incomplete(object.manifest, chunk);
+            self.shared.record_incomplete_nar(object.manifest, chunk);
         }
         let at = Instant::now();
-        let located = Arc::new(Located {
+        let located = Arc::new(LocatedNar {
             object,
             encoded,
             manifest,
             have,
-            places,
+            locations,
             at,
         });
         self.located.lock().keep(object, located.clone(), 1, at);
@@ -251,15 +251,15 @@ impl BucketChunks {
 }
 
 /// The available sections of a NAR. `None` if it has no layout.
-fn have(manifest: &Manifest, places: &[Option<BucketLocation>]) -> Option<Have> {
-    if places.iter().all(Option::is_some) {
+fn available_sections(manifest: &Manifest, locations: &[Option<BucketLocation>]) -> Option<Have> {
+    if locations.iter().all(Option::is_some) {
         return Some(Have::Complete);
     }
     let layout = NarLayout::from_manifest(manifest).ok()?;
     let mut sections = SectionSet::empty(layout.sections());
     for section in 0..layout.sections() {
         let mut chunks = layout.chunks_of(section);
-        if chunks.all(|chunk| places[chunk as usize].is_some()) {
+        if chunks.all(|chunk| locations[chunk as usize].is_some()) {
             sections.insert(section);
         }
     }
@@ -275,5 +275,5 @@ const READS_MAX: usize = 48;
 /// Maximum NARs with cached chunk locations.
 const LOCATED_MAX: usize = 64;
 /// How long an incomplete lookup is cached.
-const INCOMPLETE_FOR: Duration = Duration::from_secs(5);
+const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -14,8 +14,8 @@ pub(crate) async fn server_time(shared: &SharedBucket) -> Result<UnixTime, Bucke
     let key = format!("check/clock-{number:016x}");
     shared.remote.put(&key, Vec::new().into()).await?;
     let mut modified = None;
-    let look = |object: ListedObject| modified = Some(object.modified);
-    for_each_object(&*shared.remote, &key, None, look).await?;
+    let on_object = |object: ListedObject| modified = Some(object.modified);
+    for_each_object(&*shared.remote, &key, None, on_object).await?;
     // A leftover probe is harmless.
     let _ = shared.remote.delete(&key).await;
     let gone = BucketError::NotFound { key };

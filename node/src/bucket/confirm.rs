@@ -13,60 +13,60 @@ use attic_store::manifest::Manifest;
 use attic_store::{LocatorError, PackId};
 use futures::StreamExt;
 
-use crate::bucket::runs::runs;
+use crate::bucket::runs::group_into_runs;
 use crate::bucket::{ReadError, SharedBucket, at_once};
 
 /// NARs by the id of their manifest, each with that manifest if this node has it.
-pub(crate) type WantedNars = BTreeMap<ManifestId, Option<Manifest>>;
+pub(crate) type NarsToConfirm = BTreeMap<ManifestId, Option<Manifest>>;
 
 impl SharedBucket {
     /// Returns those of `nars` that are complete in the bucket. The packs in `seen` are not checked again, and newly
     /// confirmed packs are added to it.
-    pub(crate) async fn confirm(
+    pub(crate) async fn confirm_nars(
         self: &Arc<Self>,
-        nars: WantedNars,
+        nars: NarsToConfirm,
         seen: &mut BTreeSet<PackId>,
     ) -> Result<BTreeSet<ManifestId>, ReadError> {
         let count = nars.len();
-        let manifests = Arc::new(self.with_manifests(nars).await?);
+        let manifests = Arc::new(self.load_manifests(nars).await?);
         if seen.is_empty() {
-            self.read_marks().await?;
+            self.read_damage_marks().await?;
         }
-        let mut undelivered = BTreeSet::new();
+        let mut unreadable = BTreeSet::new();
         // If a pack is gone, it leaves the index and the lookup is repeated: a collection may have moved its chunks.
-        let needs = loop {
+        let packs_by_nar = loop {
             let manifests = Arc::clone(&manifests);
-            let needs = self
-                .blocking(move |shared| shared.needs(&manifests))
+            let packs_by_nar = self
+                .blocking(move |shared| shared.required_packs(&manifests))
                 .await?;
-            let unseen: BTreeSet<PackId> = needs
+            let unseen: BTreeSet<PackId> = packs_by_nar
                 .values()
                 .flatten()
-                .filter(|pack| !seen.contains(pack) && !undelivered.contains(*pack))
+                .filter(|pack| !seen.contains(pack) && !unreadable.contains(*pack))
                 .copied()
                 .collect();
-            let existing = self.existing(&unseen).await?;
-            let delivered = self.delivered(&existing).await?;
-            undelivered.extend(existing.difference(&delivered));
-            seen.extend(delivered);
+            let existing = self.existing_packs(&unseen).await?;
+            let readable = self.readable_packs(&existing).await?;
+            unreadable.extend(existing.difference(&readable));
+            seen.extend(readable);
             if existing == unseen {
-                break needs;
+                break packs_by_nar;
             }
         };
         let damaged = self.damaged_packs();
-        let whole: BTreeSet<ManifestId> = needs
+        let complete: BTreeSet<ManifestId> = packs_by_nar
             .into_iter()
-            .filter(|(_, packs)| packs.is_disjoint(&damaged) && packs.is_disjoint(&undelivered))
+            .filter(|(_, packs)| packs.is_disjoint(&damaged) && packs.is_disjoint(&unreadable))
             .map(|(id, _)| id)
             .collect();
-        if whole.len() < count {
+        if complete.len() < count {
             self.refresh_due.notify_one();
         }
-        Ok(whole)
+        Ok(complete)
     }
 
     /// Returns those of `packs` that exist, and drops the others from the index.
-    pub(crate) async fn existing(
+    pub(crate) async fn existing_packs(
         self: &Arc<Self>,
         packs: &BTreeSet<PackId>,
     ) -> Result<BTreeSet<PackId>, BucketError> {
@@ -77,10 +77,10 @@ impl SharedBucket {
         while let Some((pack, len)) = heads.next().await {
             match len? {
                 Some(len) => {
-                    self.note_len(pack, len);
+                    self.record_pack_len(pack, len);
                     existing.insert(pack);
                 }
-                None => self.report_vanished(pack),
+                None => self.report_vanished_pack(pack),
             }
         }
         Ok(existing)
@@ -88,89 +88,91 @@ impl SharedBucket {
 
     /// The packs among `packs` of which a byte can be read. A server may list an object whose data it
     /// has lost, or has moved to cold storage.
-    async fn delivered(
+    async fn readable_packs(
         self: &Arc<Self>,
         packs: &BTreeSet<PackId>,
     ) -> Result<BTreeSet<PackId>, BucketError> {
         let mut reads = at_once(self, packs.clone(), |shared, pack| async move {
             shared.read(&pack, 0..1).await
         });
-        let mut delivered = BTreeSet::new();
+        let mut readable = BTreeSet::new();
         while let Some((pack, byte)) = reads.next().await {
             match byte {
                 Ok(Some(_)) => {
-                    delivered.insert(pack);
+                    readable.insert(pack);
                 }
                 Ok(None) | Err(BucketError::InvalidResponse { .. }) => {
-                    self.suspect(pack);
+                    self.suspect_pack(pack);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(delivered)
+        Ok(readable)
     }
 
     /// The packs that each NAR needs. Omits a NAR whose manifest or chunks are not all indexed. Blocks on the disk.
-    fn needs(
+    fn required_packs(
         &self,
         manifests: &BTreeMap<ManifestId, Manifest>,
     ) -> Result<BTreeMap<ManifestId, BTreeSet<PackId>>, LocatorError> {
-        let mut needs = BTreeMap::new();
+        let mut packs_by_nar = BTreeMap::new();
         for (id, manifest) in manifests {
-            needs.extend(self.packs_of(*id, manifest)?.map(|packs| (*id, packs)));
+            packs_by_nar.extend(self.packs_of_nar(*id, manifest)?.map(|packs| (*id, packs)));
         }
-        Ok(needs)
+        Ok(packs_by_nar)
     }
 
-    fn packs_of(
+    fn packs_of_nar(
         &self,
         id: ManifestId,
         manifest: &Manifest,
     ) -> Result<Option<BTreeSet<PackId>>, LocatorError> {
-        let Some(place) = self.find(id.as_bytes())? else {
+        let Some(location) = self.find(id.as_bytes())? else {
             return Ok(None);
         };
-        let mut packs = BTreeSet::from([place.pack]);
+        let mut packs = BTreeSet::from([location.pack]);
         for chunk in manifest.chunks() {
-            let Some(place) = self.find(chunk.id.as_bytes())? else {
-                self.note_incomplete(id, chunk.id);
+            let Some(location) = self.find(chunk.id.as_bytes())? else {
+                self.record_incomplete_nar(id, chunk.id);
                 return Ok(None);
             };
-            packs.insert(place.pack);
+            packs.insert(location.pack);
         }
         Ok(Some(packs))
     }
 
     /// Returns the manifests of `nars`, and reads the missing ones from the bucket. Omits those that it cannot find.
-    async fn with_manifests(
+    async fn load_manifests(
         self: &Arc<Self>,
-        nars: WantedNars,
+        nars: NarsToConfirm,
     ) -> Result<BTreeMap<ManifestId, Manifest>, ReadError> {
         let mut manifests = BTreeMap::new();
-        let mut lacking = Vec::new();
+        let mut missing = Vec::new();
         for (id, manifest) in nars {
             match manifest {
                 Some(manifest) => drop(manifests.insert(id, manifest)),
-                None => lacking.push(id),
+                None => missing.push(id),
             }
         }
         let located = self.blocking(move |shared| {
-            let mut places = Vec::new();
-            for id in lacking {
-                places.extend(shared.find(id.as_bytes())?.map(|place| (id, place)));
+            let mut locations = Vec::new();
+            for id in missing {
+                locations.extend(shared.find(id.as_bytes())?.map(|location| (id, location)));
             }
-            places.sort_by_key(|(_, place)| (place.pack, place.offset));
-            Ok::<_, LocatorError>(places)
+            locations.sort_by_key(|(_, location)| (location.pack, location.offset));
+            Ok::<_, LocatorError>(locations)
         });
-        let mut reads = at_once(self, runs(located.await?), |shared, run| async move {
-            shared.read(&run.pack, run.range).await
-        });
+        let mut reads = at_once(
+            self,
+            group_into_runs(located.await?),
+            |shared, run| async move { shared.read(&run.pack, run.range).await },
+        );
         while let Some((run, bytes)) = reads.next().await {
             let Some(bytes) = bytes? else {
                 continue;
             };
-            for (id, place) in &run.items {
-                let encoded = run.cut(&bytes, place);
+            for (id, location) in &run.items {
+                let encoded = run.slice_item(&bytes, location);
                 if is_manifest(id.as_bytes(), &encoded)
                     && let Ok(manifest) = Manifest::decode(&encoded)
                 {

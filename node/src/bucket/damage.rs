@@ -12,7 +12,7 @@ use attic_store::PackId;
 use crate::sys::recent::Recent;
 
 /// Known and suspected damage in a bucket.
-pub(crate) struct Damage {
+pub(crate) struct PackDamage {
     /// Damaged packs, found locally or marked by a keeper.
     pub(crate) packs: BTreeSet<PackId>,
     /// Damaged packs not yet reported to a keeper.
@@ -22,25 +22,25 @@ pub(crate) struct Damage {
     /// Packs awaiting verification by a keeper, with their failure counts.
     pub(crate) suspects: BTreeMap<PackId, u32>,
     /// Packs in which a bad copy of a chunk or manifest is being avoided, and since when.
-    pub(super) doubted: BTreeMap<PackId, Instant>,
+    pub(super) avoided_since: BTreeMap<PackId, Instant>,
     /// Recently verified packs.
-    pub(super) examined: Recent<PackId, ()>,
+    pub(super) verified: Recent<PackId, ()>,
 }
 
-impl Damage {
-    pub(crate) fn new() -> Damage {
-        Damage {
+impl PackDamage {
+    pub(crate) fn new() -> PackDamage {
+        PackDamage {
             packs: BTreeSet::new(),
             unreported: BTreeSet::new(),
             marked: BTreeSet::new(),
             suspects: BTreeMap::new(),
-            doubted: BTreeMap::new(),
-            examined: recent(EXAMINED_FOR, EXAMINED_MAX),
+            avoided_since: BTreeMap::new(),
+            verified: recent(VERIFIED_TTL, VERIFIED_MAX),
         }
     }
 
     /// Records locally found damage. Returns whether it is new.
-    pub(crate) fn note(&mut self, pack: PackId) -> bool {
+    pub(crate) fn record_damaged(&mut self, pack: PackId) -> bool {
         self.suspects.remove(&pack);
         self.packs.insert(pack) && self.unreported.insert(pack)
     }
@@ -55,22 +55,22 @@ impl Damage {
     }
 
     /// Queues packs for their scheduled scrub, ignoring the queue limit.
-    pub(crate) fn schedule(&mut self, packs: Vec<PackId>) {
+    pub(crate) fn schedule_scrub(&mut self, packs: Vec<PackId>) {
         for pack in packs.into_iter().filter(|pack| !self.packs.contains(pack)) {
             self.suspects.entry(pack).or_default();
         }
     }
 
     /// Counts a failed verification outside an outage. Returns the pack's total.
-    pub(super) fn failed(&mut self, pack: PackId) -> u32 {
+    pub(super) fn record_failure(&mut self, pack: PackId) -> u32 {
         let failures = self.suspects.entry(pack).or_default();
         *failures += 1;
         *failures
     }
 
-    pub(super) fn examined(&mut self, pack: PackId) {
+    pub(super) fn record_verified(&mut self, pack: PackId) {
         self.suspects.remove(&pack);
-        self.examined.keep(pack, (), 1, Instant::now());
+        self.verified.keep(pack, (), 1, Instant::now());
     }
 
     /// Drops a pack that is deleted or proved intact.
@@ -82,7 +82,7 @@ impl Damage {
     }
 
     /// Applies all keepers' marks. A mark that disappeared was withdrawn.
-    pub(super) fn take_marks(&mut self, marked: BTreeSet<PackId>) {
+    pub(super) fn apply_marks(&mut self, marked: BTreeSet<PackId>) {
         let gone = &(&self.marked - &marked) - &self.unreported;
         for pack in &gone {
             self.forget(pack);
@@ -92,29 +92,29 @@ impl Damage {
     }
 
     /// Removes and returns the packs that have been avoided for [`AVOIDED_FOR`] without confirmed damage.
-    pub(crate) fn expired_suspicions(&mut self) -> Vec<PackId> {
-        let is_over = |(pack, since): &(&PackId, &Instant)| {
+    pub(crate) fn take_expired_suspicions(&mut self) -> Vec<PackId> {
+        let is_expired = |(pack, since): &(&PackId, &Instant)| {
             !self.packs.contains(pack) && since.elapsed() >= AVOIDED_FOR
         };
-        let over: Vec<PackId> = self
-            .doubted
+        let expired: Vec<PackId> = self
+            .avoided_since
             .iter()
-            .filter(is_over)
+            .filter(is_expired)
             .map(|(pack, _)| *pack)
             .collect();
-        self.doubted.retain(|pack, _| !over.contains(pack));
-        over
+        self.avoided_since.retain(|pack, _| !expired.contains(pack));
+        expired
     }
 }
 
-pub(super) const DAMAGED: &str = "damaged/";
+pub(super) const DAMAGE_MARK_PREFIX: &str = "damaged/";
 /// Maximum suspects awaiting verification.
 const SUSPECTS_MAX: usize = 4096;
 /// How long a bad copy is avoided if no keeper confirms the damage.
 const AVOIDED_FOR: Duration = Duration::from_secs(5 * 60);
 /// How long members' reports about a verified pack are ignored.
-const EXAMINED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum packs tracked as recently verified.
-const EXAMINED_MAX: usize = 1 << 16;
+const VERIFIED_MAX: usize = 1 << 16;
 /// Maximum packs per request.
 pub(crate) const PACKS_MAX: usize = 256;

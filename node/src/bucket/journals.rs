@@ -9,41 +9,41 @@ pub(crate) struct JournalEnd {
     /// The key of the last entry, or of one that was written during the search.
     pub(crate) last: Option<String>,
     /// Whether the entry that was given as a hint is gone.
-    pub(crate) lacks_hint: bool,
+    pub(crate) needs_hint: bool,
 }
 
 /// Finds the end of a journal.
 ///
 /// Takes one request if `hint` is a key within a page of the end. With any other hint, the requests
 /// grow with the logarithm of the journal's length.
-pub(crate) async fn last_entry(
+pub(crate) async fn find_journal_end(
     remote: &dyn Bucket,
     keeper: &NodeId,
     hint: Option<&str>,
 ) -> Result<JournalEnd, BucketError> {
-    let mut lacks_hint = hint.is_some();
+    let mut needs_hint = hint.is_some();
     let mut last = None;
     // The last entry's number is in `low..high`.
     let mut low = 0;
     let mut high = u64::MAX;
-    let mut from = hint.map_or(0, number_of);
+    let mut from = hint.map_or(0, entry_number);
     let mut step = FIRST_STEP;
     while high.saturating_sub(low) > 1 {
-        let mut page = entries_after(remote, keeper, &before_entry(keeper, from), 1).await?;
-        lacks_hint &= page.objects.iter().all(|entry| Some(&*entry.key) != hint);
+        let mut page = list_entries_after(remote, keeper, &before_entry(keeper, from), 1).await?;
+        needs_hint &= page.objects.iter().all(|entry| Some(&*entry.key) != hint);
         match page.objects.pop() {
             Some(entry) if page.is_last => {
                 let last = Some(entry.key);
-                return Ok(JournalEnd { last, lacks_hint });
+                return Ok(JournalEnd { last, needs_hint });
             }
             Some(entry) => {
-                low = number_of(&entry.key).max(from);
+                low = entry_number(&entry.key).max(from);
                 last = Some(entry.key);
             }
             None if from == 0 => {
                 return Ok(JournalEnd {
                     last: None,
-                    lacks_hint,
+                    needs_hint,
                 });
             }
             None => high = from,
@@ -53,22 +53,22 @@ pub(crate) async fn last_entry(
     }
     // Several entries can have the same number.
     let after = last.clone().unwrap_or_else(|| before_entry(keeper, 0));
-    let mut rest = entries_after(remote, keeper, &after, usize::MAX).await?;
+    let mut rest = list_entries_after(remote, keeper, &after, usize::MAX).await?;
     let last = rest.objects.pop().map(|entry| entry.key).or(last);
-    Ok(JournalEnd { last, lacks_hint })
+    Ok(JournalEnd { last, needs_hint })
 }
 
 /// Lists the entries after a key, until there are at least `count_min` or the journal ends. Skips other objects.
-pub(super) async fn entries_after(
+pub(super) async fn list_entries_after(
     remote: &dyn Bucket,
     keeper: &NodeId,
     after: &str,
-    enough: usize,
+    count_min: usize,
 ) -> Result<ListPage, BucketError> {
     let prefix = journal_prefix(keeper);
     let mut after = after.to_owned();
     let mut entries = ListPage::default();
-    while !entries.is_last && entries.objects.len() < enough {
+    while !entries.is_last && entries.objects.len() < count_min {
         let page = remote.list(&prefix, Some(&after)).await?;
         entries.is_last = page.is_last || page.objects.is_empty();
         if let Some(last) = page.objects.last() {
@@ -85,7 +85,7 @@ fn is_entry(object: &ListedObject) -> bool {
     parse_entry_key(&object.key).is_some()
 }
 
-pub(crate) fn number_of(key: &str) -> u64 {
+pub(crate) fn entry_number(key: &str) -> u64 {
     parse_entry_key(key).map_or(0, |(_, number)| number)
 }
 
@@ -126,7 +126,7 @@ mod tests {
             }
             for number in [0, 1, 3, 4, 99, 100, 101, 1 << 40, u64::MAX] {
                 let hint = entry_key(&keeper, number, 7);
-                let found = last_entry(&bucket, &keeper, Some(&hint)).await;
+                let found = find_journal_end(&bucket, &keeper, Some(&hint)).await;
                 assert_eq!(found.unwrap().last, last, "{numbers:?} from {number}");
             }
         }

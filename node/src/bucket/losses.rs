@@ -13,7 +13,7 @@ use crate::sys::file::{Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// Tracks the signs of data loss in the bucket, and remembers a loss across restarts. Writes block on the disk.
-pub(crate) struct Losses {
+pub(crate) struct LossTracker {
     dir: PathBuf,
     /// The server and the name of the configured bucket.
     address: String,
@@ -25,14 +25,14 @@ struct LossState {
     /// Where this node has last seen the cluster's objects.
     known_address: Option<String>,
     /// The number of signs of a loss since startup.
-    signs: u64,
+    sign_count: u64,
     /// The value of `sign_count` when the last complete listing began.
-    listed_after: u64,
+    signs_before_listing: u64,
     /// Complete listings of the packs since the start.
     listings: u64,
     /// Indexed packs that were found gone since the start, and that this node has not deleted.
-    vanished: u64,
-    is_open: bool,
+    vanished_packs: u64,
+    has_loss: bool,
     /// The last listing has found no pack. In a new cluster that is no loss.
     is_empty: bool,
     missing_paths: u64,
@@ -40,21 +40,21 @@ struct LossState {
     named: Vec<String>,
 }
 
-impl Losses {
-    pub(super) fn open(dir: &Path, address: String) -> Losses {
-        let saved = read_list(&dir.join(ADDRESS)).unwrap_or_default();
+impl LossTracker {
+    pub(super) fn open(dir: &Path, address: String) -> LossTracker {
+        let saved = read_list(&dir.join(ADDRESS_FILE)).unwrap_or_default();
         let known_address = saved.lines().next().map(str::to_owned);
         let is_changed = known_address
             .as_ref()
             .is_some_and(|known| *known != address);
-        let is_open = is_changed || dir.join(MARK).exists();
-        Losses {
+        let has_loss = is_changed || dir.join(LOSS_MARKER_FILE).exists();
+        LossTracker {
             dir: dir.to_owned(),
             address,
             state: Mutex::new(LossState {
                 known_address,
-                signs: u64::from(is_open),
-                is_open,
+                sign_count: u64::from(has_loss),
+                has_loss,
                 ..LossState::default()
             }),
         }
@@ -63,41 +63,41 @@ impl Losses {
     /// Whether a keeper's record that a path is durable has to be checked against the index.
     pub(crate) fn is_suspected(&self) -> bool {
         let state = self.state.lock();
-        state.is_open || state.is_empty
+        state.has_loss || state.is_empty
     }
 
     /// Whether objects are known or likely to be gone.
-    pub(crate) fn is_open(&self) -> bool {
-        self.state.lock().is_open
+    pub(crate) fn has_loss(&self) -> bool {
+        self.state.lock().has_loss
     }
 
     /// Whether the index is newer than the last sign of a loss.
-    pub(crate) fn is_listed(&self) -> bool {
+    pub(crate) fn is_index_current(&self) -> bool {
         let state = self.state.lock();
-        state.listed_after == state.signs
+        state.signs_before_listing == state.sign_count
     }
 
-    pub(crate) fn signs(&self) -> u64 {
-        self.state.lock().signs
+    pub(crate) fn sign_count(&self) -> u64 {
+        self.state.lock().sign_count
     }
 
     pub(crate) fn listings(&self) -> u64 {
         self.state.lock().listings
     }
 
-    pub(crate) fn vanished(&self) -> u64 {
-        self.state.lock().vanished
+    pub(crate) fn vanished_packs(&self) -> u64 {
+        self.state.lock().vanished_packs
     }
 
-    pub(super) fn note_vanished(&self) {
-        self.state.lock().vanished += 1;
+    pub(super) fn record_vanished_pack(&self) {
+        self.state.lock().vanished_packs += 1;
     }
 
     pub(crate) fn missing_paths(&self) -> u64 {
         self.state.lock().missing_paths
     }
 
-    pub(crate) fn named_paths(&self) -> Vec<String> {
+    pub(crate) fn example_paths(&self) -> Vec<String> {
         self.state.lock().named.clone()
     }
 
@@ -111,49 +111,49 @@ impl Losses {
     }
 
     /// Records that the configured bucket has objects of the cluster.
-    pub(crate) fn note_objects_found(&self) {
+    pub(crate) fn record_objects_found(&self) {
         if self.is_same_bucket() != Some(true) {
             self.state.lock().known_address = Some(self.address.clone());
-            self.save(ADDRESS, &format!("{}\n", self.address));
+            self.save(ADDRESS_FILE, &format!("{}\n", self.address));
         }
     }
 
-    pub(crate) fn note_sign(&self) {
+    pub(crate) fn record_sign(&self) {
         let mut state = self.state.lock();
-        state.signs += 1;
-        state.is_open = true;
+        state.sign_count += 1;
+        state.has_loss = true;
         drop(state);
-        self.save(MARK, "");
+        self.save(LOSS_MARKER_FILE, "");
     }
 
     /// Records a completed listing of the packs. `sign_count` is the number of signs when it began.
-    pub(super) fn note_listed(&self, signs: u64, is_empty: bool) {
+    pub(super) fn record_listing(&self, sign_count: u64, is_empty: bool) {
         let mut state = self.state.lock();
-        state.listed_after = state.listed_after.max(signs);
+        state.signs_before_listing = state.signs_before_listing.max(sign_count);
         state.listings += 1;
         state.is_empty = is_empty;
     }
 
-    pub(super) fn note_pack_found(&self) {
+    pub(super) fn record_pack_found(&self) {
         self.state.lock().is_empty = false;
     }
 
     /// Records a count of the missing paths that began at `sign_count` signs. An outdated count is ignored.
-    pub(crate) fn note_count(&self, signs: u64, missing_paths: u64, named: Vec<String>) {
+    pub(crate) fn note_count(&self, sign_count: u64, missing_paths: u64, named: Vec<String>) {
         let mut state = self.state.lock();
-        if state.signs != signs || state.listed_after != signs {
+        if state.sign_count != sign_count || state.signs_before_listing != sign_count {
             return;
         }
         let before = std::mem::replace(&mut state.missing_paths, missing_paths);
         state.named = named;
-        let was_open = std::mem::replace(&mut state.is_open, missing_paths > 0);
+        let had_loss = std::mem::replace(&mut state.has_loss, missing_paths > 0);
         drop(state);
         if missing_paths > 0 && before == 0 {
             tracing::warn!(missing_paths, "the bucket lacks paths that were durable");
-            self.save(MARK, "");
-        } else if missing_paths == 0 && was_open {
+            self.save(LOSS_MARKER_FILE, "");
+        } else if missing_paths == 0 && had_loss {
             // If the file cannot be removed, the next start just counts the paths again.
-            let _ = fs::remove_file(self.dir.join(MARK));
+            let _ = fs::remove_file(self.dir.join(LOSS_MARKER_FILE));
         }
     }
 
@@ -164,9 +164,9 @@ impl Losses {
     }
 }
 
-const ADDRESS: &str = "address";
+const ADDRESS_FILE: &str = "address";
 /// This file exists while paths may be missing, so that a node knows of the loss even if it starts in an outage.
-const MARK: &str = "lacks-objects";
+const LOSS_MARKER_FILE: &str = "lacks-objects";
 
 #[cfg(test)]
 mod tests {
@@ -177,25 +177,25 @@ mod tests {
     #[test]
     fn a_loss_lasts_through_a_restart_until_no_path_is_missing() {
         let dir = TempDir::new().unwrap();
-        let start = || Losses::open(dir.path(), "one".to_owned());
-        start().note_sign();
+        let start = || LossTracker::open(dir.path(), "one".to_owned());
+        start().record_sign();
         let losses = start();
-        assert!(losses.is_suspected() && !losses.is_listed());
-        losses.note_count(losses.signs(), 0, Vec::new());
+        assert!(losses.is_suspected() && !losses.is_index_current());
+        losses.note_count(losses.sign_count(), 0, Vec::new());
         assert!(losses.is_suspected(), "the count came from the old index");
-        losses.note_listed(losses.signs(), false);
-        losses.note_count(losses.signs(), 2, Vec::new());
-        assert!(losses.is_suspected() && losses.is_listed());
-        losses.note_count(losses.signs(), 0, Vec::new());
+        losses.record_listing(losses.sign_count(), false);
+        losses.note_count(losses.sign_count(), 2, Vec::new());
+        assert!(losses.is_suspected() && losses.is_index_current());
+        losses.note_count(losses.sign_count(), 0, Vec::new());
         assert!(!losses.is_suspected() && !start().is_suspected());
     }
 
     #[test]
     fn another_address_is_suspected_from_the_start() {
         let dir = TempDir::new().unwrap();
-        let start = |address: &str| Losses::open(dir.path(), address.to_owned());
+        let start = |address: &str| LossTracker::open(dir.path(), address.to_owned());
         assert_eq!(start("one").is_same_bucket(), None);
-        start("one").note_objects_found();
+        start("one").record_objects_found();
         assert_eq!(start("two").is_same_bucket(), Some(false));
         assert!(start("two").is_suspected() && !start("one").is_suspected());
     }

@@ -3,10 +3,10 @@
 //! ```no_run
 //! use std::io::Read;
 //!
-//! use attic_node_core::objects::Objects;
+//! use attic_node_core::objects::ReadOnlyBucket;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let objects = Objects::open("s3://nix-cache?endpoint=https://s3.example.org&region=eu-1")?;
+//! let objects = ReadOnlyBucket::open("s3://nix-cache?endpoint=https://s3.example.org&region=eu-1")?;
 //! let mut object = objects.read("some.chunk");
 //! let mut whole = Vec::new();
 //! tokio::task::spawn_blocking(move || object.read_to_end(&mut whole)).await??;
@@ -27,31 +27,31 @@ use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
-use crate::bucket::s3::S3Error;
+use crate::bucket::s3::BucketSetupError;
 use crate::sys::access_key;
 use crate::sys::task::spawn;
 use crate::sys::tls::client_config;
 
 /// A bucket that is only read. Cheap to clone.
 #[derive(Clone)]
-pub struct Objects(Arc<S3Bucket>);
+pub struct ReadOnlyBucket(Arc<S3Bucket>);
 
 /// Why a bucket URL cannot be used.
 #[derive(Debug, Error)]
-pub enum ObjectsError {
+pub enum BucketUrlError {
     /// It is not `s3://` and a bucket, or has a parameter that is not known.
     #[error("{0:?} is not of the form s3://BUCKET?endpoint=URL&region=REGION")]
     Url(String),
     /// The options are invalid.
     #[error(transparent)]
-    Bucket(#[from] S3Error),
+    Bucket(#[from] BucketSetupError),
 }
 
-impl Objects {
+impl ReadOnlyBucket {
     /// Opens `s3://BUCKET/PREFIX?endpoint=URL&region=REGION`; only the bucket is required. Finds
     /// credentials as AWS's tools do. Sends no request.
-    pub fn open(text: &str) -> Result<Objects, ObjectsError> {
-        let malformed = || ObjectsError::Url(text.to_owned());
+    pub fn open(text: &str) -> Result<ReadOnlyBucket, BucketUrlError> {
+        let malformed = || BucketUrlError::Url(text.to_owned());
         let url = Url::parse(text).map_err(|_| malformed())?;
         let host = url.host_str().filter(|_| url.scheme() == "s3");
         let prefix = match url.path().trim_matches('/') {
@@ -80,8 +80,8 @@ impl Objects {
                 _ => return Err(malformed()),
             }
         }
-        let bucket = S3Bucket::new(options).map_err(S3Error::Options)?;
-        Ok(Objects(Arc::new(bucket)))
+        let bucket = S3Bucket::new(options).map_err(BucketSetupError::Options)?;
+        Ok(ReadOnlyBucket(Arc::new(bucket)))
     }
 
     /// Opens an object of any length. Its first part is requested at once, so several objects load
@@ -89,19 +89,19 @@ impl Objects {
     ///
     /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn read(&self, key: &str) -> ObjectReader {
-        let begun = spawn(begin(Arc::clone(&self.0), key.to_owned()));
+        let first_request = spawn(read_first_part(Arc::clone(&self.0), key.to_owned()));
         ObjectReader {
             bucket: Arc::clone(&self.0),
             key: key.to_owned(),
             runtime: Handle::current(),
-            begun: Some(AbortOnDropHandle::new(begun)),
-            left: 0..0,
-            piece: Bytes::new(),
+            first_request: Some(AbortOnDropHandle::new(first_request)),
+            unrequested: 0..0,
+            part: Bytes::new(),
         }
     }
 }
 
-impl Debug for Objects {
+impl Debug for ReadOnlyBucket {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         f.write_str("Objects")
     }
@@ -112,25 +112,25 @@ pub struct ObjectReader {
     bucket: Arc<S3Bucket>,
     key: String,
     runtime: Handle,
-    begun: Option<AbortOnDropHandle<Result<(u64, Bytes), BucketError>>>,
+    first_request: Option<AbortOnDropHandle<Result<(u64, Bytes), BucketError>>>,
     /// The range not yet requested.
-    left: Range<u64>,
+    unrequested: Range<u64>,
     /// Bytes received but not yet read.
-    piece: Bytes,
+    part: Bytes,
 }
 
 impl Read for ObjectReader {
     /// **Errors**: a [`BucketError`] inside; [`io::ErrorKind::NotFound`] when there is no such object.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.piece.is_empty() {
+        if self.part.is_empty() {
             let runtime = self.runtime.clone();
-            self.piece = runtime.block_on(self.next()).map_err(|error| match error {
+            self.part = runtime.block_on(self.next()).map_err(|error| match error {
                 BucketError::NotFound { .. } => io::Error::new(io::ErrorKind::NotFound, error),
                 _ => io::Error::other(error),
             })?;
         }
-        let len = self.piece.len().min(buffer.len());
-        buffer[..len].copy_from_slice(&self.piece.split_to(len));
+        let len = self.part.len().min(buffer.len());
+        buffer[..len].copy_from_slice(&self.part.split_to(len));
         Ok(len)
     }
 }
@@ -138,29 +138,29 @@ impl Read for ObjectReader {
 impl ObjectReader {
     /// The next bytes; empty at the end of the object.
     async fn next(&mut self) -> Result<Bytes, BucketError> {
-        if let Some(begun) = self.begun.take() {
-            let (len, piece) = begun.await.map_err(|_| BucketError::Unreachable {
+        if let Some(first_request) = self.first_request.take() {
+            let (len, part) = first_request.await.map_err(|_| BucketError::Unreachable {
                 bucket: self.key.clone(),
                 reason: "the program is stopping".to_owned(),
             })??;
-            self.left = piece.len() as u64..len;
-            return Ok(piece);
+            self.unrequested = part.len() as u64..len;
+            return Ok(part);
         }
-        let end = self.left.end.min(self.left.start + PART_LEN);
-        let part = self.left.start..end;
-        let piece = self.bucket.get_range(&self.key, part).await?;
-        self.left.start = end;
-        Ok(piece)
+        let end = self.unrequested.end.min(self.unrequested.start + PART_LEN);
+        let part = self.unrequested.start..end;
+        let part = self.bucket.get_range(&self.key, part).await?;
+        self.unrequested.start = end;
+        Ok(part)
     }
 }
 
 /// An object's length and its first part, usually all of it.
-async fn begin(bucket: Arc<S3Bucket>, key: String) -> Result<(u64, Bytes), BucketError> {
+async fn read_first_part(bucket: Arc<S3Bucket>, key: String) -> Result<(u64, Bytes), BucketError> {
     match bucket.get(&key, PART_LEN).await {
         Err(BucketError::TooLong { len, .. }) => {
             Ok((len, bucket.get_range(&key, 0..PART_LEN).await?))
         }
-        whole => whole.map(|whole| (whole.len() as u64, whole)),
+        object => object.map(|object| (object.len() as u64, object)),
     }
 }
 

@@ -9,28 +9,28 @@ use crate::sys::log::chain;
 
 /// Tracks the current outage, if any, to decide which failures are logged as warnings.
 #[derive(Default)]
-pub(crate) struct Outage(Mutex<Option<Started>>);
+pub(crate) struct OutageLog(Mutex<Option<OngoingOutage>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum BucketAccess {
     Read,
     Write,
 }
 
-struct Started {
-    at: Instant,
-    logged: Instant,
+struct OngoingOutage {
+    started_at: Instant,
+    logged_at: Instant,
     failures: u64,
     /// If writes failed, a successful read does not end the outage.
     writes_fail: bool,
 }
 
-impl Outage {
+impl OutageLog {
     /// Records a failed request.
     pub(crate) fn record_failure(
         &self,
         bucket: &str,
-        access: Access,
+        access: BucketAccess,
         cause: &(dyn Error + 'static),
     ) {
         let cause = chain(cause);
@@ -44,29 +44,35 @@ impl Outage {
     }
 
     /// Records a successful request.
-    pub(crate) fn record_success(&self, bucket: &str, access: Access) {
-        let ends = |began: &mut Started| access == Access::Write || !began.writes_fail;
-        if let Some(Started { at, failures, .. }) = self.0.lock().take_if(ends) {
-            let seconds = at.elapsed().as_secs();
+    pub(crate) fn record_success(&self, bucket: &str, access: BucketAccess) {
+        let is_ended =
+            |outage: &mut OngoingOutage| access == BucketAccess::Write || !outage.writes_fail;
+        if let Some(OngoingOutage {
+            started_at,
+            failures,
+            ..
+        }) = self.0.lock().take_if(is_ended)
+        {
+            let seconds = started_at.elapsed().as_secs();
             tracing::warn!(bucket, seconds, failures, "the bucket answers again");
         }
     }
 }
 
 /// Counts a failure. Returns the total if a log line is due.
-fn note(state: &mut Option<Started>, access: Access, now: Instant) -> Option<u64> {
-    let began = state.get_or_insert(Started {
-        at: now,
-        logged: now,
+fn note(state: &mut Option<OngoingOutage>, access: BucketAccess, now: Instant) -> Option<u64> {
+    let outage = state.get_or_insert(OngoingOutage {
+        started_at: now,
+        logged_at: now,
         failures: 0,
         writes_fail: false,
     });
-    began.failures += 1;
-    began.writes_fail |= access == Access::Write;
-    let is_due = began.failures == 1 || now - began.logged >= SUMMARY_EVERY;
+    outage.failures += 1;
+    outage.writes_fail |= access == BucketAccess::Write;
+    let is_due = outage.failures == 1 || now - outage.logged_at >= SUMMARY_EVERY;
     is_due.then(|| {
-        began.logged = now;
-        began.failures
+        outage.logged_at = now;
+        outage.failures
     })
 }
 
@@ -81,21 +87,21 @@ mod tests {
     fn an_outage_is_logged_at_its_start_and_then_periodically() {
         let mut state = None;
         let start = Instant::now();
-        let logged = (0..1500).filter_map(|second| {
+        let logged_at = (0..1500).filter_map(|second| {
             let now = start + Duration::from_secs(second);
-            Some((second, note(&mut state, Access::Write, now)?))
+            Some((second, note(&mut state, BucketAccess::Write, now)?))
         });
-        let logged: Vec<(u64, u64)> = logged.collect();
-        assert_eq!(logged, [(0, 1), (600, 601), (1200, 1201)]);
+        let logged_at: Vec<(u64, u64)> = logged_at.collect();
+        assert_eq!(logged_at, [(0, 1), (600, 601), (1200, 1201)]);
     }
 
     #[test]
     fn an_outage_of_writes_ends_with_a_write() {
-        let outage = Outage::default();
+        let outage = OutageLog::default();
         for (access, answered, record_success) in [
-            (Access::Write, Access::Read, false),
-            (Access::Read, Access::Write, true),
-            (Access::Read, Access::Read, true),
+            (BucketAccess::Write, BucketAccess::Read, false),
+            (BucketAccess::Read, BucketAccess::Write, true),
+            (BucketAccess::Read, BucketAccess::Read, true),
         ] {
             note(&mut outage.0.lock(), access, Instant::now());
             outage.record_success("memory", answered);

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use attic_store::bucket::{Bucket, BucketCounters, BucketFuture, BucketHealth, ListPage};
 use bytes::Bytes;
 
-pub(crate) struct Prefixed {
-    whole: Arc<dyn Bucket>,
+pub(crate) struct PrefixedBucket {
+    inner: Arc<dyn Bucket>,
     prefix: String,
 }
 
-impl Prefixed {
-    pub(crate) fn new(whole: Arc<dyn Bucket>, prefix: String) -> Prefixed {
-        Prefixed { whole, prefix }
+impl PrefixedBucket {
+    pub(crate) fn new(inner: Arc<dyn Bucket>, prefix: String) -> PrefixedBucket {
+        PrefixedBucket { inner, prefix }
     }
 
     fn key(&self, key: &str) -> String {
@@ -21,28 +21,28 @@ impl Prefixed {
     }
 }
 
-impl Bucket for Prefixed {
+impl Bucket for PrefixedBucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
-        Box::pin(async move { self.whole.put(&self.key(key), body).await })
+        Box::pin(async move { self.inner.put(&self.key(key), body).await })
     }
 
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
-        Box::pin(async move { self.whole.get_range(&self.key(key), range).await })
+        Box::pin(async move { self.inner.get_range(&self.key(key), range).await })
     }
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
-        Box::pin(async move { self.whole.get(&self.key(key), len_max).await })
+        Box::pin(async move { self.inner.get(&self.key(key), len_max).await })
     }
 
     fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
-        Box::pin(async move { self.whole.head(&self.key(key)).await })
+        Box::pin(async move { self.inner.head(&self.key(key)).await })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
         let prefix = self.key(prefix);
         let after = after.map(|after| self.key(after));
         Box::pin(async move {
-            let mut page = self.whole.list(&prefix, after.as_deref()).await?;
+            let mut page = self.inner.list(&prefix, after.as_deref()).await?;
             for object in &mut page.objects {
                 if let Some(key) = object.key.strip_prefix(&self.prefix) {
                     object.key = key.to_owned();
@@ -53,14 +53,14 @@ impl Bucket for Prefixed {
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
-        Box::pin(async move { self.whole.delete(&self.key(key)).await })
+        Box::pin(async move { self.inner.delete(&self.key(key)).await })
     }
 
     fn counters(&self) -> BucketCounters {
-        self.whole.counters()
+        self.inner.counters()
     }
 
     fn health(&self) -> BucketHealth {
-        self.whole.health()
+        self.inner.health()
     }
 }

@@ -16,13 +16,13 @@ use attic_store::bucket::{BucketError, BucketOp, ListedObject, for_each_object};
 use futures::StreamExt;
 
 use crate::bucket::clock::unix_time;
-use crate::bucket::journals::{entries_after, last_entry, number_of};
-use crate::bucket::{ReadError, SharedBucket, at_once, read_entry, warn_unwritten};
+use crate::bucket::journals::{entry_number, find_journal_end, list_entries_after};
+use crate::bucket::{ReadError, SharedBucket, at_once, read_journal_entry, warn_unwritten};
 use crate::sys::file::{Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The log segments in consecutive entries of a journal.
-pub(crate) struct Stretch {
+pub(crate) struct JournalSpan {
     pub(crate) keeper: NodeId,
     /// The key of the entry before this span; `None` at the start of the journal.
     pub(crate) after: Option<String>,
@@ -36,17 +36,17 @@ impl SharedBucket {
         self.read.lock().get(keeper).cloned()
     }
 
-    fn mark_refreshed(&self, begun: Instant) {
+    fn mark_refreshed(&self, started_at: Instant) {
         self.refreshed
-            .send_modify(|looked| *looked = (*looked).max(Some(begun)));
+            .send_modify(|last| *last = (*last).max(Some(started_at)));
     }
 
     /// Lists all packs and records their lengths.
     pub(crate) async fn list_packs(&self) -> Result<Vec<ListedPack>, BucketError> {
         let mut listed = Vec::new();
-        let look = |object: ListedObject| {
+        let on_object = |object: ListedObject| {
             if let Some(pack) = PackId::from_object_key(&object.key) {
-                self.note_len(pack, object.len);
+                self.record_pack_len(pack, object.len);
                 listed.push(ListedPack {
                     pack,
                     len: object.len,
@@ -54,14 +54,14 @@ impl SharedBucket {
                 });
             }
         };
-        for_each_object(&*self.remote, PACKS, None, look).await?;
+        for_each_object(&*self.remote, PACKS, None, on_object).await?;
         Ok(listed)
     }
 
     /// Refreshes the index from a full listing.
-    pub(crate) async fn index_all(self: &Arc<Self>) -> Result<(), ReadError> {
-        let begun = Instant::now();
-        let signs = self.losses.signs();
+    pub(crate) async fn index_all_packs(self: &Arc<Self>) -> Result<(), ReadError> {
+        let started_at = Instant::now();
+        let sign_count = self.losses.sign_count();
         let before = self.blocking(|shared| shared.index.packs()).await;
         let damaged = self.damaged_packs();
         let mut packs = self.list_packs().await?;
@@ -71,27 +71,27 @@ impl SharedBucket {
         self.index_packs(unknown).await?;
         // Packs added during the listing are not in `before`, so they stay.
         for pack in before.difference(&listed) {
-            self.note_vanished(*pack);
+            self.forget_vanished_pack(*pack);
         }
         for pack in damaged.difference(&listed) {
             self.damage().forget(pack);
         }
         let flushed = self.blocking(|shared| shared.index.flush());
         flushed.await.unwrap_or_else(warn_unwritten);
-        self.losses.note_listed(signs, listed.is_empty());
-        self.mark_refreshed(begun);
+        self.losses.record_listing(sign_count, listed.is_empty());
+        self.mark_refreshed(started_at);
         Ok(())
     }
 
     /// Refreshes the index from a full listing, and skips the entries that `keepers` have journaled so far.
     ///
     /// A pack is written before the entry that names it, so a later listing has it.
-    pub(crate) async fn skip_journals(
+    pub(crate) async fn reindex_skipping_journals(
         self: &Arc<Self>,
         keepers: &[NodeId],
     ) -> Result<(), ReadError> {
         let saved = self
-            .blocking(|shared| read_list(&shared.dir.join(JOURNAL_ENDS)).unwrap_or_default())
+            .blocking(|shared| read_list(&shared.dir.join(JOURNAL_ENDS_FILE)).unwrap_or_default())
             .await;
         let hints = keepers
             .iter()
@@ -102,13 +102,13 @@ impl SharedBucket {
             })
             .collect::<Vec<_>>();
         let mut searches = at_once(self, hints, |shared, (keeper, hint)| async move {
-            last_entry(&*shared.remote, &keeper, hint.as_deref()).await
+            find_journal_end(&*shared.remote, &keeper, hint.as_deref()).await
         });
         let mut ends = BTreeMap::new();
         let mut has_lost_entry = false;
         while let Some(((keeper, _), end)) = searches.next().await {
             let end = end?;
-            has_lost_entry |= end.lacks_hint;
+            has_lost_entry |= end.needs_hint;
             if let Some(key) = end.last {
                 ends.insert(keeper, key);
             }
@@ -116,14 +116,14 @@ impl SharedBucket {
         let has_entries = !ends.is_empty();
         self.blocking(move |shared| {
             if has_lost_entry {
-                shared.losses.note_sign();
+                shared.losses.record_sign();
             }
             if has_entries {
-                shared.losses.note_objects_found();
+                shared.losses.record_objects_found();
             }
         })
         .await;
-        self.index_all().await?;
+        self.index_all_packs().await?;
         let text: String = ends.values().map(|key| format!("{key}\n")).collect();
         *self.read.lock() = ends;
         if text != saved {
@@ -134,7 +134,7 @@ impl SharedBucket {
     }
 
     fn save_journal_ends(&self, text: &str) {
-        if let Err(error) = replace_file(&self.dir.join(JOURNAL_ENDS), text, Secrecy::Public) {
+        if let Err(error) = replace_file(&self.dir.join(JOURNAL_ENDS_FILE), text, Secrecy::Public) {
             tracing::warn!(
                 cause = chain(&error),
                 "cannot save the ends of the journals"
@@ -144,10 +144,10 @@ impl SharedBucket {
 
     /// Indexes new packs named in the journals of `keepers`, or lists all packs if that is cheaper.
     /// `on_read` gets the segments of the entries that are read.
-    pub(crate) async fn index_new(
+    pub(crate) async fn index_new_packs(
         self: &Arc<Self>,
         keepers: &[NodeId],
-        mut on_read: impl FnMut(Stretch),
+        mut on_read: impl FnMut(JournalSpan),
     ) -> Result<(), ReadError> {
         if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
             // Without this probe, no request would be sent that could detect an outage or a loss.
@@ -155,59 +155,59 @@ impl SharedBucket {
         }
         // The last entries of a former keeper may be unread.
         let has_lost_keeper = self.read.lock().keys().any(|node| !keepers.contains(node));
-        if has_lost_keeper || !self.losses.is_listed() {
-            return self.skip_journals(keepers).await;
+        if has_lost_keeper || !self.losses.is_index_current() {
+            return self.reindex_skipping_journals(keepers).await;
         }
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut known = self.blocking(|shared| shared.index.packs()).await;
         let too_many = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
         for keeper in keepers {
-            let mut read = self.journal_end(keeper);
+            let mut position = self.journal_end(keeper);
             // The listing includes the last known entry, which shows that it is still there.
-            let from = before_entry(keeper, read.as_deref().map_or(0, number_of));
-            let mut unread = entries_after(&*self.remote, keeper, &from, too_many + 1)
+            let from = before_entry(keeper, position.as_deref().map_or(0, entry_number));
+            let mut unread = list_entries_after(&*self.remote, keeper, &from, too_many + 1)
                 .await?
                 .objects;
-            if let Some(read) = &read {
-                if unread.iter().all(|entry| entry.key != *read) {
-                    self.note_loss().await;
-                    return self.skip_journals(keepers).await;
+            if let Some(position) = &position {
+                if unread.iter().all(|entry| entry.key != *position) {
+                    self.record_loss().await;
+                    return self.reindex_skipping_journals(keepers).await;
                 }
-                unread.retain(|entry| entry.key > *read);
+                unread.retain(|entry| entry.key > *position);
             }
             if unread.len() >= too_many {
-                return self.skip_journals(keepers).await;
+                return self.reindex_skipping_journals(keepers).await;
             }
             for entries in batches(&unread) {
-                let (stretch, packs) = self.read_entries(*keeper, read, entries).await?;
-                self.index_named(packs, &mut known).await?;
-                self.read.lock().insert(*keeper, stretch.last.clone());
-                read = Some(stretch.last.clone());
-                on_read(stretch);
+                let (span, packs) = self.read_entries(*keeper, position, entries).await?;
+                self.index_named_packs(packs, &mut known).await?;
+                self.read.lock().insert(*keeper, span.last.clone());
+                position = Some(span.last.clone());
+                on_read(span);
             }
         }
-        self.mark_refreshed(begun);
+        self.mark_refreshed(started_at);
         Ok(())
     }
 
     /// Reads the next batch of the entries after `after` that a full listing has skipped. `None` if there are none.
-    pub(crate) async fn read_skipped(
+    pub(crate) async fn read_skipped_entries(
         self: &Arc<Self>,
         keeper: NodeId,
         after: Option<String>,
-    ) -> Result<Option<Stretch>, BucketError> {
+    ) -> Result<Option<JournalSpan>, BucketError> {
         let end = self.journal_end(&keeper);
         let from = after.clone().unwrap_or_else(|| before_entry(&keeper, 0));
-        let mut skipped = entries_after(&*self.remote, &keeper, &from, 1)
+        let mut skipped = list_entries_after(&*self.remote, &keeper, &from, 1)
             .await?
             .objects;
         skipped.retain(|entry| Some(&entry.key) <= end.as_ref());
-        skipped.truncate(SKIPPED_AT_ONCE);
+        skipped.truncate(SKIPPED_BATCH_LEN);
         let Some(entries) = batches(&skipped).next() else {
             return Ok(None);
         };
-        let (stretch, _) = self.read_entries(keeper, after, entries).await?;
-        Ok(Some(stretch))
+        let (span, _) = self.read_entries(keeper, after, entries).await?;
+        Ok(Some(span))
     }
 
     /// The segments of consecutive `entries`, and the packs that they name.
@@ -216,14 +216,14 @@ impl SharedBucket {
         keeper: NodeId,
         after: Option<String>,
         entries: &[ListedObject],
-    ) -> Result<(Stretch, BTreeSet<PackId>), BucketError> {
+    ) -> Result<(JournalSpan, BTreeSet<PackId>), BucketError> {
         let keys: Vec<_> = entries
             .iter()
             .map(|entry| (keeper, entry.key.clone()))
             .collect();
         let last = keys.last().map(|(_, key)| key.clone()).unwrap_or_default();
         let mut reads = at_once(self, keys, |shared, (keeper, key)| async move {
-            shared.entry(&keeper, &key).await
+            shared.read_entry(&keeper, &key).await
         });
         let mut segments = Vec::new();
         let mut packs = BTreeSet::new();
@@ -237,17 +237,17 @@ impl SharedBucket {
                 packs.extend(named.map(|(pack, _)| pack));
             }
         }
-        let stretch = Stretch {
+        let span = JournalSpan {
             keeper,
             after,
             last,
             segments,
         };
-        Ok((stretch, packs))
+        Ok((span, packs))
     }
 
     /// Indexes those packs of `unknown` that exist and are not in `known`, and adds all of them to `known`.
-    async fn index_named(
+    async fn index_named_packs(
         self: &Arc<Self>,
         mut unknown: BTreeSet<PackId>,
         known: &mut BTreeSet<PackId>,
@@ -266,12 +266,12 @@ impl SharedBucket {
     }
 
     /// Reads an entry of a keeper's journal. `None` if it is missing or damaged.
-    pub(crate) async fn entry(
+    pub(crate) async fn read_entry(
         &self,
-        of: &NodeId,
+        keeper: &NodeId,
         key: &str,
     ) -> Result<Option<JournalEntry>, BucketError> {
-        match read_entry(&*self.remote, &self.cluster, of, key).await {
+        match read_journal_entry(&*self.remote, &self.cluster, keeper, key).await {
             Err(error) if error.is_object_specific() => Ok(None),
             read => read,
         }
@@ -280,19 +280,21 @@ impl SharedBucket {
     /// Indexes packs from their trailers. If the bucket responds, unreadable packs are skipped
     /// until the next listing.
     async fn index_packs(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
-        let mut left_out = self.read_ends(packs).await;
+        let mut unreadable = self.read_ends(packs).await;
         // Retry once, in case of a brief outage.
-        let failed = left_out
+        let failed = unreadable
             .extract_if(.., |unread| !unread.error.is_object_specific())
             .map(|unread| (unread.pack, unread.len))
             .collect();
-        left_out.extend(self.read_ends(failed).await);
-        let Some(first) = left_out.first() else {
+        unreadable.extend(self.read_ends(failed).await);
+        let Some(first) = unreadable.first() else {
             return Ok(());
         };
         self.remote.list(&first.pack.object_key(), None).await?;
-        let news = left_out.iter().filter(|unread| self.suspect(unread.pack));
-        let packs = news.count();
+        let new_suspects = unreadable
+            .iter()
+            .filter(|unread| self.suspect_pack(unread.pack));
+        let packs = new_suspects.count();
         if packs > 0 {
             tracing::error!(
                 packs,
@@ -304,24 +306,24 @@ impl SharedBucket {
     }
 
     /// Indexes packs from their trailers, and returns the packs that cannot be read.
-    async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<Unread> {
+    async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<UnreadablePack> {
         let mut ends = at_once(self, packs, |shared, (pack, len)| async move {
-            shared.contents(pack, len).await
+            shared.read_trailer(pack, len).await
         });
         let mut unread = Vec::new();
         while let Some(((pack, len), contents)) = ends.next().await {
             match contents {
-                Ok(contents) => self.add(pack, contents).await,
+                Ok(contents) => self.index_pack(pack, contents).await,
                 // Deleted since the listing.
                 Err(BucketError::NotFound { .. }) => {}
-                Err(error) => unread.push(Unread { pack, len, error }),
+                Err(error) => unread.push(UnreadablePack { pack, len, error }),
             }
         }
         unread
     }
 
     /// Reads the table of contents from the end of a pack of `len` bytes.
-    async fn contents(&self, pack: PackId, len: u64) -> Result<PackContents, BucketError> {
+    async fn read_trailer(&self, pack: PackId, len: u64) -> Result<PackContents, BucketError> {
         let key = pack.object_key();
         let mut from = len.saturating_sub(PACK_END_LEN);
         for _ in 0..2 {
@@ -345,7 +347,7 @@ fn batches(entries: &[ListedObject]) -> impl Iterator<Item = &[ListedObject]> {
     let mut len = 0;
     entries.split_inclusive(move |entry| {
         len += entry.len;
-        let is_full = len >= ENTRY_BYTES_AT_ONCE;
+        let is_full = len >= BATCH_BYTES_MAX;
         if is_full {
             len = 0;
         }
@@ -353,22 +355,22 @@ fn batches(entries: &[ListedObject]) -> impl Iterator<Item = &[ListedObject]> {
     })
 }
 
-struct Unread {
+struct UnreadablePack {
     pack: PackId,
     len: u64,
     error: BucketError,
 }
 
 /// This file has each journal's last key at the last listing. It shortens the next search, and reveals a loss.
-const JOURNAL_ENDS: &str = "journal-ends";
+const JOURNAL_ENDS_FILE: &str = "journal-ends";
 /// With fewer new entries than this, they are always read and not skipped, however small the bucket is.
 const SKIPPED_ENTRIES_MIN: usize = 32;
 /// Skipped entries are read in batches of this size, so that new packs can be indexed in between.
-const SKIPPED_AT_ONCE: usize = 256;
+const SKIPPED_BATCH_LEN: usize = 256;
 /// Listing this many packs takes about as long as reading one more entry, because pages are listed sequentially.
 const LISTED_PACKS_PER_ENTRY: usize = 128;
 /// Limits how many long entries are in memory together.
-const ENTRY_BYTES_AT_ONCE: u64 = 8 << 20;
+const BATCH_BYTES_MAX: u64 = 8 << 20;
 
 #[cfg(test)]
 mod tests;

@@ -14,7 +14,7 @@ use crate::sys::log::chain;
 
 /// A local error that prevents using the bucket.
 #[derive(Debug, Error)]
-pub enum S3Error {
+pub enum BucketSetupError {
     /// The configuration is invalid.
     #[error("[s3] in the configuration")]
     Options(#[from] S3OptionsError),
@@ -24,7 +24,7 @@ pub enum S3Error {
 }
 
 /// Returns the bucket and its display name, without sending a request. Blocks on the disk.
-pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Error> {
+pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), BucketSetupError> {
     let credentials = credentials(config).await?;
     let bucket = S3Bucket::new(options(config, credentials))?;
     let name = format!("s3://{}/{}", config.bucket, config.prefix);
@@ -37,7 +37,7 @@ async fn credentials(config: &S3Config) -> io::Result<S3Credentials> {
         // The bucket's errors show only the root cause, so that has to name the file.
         Some((id, secret)) => S3Credentials::read_with(move || {
             access_key::read_files(&id, &secret)
-                .map_err(|error| io::Error::other(format!("{}; {REMEDY}", chain(&error))))
+                .map_err(|error| io::Error::other(format!("{}; {KEY_FILE_HINT}", chain(&error))))
         }),
         None => {
             access_key::read_aws_settings()?;
@@ -53,4 +53,4 @@ async fn credentials(config: &S3Config) -> io::Result<S3Credentials> {
     Ok(credentials)
 }
 
-const REMEDY: &str = "put the key there, owned by the node's user and with mode 600";
+const KEY_FILE_HINT: &str = "put the key there, owned by the node's user and with mode 600";

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::bucket::SharedBucket;
-use crate::bucket::outage::Access;
+use crate::bucket::outage::BucketAccess;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::log::chain;
 use crate::sys::work_queue::WorkQueue;
@@ -135,7 +135,9 @@ impl Backlog {
         self.state.lock().progress.written += written as u64;
         self.state.lock().progress.packed = 0;
         if self.state.lock().progress.error.take().is_some() {
-            shared.outage.record_success(&shared.name, Access::Write);
+            shared
+                .outage
+                .record_success(&shared.name, BucketAccess::Write);
             self.retry();
         }
     }
@@ -148,7 +150,7 @@ impl Backlog {
             WriteError::Bucket(error) if error.is_transient() => {
                 shared
                     .outage
-                    .record_failure(&shared.name, Access::Write, error);
+                    .record_failure(&shared.name, BucketAccess::Write, error);
                 // The indexer polls the bucket until it recovers.
                 shared.refresh_due.notify_one();
             }

@@ -98,7 +98,7 @@ impl BucketCollector {
         let examined = &broken[..broken.len().min(EXAMINED_MAX)];
         let found = find_in_bucket(&writer.context, examined.to_vec(), &mut BTreeSet::new()).await;
         if found.is_ok_and(|found| found.len() < examined.len()) {
-            writer.bucket.note_loss().await;
+            writer.bucket.record_loss().await;
         }
         writer
             .blocking(move |writer| writer.write_again(broken))

@@ -14,7 +14,7 @@ use attic_store::Backoff;
 use tokio::time::{Instant, timeout};
 
 use crate::bucket::ReadError;
-use crate::bucket::outage::Access;
+use crate::bucket::outage::BucketAccess;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::durable::logs::{JournalLogs, NewsRoute};
@@ -57,7 +57,7 @@ impl Indexer {
     async fn refresh(&mut self) -> Result<bool, ReadError> {
         if self.listed_at.is_some() && !self.has_more {
             // Announcements come in bursts, so the refresh waits for more. An index miss ends the wait.
-            let _ = timeout(REFRESH_PAUSE, self.writer.bucket.missed.notified()).await;
+            let _ = timeout(REFRESH_PAUSE, self.writer.bucket.index_missed.notified()).await;
         }
         let keepers = other_keepers(&self.writer.context);
         let sample = self.lost_paths.sample(keepers.clone()).await;
@@ -78,10 +78,10 @@ impl Indexer {
         let begun = Instant::now();
         if self.listed_at.is_some_and(|at| at.elapsed() < list_every) {
             return bucket
-                .index_new(keepers, |stretch| self.logs.add(stretch))
+                .index_new_packs(keepers, |stretch| self.logs.add(stretch))
                 .await;
         }
-        let outcome = bucket.skip_journals(keepers).await;
+        let outcome = bucket.reindex_skipping_journals(keepers).await;
         // A later listing that fails is not repeated before its next turn.
         if outcome.is_ok() || self.listed_at.is_some() {
             self.listed_at = Some(begun);
@@ -92,7 +92,9 @@ impl Indexer {
     /// Records that the bucket has responded, which ends an outage and makes failed uploads due.
     fn note_answer(&mut self) {
         let bucket = &self.writer.bucket;
-        bucket.outage.record_success(&bucket.name, Access::Read);
+        bucket
+            .outage
+            .record_success(&bucket.name, BucketAccess::Read);
         if std::mem::take(&mut self.failures) > 0 {
             self.writer.backlog.retry();
         }
@@ -126,14 +128,14 @@ impl Worker for Indexer {
             if !self.has_more {
                 self.writer
                     .bucket
-                    .has_read_news
+                    .has_read_journals
                     .store(true, Ordering::Release);
             }
             if let Err(error) = outcome {
                 let bucket = &self.writer.bucket;
                 bucket
                     .outage
-                    .record_failure(&bucket.name, Access::Read, &error);
+                    .record_failure(&bucket.name, BucketAccess::Read, &error);
                 self.failures += 1;
                 self.refresh_at = Instant::now();
                 // Fetches skip an unreachable bucket, so this job has to detect its recovery.
@@ -152,7 +154,7 @@ impl Worker for Indexer {
         if let Some(until_poll) = self.poll_at.checked_duration_since(Instant::now()) {
             rest = rest.min(until_poll);
         }
-        if self.writer.bucket.losses.is_open() {
+        if self.writer.bucket.losses.has_loss() {
             rest = rest.min(COUNT_EVERY);
         }
         Ok(rest)

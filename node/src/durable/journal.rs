@@ -14,8 +14,8 @@ use attic_p2p::signed::Signed;
 use attic_store::bucket::{BucketError, BucketOp};
 use tokio::time::{sleep, timeout};
 
-use crate::bucket::journals::{last_entry, number_of};
-use crate::bucket::{SharedBucket, keys, order};
+use crate::bucket::journals::{entry_number, find_journal_end};
+use crate::bucket::{SharedBucket, keys, listing_order};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFiles;
@@ -79,7 +79,7 @@ impl Journal {
         let saved = blocking(move || files.list(JOURNALED)).await;
         let mut lines = saved.lines();
         let last_saved = lines.next();
-        let end = last_entry(&*shared.remote, &view.me, last_saved).await?;
+        let end = find_journal_end(&*shared.remote, &view.me, last_saved).await?;
         let has_genesis = has_genesis(local, members).await?;
         if !has_genesis
             && end.last.is_none()
@@ -90,15 +90,15 @@ impl Journal {
         if end.last.is_none() {
             check_order(local).await?;
         }
-        let is_lost = last_saved.is_some() && (end.lacks_hint || !has_genesis);
+        let is_lost = last_saved.is_some() && (end.needs_hint || !has_genesis);
         if is_lost {
-            shared.note_loss().await;
+            shared.record_loss().await;
         }
         if !has_genesis {
             put_genesis(local, members).await?;
         }
         shared
-            .blocking(|shared| shared.losses.note_objects_found())
+            .blocking(|shared| shared.losses.record_objects_found())
             .await;
         let saved_entries = lines
             .clone()
@@ -109,7 +109,7 @@ impl Journal {
             Some((node.parse().ok()?, seq.parse().ok()?))
         });
         // The numbering continues after a loss, because members remember their positions in this journal.
-        let number = end.last.as_deref().max(last_saved).map_or(0, number_of);
+        let number = end.last.as_deref().max(last_saved).map_or(0, entry_number);
         shared.own_entry.lock().clone_from(&end.last);
         Ok(Journal {
             local: Arc::clone(local),
@@ -251,13 +251,15 @@ async fn check_order(local: &Local) -> Result<(), WriteError> {
     let Some((whole, _)) = local.bucket.get() else {
         return Ok(());
     };
-    order::check(&**whole).await.map_err(|error| match error {
-        BucketError::InvalidResponse {
-            operation: BucketOp::List,
-            ..
-        } => WriteError::BadListing(error),
-        error => error.into(),
-    })
+    listing_order::check(&**whole)
+        .await
+        .map_err(|error| match error {
+            BucketError::InvalidResponse {
+                operation: BucketOp::List,
+                ..
+            } => WriteError::BadListing(error),
+            error => error.into(),
+        })
 }
 
 async fn has_genesis(local: &Local, members: &Members) -> Result<bool, BucketError> {

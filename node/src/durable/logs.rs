@@ -13,7 +13,7 @@ use attic_p2p::segment::Segment;
 use attic_store::bucket::BucketError;
 use tokio::time::{Instant, timeout_at};
 
-use crate::bucket::refresh::Stretch;
+use crate::bucket::refresh::JournalSpan;
 use crate::cluster::network::context::ClusterContext;
 use crate::durable::missing_segments::MissingSegments;
 use crate::durable::write_behind::WriteBehind;
@@ -90,7 +90,7 @@ impl JournalLogs {
     }
 
     /// Queues the segments of consecutive entries, and advances the position unless there is a gap before them.
-    pub(super) fn add(&mut self, stretch: Stretch) {
+    pub(super) fn add(&mut self, stretch: JournalSpan) {
         for bytes in stretch.segments {
             if let Ok(segment) = Segment::decode(bytes.into()) {
                 self.missing.add(&self.writer.context.view, &segment);
@@ -157,7 +157,7 @@ impl JournalLogs {
             if context.answers(&keeper) {
                 self.compare_with(keeper, end).await;
             } else if must_read
-                && let Some(stretch) = writer.bucket.read_skipped(keeper, position).await?
+                && let Some(stretch) = writer.bucket.read_skipped_entries(keeper, position).await?
             {
                 context.view.replica().set_reading_bucket(true);
                 has_more |= stretch.last < end;

@@ -44,7 +44,7 @@ impl LostPaths {
     /// Picks the records to check. Call it before a refresh of the index, and [`Self::check_sample`] after it.
     pub(super) async fn sample(&mut self, keepers: Vec<NodeId>) -> Sample {
         let mut records = self.sample_durable(keepers).await;
-        let vanished = self.writer.bucket.losses.vanished();
+        let vanished = self.writer.bucket.losses.vanished_packs();
         if vanished != self.vanished {
             records.extend(self.writer.blocking(sample_missing).await);
         }
@@ -55,14 +55,14 @@ impl LostPaths {
     pub(super) async fn check(&mut self, sample: Sample) {
         let Sample { records, vanished } = sample;
         self.vanished = vanished;
-        if self.writer.bucket.losses.is_open() || records.is_empty() {
+        if self.writer.bucket.losses.has_loss() || records.is_empty() {
             return;
         }
         let is_any_missing = self
             .writer
             .blocking(move |writer| records.into_iter().any(|dot| is_missing(writer, dot)));
         if is_any_missing.await {
-            self.writer.bucket.note_loss().await;
+            self.writer.bucket.record_loss().await;
         }
     }
 
@@ -70,13 +70,13 @@ impl LostPaths {
     pub(super) async fn count(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();
-        if !losses.is_suspected() || !losses.is_listed() || begun < self.count_at {
+        if !losses.is_suspected() || !losses.is_index_current() || begun < self.count_at {
             return;
         }
         let count = |writer: &WriteBehind| {
             let view = &writer.context.view;
             let losses = &writer.bucket.losses;
-            let signs = losses.signs();
+            let signs = losses.sign_count();
             let missing: Vec<_> = view.paths_missing_in_bucket().collect();
             let named = missing
                 .iter()
@@ -85,7 +85,7 @@ impl LostPaths {
                 .take(NAMED_MAX);
             losses.note_count(signs, missing.len() as u64, named.collect());
             // After a new sign of a loss, the index is out of date until the next listing.
-            if losses.signs() == signs && losses.is_listed() {
+            if losses.sign_count() == signs && losses.is_index_current() {
                 writer.write_again(missing);
             }
         };

@@ -182,7 +182,7 @@ impl Packing {
         let mut failure = None;
         while let Some(written) = self.writing.join_next().await.map(joined) {
             match written {
-                Ok(pack) => self.shared.add_written(pack).await,
+                Ok(pack) => self.shared.index_written_pack(pack).await,
                 Err(error) => failure = failure.or(Some(error)),
             }
             if failure.is_none() {

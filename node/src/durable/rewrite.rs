@@ -81,7 +81,7 @@ impl WriteBehind {
         if !may_reuse.await {
             return None;
         }
-        let encoded = self.bucket.manifest(record.manifest).await.ok()??;
+        let encoded = self.bucket.read_manifest(record.manifest).await.ok()??;
         Some(PendingPath {
             key,
             dots,

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use crate::api::bucket::BucketGcRequest;
 use crate::bucket::SharedBucket;
 use crate::bucket::damage::PACKS_MAX;
-use crate::bucket::examine::Examined;
+use crate::bucket::verify::VerificationOutcome;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReportDamage;
@@ -68,8 +68,8 @@ impl Worker for Scrubber {
     async fn step(&mut self) -> Result<Duration, FileError> {
         let WriteBehind { files, context, .. } = &*self.collector.writer;
         let shared = &self.collector.writer.bucket;
-        shared.known().await;
-        for pack in shared.damage().expired_suspicions() {
+        shared.wait_for_first_listing().await;
+        for pack in shared.damage().take_expired_suspicions() {
             shared.index.restore_copies(pack);
         }
         if !context.am_keeper() {
@@ -82,21 +82,21 @@ impl Worker for Scrubber {
             });
         }
         let due_packs = self.sweep.due_packs(context, shared).await;
-        shared.damage().schedule(due_packs);
-        let examined = shared.examine_suspects().await;
+        shared.damage().schedule_scrub(due_packs);
+        let examined = shared.verify_suspects().await;
         let mut saved = Ok(());
         if shared.damage().suspects.is_empty() {
             saved = self.sweep.save(files).await;
         }
-        let vanished = shared.losses.vanished();
+        let vanished = shared.losses.vanished_packs();
         if vanished != self.vanished && self.collector.refill_broken().await {
             self.vanished = vanished;
         }
         let pause = match (repair(shared, &self.collector).await, examined) {
-            (true, Examined::All) if vanished != self.vanished => READ_AGAIN_AFTER,
-            (true, Examined::All) => self.sweep.pause(),
-            (true, Examined::Again) => READ_AGAIN_AFTER,
-            (false, _) | (_, Examined::Unanswered) => {
+            (true, VerificationOutcome::Complete) if vanished != self.vanished => READ_AGAIN_AFTER,
+            (true, VerificationOutcome::Complete) => self.sweep.pause(),
+            (true, VerificationOutcome::RetryNeeded) => READ_AGAIN_AFTER,
+            (false, _) | (_, VerificationOutcome::BucketUnreachable) => {
                 // This sleep cannot be ended by new reports, because each attempt lists the entire bucket.
                 sleep(TRY_AGAIN_AFTER).await;
                 Duration::ZERO
@@ -213,11 +213,11 @@ async fn report(shared: &SharedBucket, context: &ClusterContext) -> bool {
 
 /// Marks newly damaged packs and rewrites their live data. Returns whether this succeeded.
 async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) -> bool {
-    let found = shared.unreported();
+    let found = shared.unreported_packs();
     if found.is_empty() {
         return true;
     }
-    if let Err(error) = shared.mark(&found).await {
+    if let Err(error) = shared.write_damage_marks(&found).await {
         tracing::warn!(
             cause = chain(&error),
             "damage in the bucket is not marked yet"

@@ -117,7 +117,7 @@ impl Worker for BucketWriter {
         let journal = writer.open_journal().await;
         let losses = &writer.bucket.losses;
         let listings = losses.listings();
-        if listings != self.checked_listings && losses.is_listed() {
+        if listings != self.checked_listings && losses.is_index_current() {
             if let Err(error) = writer.check_journal(journal).await {
                 backlog.record_failure(&writer.bucket, &error.into());
                 return Ok(RETRY.first);
@@ -209,7 +209,7 @@ impl WriteBehind {
         }
         if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
             // The upload may have succeeded. If so, indexing it avoids a second one.
-            let _ = shared.index_all().await;
+            let _ = shared.index_all_packs().await;
         }
         sleep(RETRY.first).await;
     }
@@ -229,7 +229,7 @@ impl WriteBehind {
             AsyncMutex::new(journal)
         };
         let journal = self.journal.get_or_init(begin).await;
-        self.bucket.known().await;
+        self.bucket.wait_for_first_listing().await;
         journal
     }
 
@@ -541,8 +541,8 @@ async fn present(
     shared: &Arc<SharedBucket>,
     packs: &BTreeSet<PackId>,
 ) -> Result<BTreeSet<PackId>, WriteError> {
-    let present = shared.existing(packs).await?;
-    shared.read_marks().await?;
+    let present = shared.existing_packs(packs).await?;
+    shared.read_damage_marks().await?;
     Ok(&present - &shared.damaged_packs())
 }
 

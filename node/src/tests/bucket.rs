@@ -407,7 +407,7 @@ async fn a_download_uses_packs_that_appear_after_it_began() {
         let body = objects[&writer.object_of(&pack)].clone();
         reader.bucket.insert_object(&reader.object_of(&pack), body);
     }
-    cluster.bucket().unwrap().index_all().await.unwrap();
+    cluster.bucket().unwrap().index_all_packs().await.unwrap();
     handle.stored().await.unwrap();
 }
 
@@ -641,7 +641,7 @@ async fn damaged_packs_are_rewritten_and_deleted() {
             // The repair starts automatically.
 
             flip(&keeper.bucket, &object, 100_000);
-            shared.suspect(pack);
+            shared.suspect_pack(pack);
         }
         keeper.until_rewritten(&pack).await;
         keeper.until_gone(&pack).await;
@@ -667,10 +667,22 @@ async fn a_keeper_repairs_damage_found_by_a_reader() {
     flip(&keeper.bucket, &object, place.offset as usize);
 
     keeper.allow_collection();
-    assert!(shared.manifest(wanted.manifest).await.unwrap().is_none());
+    assert!(
+        shared
+            .read_manifest(wanted.manifest)
+            .await
+            .unwrap()
+            .is_none()
+    );
     keeper.until_rewritten(&place.pack).await;
     until("the reader finds it there", || shared.has(&wanted.manifest)).await;
-    assert!(shared.manifest(wanted.manifest).await.unwrap().is_some());
+    assert!(
+        shared
+            .read_manifest(wanted.manifest)
+            .await
+            .unwrap()
+            .is_some()
+    );
     let other = keeper.admit_keeper().await;
     other.until_gone(&place.pack).await;
     keeper.check_nothing_lost_or_leaked(&[path]);
@@ -700,7 +712,7 @@ async fn a_path_recovers_from_transient_corruption() {
     timeout(Duration::from_secs(60), fetching).await.unwrap();
 
     // A keeper rechecks recorded damage before advising a push or a removal.
-    shared.note_damaged(pack);
+    shared.record_damaged_pack(pack);
     let reply = rebuilt.collect(false).await;
     assert_eq!(reply["stops"], json!([]), "{reply}");
 }

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Component, Path, PathBuf};
 
-use attic_node_core::objects::Objects;
+use attic_node_core::objects::ReadOnlyBucket;
 use attic_node_core::sys::decode::Encoding;
 use attic_store::narinfo::Compression;
 use serde::Deserialize;
@@ -20,7 +20,7 @@ use crate::import::{ImportError, Result, directory, unreadable};
 #[derive(Debug)]
 pub(crate) enum Storage {
     Directory(PathBuf),
-    Bucket(Objects),
+    Bucket(ReadOnlyBucket),
 }
 
 /// A located chunk file. In a bucket, existence is only checked on read.
@@ -42,10 +42,10 @@ enum RemoteFile {
 
 impl Storage {
     /// The directory that attic keeps files in, a copy of its bucket, or the bucket itself at an
-    /// [`s3://` URL](Objects::open).
+    /// [`s3://` URL](ReadOnlyBucket::open).
     pub(crate) fn open(location: &str) -> Result<Storage> {
         if location.starts_with("s3:") {
-            return Ok(Storage::Bucket(Objects::open(location)?));
+            return Ok(Storage::Bucket(ReadOnlyBucket::open(location)?));
         }
         directory(location).map(Storage::Directory)
     }

@@ -20,7 +20,7 @@ use crate::sys::random::random;
 async fn a_restart_costs_the_same_after_100_000_pushes_as_after_100() {
     let mut costs = Vec::new();
     for pushes in [100, 100_000] {
-        let mut world = World::new();
+        let mut world = BucketFixture::new();
         world.push_and_collect(pushes);
         world.push();
         let newcomer = requests(&*world.start().await);
@@ -35,7 +35,7 @@ async fn a_restart_costs_the_same_after_100_000_pushes_as_after_100() {
 
 #[tokio::test]
 async fn a_member_that_has_slept_skips_the_entries_and_misses_no_pack() {
-    let mut world = World::new();
+    let mut world = BucketFixture::new();
     let member = world.start().await;
     world.push_and_collect(1500);
     let skipped = world.push();
@@ -48,24 +48,24 @@ async fn a_member_that_has_slept_skips_the_entries_and_misses_no_pack() {
 
 #[tokio::test]
 async fn the_last_packs_of_a_former_keeper_are_found() {
-    let mut world = World::new();
+    let mut world = BucketFixture::new();
     world.push();
     let member = world.start().await;
     let last = world.push();
-    member.index_new(&[], drop).await.unwrap();
+    member.index_new_packs(&[], drop).await.unwrap();
     assert!(member.index.packs().contains(&last));
 }
 
 #[tokio::test]
 async fn entries_are_skipped_only_if_the_packs_were_listed() {
-    let mut world = World::new();
+    let mut world = BucketFixture::new();
     let client = Arc::new(world.bucket.new_shared_client());
     let member = world.open(client.clone());
     let pack = world.push();
     client.inject_faults([None, Some(InjectedFault::Busy)]);
     assert!(
         member
-            .skip_journals(&[world.keeper.node_id()])
+            .reindex_skipping_journals(&[world.keeper.node_id()])
             .await
             .is_err()
     );
@@ -74,7 +74,7 @@ async fn entries_are_skipped_only_if_the_packs_were_listed() {
 
 #[tokio::test]
 async fn a_start_after_a_crash_reads_few_packs_again() {
-    let mut world = World::new();
+    let mut world = BucketFixture::new();
     let member = world.start().await;
     for _ in 0..100 {
         let pack = world.push();
@@ -88,7 +88,7 @@ async fn a_start_after_a_crash_reads_few_packs_again() {
 
 #[tokio::test]
 async fn a_journal_is_followed_in_a_bucket_that_was_replaced() {
-    let mut world = World::new();
+    let mut world = BucketFixture::new();
     world.push_and_collect(100);
     world.start().await;
     world.bucket = MemoryBucket::new();
@@ -101,7 +101,7 @@ async fn a_journal_is_followed_in_a_bucket_that_was_replaced() {
 #[tokio::test]
 async fn a_member_notices_an_emptied_bucket_even_after_new_pushes() {
     for restarts in [false, true] {
-        let mut world = World::new();
+        let mut world = BucketFixture::new();
         let old = world.push();
         let mut member = world.start().await;
         assert!(!member.losses.is_suspected());
@@ -114,22 +114,22 @@ async fn a_member_notices_an_emptied_bucket_even_after_new_pushes() {
             member = world.start().await;
         }
         assert!(world.finds(&member, new).await);
-        assert!(member.losses.is_suspected() && member.losses.is_listed());
+        assert!(member.losses.is_suspected() && member.losses.is_index_current());
         assert!(!member.index.packs().contains(&old));
     }
 }
 
 /// A bucket with one keeper, and the disk of another member.
-struct World {
+struct BucketFixture {
     bucket: MemoryBucket,
     keeper: Identity,
     entries: u64,
     dir: TempDir,
 }
 
-impl World {
-    fn new() -> World {
-        World {
+impl BucketFixture {
+    fn new() -> BucketFixture {
+        BucketFixture {
             bucket: MemoryBucket::new(),
             keeper: Identity::from_seed([1; 32]),
             entries: 0,
@@ -146,7 +146,7 @@ impl World {
     async fn start(&self) -> Arc<SharedBucket> {
         let member = self.open(Arc::new(self.bucket.new_shared_client()));
         member
-            .skip_journals(&[self.keeper.node_id()])
+            .reindex_skipping_journals(&[self.keeper.node_id()])
             .await
             .unwrap();
         member
@@ -154,7 +154,7 @@ impl World {
 
     async fn finds(&self, member: &Arc<SharedBucket>, pack: PackId) -> bool {
         member
-            .index_new(&[self.keeper.node_id()], drop)
+            .index_new_packs(&[self.keeper.node_id()], drop)
             .await
             .unwrap();
         member.index.packs().contains(&pack)

@@ -70,7 +70,7 @@ fn awaits_bucket(context: &ClusterContext) -> bool {
     let bucket = context.view.bucket.get();
     let keepers = context.view.other_keepers_with_bucket();
     context.local.bucket.get().is_some()
-        && !bucket.is_some_and(|bucket| bucket.has_read_news.load(Ordering::Acquire))
+        && !bucket.is_some_and(|bucket| bucket.has_read_journals.load(Ordering::Acquire))
         && !keepers.iter().all(|keeper| context.answers(keeper))
 }
 

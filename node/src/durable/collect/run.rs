@@ -203,7 +203,7 @@ impl Run<'_> {
         keys.retain(|key| !journals.read.contains(key) && !key.ends_with('/'));
         let mut entries = at_once(self.shared, keys, |shared, key| async move {
             match parse_entry_key(&key) {
-                Some((keeper, _)) => shared.entry(&keeper, &key).await,
+                Some((keeper, _)) => shared.read_entry(&keeper, &key).await,
                 None => Ok(None),
             }
         });
@@ -246,7 +246,7 @@ impl Run<'_> {
     ) -> Result<CollectionPlan, CollectError> {
         let listed = self.shared.list_packs().await?;
         // The damage marks are read after the listing, because damage is marked before a replacement pack is written.
-        self.shared.read_marks().await?;
+        self.shared.read_damage_marks().await?;
         let server = server_time(self.shared).await?;
         let mut limits = SafetyLimits::default();
         if self.request.force {
@@ -393,7 +393,7 @@ impl Run<'_> {
                 }
                 Collector::CheckPacks(seek) => {
                     let there = self.listed(seek.packs()).await?;
-                    self.shared.read_marks().await?;
+                    self.shared.read_damage_marks().await?;
                     seek.checked(&(&there - &self.shared.damaged_packs()))
                 }
                 Collector::Delete(delete) => {
@@ -520,7 +520,7 @@ impl Run<'_> {
         for key in outdated_keys(&self.writer.context.me, &keys) {
             self.shared.remote.delete(key).await?;
         }
-        Ok(self.shared.clear_marks().await?)
+        Ok(self.shared.clear_obsolete_marks().await?)
     }
 }
 

@@ -98,7 +98,7 @@ impl OpenNar {
         {
             return Some(known);
         }
-        let holding = bucket.copy_of(object).await?;
+        let holding = bucket.describe_copy(object).await?;
         let place = NarPlace::Bucket(bucket);
         Some(OpenNar { holding, place })
     }

@@ -13,8 +13,8 @@ use attic_store::bucket::Bucket;
 use crate::api::ErrorKind;
 use crate::api::cluster::{RebuildReply, RebuildRequest, RebuiltCache};
 use crate::api::failure::Failure;
-use crate::bucket::prefixed::Prefixed;
-use crate::bucket::{keys, read_entry};
+use crate::bucket::prefixed::PrefixedBucket;
+use crate::bucket::{keys, read_journal_entry};
 use crate::cluster::directory::log::LogFiles;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::founder;
@@ -46,7 +46,7 @@ pub(crate) async fn rebuild(
     let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
     let id = genesis.cluster_id();
     let progress = &services.progress;
-    let part = Prefixed::new(remote, format!("{id}/"));
+    let part = PrefixedBucket::new(remote, format!("{id}/"));
     let step = progress.begin("Reading the journals");
     let (restore, written, damaged) = read_journals(&part, id, step).await?;
     let _step = progress.begin("Restoring the logs and indexing the packs");
@@ -73,7 +73,7 @@ pub(crate) async fn rebuild(
     let NameChanges { renamed, dropped } = settle(services, &cluster).await?;
     if let Some(shared) = cluster.bucket() {
         shared
-            .index_all()
+            .index_all_packs()
             .await
             .map_err(|error| unanswered(&error))?;
     }
@@ -132,7 +132,7 @@ async fn find_genesis(
 /// Reads the journals. Returns all log segments in them, the records of the paths that keepers wrote to the bucket,
 /// and the number of damaged entries.
 async fn read_journals(
-    part: &Prefixed,
+    part: &PrefixedBucket,
     cluster: ClusterId,
     step: Step<'_>,
 ) -> Result<(LogRestorer, Vec<RecordId>, u64), Failure> {
@@ -146,7 +146,7 @@ async fn read_journals(
         let Some((keeper, _)) = parse_entry_key(&key) else {
             continue;
         };
-        let entry = read_entry(part, &cluster, &keeper, &key).await;
+        let entry = read_journal_entry(part, &cluster, &keeper, &key).await;
         match entry.map_err(|error| unanswered(&error))? {
             Some(entry) => {
                 written.extend(entry.references.iter().map(|reference| reference.dot));

@@ -412,13 +412,13 @@ fn known(services: &Services) -> Option<BucketView> {
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
         waiting: cluster.map_or(0, |cluster| cluster.view.count_not_durable()) + missing,
         waiting_for_member: cut_off.map_or(0, |cluster| cluster.view.count_own_not_durable()),
-        lacks_objects: shared.is_some_and(|shared| shared.losses.is_open()),
+        lacks_objects: shared.is_some_and(|shared| shared.losses.has_loss()),
         missing,
         missing_paths: shared
-            .map(|shared| shared.losses.named_paths())
+            .map(|shared| shared.losses.example_paths())
             .unwrap_or_default(),
         is_other: shared.is_some_and(|shared| {
-            shared.losses.is_open() && shared.losses.is_same_bucket() != Some(true)
+            shared.losses.has_loss() && shared.losses.is_same_bucket() != Some(true)
         }),
         written: progress.written,
         uploaded: progress.packed,

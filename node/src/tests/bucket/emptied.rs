@@ -22,8 +22,8 @@ async fn a_keeper_fills_an_emptied_bucket_with_paths_references_and_logs() {
 
     empty(&keeper.bucket);
     bucket.probe().await.unwrap();
-    assert!(bucket.losses.is_open());
-    until("the bucket is whole again", || !bucket.losses.is_open()).await;
+    assert!(bucket.losses.has_loss());
+    until("the bucket is whole again", || !bucket.losses.has_loss()).await;
     until("each path has its reference", || {
         keeper.references().len() == 2
     })
@@ -46,7 +46,7 @@ async fn a_path_is_not_durable_while_the_bucket_lacks_it() {
     empty(&keeper.bucket);
     bucket.probe().await.unwrap();
     assert!(!cluster.view.is_durable(keeper.cache(), path));
-    bucket.index_all().await.unwrap();
+    bucket.index_all_packs().await.unwrap();
     assert!(!cluster.view.is_durable(keeper.cache(), path));
     assert_eq!(cluster.view.paths_missing_in_bucket().count(), 1);
 }

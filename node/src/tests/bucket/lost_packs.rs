@@ -25,7 +25,7 @@ impl Keeper {
     async fn list_packs(&self) {
         let cluster = self.member.cluster();
         let bucket = cluster.bucket().unwrap();
-        bucket.index_all().await.unwrap();
+        bucket.index_all_packs().await.unwrap();
         bucket.refresh_due.notify_one();
     }
 
@@ -47,7 +47,7 @@ async fn a_keeper_writes_a_path_again_that_has_lost_its_pack() {
     let cluster = keeper.member.cluster();
     let bucket = cluster.bucket().unwrap();
     until("the loss is noticed and mended", || {
-        bucket.losses.signs() > 0 && !bucket.losses.is_open() && bucket.has(&wanted.manifest)
+        bucket.losses.sign_count() > 0 && !bucket.losses.has_loss() && bucket.has(&wanted.manifest)
     })
     .await;
     let (rebuilt, _) = keeper.lose().rebuild().await;
@@ -103,7 +103,7 @@ async fn the_collection_of_another_keeper_is_no_loss() {
             bucket.has(&first.manifest) && bucket.has(&second.manifest)
         })
         .await;
-        assert_eq!(bucket.losses.signs(), 0);
+        assert_eq!(bucket.losses.sign_count(), 0);
     }
 }
 

@@ -51,7 +51,7 @@ impl DirectoryView {
             && self
                 .bucket
                 .get()
-                .is_none_or(|bucket| bucket.losses.is_listed())
+                .is_none_or(|bucket| bucket.losses.is_index_current())
     }
 
     /// Like `is_durable`, but also true while this node is still checking a suspected loss of data in the bucket.

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::bucket::ReadError;
-use crate::bucket::confirm::WantedNars;
+use crate::bucket::confirm::NarsToConfirm;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
@@ -204,7 +204,7 @@ pub(crate) async fn find_in_bucket(
     };
     let context = context.clone();
     let (mut ids, nars) = blocking(move || wanted_nars(&context, paths)).await;
-    let whole = bucket.confirm(nars, seen).await?;
+    let whole = bucket.confirm_nars(nars, seen).await?;
     ids.retain(|_, id| whole.contains(id));
     Ok(ids.into_keys().collect())
 }
@@ -212,9 +212,9 @@ pub(crate) async fn find_in_bucket(
 fn wanted_nars(
     context: &ClusterContext,
     paths: Vec<PathKey>,
-) -> (BTreeMap<PathKey, ManifestId>, WantedNars) {
+) -> (BTreeMap<PathKey, ManifestId>, NarsToConfirm) {
     let mut ids = BTreeMap::new();
-    let mut nars = WantedNars::new();
+    let mut nars = NarsToConfirm::new();
     for path in paths {
         let Some(record) = context.view.path(path.0, &path.1) else {
             continue;

@@ -11,7 +11,7 @@ use attic_store::bucket::pack::{BucketLocation, damaged_copies};
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use crate::bucket::damage::{DAMAGED, PACKS_MAX};
+use crate::bucket::damage::{DAMAGE_MARK_PREFIX, PACKS_MAX};
 use crate::bucket::{SharedBucket, keys};
 use crate::sys::log::chain;
 use crate::sys::random::random;
@@ -20,30 +20,32 @@ use crate::sys::worker::CpuShare;
 
 /// The outcome of a verification round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Examined {
+pub(crate) enum VerificationOutcome {
     /// All suspects were read.
-    All,
+    Complete,
     /// Some suspects failed and need another read.
-    Again,
-    Unanswered,
+    RetryNeeded,
+    BucketUnreachable,
 }
 
 impl SharedBucket {
     /// Stops using a bad copy and queues its pack for verification by a keeper.
-    pub(crate) fn avoid_copy(&self, key: &[u8; 32], at: &BucketLocation) {
+    pub(crate) fn avoid_copy(&self, key: &[u8; 32], location: &BucketLocation) {
         // The pack may have been collected.
-        if !self.index.packs().contains(&at.pack) {
+        if !self.index.packs().contains(&location.pack) {
             return;
         }
-        self.index.forget_copy(key, at);
-        self.damage().doubted.insert(at.pack, Instant::now());
-        if self.suspect(at.pack) {
-            tracing::error!(pack = %at.pack, offset = at.offset, "unexpected bytes in the bucket");
+        self.index.forget_copy(key, location);
+        self.damage()
+            .avoided_since
+            .insert(location.pack, Instant::now());
+        if self.suspect_pack(location.pack) {
+            tracing::error!(pack = %location.pack, offset = location.offset, "unexpected bytes in the bucket");
         }
     }
 
     /// Queues a pack for verification by a keeper. Returns whether the suspicion is new.
-    pub(crate) fn suspect(&self, pack: PackId) -> bool {
+    pub(crate) fn suspect_pack(&self, pack: PackId) -> bool {
         let is_new = self.damage().suspect(pack);
         if is_new {
             self.damage_found.notify_one();
@@ -57,7 +59,7 @@ impl SharedBucket {
         let known = self.index.packs();
         let now = Instant::now();
         let mut damage = self.damage();
-        packs.retain(|pack| known.contains(pack) && damage.examined.find(pack, now).is_none());
+        packs.retain(|pack| known.contains(pack) && damage.verified.find(pack, now).is_none());
         if packs.iter().filter(|pack| damage.suspect(**pack)).count() > 0 {
             self.damage_found.notify_one();
         }
@@ -69,88 +71,89 @@ impl SharedBucket {
     /// Verifies each suspect once. Ends a long round early so that confirmed damage gets repaired.
     ///
     /// Reads only a tenth of the time, because members could report the whole bucket.
-    pub(crate) async fn examine_suspects(self: &Arc<Self>) -> Examined {
+    pub(crate) async fn verify_suspects(self: &Arc<Self>) -> VerificationOutcome {
         let round: Vec<PackId> = self.damage().suspects.keys().copied().collect();
         let until = Instant::now() + ROUND_MIN;
-        let mut examined = Examined::All;
+        let mut outcome = VerificationOutcome::Complete;
         for pack in round {
             let began = Instant::now();
-            let found = match self.examine(pack).await {
+            let found = match self.verify_pack(pack).await {
                 Ok(found) => found,
                 // A server that cannot read its own disk aborts the response or returns an
                 // arbitrary error.
                 Err(error)
-                    if !matches!(error, BucketError::Busy { .. }) && self.reads_intact().await =>
+                    if !matches!(error, BucketError::Busy { .. })
+                        && self.is_round_trip_intact().await =>
                 {
                     Some(Vec::new())
                 }
                 Err(error) => {
                     tracing::debug!(%pack, cause = chain(&error), "cannot read a pack to verify it");
-                    return Examined::Unanswered;
+                    return VerificationOutcome::BucketUnreachable;
                 }
             };
             match found {
                 None => {
-                    self.damage().examined(pack);
+                    self.damage().record_verified(pack);
                     self.index.restore_copies(pack);
                 }
-                Some(copies) if self.damage().failed(pack) >= FAILURES_MAX => {
-                    for (key, place) in copies {
-                        self.index.forget_copy(&key, &place);
+                Some(copies) if self.damage().record_failure(pack) >= FAILURES_MAX => {
+                    for (key, location) in copies {
+                        self.index.forget_copy(&key, &location);
                     }
-                    self.note_damaged(pack);
+                    self.record_damaged_pack(pack);
                 }
-                Some(_) => examined = Examined::Again,
+                Some(_) => outcome = VerificationOutcome::RetryNeeded,
             }
-            if Instant::now() > until && !self.unreported().is_empty() {
+            if Instant::now() > until && !self.unreported_packs().is_empty() {
                 break;
             }
             sleep(CpuShare::Awaited.rest(began.elapsed())).await;
         }
-        examined
+        outcome
     }
 
     /// Verifies damaged packs again and clears the intact ones. Returns their number.
     pub(crate) async fn clear_intact_packs(self: &Arc<Self>) -> Result<usize, BucketError> {
-        let mut acquitted = 0;
-        for pack in self.damaged_packs().into_iter().take(ACQUITTED_MAX) {
-            if let Ok(None) = self.examine(pack).await {
+        let mut cleared = 0;
+        for pack in self.damaged_packs().into_iter().take(REVERIFIED_MAX) {
+            if let Ok(None) = self.verify_pack(pack).await {
                 self.remote.delete(&mark_key(&pack)).await?;
                 self.damage().forget(&pack);
                 self.index.restore_copies(pack);
-                acquitted += 1;
+                cleared += 1;
             }
         }
-        Ok(acquitted)
+        Ok(cleared)
     }
 
     /// Whether a probe object can be written and read back.
-    async fn reads_intact(&self) -> bool {
+    async fn is_round_trip_intact(&self) -> bool {
         if let Some(until) = self.remote.health().breaker_open_until {
             let left = until.duration_since(SystemTime::now());
             sleep(left.unwrap_or_default()).await;
         }
         let key = format!("check/read-{:016x}", u64::from_le_bytes(random()));
-        let given = Bytes::from_static(b"attic-node");
-        if self.remote.put(&key, given.clone()).await.is_err() {
+        let written = Bytes::from_static(b"attic-node");
+        if self.remote.put(&key, written.clone()).await.is_err() {
             return false;
         }
-        let back = self.remote.get(&key, given.len() as u64).await;
+        let read_back = self.remote.get(&key, written.len() as u64).await;
         // A leftover probe is harmless.
         let _ = self.remote.delete(&key).await;
-        back.is_ok_and(|back| back == given)
+        read_back.is_ok_and(|read_back| read_back == written)
     }
 
     /// Reads a pack and returns the key and location of each damaged chunk or manifest in it. The list is empty if the
     /// entire pack is unusable. Returns `None` if the pack is intact or deleted.
-    async fn examine(
+    async fn verify_pack(
         &self,
         pack: PackId,
     ) -> Result<Option<Vec<([u8; 32], BucketLocation)>>, BucketError> {
-        let bytes = match self.remote.get(&pack.object_key(), EXAMINED_LEN_MAX).await {
+        let bytes = match self.remote.get(&pack.object_key(), VERIFIED_LEN_MAX).await {
             Err(BucketError::NotFound { .. }) => {
                 if self.index.packs().contains(&pack) {
-                    self.note_vanished(pack);
+                    self.forget_vanished_pack(pack);
                 }
                 return Ok(None);
             }
@@ -164,7 +167,7 @@ impl SharedBucket {
         })
     }
 
-    pub(crate) async fn mark(&self, packs: &[PackId]) -> Result<(), BucketError> {
+    pub(crate) async fn write_damage_marks(&self, packs: &[PackId]) -> Result<(), BucketError> {
         for pack in packs {
             let mark = mark_key(pack);
             if self.remote.head(&mark).await?.is_none() {
@@ -175,17 +178,17 @@ impl SharedBucket {
     }
 
     /// Reads all keepers' damage marks.
-    pub(crate) async fn read_marks(&self) -> Result<BTreeSet<PackId>, BucketError> {
-        let marks = keys(&*self.remote, DAMAGED).await?;
-        let pack = |key: &String| key.strip_prefix(DAMAGED)?.parse().ok();
+    pub(crate) async fn read_damage_marks(&self) -> Result<BTreeSet<PackId>, BucketError> {
+        let marks = keys(&*self.remote, DAMAGE_MARK_PREFIX).await?;
+        let pack = |key: &String| key.strip_prefix(DAMAGE_MARK_PREFIX)?.parse().ok();
         let marked: BTreeSet<PackId> = marks.iter().filter_map(pack).collect();
-        self.damage().take_marks(marked.clone());
+        self.damage().apply_marks(marked.clone());
         Ok(marked)
     }
 
     /// Clears the damage marks of deleted packs.
-    pub(crate) async fn clear_marks(&self) -> Result<(), BucketError> {
-        let marked = self.read_marks().await?;
+    pub(crate) async fn clear_obsolete_marks(&self) -> Result<(), BucketError> {
+        let marked = self.read_damage_marks().await?;
         for pack in self.damaged_packs() {
             if self.remote.head(&pack.object_key()).await?.is_some() {
                 continue;
@@ -199,23 +202,23 @@ impl SharedBucket {
     }
 
     /// The next batch of unreported damaged packs.
-    pub(crate) fn unreported(&self) -> Vec<PackId> {
+    pub(crate) fn unreported_packs(&self) -> Vec<PackId> {
         let damage = self.damage();
         damage.unreported.iter().copied().take(PACKS_MAX).collect()
     }
 }
 
 /// Maximum size of a verified object: a full pack plus one record.
-const EXAMINED_LEN_MAX: u64 = 160 << 20;
+const VERIFIED_LEN_MAX: u64 = 160 << 20;
 /// Maximum damaged packs verified again by a collection that finds lost data.
-const ACQUITTED_MAX: usize = 64;
+const REVERIFIED_MAX: usize = 64;
 /// How long a round continues before confirmed damage is repaired.
 const ROUND_MIN: Duration = Duration::from_secs(60);
 /// Failed verifications, outside an outage, after which a pack counts as damaged.
 pub(crate) const FAILURES_MAX: u32 = 2;
 
 fn mark_key(pack: &PackId) -> String {
-    format!("{DAMAGED}{pack}")
+    format!("{DAMAGE_MARK_PREFIX}{pack}")
 }
 
 #[cfg(test)]
@@ -242,7 +245,7 @@ mod tests {
             let built = builder.finish();
             remote.insert_object(&built.id.object_key(), built.bytes);
             shared.index().add(built.id, &built.contents);
-            shared.suspect(built.id);
+            shared.suspect_pack(built.id);
             built.id
         });
         (dir, remote, shared, packs)
@@ -256,8 +259,11 @@ mod tests {
             assert_eq!(shared.damaged_count(), 0);
             remote.inject_next_fault(BucketOp::Get, InjectedFault::ResponseLost);
             let is_last = round == FAILURES_MAX;
-            let wanted = [Examined::Again, Examined::All][usize::from(is_last)];
-            assert_eq!(shared.examine_suspects().await, wanted, "{round}");
+            let wanted = [
+                VerificationOutcome::RetryNeeded,
+                VerificationOutcome::Complete,
+            ][usize::from(is_last)];
+            assert_eq!(shared.verify_suspects().await, wanted, "{round}");
         }
         assert_eq!(shared.damaged_packs(), BTreeSet::from([first]));
         assert_eq!(
@@ -275,7 +281,7 @@ mod tests {
         remote.archive(&first.object_key());
         for _ in 0..FAILURES_MAX {
             assert_eq!(shared.damaged_count(), 0);
-            shared.examine_suspects().await;
+            shared.verify_suspects().await;
         }
         assert_eq!(shared.damaged_packs(), BTreeSet::from([first]));
         assert!(!shared.damage().suspects.contains_key(&second));
@@ -286,10 +292,16 @@ mod tests {
         let (_dir, remote, shared, _) = suspicious().await;
         remote.set_down(true);
         for _ in 0..=FAILURES_MAX {
-            assert_eq!(shared.examine_suspects().await, Examined::Unanswered);
+            assert_eq!(
+                shared.verify_suspects().await,
+                VerificationOutcome::BucketUnreachable
+            );
         }
         remote.set_down(false);
-        assert_eq!(shared.examine_suspects().await, Examined::All);
+        assert_eq!(
+            shared.verify_suspects().await,
+            VerificationOutcome::Complete
+        );
         assert_eq!(shared.damaged_count(), 0);
     }
 
@@ -297,12 +309,15 @@ mod tests {
     #[tokio::test]
     async fn members_cannot_have_packs_read_again_and_again() {
         let (_dir, _, shared, packs) = suspicious().await;
-        assert_eq!(shared.examine_suspects().await, Examined::All);
+        assert_eq!(
+            shared.verify_suspects().await,
+            VerificationOutcome::Complete
+        );
         let invented = PackId::from_bytes([9; 16]);
         let count = || shared.damage().suspects.len();
         assert!(shared.receive_suspects(vec![packs[0], invented]));
         assert_eq!(count(), 0);
-        shared.suspect(packs[0]);
+        shared.suspect_pack(packs[0]);
         assert_eq!(count(), 1, "a local read counts");
     }
 }
