@@ -19,10 +19,10 @@ use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::api::{CachePatch, CacheView};
-use crate::caches::cache::{Secrets, successor};
+use crate::caches::cache::{SigningSecrets, successor};
 use crate::caches::ended_keys::{EndedKey, EndedKeys};
-use crate::caches::private_history::PrivateHistory;
-use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
+use crate::caches::private_history::PrivateCacheHistory;
+use crate::caches::settings::{CacheSettings, KEYS_MAX, KeyRetirement};
 use crate::data_dir::DataDir;
 use crate::sys::clock::unix_now;
 use crate::sys::file::{FileError, Secrecy, read_secret, remove_file, replace_file};
@@ -55,14 +55,14 @@ pub(crate) mod settings;
 mod settings_files;
 mod sharing;
 pub(crate) mod signatures;
-pub(crate) mod uploaded;
+pub(crate) mod upload_check;
 
 /// All caches of this node, by name. `LocalNode` has the only instance, and shares it behind an `Arc`.
-pub(crate) struct Caches {
+pub(crate) struct CacheRegistry {
     dir: DataDir,
-    snapshot: RwLock<Arc<Snapshot>>,
+    snapshot: RwLock<Arc<CachesByName>>,
     pub(crate) ended_keys: EndedKeys,
-    pub(crate) private_history: PrivateHistory,
+    pub(crate) private_history: PrivateCacheHistory,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
     /// The shared caches whose settings have changed in memory, and are not written to their files yet.
@@ -72,23 +72,23 @@ pub(crate) struct Caches {
 }
 
 /// The caches at one moment, by name.
-pub(crate) type Snapshot = BTreeMap<Box<str>, Arc<Cache>>;
+pub(crate) type CachesByName = BTreeMap<Box<str>, Arc<Cache>>;
 
 /// The writer's lock, a cache, and a copy of its settings to edit.
-type Change<'a> = (MutexGuard<'a, ()>, Arc<Cache>, Settings);
+type SettingsEdit<'a> = (MutexGuard<'a, ()>, Arc<Cache>, CacheSettings);
 /// The result of a change: the new version of the cache.
-type Changed = Result<Arc<Cache>, CacheError>;
+type ChangeResult = Result<Arc<Cache>, CacheError>;
 
-impl Caches {
+impl CacheRegistry {
     /// Reads all settings and keys below `dir`.
     ///
     /// **Errors**: the first unreadable cache or stray settings file. Refusing to start is better
     /// than silently dropping a cache.
-    pub(crate) fn load(dir: DataDir) -> Result<Caches, CacheError> {
-        let caches = Caches {
+    pub(crate) fn load(dir: DataDir) -> Result<CacheRegistry, CacheError> {
+        let caches = CacheRegistry {
             snapshot: RwLock::default(),
             ended_keys: EndedKeys::load(&dir)?,
-            private_history: PrivateHistory::load(&dir)?,
+            private_history: PrivateCacheHistory::load(&dir)?,
             writer: Mutex::default(),
             unsaved: Mutex::default(),
             next_serial: AtomicU32::new(0),
@@ -104,7 +104,7 @@ impl Caches {
     }
 
     /// The current snapshot. Never waits for a writer.
-    pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
+    pub(crate) fn snapshot(&self) -> Arc<CachesByName> {
         Arc::clone(&self.snapshot.read())
     }
 
@@ -114,8 +114,8 @@ impl Caches {
     }
 
     /// Returns the API view of `cache`, including its retired keys.
-    pub(crate) fn listed(&self, cache: &Cache) -> CacheView {
-        let ended = self.ended_keys.of(&cache.name);
+    pub(crate) fn view_with_ended_keys(&self, cache: &Cache) -> CacheView {
+        let ended = self.ended_keys.for_cache(&cache.name);
         CacheView {
             ended_keys: ended.iter().map(PublicKey::to_string).collect(),
             ..cache.view()
@@ -126,7 +126,7 @@ impl Caches {
     pub(crate) fn refuse_ended(&self, key: &PublicKey) -> Result<(), CacheError> {
         let mut ended = self.ended_keys.all();
         for cache in self.snapshot().values() {
-            for key in cache.settings.keys_due(unix_now()) {
+            for key in cache.settings.expired_keys(unix_now()) {
                 let cache = cache.name.clone();
                 ended.push(EndedKey { cache, key });
             }
@@ -156,7 +156,7 @@ impl Caches {
         name: &CacheName,
         patch: &CachePatch,
         secret: Option<SecretKey>,
-    ) -> Changed {
+    ) -> ChangeResult {
         let _writer = self.writer.lock();
         if RESERVED.contains(&name.as_str()) {
             return Err(CacheError::Reserved(name.clone()));
@@ -164,16 +164,16 @@ impl Caches {
         if self.find(name.as_str()).is_some() {
             return Err(CacheError::Exists(name.clone()));
         }
-        if let Some(other) = self.sharing_files_with(name) {
+        if let Some(other) = self.find_case_collision(name) {
             let name = name.clone();
             return Err(CacheError::SameFiles { name, other });
         }
-        let settings = Settings::default().patched(patch)?;
+        let settings = CacheSettings::default().patched(patch)?;
         let secret = match secret {
             Some(secret) => secret,
             // A key without settings is left by an interrupted creation, or placed by the operator.
             None => match read_secret(&self.dir.cache_key(name)) {
-                Err(error) if error.is_not_found() => fresh_key(name)?,
+                Err(error) if error.is_not_found() => generate_key(name)?,
                 text => parse_key(name, &text?)?,
             },
         };
@@ -187,9 +187,14 @@ impl Caches {
     ///
     /// **Errors**: [`CacheError::NotEmpty`] for a new store directory once a path is published;
     /// otherwise as [`CacheRegistry::create`]. Nothing is changed then.
-    pub(crate) fn patch(&self, name: &CacheName, patch: &CachePatch, store: &Store) -> Changed {
-        let (_writer, old, _) = self.begin(name)?;
-        let cache = self.save(&old, patched(&old, patch, store)?)?;
+    pub(crate) fn patch(
+        &self,
+        name: &CacheName,
+        patch: &CachePatch,
+        store: &Store,
+    ) -> ChangeResult {
+        let (_writer, old, _) = self.begin_edit(name)?;
+        let cache = self.save(&old, patched_settings(&old, patch, store)?)?;
         if old.settings.public {
             self.remember_stored_paths(&cache, store, Vec::new())?;
         }
@@ -207,9 +212,9 @@ impl Caches {
         name: &CacheName,
         secret: Option<SecretKey>,
         old_until: Option<u64>,
-    ) -> Changed {
-        let (_writer, old, mut settings) = self.begin(name)?;
-        let secret = secret.map_or_else(|| fresh_key(name), Ok)?;
+    ) -> ChangeResult {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
+        let secret = secret.map_or_else(|| generate_key(name), Ok)?;
         let public = secret.public();
         settings.public_key = None;
         if let Some(old_public) = old.public_key() {
@@ -217,7 +222,7 @@ impl Caches {
             settings.retiring.retain(|old| old.key != old_public);
             if let (Some(until), true) = (old_until, old_public != public) {
                 let key = old_public.clone();
-                settings.retiring.push(Retiring { key, until });
+                settings.retiring.push(KeyRetirement { key, until });
             }
             settings.old_public_keys.push(old_public);
         }
@@ -230,12 +235,17 @@ impl Caches {
     }
 
     /// Schedules the retirement of old keys for `until`, in seconds since 1970.
-    pub(crate) fn end_keys(&self, name: &CacheName, keys: &[PublicKey], until: u64) -> Changed {
-        let (_writer, old, mut settings) = self.begin(name)?;
+    pub(crate) fn end_keys(
+        &self,
+        name: &CacheName,
+        keys: &[PublicKey],
+        until: u64,
+    ) -> ChangeResult {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         settings.retiring.retain(|old| !keys.contains(&old.key));
         settings
             .retiring
-            .extend(keys.iter().cloned().map(|key| Retiring { key, until }));
+            .extend(keys.iter().cloned().map(|key| KeyRetirement { key, until }));
         self.save(&old, settings)
     }
 
@@ -248,8 +258,8 @@ impl Caches {
         name: &CacheName,
         now: u64,
     ) -> Result<(Arc<Cache>, Vec<PublicKey>), CacheError> {
-        let (_writer, old, mut settings) = self.begin(name)?;
-        let gone = settings.keys_due(now);
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
+        let gone = settings.expired_keys(now);
         if gone.is_empty() {
             return Ok((old, gone));
         }
@@ -268,7 +278,7 @@ impl Caches {
         name: &CacheName,
         keys: &[PublicKey],
     ) -> Result<(), CacheError> {
-        let (_writer, old, mut settings) = self.begin(name)?;
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         let is_done = |key| keys.contains(key) && !old.settings.old_public_keys.contains(key);
         let left = old
             .settings
@@ -293,8 +303,8 @@ impl Caches {
         let left = self
             .find(name.as_str())
             .and_then(|cache| cache.settings.left);
-        let elsewhere = left.filter(|left| left.cluster != joined);
-        let to = self.free_name(name, elsewhere.map(|left| left.cache))?;
+        let other_cluster = left.filter(|left| left.cluster != joined);
+        let to = self.free_name(name, other_cluster.map(|left| left.cache))?;
         self.rename_to(name, &to, store)?;
         Ok(to)
     }
@@ -306,7 +316,7 @@ impl Caches {
         to: &CacheName,
         store: &Store,
     ) -> Result<(), CacheError> {
-        let (writer, old, settings) = self.begin(name)?;
+        let (writer, old, settings) = self.begin_edit(name)?;
         if self.is_taken(to) {
             return Err(CacheError::Exists(to.clone()));
         }
@@ -326,11 +336,11 @@ impl Caches {
     }
 
     fn is_taken(&self, name: &CacheName) -> bool {
-        self.find(name.as_str()).is_some() || self.sharing_files_with(name).is_some()
+        self.find(name.as_str()).is_some() || self.find_case_collision(name).is_some()
     }
 
     /// Finds the cache whose files a new one of this name would overwrite, on a disk that ignores case.
-    fn sharing_files_with(&self, name: &CacheName) -> Option<CacheName> {
+    fn find_case_collision(&self, name: &CacheName) -> Option<CacheName> {
         let caches = self.snapshot();
         let other = caches
             .values()
@@ -354,8 +364,8 @@ impl Caches {
     ///
     /// **Errors**: file and store errors; the cache is then still there after a restart, and a
     /// second attempt finishes the work.
-    pub(crate) fn destroy(&self, name: &CacheName, store: &Store) -> Changed {
-        let (_writer, cache, _) = self.begin(name)?;
+    pub(crate) fn destroy(&self, name: &CacheName, store: &Store) -> ChangeResult {
+        let (_writer, cache, _) = self.begin_edit(name)?;
         cache.lifecycle.end();
         self.remember_last_state(&cache);
         store.purge_cache(name)?;
@@ -372,7 +382,7 @@ impl Caches {
         self.snapshot()
             .values()
             .find(|cache| cache.settings.shared_as == Some(*id))
-            .and_then(SharedCache::of)
+            .and_then(SharedCache::from_cache)
     }
 
     /// The local caches that were `cache` of `cluster` before this node left, ordered by name.
@@ -386,14 +396,14 @@ impl Caches {
     }
 
     /// Writes new settings, then makes them visible. The caller holds the writer lock.
-    fn save(&self, old: &Cache, settings: Settings) -> Changed {
+    fn save(&self, old: &Cache, settings: CacheSettings) -> ChangeResult {
         self.write_settings(&old.name, &settings)?;
         Ok(self.insert(successor(old, settings, old.secret.clone())))
     }
 
     /// Like `save`, with another key. The key is written last, so a crash in between loses neither
     /// key: it only leaves settings that list the current key as an old one.
-    fn switch_key(&self, old: &Cache, settings: Settings, secret: &SecretKey) -> Changed {
+    fn switch_key(&self, old: &Cache, settings: CacheSettings, secret: &SecretKey) -> ChangeResult {
         self.write_settings(&old.name, &settings)?;
         let next = successor(old, settings, Some(secret.clone()));
         self.write_old_secrets(&old.old_secrets, &next)?;
@@ -402,7 +412,7 @@ impl Caches {
     }
 
     /// Starts a change of an existing cache.
-    fn begin(&self, name: &CacheName) -> Result<Change<'_>, CacheError> {
+    fn begin_edit(&self, name: &CacheName) -> Result<SettingsEdit<'_>, CacheError> {
         let writer = self.writer.lock();
         let old = self
             .find(name.as_str())
@@ -427,7 +437,7 @@ impl Caches {
         Ok(names)
     }
 
-    fn read(&self, name: &CacheName) -> Result<(Settings, Option<SecretKey>), CacheError> {
+    fn read(&self, name: &CacheName) -> Result<(CacheSettings, Option<SecretKey>), CacheError> {
         let settings = self.read_settings(name)?;
         let text = match read_secret(&self.dir.cache_key(name)) {
             Err(error) if error.is_not_found() && settings.public_key.is_some() => {
@@ -453,18 +463,23 @@ impl Caches {
         cache
     }
 
-    fn new_cache(&self, name: &CacheName, settings: Settings, secrets: Secrets) -> Cache {
+    fn new_cache(
+        &self,
+        name: &CacheName,
+        settings: CacheSettings,
+        secrets: SigningSecrets,
+    ) -> Cache {
         let serial = self.next_serial.fetch_add(1, Ordering::Relaxed);
         Cache::new(serial, name.clone(), settings, secrets, Arc::default())
     }
 }
 
 /// The settings that [`CacheRegistry::patch`] would save.
-pub(crate) fn patched(
+pub(crate) fn patched_settings(
     cache: &Cache,
     patch: &CachePatch,
     store: &Store,
-) -> Result<Settings, CacheError> {
+) -> Result<CacheSettings, CacheError> {
     let settings = cache.settings.clone().patched(patch)?;
     if settings.store_dir != cache.settings.store_dir
         && !store.paths(&cache.name, None, 1)?.is_empty()
@@ -481,7 +496,7 @@ fn parse_key(name: &CacheName, text: &str) -> Result<SecretKey, CacheError> {
 }
 
 /// Generates a signing key. Its name gets a random suffix, because clients identify keys by name alone.
-pub(crate) fn fresh_key(name: &CacheName) -> Result<SecretKey, CacheError> {
+pub(crate) fn generate_key(name: &CacheName) -> Result<SecretKey, CacheError> {
     let unique = HEXLOWER.encode(&random::<4>());
     SecretKey::generate(&format!("{name}-{unique}"), random()).map_err(CacheError::Key)
 }
@@ -495,31 +510,31 @@ pub(crate) const RESERVED: [&str; 3] = ["healthz", "metrics", "readyz"];
 mod tests {
     use super::*;
 
-    struct Fixture {
+    struct RegistryFixture {
         _tmp: tempfile::TempDir,
         dir: DataDir,
         store: Store,
     }
 
-    impl Fixture {
-        fn new() -> Fixture {
+    impl RegistryFixture {
+        fn new() -> RegistryFixture {
             let tmp = tempfile::tempdir().unwrap();
             let dir = DataDir::new(tmp.path());
             dir.create().unwrap();
             let store = Store::open(&dir.store(), attic_store::StoreOptions::default()).unwrap();
-            Fixture {
+            RegistryFixture {
                 _tmp: tmp,
                 dir,
                 store,
             }
         }
 
-        fn caches(&self) -> Caches {
-            Caches::load(self.dir.clone()).unwrap()
+        fn caches(&self) -> CacheRegistry {
+            CacheRegistry::load(self.dir.clone()).unwrap()
         }
     }
 
-    fn create(caches: &Caches) -> Arc<Cache> {
+    fn create(caches: &CacheRegistry) -> Arc<Cache> {
         let created = caches.create(&main(), &CachePatch::default(), None);
         created.unwrap()
     }
@@ -530,7 +545,7 @@ mod tests {
 
     #[test]
     fn a_created_cache_is_there_after_a_restart() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let patch = CachePatch {
             public: Some(false),
             priority: Some(7),
@@ -553,7 +568,7 @@ mod tests {
 
     #[test]
     fn names_that_differ_in_case_are_refused_only_if_they_share_files() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let caches = fixture.caches();
         create(&caches);
         let upper: CacheName = "Main".parse().unwrap();
@@ -570,7 +585,7 @@ mod tests {
     /// Earlier versions took priorities that Nix cannot read.
     #[test]
     fn a_file_with_a_priority_that_is_too_large_is_read() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let patch = CachePatch {
             priority: Some(7),
             ..CachePatch::default()
@@ -587,7 +602,7 @@ mod tests {
     /// A patch changes only the fields that it names.
     #[test]
     fn a_patch_changes_only_the_named_fields() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let caches = fixture.caches();
         let mut expected = create(&caches).view();
         let patch = CachePatch {
@@ -614,7 +629,7 @@ mod tests {
 
     #[test]
     fn a_replaced_key_stays_known() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let caches = fixture.caches();
         let first = create(&caches);
         let second = caches.replace_key(&main(), None, None).unwrap();
@@ -632,28 +647,28 @@ mod tests {
     /// Re-signing must resume after a restart.
     #[test]
     fn pending_re_signing_persists_until_done() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let caches = fixture.caches();
         let first = create(&caches);
         let keys = [1, 2].map(|seed| SecretKey::generate("next", [seed; 32]).unwrap());
         for key in &keys {
-            caches.give_key(&main(), key.clone()).unwrap();
+            caches.install_key(&main(), key.clone()).unwrap();
         }
-        let held = |caches: &Caches| {
+        let held = |caches: &CacheRegistry| {
             let signing = caches.find("main").unwrap().settings.signing.clone();
             signing.map(|signing| signing.held_keys)
         };
         let wanted = [first.public_key().unwrap(), keys[0].public()];
         assert_eq!(held(&fixture.caches()).unwrap(), wanted);
-        caches.signed_with(&main(), &keys[0].public()).unwrap();
+        caches.finish(&main(), &keys[0].public()).unwrap();
         assert_eq!(held(&caches).unwrap(), wanted, "another key came meanwhile");
-        caches.signed_with(&main(), &keys[1].public()).unwrap();
+        caches.finish(&main(), &keys[1].public()).unwrap();
         assert_eq!(held(&fixture.caches()), None);
     }
 
     #[test]
     fn an_old_key_is_retired_on_expiry() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let caches = fixture.caches();
         let first = create(&caches);
         let second = caches.replace_key(&main(), None, Some(100)).unwrap();
@@ -682,7 +697,7 @@ mod tests {
 
     #[test]
     fn a_cache_of_another_node_is_left_without_its_key() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let caches = fixture.caches();
         let id = CacheId::from_bytes([7; 16]);
         let cluster = ClusterId::from_bytes([8; 16]);
@@ -706,7 +721,7 @@ mod tests {
 
     #[test]
     fn a_destroyed_cache_publishes_nothing_more_and_its_name_is_free() {
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         let caches = fixture.caches();
         let first = create(&caches);
         caches.destroy(&main(), &fixture.store).unwrap();
@@ -726,12 +741,15 @@ mod tests {
             ("main.toml", "", "main.toml"),
         ];
         for (file, text, wanted) in rows {
-            let fixture = Fixture::new();
+            let fixture = RegistryFixture::new();
             fs::write(fixture.dir.caches().join(file), text).unwrap();
-            let error = Caches::load(fixture.dir.clone()).err().unwrap().to_string();
+            let error = CacheRegistry::load(fixture.dir.clone())
+                .err()
+                .unwrap()
+                .to_string();
             assert!(error.contains(wanted), "{error}");
         }
-        let fixture = Fixture::new();
+        let fixture = RegistryFixture::new();
         fs::write(fixture.dir.caches().join("main.toml.tmp"), "torn").unwrap();
         assert!(fixture.caches().snapshot().is_empty());
     }

@@ -12,11 +12,11 @@ use tokio::sync::Notify;
 
 use crate::api::StoreUsage;
 use crate::bucket::prefixed::PrefixedBucket;
-use crate::caches::announce::AnnounceSlot;
-use crate::caches::narinfo_memory::{Key, NarinfoMemory, Rendered};
-use crate::caches::privacy::Privacy;
+use crate::caches::announce::ClusterLinkSlot;
+use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, NarinfoText};
+use crate::caches::privacy::PrivacyChecker;
 use crate::caches::publish::Publisher;
-use crate::caches::{Cache, CacheError, Caches};
+use crate::caches::{Cache, CacheError, CacheRegistry};
 use crate::config::Config;
 use crate::data_dir::DataDir;
 use crate::local::attachments::Unattached;
@@ -40,10 +40,10 @@ pub(crate) struct Local {
     pub(crate) data: DataDir,
     identity: RwLock<Identity>,
     pub(crate) store: Store,
-    pub(crate) caches: Arc<Caches>,
-    pub(crate) privacy: Arc<Privacy>,
+    pub(crate) caches: Arc<CacheRegistry>,
+    pub(crate) privacy: Arc<PrivacyChecker>,
     pub(crate) nix_store: NixStore,
-    pub(crate) narinfos: Arc<NarinfoMemory>,
+    pub(crate) narinfos: Arc<NarinfoMemoryCache>,
     pub(crate) publisher: Publisher,
     pub(crate) removals: Removals,
     pub(crate) metrics: Metrics,
@@ -60,18 +60,18 @@ impl Local {
         config: Config,
         identity: Identity,
         store: Store,
-        caches: Caches,
+        caches: CacheRegistry,
         metrics: Metrics,
     ) -> Local {
-        let narinfos = Arc::new(NarinfoMemory::new(config.http.narinfo_memory));
+        let narinfos = Arc::new(NarinfoMemoryCache::new(config.http.narinfo_memory));
         let caches = Arc::new(caches);
         let publisher = Publisher {
             store: store.clone(),
             caches: Arc::clone(&caches),
             narinfos: Arc::clone(&narinfos),
-            cluster: AnnounceSlot::default(),
+            cluster: ClusterLinkSlot::default(),
         };
-        let privacy = Arc::new(Privacy::new(&config.nix_store, publisher.clone()));
+        let privacy = Arc::new(PrivacyChecker::new(&config.nix_store, publisher.clone()));
         let local = Local {
             traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
             removals: Removals::new(DataDir::new(&config.data_dir).removed()),
@@ -101,7 +101,7 @@ impl Local {
     /// Adds to the privacy history the paths that an earlier version has put into private caches, or removed from them.
     fn remember_private_paths(&self) -> Result<(), CacheError> {
         for cache in self.caches.snapshot().values() {
-            if self.caches.may_lack_stored_paths(cache) {
+            if self.caches.may_miss_stored_paths(cache) {
                 let removed = self.removals.of(&cache.name)?.into_iter().collect();
                 self.caches
                     .remember_stored_paths(cache, &self.store, removed)?;
@@ -140,9 +140,9 @@ impl Local {
     }
 
     /// The cached narinfo response, if any.
-    pub(crate) fn cached_narinfo(&self, key: &Key) -> Option<Arc<Rendered>> {
+    pub(crate) fn cached_narinfo(&self, key: &NarinfoKey) -> Option<Arc<NarinfoText>> {
         self.narinfos
-            .follow(self.store.generation() + self.caches.generation());
+            .clear_if_stale(self.store.generation() + self.caches.generation());
         self.narinfos.find(key)
     }
 

@@ -15,9 +15,9 @@ use parking_lot::{Mutex, RwLock};
 use crate::api::diagnosis::PathOfferStatus;
 use crate::api::sharing::{OwnStoreStatus, ShareState};
 use crate::caches::audience::Audience;
-use crate::caches::privacy::{Knowledge, Privacy};
+use crate::caches::privacy::{PrivacyChecker, PrivacySnapshot};
 use crate::caches::signatures::{check_required, is_signed, may_show, sign};
-use crate::caches::{Cache, Caches};
+use crate::caches::{Cache, CacheRegistry};
 use crate::config::{Config, NixStoreConfig};
 use crate::data_dir::DataDir;
 use crate::nix_store::catalog::Catalog;
@@ -58,7 +58,7 @@ mod switch;
 /// This machine's Nix store as a source of NARs and chunks. It decides which paths a cache's readers may get.
 pub(crate) struct NixStore {
     pub(crate) switch: Switch,
-    privacy: Arc<Privacy>,
+    privacy: Arc<PrivacyChecker>,
     config: NixStoreConfig,
     public_keys: TrustedKeys,
     catalog: Catalog,
@@ -73,7 +73,7 @@ pub(crate) struct NixStore {
 }
 
 impl NixStore {
-    pub(crate) fn new(config: &Config, privacy: Arc<Privacy>) -> NixStore {
+    pub(crate) fn new(config: &Config, privacy: Arc<PrivacyChecker>) -> NixStore {
         let data = DataDir::new(&config.data_dir);
         let config = config.nix_store.clone();
         NixStore {
@@ -107,7 +107,7 @@ impl NixStore {
     /// The narinfo of a path, if it is offered to the readers of `cache`.
     pub(crate) fn offered(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         cache: &Cache,
         hash: &StorePathHash,
     ) -> Option<PathInfo> {
@@ -117,7 +117,7 @@ impl NixStore {
     /// The narinfos of those paths that are offered to the readers of `cache`.
     pub(crate) fn all_offered(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         cache: &Cache,
         hashes: &[StorePathHash],
     ) -> Vec<PathInfo> {
@@ -140,12 +140,12 @@ impl NixStore {
     fn offer(
         &self,
         rules: &Rules,
-        knowledge: &Knowledge,
+        knowledge: &PrivacySnapshot,
         cache: &Cache,
         details: &Details,
     ) -> Option<PathInfo> {
         let (path, scopes) = rules.apply(&details.entry, |hash, signers| {
-            knowledge.of_signers(hash, signers, || details.parse())
+            knowledge.audience_by_key_names(hash, signers, || details.parse())
         })?;
         let mut scopes = scopes.into_iter();
         let scope = scopes.find(|scope| scope.covers(cache.settings.shared_as))?;
@@ -176,7 +176,7 @@ impl NixStore {
     fn holds_back(
         &self,
         rules: &Rules,
-        knowledge: &Knowledge,
+        knowledge: &PrivacySnapshot,
         cache: &Cache,
         build: &Details,
     ) -> bool {
@@ -215,7 +215,7 @@ impl NixStore {
     /// Reports whether a path is offered to the readers of `cache`, and if not, why.
     pub(crate) fn explain(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         cache: &Cache,
         hash: &StorePathHash,
     ) -> PathOfferStatus {
@@ -226,7 +226,7 @@ impl NixStore {
         let is_private = || {
             let knowledge = self.privacy.now();
             let signers = details.entry.signer_names();
-            let by_names = knowledge.of_signers(hash, &signers, || details.parse());
+            let by_names = knowledge.audience_by_key_names(hash, &signers, || details.parse());
             let by_contents = details.parse().map(|info| knowledge.of_path(&info));
             let is_held_back = || {
                 details.entry.built_here
@@ -280,7 +280,7 @@ impl NixStore {
     /// The newest versions of the package of `path` that are offered to the readers of `cache`, newest first.
     pub(crate) fn offered_family(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         cache: &Cache,
         path: &StorePath,
     ) -> Vec<PathInfo> {
@@ -293,7 +293,7 @@ impl NixStore {
     /// offered path is used: a writer of `cache` could otherwise read any file whose hash it knows.
     pub(crate) fn chunks_like(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         cache: &Cache,
         path: &StorePath,
     ) -> Option<impl Fn(&ChunkId) -> Option<Vec<u8>> + use<>> {
@@ -309,14 +309,14 @@ impl NixStore {
     /// The paths that are offered, or would be if sharing were on. `with_builds` overrides the choice to share builds.
     pub(crate) fn list(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         with_builds: Option<bool>,
     ) -> io::Result<BTreeSet<StorePath>> {
         let with_builds = with_builds.or(self.switch.builds()) == Some(true);
         let knowledge = self.privacy.now();
         let rules = self.rules_with(caches, with_builds);
         list(&self.catalog, &self.builds, &rules, |hash, signers| {
-            knowledge.of_signers(hash, signers, || self.catalog.info(hash))
+            knowledge.audience_by_key_names(hash, signers, || self.catalog.info(hash))
         })
     }
 
@@ -324,7 +324,7 @@ impl NixStore {
     /// Downloads from public upstreams are left out. [`LocalNixStore::all_offered`] may still refuse some.
     pub(crate) fn find_builds(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         cache: &Cache,
         wanted: impl Fn(&StorePath) -> bool,
     ) -> io::Result<Vec<StorePathHash>> {
@@ -335,7 +335,7 @@ impl NixStore {
         {
             let knowledge = self.privacy.now();
             let audience_of = |hash: &StorePathHash, signers: &[&str]| {
-                knowledge.of_signers(hash, signers, || self.catalog.info(hash))
+                knowledge.audience_by_key_names(hash, signers, || self.catalog.info(hash))
             };
             each_offered(
                 &self.catalog,
@@ -352,7 +352,7 @@ impl NixStore {
     }
 
     /// Refuses to share builds that this node cannot sign for a cache of the cluster.
-    fn check_builds(&self, caches: &Caches) -> Result<(), String> {
+    fn check_builds(&self, caches: &CacheRegistry) -> Result<(), String> {
         let name = &self.config.local_builds_cache;
         match caches.find(name.as_str()) {
             None => Err(format!(
@@ -366,7 +366,7 @@ impl NixStore {
     }
 
     /// The cache whose readers are currently offered this machine's builds, if any.
-    pub(crate) fn builds_cache(&self, caches: &Caches) -> Option<Arc<Cache>> {
+    pub(crate) fn builds_cache(&self, caches: &CacheRegistry) -> Option<Arc<Cache>> {
         let is_offered = self.is_on() && self.errors.lock().unreadable.is_none();
         let scope = self.rules(caches).local_builds?;
         if !is_offered {
@@ -411,7 +411,7 @@ impl NixStore {
         is_whole.then_some(closure)
     }
 
-    pub(crate) fn status(&self, caches: &Caches) -> OwnStoreStatus {
+    pub(crate) fn status(&self, caches: &CacheRegistry) -> OwnStoreStatus {
         let errors = self.is_on().then(|| self.errors.lock().clone());
         let offered_builds = self.offered_builds.load(Ordering::Relaxed);
         let inventory = self.inventory();
@@ -427,12 +427,12 @@ impl NixStore {
         }
     }
 
-    fn rules(&self, caches: &Caches) -> Rules {
+    fn rules(&self, caches: &CacheRegistry) -> Rules {
         self.rules_with(caches, self.switch.builds() == Some(true))
     }
 
     /// Builds the rules from the caches in use. Others are omitted: the rules trust key names, which a tenant chooses.
-    fn rules_with(&self, caches: &Caches, shares_builds: bool) -> Rules {
+    fn rules_with(&self, caches: &CacheRegistry, shares_builds: bool) -> Rules {
         let mut used: Vec<_> = caches.snapshot().values().cloned().collect();
         self.privacy.retain_used(&mut used);
         let name = &self.config.local_builds_cache;

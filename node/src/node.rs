@@ -18,7 +18,7 @@ use crate::auth::token::TokenKeys;
 use crate::auth::token_store::{TokenStore, TokenStoreError};
 use crate::auth::{AdminToken, Authenticator};
 use crate::bucket::s3::BucketSetupError;
-use crate::caches::{CacheError, Caches};
+use crate::caches::{CacheError, CacheRegistry};
 use crate::cluster::error::ClusterError;
 use crate::config::{Config, StoreConfig, UnixSocket};
 use crate::data_dir::{DataDir, Lock};
@@ -320,7 +320,7 @@ fn prepare(
         keys,
     };
     let tokens = TokenStore::open(data.tokens())?;
-    let caches = Caches::load(data.clone())?;
+    let caches = CacheRegistry::load(data.clone())?;
     let store = Store::open(&data.store(), store_options(&config.store))?;
     // An interrupted first start, or the operator, may have made a cache already.
     if is_new && caches.snapshot().is_empty() {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::instrument;
 
 use crate::caches::Cache;
-use crate::caches::samples::Samples;
+use crate::caches::samples::SamplePaths;
 use crate::cluster::current::Current;
 use crate::cluster::directory::view::DirectoryView;
 use crate::download::Downloads;
@@ -49,7 +49,7 @@ pub(crate) mod delivery;
 pub(crate) struct Resolver {
     pub(crate) local: Arc<Local>,
     pub(crate) downloads: Arc<Downloads>,
-    pub(crate) samples: Arc<Samples>,
+    pub(crate) samples: Arc<SamplePaths>,
     pub(crate) upstreams: Arc<Upstreams>,
     pub(crate) cluster: Current<Arc<ClusterSources>>,
 }

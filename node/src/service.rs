@@ -23,8 +23,8 @@ use crate::auth::Authenticator;
 use crate::auth::oidc::Providers;
 use crate::auth::pushers::Pushers;
 use crate::auth::token_store::TokenStore;
-use crate::caches::announce::Announce;
-use crate::caches::{Cache, Caches, SharedCache};
+use crate::caches::announce::ClusterLink;
+use crate::caches::{Cache, CacheRegistry, SharedCache};
 use crate::cluster::current::{Current, no_cluster};
 use crate::config::Config;
 use crate::download::Downloads;
@@ -106,7 +106,7 @@ impl Services {
         config: Config,
         identity: Identity,
         store: Store,
-        caches: Caches,
+        caches: CacheRegistry,
         authenticator: Authenticator,
         tokens: TokenStore,
     ) -> Services {
@@ -181,7 +181,8 @@ impl Services {
     /// previous cluster. The parts refer back to the store, so it stays open until this is called with `None`.
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
         let parts = cluster.as_deref();
-        let announcer = parts.map(|cluster| cluster.owners.announcer.clone() as Arc<dyn Announce>);
+        let announcer =
+            parts.map(|cluster| cluster.owners.announcer.clone() as Arc<dyn ClusterLink>);
         self.local.publisher.cluster.set(announcer);
         self.jobs
             .cluster

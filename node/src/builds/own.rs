@@ -145,7 +145,7 @@ impl OwnBuilds {
         let knowledge = self.local.privacy.now();
         if outputs
             .iter()
-            .any(|path| knowledge.of_hash(id, path.hash()).excludes(id))
+            .any(|path| knowledge.audience_of_hash(id, path.hash()).excludes(id))
         {
             return None;
         }

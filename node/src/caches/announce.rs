@@ -16,12 +16,12 @@ use crate::caches::audience::PrivateCache;
 /// A private cache as the cluster's logs describe it.
 pub(crate) struct LoggedCache {
     pub(crate) cache: PrivateCache,
-    pub(crate) is_tenants: bool,
+    pub(crate) is_tenant_cache: bool,
     pub(crate) keys: Vec<PublicKey>,
 }
 
 /// The cluster's side of publishing a path. All methods may block on the disk.
-pub(crate) trait Announce: Send + Sync {
+pub(crate) trait ClusterLink: Send + Sync {
     /// Whether other members accept this node's records for the cache.
     fn is_accepted(&self, id: CacheId) -> bool;
 
@@ -32,13 +32,13 @@ pub(crate) trait Announce: Send + Sync {
     fn exclusion_reason(&self) -> Option<&'static str>;
 
     /// Whether another member stores the path.
-    fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool;
+    fn is_stored_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
     /// Whether any member has published the path, and it is still in the cache.
     fn is_announced(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
     /// Like [`is_announced`](Self::is_announced), for the path with these contents.
-    fn has_build(&self, id: CacheId, info: &PathInfo) -> bool;
+    fn has_version(&self, id: CacheId, info: &PathInfo) -> bool;
 
     /// Whether the logs still show that the path is or was in the cache.
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool;
@@ -53,7 +53,7 @@ pub(crate) trait Announce: Send + Sync {
     fn private_caches(&self) -> Vec<LoggedCache>;
 
     /// Whether this node may be entitled to a private cache whose key has not arrived yet.
-    fn awaits_read_key(&self) -> bool;
+    fn is_awaiting_read_key(&self) -> bool;
 
     /// Returns the timestamp that a push of the path would get now.
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64;
@@ -63,7 +63,7 @@ pub(crate) trait Announce: Send + Sync {
 
     /// Durably records paths before they are committed, so that a crash cannot leave them unannounced.
     /// Returns the paths that need a new record.
-    fn note(
+    fn add_to_outbox(
         &self,
         id: CacheId,
         hashes: &[StorePathHash],
@@ -84,22 +84,22 @@ pub(crate) enum Cause {
 
 /// Contains the link while the node is in a cluster, and is empty otherwise. Clones share the slot.
 #[derive(Clone, Default)]
-pub(crate) struct AnnounceSlot(Arc<RwLock<Option<Arc<dyn Announce>>>>);
+pub(crate) struct ClusterLinkSlot(Arc<RwLock<Option<Arc<dyn ClusterLink>>>>);
 
-impl AnnounceSlot {
-    pub(crate) fn set(&self, cluster: Option<Arc<dyn Announce>>) {
+impl ClusterLinkSlot {
+    pub(crate) fn set(&self, cluster: Option<Arc<dyn ClusterLink>>) {
         *self.0.write() = cluster;
     }
 
-    pub(super) fn get(&self) -> Option<Arc<dyn Announce>> {
+    pub(super) fn get(&self) -> Option<Arc<dyn ClusterLink>> {
         self.0.read().clone()
     }
 
     /// The cache's id and its cluster, if the cache is shared.
-    pub(crate) fn of(&self, cache: &Cache) -> Option<(CacheId, Arc<dyn Announce>)> {
+    pub(crate) fn for_cache(&self, cache: &Cache) -> Option<(CacheId, Arc<dyn ClusterLink>)> {
         Some((cache.settings.shared_as?, self.get()?))
     }
 }
 
 /// The number of paths that are announced at a time: about one log segment.
-pub(crate) const GROUP: usize = 16;
+pub(crate) const ANNOUNCE_BATCH_LEN: usize = 16;

@@ -27,7 +27,7 @@ pub(crate) struct PrivateCache {
 
 impl PrivateCache {
     /// Describes the cluster's cache with this id and configuration.
-    pub(crate) fn logged(id: CacheId, config: &CacheConfig) -> PrivateCache {
+    pub(crate) fn from_config(id: CacheId, config: &CacheConfig) -> PrivateCache {
         PrivateCache {
             name: config.genesis.name.clone(),
             id: Some(id),
@@ -37,28 +37,28 @@ impl PrivateCache {
 
 /// What this node knows about a path's privacy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PathFacts {
+pub(crate) struct AudienceInputs {
     /// Whether a public cache that is not a tenant's has these contents now, or a key like that of cache.nixos.org
     /// has signed them. A public cache's signature is not enough, since every shared build gets one.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
-    pub(crate) held_by: Vec<PrivateCache>,
+    pub(crate) stored_in: Vec<PrivateCache>,
     /// Likewise, the tenants' caches that this machine does not use. They do not make the path private.
-    pub(crate) held_by_tenants: Vec<PrivateCache>,
+    pub(crate) in_tenant_caches: Vec<PrivateCache>,
     /// The private caches that have signed the path, even with a key that is retired.
     pub(crate) signed_by: Vec<PrivateCache>,
-    pub(crate) missing: Option<Missing>,
+    pub(crate) unknown_cause: Option<UnknownCause>,
 }
 
 /// Why a node may not know of a private cache that has a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Missing {
+pub(crate) enum UnknownCause {
     /// The node may be entitled to a private cache whose key no administrator has granted it yet.
-    Key,
+    MissingReadKey,
     /// The node has not read its cluster's logs yet.
-    Logs,
+    LogsNotRead,
     /// The node's store cannot be read.
-    Store,
+    StoreUnreadable,
 }
 
 /// Who may see a path, and learn that it exists.
@@ -67,22 +67,22 @@ pub(crate) enum Audience {
     Everybody,
     /// Only the readers of one of these caches. The list is never empty.
     ReadersOf(Vec<PrivateCache>),
-    Unknown(Missing),
+    Unknown(UnknownCause),
 }
 
-pub(crate) fn audience(facts: PathFacts) -> Audience {
-    if facts.is_published {
+pub(crate) fn decide_audience(inputs: AudienceInputs) -> Audience {
+    if inputs.is_published {
         return Audience::Everybody;
     }
     // A push outranks a signature: a private cache may sign all builds that a machine shares.
-    if !facts.held_by.is_empty() {
-        return Audience::ReadersOf(facts.held_by);
+    if !inputs.stored_in.is_empty() {
+        return Audience::ReadersOf(inputs.stored_in);
     }
-    if !facts.signed_by.is_empty() {
-        return Audience::ReadersOf(facts.signed_by);
+    if !inputs.signed_by.is_empty() {
+        return Audience::ReadersOf(inputs.signed_by);
     }
-    match facts.missing {
-        Some(missing) => Audience::Unknown(missing),
+    match inputs.unknown_cause {
+        Some(unknown_cause) => Audience::Unknown(unknown_cause),
         None => Audience::Everybody,
     }
 }
@@ -116,12 +116,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_published_path_or_full_knowledge_makes_a_path_public() {
+    fn only_a_published_path_or_complete_inputs_make_a_path_public() {
         let readers = |names| Audience::ReadersOf(caches(names));
-        let key = Some(Missing::Key);
-        for (is_published, held_by, signed_by, missing, expected) in [
+        let key = Some(UnknownCause::MissingReadKey);
+        for (is_published, stored_in, signed_by, unknown_cause, expected) in [
             (false, "", "", None, Audience::Everybody),
-            (false, "", "", key, Audience::Unknown(Missing::Key)),
+            (
+                false,
+                "",
+                "",
+                key,
+                Audience::Unknown(UnknownCause::MissingReadKey),
+            ),
             (false, "team ops", "", None, readers("team ops")),
             (false, "team", "", key, readers("team")),
             (false, "", "ops", None, readers("ops")),
@@ -130,14 +136,14 @@ mod tests {
             (true, "team", "ops", None, Audience::Everybody),
             (true, "", "", key, Audience::Everybody),
         ] {
-            let facts = PathFacts {
+            let inputs = AudienceInputs {
                 is_published,
-                held_by: caches(held_by),
-                held_by_tenants: caches("alice-app"),
+                stored_in: caches(stored_in),
+                in_tenant_caches: caches("alice-app"),
                 signed_by: caches(signed_by),
-                missing,
+                unknown_cause,
             };
-            assert_eq!(audience(facts.clone()), expected, "{facts:?}");
+            assert_eq!(decide_audience(inputs.clone()), expected, "{inputs:?}");
         }
     }
 }

@@ -36,7 +36,7 @@ impl BuildTrace {
     /// Returns the trace's JSON with a signature by each of the cache's keys that this node has.
     ///
     /// Returns `None` if that adds no signature, or if a signature that the cache requires is missing.
-    pub(crate) fn signed(mut self, cache: &Cache) -> Option<Bytes> {
+    pub(crate) fn sign(mut self, cache: &Cache) -> Option<Bytes> {
         let value = value_of(&mut self.json).as_object_mut()?;
         let listed = value
             .entry("signatures")

@@ -10,15 +10,15 @@ use parking_lot::RwLock;
 
 use crate::caches::audience::PrivateCache;
 use crate::caches::path_locks::PathLocks;
-use crate::caches::quota::Reservations;
-use crate::caches::settings::Settings;
+use crate::caches::quota::QuotaReservations;
+use crate::caches::settings::CacheSettings;
 
 /// One cache as of one moment. A change makes a new value.
 pub(crate) struct Cache {
     /// Distinguishes a recreated cache from a destroyed one of the same name.
     pub(crate) serial: u32,
     pub(crate) name: CacheName,
-    pub(crate) settings: Settings,
+    pub(crate) settings: CacheSettings,
     /// Absent if this node never received the key, or deleted it on leaving the cluster. The node
     /// then serves the cache but signs nothing.
     pub(crate) secret: Option<SecretKey>,
@@ -33,7 +33,7 @@ pub(crate) struct Cache {
     pub(crate) own_keys: TrustedKeys,
     /// When not empty, a pushed path needs a signature by one of these keys.
     pub(crate) required_keys: TrustedKeys,
-    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) lifecycle: Arc<CacheLifecycle>,
 }
 
 /// A cache of the cluster, with its id there.
@@ -45,7 +45,7 @@ pub(crate) struct SharedCache {
 
 impl SharedCache {
     /// Returns `None` for a local cache, which only this node has.
-    pub(crate) fn of(cache: &Arc<Cache>) -> Option<SharedCache> {
+    pub(crate) fn from_cache(cache: &Arc<Cache>) -> Option<SharedCache> {
         Some(SharedCache {
             id: cache.settings.shared_as?,
             cache: Arc::clone(cache),
@@ -62,15 +62,15 @@ impl Deref for SharedCache {
 }
 
 /// The current secret key and the old ones.
-pub(super) type Secrets = (Option<SecretKey>, Vec<SecretKey>);
+pub(super) type SigningSecrets = (Option<SecretKey>, Vec<SecretKey>);
 
 impl Cache {
     pub(super) fn new(
         serial: u32,
         name: CacheName,
-        settings: Settings,
-        keys: Secrets,
-        lifecycle: Arc<Lifecycle>,
+        settings: CacheSettings,
+        keys: SigningSecrets,
+        lifecycle: Arc<CacheLifecycle>,
     ) -> Cache {
         let (secret, old_secrets) = keys;
         let info = NixCacheInfo {
@@ -89,7 +89,7 @@ impl Cache {
             known_keys: known.chain(&settings.require_signed_by).cloned().collect(),
             own_keys: own.cloned().collect(),
             required_keys: TrustedKeys::new(settings.require_signed_by.clone()),
-            old_secrets: in_force(old_secrets, &settings, secret.as_ref()),
+            old_secrets: valid_old_secrets(old_secrets, &settings, secret.as_ref()),
             settings,
             secret,
             lifecycle,
@@ -107,7 +107,7 @@ impl Cache {
 
     /// Returns the current key, and the old ones that have not expired at `now`, in seconds since 1970.
     pub(crate) fn valid_keys(&self, now: u64) -> Vec<PublicKey> {
-        let ended = self.settings.keys_due(now);
+        let ended = self.settings.expired_keys(now);
         let old = self
             .settings
             .old_public_keys
@@ -145,16 +145,16 @@ impl Cache {
 
 /// State shared by all versions of a cache, from creation to destruction.
 #[derive(Default)]
-pub(crate) struct Lifecycle {
+pub(crate) struct CacheLifecycle {
     /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
     ended: RwLock<bool>,
     /// These locks serialise reading, merging and writing one path.
     pub(crate) paths: PathLocks,
     /// In-flight publications counted against the quota.
-    pub(crate) reservations: Reservations,
+    pub(crate) reservations: QuotaReservations,
 }
 
-impl Lifecycle {
+impl CacheLifecycle {
     /// Runs `publish` unless the cache was destroyed. A destruction waits until `publish` returns.
     pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
         let ended = self.ended.read();
@@ -167,7 +167,7 @@ impl Lifecycle {
 }
 
 /// Builds the version of a cache that replaces `old` after a change.
-pub(super) fn successor(old: &Cache, settings: Settings, secret: Option<SecretKey>) -> Cache {
+pub(super) fn successor(old: &Cache, settings: CacheSettings, secret: Option<SecretKey>) -> Cache {
     let old_secrets = old_secrets_after(old, secret.as_ref());
     let name = old.name.clone();
     let lifecycle = Arc::clone(&old.lifecycle);
@@ -175,9 +175,9 @@ pub(super) fn successor(old: &Cache, settings: Settings, secret: Option<SecretKe
 }
 
 /// The old secrets that are still valid; empty if this node cannot sign for the cache.
-fn in_force(
+fn valid_old_secrets(
     mut old: Vec<SecretKey>,
-    settings: &Settings,
+    settings: &CacheSettings,
     secret: Option<&SecretKey>,
 ) -> Vec<SecretKey> {
     let is_in_force = |old: &SecretKey| settings.old_public_keys.contains(&old.public());

@@ -11,21 +11,21 @@ use data_encoding::HEXLOWER;
 /// Whether the content address of `info`, if any, matches its path and, if checkable, its NAR.
 pub(crate) fn is_consistent(info: &PathInfo, store_dir: &StoreDir) -> bool {
     let Some(ca) = &info.ca else { return true };
-    Address::parse(ca.as_str()).is_some_and(|address| {
-        address.path_hash(info, store_dir) == Some(*info.path.hash()) && address.fits_nar(info)
+    ParsedContentAddress::parse(ca.as_str()).is_some_and(|address| {
+        address.path_hash(info, store_dir) == Some(*info.path.hash()) && address.matches_nar(info)
     })
 }
 
-struct Address<'a> {
+struct ParsedContentAddress<'a> {
     /// `text:`, `fixed:r:` for a NAR, `fixed:git:`, or `fixed:` for a flat file.
     method: &'a str,
     algorithm: &'a str,
     hash: Vec<u8>,
 }
 
-impl Address<'_> {
+impl ParsedContentAddress<'_> {
     /// Reads the canonical text, whose digits are Nix's base 32.
-    fn parse(text: &str) -> Option<Address<'_>> {
+    fn parse(text: &str) -> Option<ParsedContentAddress<'_>> {
         let mut methods = ["text:", "fixed:r:", "fixed:git:", "fixed:"].into_iter();
         let method = methods.find(|method| text.starts_with(method))?;
         let (algorithm, digits) = text[method.len()..].split_once(':')?;
@@ -37,7 +37,7 @@ impl Address<'_> {
             _ => return None,
         };
         let hash = nixbase32::decode(digits, len).ok()?;
-        Some(Address {
+        Some(ParsedContentAddress {
             method,
             algorithm,
             hash,
@@ -68,7 +68,7 @@ impl Address<'_> {
 
     /// Compares the address with the NAR hash, if it hashes the unmodified NAR. Self-references are
     /// blanked out before hashing, so those paths cannot be checked.
-    fn fits_nar(&self, info: &PathInfo) -> bool {
+    fn matches_nar(&self, info: &PathInfo) -> bool {
         let is_nar_hash = self.method == "fixed:r:"
             && self.algorithm == "sha256"
             && !info.references.contains(&info.path);
@@ -94,9 +94,9 @@ pub(super) fn store_path_hash(
     store_dir: &StoreDir,
     name: &str,
 ) -> StorePathHash {
-    let whole = Sha256::of(format!("{kind}:{digest}:{store_dir}:{name}").as_bytes());
+    let full_hash = Sha256::of(format!("{kind}:{digest}:{store_dir}:{name}").as_bytes());
     let mut folded = [0; 20];
-    for (index, byte) in whole.iter().enumerate() {
+    for (index, byte) in full_hash.iter().enumerate() {
         folded[index % 20] ^= byte;
     }
     StorePathHash::from_bytes(folded)

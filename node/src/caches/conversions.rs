@@ -8,10 +8,10 @@ use attic_store::PublicKey;
 use crate::api::{CachePatch, CacheView, RetentionPeriod, RetiringKey};
 use crate::caches::cache::Cache;
 use crate::caches::error::CacheError;
-use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
+use crate::caches::settings::{CacheSettings, KEYS_MAX, KeyRetirement};
 
-impl Settings {
-    pub(super) fn patched(mut self, patch: &CachePatch) -> Result<Settings, CacheError> {
+impl CacheSettings {
+    pub(super) fn patched(mut self, patch: &CachePatch) -> Result<CacheSettings, CacheError> {
         self.public = patch.public.unwrap_or(self.public);
         self.priority = patch.priority.unwrap_or(self.priority);
         if let Some(store_dir) = &patch.store_dir {
@@ -21,7 +21,7 @@ impl Settings {
             self.skip_signed_by = parse_keys(keys)?;
         }
         if let Some(names) = &patch.upstream_key_names {
-            self.upstream_key_names = bounded(names)?.to_vec();
+            self.upstream_key_names = check_key_count(names)?.to_vec();
         }
         self.cache_everything = patch.cache_everything.unwrap_or(self.cache_everything);
         if let Some(keys) = &patch.require_signed_by {
@@ -50,7 +50,7 @@ impl Settings {
     }
 
     /// Copies the cluster's configuration into the local settings.
-    pub(crate) fn follow(&mut self, config: &CacheConfig) {
+    pub(crate) fn copy_from(&mut self, config: &CacheConfig) {
         self.public = config.public;
         self.priority = config.priority.cast_signed();
         self.store_dir = config.store_dir.clone();
@@ -67,7 +67,7 @@ impl Settings {
         self.public_key = keys.next();
         self.old_public_keys = keys.collect();
         let retiring = |key: &PublicKey| {
-            Some(Retiring {
+            Some(KeyRetirement {
                 key: key.clone(),
                 until: config.key_end(key)?.0,
             })
@@ -133,10 +133,10 @@ impl Cache {
 
 fn parse_keys(texts: &[String]) -> Result<Vec<PublicKey>, CacheError> {
     let parse = |text: &String| Ok(text.trim().parse()?);
-    bounded(texts)?.iter().map(parse).collect()
+    check_key_count(texts)?.iter().map(parse).collect()
 }
 
-fn bounded(keys: &[String]) -> Result<&[String], CacheError> {
-    let fits = (keys.len() <= KEYS_MAX).then_some(keys);
-    fits.ok_or(CacheError::TooManyKeys(keys.len()))
+fn check_key_count(keys: &[String]) -> Result<&[String], CacheError> {
+    let within_limit = (keys.len() <= KEYS_MAX).then_some(keys);
+    within_limit.ok_or(CacheError::TooManyKeys(keys.len()))
 }

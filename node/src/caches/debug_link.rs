@@ -19,7 +19,7 @@ impl DebugLink {
     /// The link that Nix would write for the key `debuginfo/<build id>.debug`.
     ///
     /// **Source**: `index-debug-info` in Nix's `binary-cache-store.cc`.
-    pub(crate) fn usual(key: &str, nar: &NarHash) -> Option<DebugLink> {
+    pub(crate) fn conventional(key: &str, nar: &NarHash) -> Option<DebugLink> {
         let (start, rest) = key.strip_prefix(DEBUG_LINKS)?.split_at_checked(2)?;
         Some(DebugLink {
             archive: plain_archive(nar),
@@ -38,8 +38,9 @@ impl DebugLink {
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         self.file()
             .ok_or("archive is not a NAR of this cache, ../nar/…")?;
-        let is_step = |step: &str| !matches!(step, "" | "." | "..") && !step.contains('\0');
-        if self.member.split('/').all(is_step) {
+        let is_component =
+            |component: &str| !matches!(component, "" | "." | "..") && !component.contains('\0');
+        if self.member.split('/').all(is_component) {
             Ok(())
         } else {
             Err("member is not a path inside a NAR")

@@ -43,7 +43,7 @@ impl EndedKeys {
     }
 
     /// The keys that have ended in a cache of this name.
-    pub(super) fn of(&self, name: &CacheName) -> Vec<PublicKey> {
+    pub(super) fn for_cache(&self, name: &CacheName) -> Vec<PublicKey> {
         self.keys
             .read()
             .iter()

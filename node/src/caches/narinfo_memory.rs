@@ -13,7 +13,7 @@ use hyper::header::HeaderValue;
 use parking_lot::RwLock;
 
 /// The response to a narinfo request.
-pub(crate) struct Rendered {
+pub(crate) struct NarinfoText {
     pub(crate) body: Bytes,
     /// Quoted strong entity tag.
     pub(crate) etag: HeaderValue,
@@ -22,10 +22,10 @@ pub(crate) struct Rendered {
     used: AtomicBool,
 }
 
-impl Rendered {
-    pub(crate) fn new(body: String) -> Rendered {
+impl NarinfoText {
+    pub(crate) fn new(body: String) -> NarinfoText {
         let digest = blake3::hash(body.as_bytes()).to_hex();
-        Rendered {
+        NarinfoText {
             etag: HeaderValue::try_from(format!("\"{}\"", &digest[..32]))
                 .expect("hexadecimal digits make a header value"),
             body: body.into(),
@@ -35,7 +35,7 @@ impl Rendered {
     }
 
     /// Returns true if the caller should update the path's access time in the store: once per [`TOUCH_INTERVAL_SECS`].
-    pub(crate) fn due_for_touch(&self, now: u64) -> bool {
+    pub(crate) fn try_claim_touch(&self, now: u64) -> bool {
         let last = self.touched_at.load(Ordering::Relaxed);
         if now < last.saturating_add(TOUCH_INTERVAL_SECS) {
             return false;
@@ -56,15 +56,15 @@ const TOUCH_INTERVAL_SECS: u64 = 1;
 const ENTRY_OVERHEAD: usize = 256;
 
 /// Identifies a path in a cache: [`Cache::serial`](crate::caches::Cache::serial) and hash part.
-pub(crate) type Key = (u32, StorePathHash);
+pub(crate) type NarinfoKey = (u32, StorePathHash);
 
 /// A shard's invalidation count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Epoch(u64);
+pub(crate) struct InvalidationEpoch(u64);
 
 /// A size-bounded cache with approximate LRU eviction.
-pub(crate) struct NarinfoMemory {
-    shards: [RwLock<Shard>; SHARDS],
+pub(crate) struct NarinfoMemoryCache {
+    shards: [RwLock<NarinfoShard>; SHARDS],
     /// The size limit of each shard, in bytes.
     weight_max: u64,
     /// The generation that the entries belong to.
@@ -72,18 +72,18 @@ pub(crate) struct NarinfoMemory {
 }
 
 #[derive(Default)]
-struct Shard {
-    entries: HashMap<Key, Arc<Rendered>>,
+struct NarinfoShard {
+    entries: HashMap<NarinfoKey, Arc<NarinfoText>>,
     /// Keys in insertion order, including invalidated ones.
-    queue: VecDeque<Key>,
+    queue: VecDeque<NarinfoKey>,
     weight: u64,
     epoch: u64,
 }
 
-impl NarinfoMemory {
+impl NarinfoMemoryCache {
     /// A cache of about `bytes_max` bytes; 0 disables it.
-    pub(crate) fn new(bytes_max: u64) -> NarinfoMemory {
-        NarinfoMemory {
+    pub(crate) fn new(bytes_max: u64) -> NarinfoMemoryCache {
+        NarinfoMemoryCache {
             shards: Default::default(),
             weight_max: bytes_max / SHARDS as u64,
             generation: AtomicU64::new(0),
@@ -91,14 +91,14 @@ impl NarinfoMemory {
     }
 
     /// Drops all entries if the store or the caches have a new `generation`.
-    pub(crate) fn follow(&self, generation: u64) {
+    pub(crate) fn clear_if_stale(&self, generation: u64) {
         if self.generation.load(Ordering::Relaxed) != generation {
             self.clear();
             self.generation.store(generation, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn find(&self, key: &Key) -> Option<Arc<Rendered>> {
+    pub(crate) fn find(&self, key: &NarinfoKey) -> Option<Arc<NarinfoText>> {
         let shard = self.shard(key).read();
         let entry = shard.entries.get(key)?;
         if !entry.used.load(Ordering::Relaxed) {
@@ -108,12 +108,17 @@ impl NarinfoMemory {
     }
 
     /// Returns the epoch to pass to `insert`. Call this before reading the store for `key`.
-    pub(crate) fn epoch(&self, key: &Key) -> Epoch {
-        Epoch(self.shard(key).read().epoch)
+    pub(crate) fn epoch(&self, key: &NarinfoKey) -> InvalidationEpoch {
+        InvalidationEpoch(self.shard(key).read().epoch)
     }
 
     /// Caches a response, unless its shard was invalidated since `epoch`.
-    pub(crate) fn keep(&self, key: Key, rendered: Arc<Rendered>, epoch: Epoch) {
+    pub(crate) fn keep(
+        &self,
+        key: NarinfoKey,
+        rendered: Arc<NarinfoText>,
+        epoch: InvalidationEpoch,
+    ) {
         let mut shard = self.shard(&key).write();
         if shard.epoch == epoch.0 && rendered.weight() <= self.weight_max {
             shard.insert(key, rendered, self.weight_max);
@@ -121,7 +126,7 @@ impl NarinfoMemory {
     }
 
     /// Invalidates `key` after its path changed.
-    pub(crate) fn forget(&self, key: &Key) {
+    pub(crate) fn invalidate(&self, key: &NarinfoKey) {
         let mut shard = self.shard(key).write();
         shard.epoch += 1;
         if let Some(old) = shard.entries.remove(key) {
@@ -138,26 +143,26 @@ impl NarinfoMemory {
         }
     }
 
-    fn shard(&self, key: &Key) -> &RwLock<Shard> {
+    fn shard(&self, key: &NarinfoKey) -> &RwLock<NarinfoShard> {
         &self.shards[usize::from(key.1.as_bytes()[0]) % SHARDS]
     }
 }
 
-impl Shard {
-    fn insert(&mut self, key: Key, rendered: Arc<Rendered>, weight_max: u64) {
+impl NarinfoShard {
+    fn insert(&mut self, key: NarinfoKey, rendered: Arc<NarinfoText>, weight_max: u64) {
         self.weight += rendered.weight();
         match self.entries.insert(key, rendered) {
             Some(old) => self.weight -= old.weight(),
             None => self.queue.push_back(key),
         }
         while self.weight > weight_max || self.queue.len() > 2 * self.entries.len() + 1 {
-            self.make_room();
+            self.evict_oldest();
         }
     }
 
     /// Evicts by second chance: the oldest key goes to the back of the queue if it was used since it was last at the
     /// front, and is removed otherwise.
-    fn make_room(&mut self) {
+    fn evict_oldest(&mut self) {
         let Some(key) = self.queue.pop_front() else {
             return;
         };
@@ -178,7 +183,7 @@ const SHARDS: usize = 16;
 mod tests {
     use super::*;
 
-    fn key(index: u8) -> Key {
+    fn key(index: u8) -> NarinfoKey {
         // All in one shard.
         (
             0,
@@ -186,15 +191,15 @@ mod tests {
         )
     }
 
-    fn rendered(len: usize) -> Arc<Rendered> {
-        Arc::new(Rendered::new("x".repeat(len)))
+    fn rendered(len: usize) -> Arc<NarinfoText> {
+        Arc::new(NarinfoText::new("x".repeat(len)))
     }
 
     #[test]
-    fn an_answer_read_before_a_change_is_not_kept() {
-        let memory = NarinfoMemory::new(1 << 20);
+    fn a_response_read_before_a_change_is_not_cached() {
+        let memory = NarinfoMemoryCache::new(1 << 20);
         let before = memory.epoch(&key(1));
-        memory.forget(&key(1));
+        memory.invalidate(&key(1));
         memory.keep(key(1), rendered(10), before);
         assert!(memory.find(&key(1)).is_none());
         memory.keep(key(1), rendered(10), memory.epoch(&key(1)));
@@ -207,7 +212,7 @@ mod tests {
 
     #[test]
     fn the_memory_is_bounded_and_retains_hot_entries() {
-        let memory = NarinfoMemory::new(16 * 10 * (ENTRY_OVERHEAD as u64 + 1000));
+        let memory = NarinfoMemoryCache::new(16 * 10 * (ENTRY_OVERHEAD as u64 + 1000));
         for index in 0..200 {
             memory.keep(key(index), rendered(1000), memory.epoch(&key(index)));
             memory.find(&key(0));
@@ -223,20 +228,20 @@ mod tests {
 
     #[test]
     fn forgotten_keys_do_not_pile_up() {
-        let memory = NarinfoMemory::new(1 << 20);
+        let memory = NarinfoMemoryCache::new(1 << 20);
         for _ in 0..1000 {
             memory.keep(key(1), rendered(10), memory.epoch(&key(1)));
-            memory.forget(&key(1));
+            memory.invalidate(&key(1));
         }
         assert!(memory.shard(&key(1)).read().queue.len() <= 3);
     }
 
     #[test]
     fn entries_over_capacity_are_not_cached() {
-        let memory = NarinfoMemory::new(0);
+        let memory = NarinfoMemoryCache::new(0);
         memory.keep(key(1), rendered(10), memory.epoch(&key(1)));
         assert!(memory.find(&key(1)).is_none());
-        let memory = NarinfoMemory::new(1 << 20);
+        let memory = NarinfoMemoryCache::new(1 << 20);
         memory.keep(key(1), rendered(1 << 20), memory.epoch(&key(1)));
         assert!(memory.find(&key(1)).is_none());
     }
@@ -244,8 +249,8 @@ mod tests {
     #[test]
     fn the_store_is_touched_once_per_interval() {
         let rendered = rendered(1);
-        assert!(rendered.due_for_touch(10_000));
-        assert!(!rendered.due_for_touch(10_000));
-        assert!(rendered.due_for_touch(10_000 + TOUCH_INTERVAL_SECS));
+        assert!(rendered.try_claim_touch(10_000));
+        assert!(!rendered.try_claim_touch(10_000));
+        assert!(rendered.try_claim_touch(10_000 + TOUCH_INTERVAL_SECS));
     }
 }

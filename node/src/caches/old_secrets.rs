@@ -8,11 +8,11 @@
 
 use attic_store::{CacheName, SecretKey};
 
-use crate::caches::{Cache, Caches};
+use crate::caches::{Cache, CacheRegistry};
 use crate::sys::file::{FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::log::chain;
 
-impl Caches {
+impl CacheRegistry {
     /// Reads a cache's old secrets. Unreadable keys are skipped, which only means fewer signatures.
     pub(super) fn read_old_secrets(&self, name: &CacheName) -> Vec<SecretKey> {
         let text = match read_secret(&self.dir.cache_old_keys(name)) {
@@ -59,9 +59,9 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::new(tmp.path());
         dir.create().unwrap();
-        let load = || Caches::load(dir.clone()).unwrap();
+        let load = || CacheRegistry::load(dir.clone()).unwrap();
         let name: CacheName = "main".parse().unwrap();
-        let signers = |caches: &Caches| -> Vec<String> {
+        let signers = |caches: &CacheRegistry| -> Vec<String> {
             let cache = caches.find("main").unwrap();
             cache.secrets().map(|key| key.name().to_owned()).collect()
         };

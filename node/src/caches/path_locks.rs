@@ -10,7 +10,7 @@ pub(crate) struct PathLocks {
     stripes: [Mutex<()>; STRIPES],
     /// The threads that have requested a lock.
     #[cfg(test)]
-    pub(crate) askers: Mutex<std::collections::HashSet<std::thread::ThreadId>>,
+    pub(crate) waiters: Mutex<std::collections::HashSet<std::thread::ThreadId>>,
 }
 
 impl Default for PathLocks {
@@ -18,7 +18,7 @@ impl Default for PathLocks {
         PathLocks {
             stripes: [const { Mutex::new(()) }; STRIPES],
             #[cfg(test)]
-            askers: Mutex::default(),
+            waiters: Mutex::default(),
         }
     }
 }
@@ -27,7 +27,7 @@ impl PathLocks {
     /// Locks all of `paths`. Stripes are taken in order, so that two batches cannot deadlock.
     pub(crate) fn lock(&self, paths: &[StorePathHash]) -> Vec<MutexGuard<'_, ()>> {
         #[cfg(test)]
-        self.askers.lock().insert(std::thread::current().id());
+        self.waiters.lock().insert(std::thread::current().id());
         let stripe = |path: &StorePathHash| usize::from(path.as_bytes()[0]) % STRIPES;
         let stripes: BTreeSet<usize> = paths.iter().map(stripe).collect();
         let lock = |stripe: usize| self.stripes[stripe].lock();
@@ -35,7 +35,7 @@ impl PathLocks {
     }
 
     /// Returns once every lock that is held now has been released.
-    pub(crate) fn wait_for_holders(&self) {
+    pub(crate) fn wait_for_release(&self) {
         for stripe in &self.stripes {
             drop(stripe.lock());
         }

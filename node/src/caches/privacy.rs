@@ -14,17 +14,19 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, PublicKey, StoreDir, StorePathHash, TrustedKeys};
 
-use crate::caches::announce::{Announce, LoggedCache};
-use crate::caches::audience::{Audience, Missing, PathFacts, PrivateCache, audience};
+use crate::caches::announce::{ClusterLink, LoggedCache};
+use crate::caches::audience::{
+    Audience, AudienceInputs, PrivateCache, UnknownCause, decide_audience,
+};
 use crate::caches::private_history::short_hash;
 use crate::caches::publish::Publisher;
-use crate::caches::{Cache, Snapshot};
+use crate::caches::{Cache, CachesByName};
 use crate::config::NixStoreConfig;
 use crate::config::keys::NIXOS_KEY;
 use crate::nix_conf::trusted_keys;
 
 /// Creates the snapshots with which pushes, lookups and the shared Nix store check whether a path is private.
-pub(crate) struct Privacy {
+pub(crate) struct PrivacyChecker {
     publisher: Publisher,
     /// The keys whose signature makes a path public.
     pub(crate) public_keys: TrustedKeys,
@@ -32,17 +34,17 @@ pub(crate) struct Privacy {
 }
 
 /// The caches and keys that a node knows at one moment.
-pub(crate) struct Knowledge<'a> {
-    privacy: &'a Privacy,
-    caches: Arc<Snapshot>,
-    pub(crate) cluster: Option<Arc<dyn Announce>>,
+pub(crate) struct PrivacySnapshot<'a> {
+    privacy: &'a PrivacyChecker,
+    caches: Arc<CachesByName>,
+    pub(crate) cluster: Option<Arc<dyn ClusterLink>>,
     /// The private caches in the cluster's logs.
     logged: Vec<PrivateCache>,
     /// The tenants' private caches that the machine's Nix does not use.
-    unused: Vec<PrivateCache>,
+    unused_caches: Vec<PrivateCache>,
     /// The keys that private caches have or had.
     pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
-    pub(crate) missing: Option<Missing>,
+    pub(crate) unknown_cause: Option<UnknownCause>,
     pub(crate) version: PrivacyVersion,
 }
 
@@ -51,14 +53,14 @@ pub(crate) struct Knowledge<'a> {
 pub(crate) struct PrivacyVersion {
     caches: u64,
     history: usize,
-    unused: Vec<PrivateCache>,
-    missing: Option<Missing>,
+    unused_caches: Vec<PrivateCache>,
+    unknown_cause: Option<UnknownCause>,
 }
 
-impl Privacy {
-    pub(crate) fn new(config: &NixStoreConfig, publisher: Publisher) -> Privacy {
+impl PrivacyChecker {
+    pub(crate) fn new(config: &NixStoreConfig, publisher: Publisher) -> PrivacyChecker {
         let configured = config.public_keys.iter().cloned();
-        Privacy {
+        PrivacyChecker {
             publisher,
             public_keys: configured.chain(NIXOS_KEY.parse().ok()).collect(),
             nix_root: config.root.clone(),
@@ -66,16 +68,16 @@ impl Privacy {
     }
 
     /// Takes a snapshot for checking the paths of this machine.
-    pub(crate) fn now(&self) -> Knowledge<'_> {
-        self.knowledge(|| trusted_keys(&self.nix_root))
+    pub(crate) fn now(&self) -> PrivacySnapshot<'_> {
+        self.build_snapshot(|| trusted_keys(&self.nix_root))
     }
 
     /// Takes a snapshot for checking the paths of another machine, whose Nix trusts these keys.
-    pub(crate) fn for_client(&self, trusted: &[PublicKey]) -> Knowledge<'_> {
-        self.knowledge(|| trusted.to_vec())
+    pub(crate) fn for_client(&self, trusted: &[PublicKey]) -> PrivacySnapshot<'_> {
+        self.build_snapshot(|| trusted.to_vec())
     }
 
-    fn knowledge(&self, trusted: impl FnOnce() -> Vec<PublicKey>) -> Knowledge<'_> {
+    fn build_snapshot(&self, trusted: impl FnOnce() -> Vec<PublicKey>) -> PrivacySnapshot<'_> {
         // The counters are read first, so that a change during this call leads to a different version.
         let generation = self.publisher.caches.generation();
         let history = self.publisher.caches.private_history.len();
@@ -84,56 +86,57 @@ impl Privacy {
         // This is read before the logs. Otherwise a key that arrives in between would hide that they were incomplete.
         let awaits_key = cluster
             .as_ref()
-            .is_some_and(|cluster| cluster.awaits_read_key());
+            .is_some_and(|cluster| cluster.is_awaiting_read_key());
         let logged = cluster
             .as_ref()
             .map_or_else(Vec::new, |cluster| cluster.private_caches());
         let keys = self.publisher.caches.private_keys(&logged);
-        let mut unused = self.tenants(&caches, &logged);
-        if !unused.is_empty() {
+        let mut unused_caches = self.tenant_caches(&caches, &logged);
+        if !unused_caches.is_empty() {
             let trusted = trusted();
             for (used, _) in keys.iter().filter(|(_, key)| trusted.contains(key)) {
-                unused.retain(|cache| cache.name != used.name);
+                unused_caches.retain(|cache| cache.name != used.name);
             }
         }
-        let needs_logs = |cache: PrivateCache| cache.id.is_some() && !unused.contains(&cache);
+        let needs_logs =
+            |cache: PrivateCache| cache.id.is_some() && !unused_caches.contains(&cache);
         let mut private = caches.values().filter_map(|cache| cache.as_private());
-        let missing = match &cluster {
-            Some(_) if awaits_key => Some(Missing::Key),
-            None if private.any(needs_logs) => Some(Missing::Logs),
+        let unknown_cause = match &cluster {
+            Some(_) if awaits_key => Some(UnknownCause::MissingReadKey),
+            None if private.any(needs_logs) => Some(UnknownCause::LogsNotRead),
             Some(_) | None => None,
         };
-        Knowledge {
+        PrivacySnapshot {
             privacy: self,
             logged: logged.into_iter().map(|entry| entry.cache).collect(),
             version: PrivacyVersion {
                 caches: generation,
                 history,
-                unused: unused.clone(),
-                missing,
+                unused_caches: unused_caches.clone(),
+                unknown_cause,
             },
-            unused,
+            unused_caches,
             keys,
             caches,
             cluster,
-            missing,
+            unknown_cause,
         }
     }
 
     /// Returns the private caches that are a tenant's, or were when they were destroyed.
-    fn tenants(&self, caches: &Snapshot, logged: &[LoggedCache]) -> Vec<PrivateCache> {
+    fn tenant_caches(&self, caches: &CachesByName, logged: &[LoggedCache]) -> Vec<PrivateCache> {
         let mut marks = self.publisher.caches.private_history.tenant_marks();
         marks.extend(
             logged
                 .iter()
-                .map(|entry| (entry.cache.clone(), entry.is_tenants)),
+                .map(|entry| (entry.cache.clone(), entry.is_tenant_cache)),
         );
         for cache in caches.values() {
             marks.extend(cache.as_private().map(|private| (private, false)));
         }
-        marks.retain(|private, is_tenants| {
+        marks.retain(|private, is_tenant_cache| {
             let present = caches.values().find(|cache| cache.is_or_was(private));
-            present.map_or(*is_tenants, |cache| cache.settings.tenant)
+            present.map_or(*is_tenant_cache, |cache| cache.settings.tenant)
         });
         marks.into_keys().collect()
     }
@@ -160,7 +163,7 @@ impl Privacy {
     }
 }
 
-impl Knowledge<'_> {
+impl PrivacySnapshot<'_> {
     /// Whether there is or was a private cache, even if only the logs show it so far.
     pub(crate) fn has_private_caches(&self) -> bool {
         !self.logged.is_empty() || self.privacy.has_private_history()
@@ -168,69 +171,69 @@ impl Knowledge<'_> {
 
     /// Decides who may see a path whose signatures are known.
     pub(crate) fn of_path(&self, info: &PathInfo) -> Audience {
-        audience(self.facts(info))
+        decide_audience(self.inputs(info))
     }
 
     /// Decides who may be told a hash in a message about `cache`.
-    pub(crate) fn of_hash(&self, cache: CacheId, hash: &StorePathHash) -> Audience {
-        audience(self.facts_of_hash(cache, hash))
+    pub(crate) fn audience_of_hash(&self, cache: CacheId, hash: &StorePathHash) -> Audience {
+        decide_audience(self.inputs_for_hash(cache, hash))
     }
 
     /// Gathers the inputs for a hash in a message about `cache`.
-    pub(crate) fn facts_of_hash(&self, cache: CacheId, hash: &StorePathHash) -> PathFacts {
-        let mut facts = self.holders(hash);
-        if needs_publication(&facts) {
+    pub(crate) fn inputs_for_hash(&self, cache: CacheId, hash: &StorePathHash) -> AudienceInputs {
+        let mut inputs = self.unsigned_inputs(hash);
+        if needs_publication(&inputs) {
             // A tenant's cache counts too: its own logs have named the hash to everybody.
-            facts.is_published = self.caches.values().any(|asked| {
-                asked.settings.public
-                    && asked.settings.shared_as == Some(cache)
-                    && self.has(asked, hash)
+            inputs.is_published = self.caches.values().any(|candidate| {
+                candidate.settings.public
+                    && candidate.settings.shared_as == Some(cache)
+                    && self.has(candidate, hash)
             });
         }
-        facts
+        inputs
     }
 
     /// Decides to whom a Nix store may offer a path that has signatures under these key names. Verifying the signatures
     /// of an entire store would take minutes, so `info` is called only where a tenant may have chosen the name.
-    pub(crate) fn of_signers(
+    pub(crate) fn audience_by_key_names(
         &self,
         hash: &StorePathHash,
-        signers: &[&str],
+        key_names: &[&str],
         info: impl FnOnce() -> Option<PathInfo>,
     ) -> Audience {
-        let has_signed = |key: &PublicKey| signers.contains(&key.name());
-        let mut facts = self.holders(hash);
-        facts.signed_by = self.owners_of(has_signed);
-        let is_claimed = |cache: &PrivateCache| facts.held_by_tenants.contains(cache);
+        let has_signed = |key: &PublicKey| key_names.contains(&key.name());
+        let mut inputs = self.unsigned_inputs(hash);
+        inputs.signed_by = self.caches_with_key(has_signed);
+        let is_claimed = |cache: &PrivateCache| inputs.in_tenant_caches.contains(cache);
         let mut verified = Vec::new();
-        if facts.signed_by.iter().any(is_claimed)
+        if inputs.signed_by.iter().any(is_claimed)
             && let Some(info) = info()
         {
-            verified = self.owners_of(|key| self.has_signed(key, &info));
+            verified = self.caches_with_key(|key| self.has_signed(key, &info));
         }
-        facts
+        inputs
             .signed_by
-            .retain(|cache| !self.unused.contains(cache) || verified.contains(cache));
+            .retain(|cache| !self.unused_caches.contains(cache) || verified.contains(cache));
         // A key name proves nothing, so the name of a public key never outweighs that of a private cache's key.
-        if facts.signed_by.is_empty() && needs_publication(&facts) {
-            facts.is_published = self.privacy.public_keys.keys().iter().any(has_signed)
+        if inputs.signed_by.is_empty() && needs_publication(&inputs) {
+            inputs.is_published = self.privacy.public_keys.keys().iter().any(has_signed)
                 || self.public_caches().any(|cache| self.has(cache, hash));
         }
-        audience(facts)
+        decide_audience(inputs)
     }
 
     /// Gathers all inputs for a path, for a caller that adds to them or filters them before it decides.
-    pub(crate) fn facts(&self, info: &PathInfo) -> PathFacts {
-        let mut facts = self.holders(info.path.hash());
-        facts.signed_by = self.owners_of(|key| self.has_signed(key, info));
-        self.add_publication(&mut facts, info);
-        facts
+    pub(crate) fn inputs(&self, info: &PathInfo) -> AudienceInputs {
+        let mut inputs = self.unsigned_inputs(info.path.hash());
+        inputs.signed_by = self.caches_with_key(|key| self.has_signed(key, info));
+        self.add_publication(&mut inputs, info);
+        inputs
     }
 
     /// Sets `is_published`, unless the other inputs make the path public anyway.
-    pub(crate) fn add_publication(&self, facts: &mut PathFacts, info: &PathInfo) {
-        if needs_publication(facts) {
-            facts.is_published = self.is_published(info);
+    pub(crate) fn add_publication(&self, inputs: &mut AudienceInputs, info: &PathInfo) {
+        if needs_publication(inputs) {
+            inputs.is_published = self.is_published(info);
         }
     }
 
@@ -246,69 +249,69 @@ impl Knowledge<'_> {
         public_keys.any(|key| self.has_signed(key, info))
             || self
                 .public_caches()
-                .any(|cache| self.has_build(cache, info))
+                .any(|cache| self.has_version(cache, info))
     }
 
     /// Whether `key` has signed the path, for the store directory of any cache.
     pub(crate) fn has_signed(&self, key: &PublicKey, info: &PathInfo) -> bool {
-        let usual = StoreDir::default();
+        let default_dir = StoreDir::default();
         let others = self
             .caches
             .values()
             .map(|cache| &cache.settings.store_dir)
-            .filter(|dir| **dir != usual);
+            .filter(|dir| **dir != default_dir);
         let mut signatures = info.signatures.iter();
         signatures.any(|signature| {
             signature.key_name() == key.name()
                 && others
                     .clone()
-                    .chain([&usual])
+                    .chain([&default_dir])
                     .any(|dir| key.verify(info.fingerprint(dir).as_ref(), signature))
         })
     }
 
     /// Gathers the inputs that need only the hash: the private caches that have had the path. Signatures and
     /// publication are left out.
-    pub(crate) fn holders(&self, hash: &StorePathHash) -> PathFacts {
+    pub(crate) fn unsigned_inputs(&self, hash: &StorePathHash) -> AudienceInputs {
         let Publisher { store, caches, .. } = &self.privacy.publisher;
-        let mut facts = PathFacts {
-            missing: self.missing,
-            ..PathFacts::default()
+        let mut inputs = AudienceInputs {
+            unknown_cause: self.unknown_cause,
+            ..AudienceInputs::default()
         };
-        let mut holders = caches.private_history.holders(short_hash(hash));
+        let mut private_caches = caches.private_history.caches_with_path(short_hash(hash));
         for cache in self.caches.values().filter(|cache| !cache.settings.public) {
             match store.listed_path(&cache.name, hash) {
-                Ok(Some(_)) => holders.extend(cache.as_private()),
+                Ok(Some(_)) => private_caches.extend(cache.as_private()),
                 Ok(None) => {}
-                Err(_) => facts.missing = Some(Missing::Store),
+                Err(_) => inputs.unknown_cause = Some(UnknownCause::StoreUnreadable),
             }
         }
         for cache in &self.logged {
             if let Some(cluster) = &self.cluster
                 && cache.id.is_some_and(|id| cluster.has_or_had(id, hash))
             {
-                holders.push(cache.clone());
+                private_caches.push(cache.clone());
             }
         }
-        holders.sort();
-        holders.dedup();
-        for cache in holders {
-            self.add_holder(&mut facts, hash, cache);
+        private_caches.sort();
+        private_caches.dedup();
+        for cache in private_caches {
+            self.add_private_cache(&mut inputs, hash, cache);
         }
-        facts
+        inputs
     }
 
-    pub(crate) fn add_holder(
+    pub(crate) fn add_private_cache(
         &self,
-        facts: &mut PathFacts,
+        inputs: &mut AudienceInputs,
         hash: &StorePathHash,
         cache: PrivateCache,
     ) {
         let history = &self.privacy.publisher.caches.private_history;
-        if self.unused.contains(&cache) && !history.is_own_path(hash) {
-            facts.held_by_tenants.push(cache);
+        if self.unused_caches.contains(&cache) && !history.is_own_path(hash) {
+            inputs.in_tenant_caches.push(cache);
         } else {
-            facts.held_by.push(cache);
+            inputs.stored_in.push(cache);
         }
     }
 
@@ -317,12 +320,12 @@ impl Knowledge<'_> {
     }
 
     /// Whether a private cache that counts on this machine has the path now.
-    pub(crate) fn is_held(&self, hash: &StorePathHash) -> bool {
-        self.has_any(&self.holders(hash).held_by, hash)
+    pub(crate) fn is_in_private_cache(&self, hash: &StorePathHash) -> bool {
+        self.is_in_any(&self.unsigned_inputs(hash).stored_in, hash)
     }
 
     /// Whether one of these caches is still private, and has the path now.
-    pub(crate) fn has_any(&self, among: &[PrivateCache], hash: &StorePathHash) -> bool {
+    pub(crate) fn is_in_any(&self, among: &[PrivateCache], hash: &StorePathHash) -> bool {
         self.caches.values().any(|cache| {
             !cache.settings.public
                 && among.iter().any(|private| cache.is_or_was(private))
@@ -333,13 +336,13 @@ impl Knowledge<'_> {
     /// Whether a private cache has ever had the path with this [`short_hash`].
     pub(crate) fn was_private(&self, path: u64) -> bool {
         let history = &self.privacy.publisher.caches.private_history;
-        !history.holders(path).is_empty()
+        !history.caches_with_path(path).is_empty()
     }
 
-    fn owners_of(&self, is_wanted: impl Fn(&PublicKey) -> bool) -> Vec<PrivateCache> {
+    fn caches_with_key(&self, is_match: impl Fn(&PublicKey) -> bool) -> Vec<PrivateCache> {
         self.keys
             .iter()
-            .filter(|(_, key)| is_wanted(key))
+            .filter(|(_, key)| is_match(key))
             .map(|(cache, _)| cache.clone())
             .collect()
     }
@@ -352,13 +355,13 @@ impl Knowledge<'_> {
     }
 
     /// Like [`is_in_cache`](Self::is_in_cache), for the path with these contents.
-    fn has_build(&self, cache: &Cache, info: &PathInfo) -> bool {
+    fn has_version(&self, cache: &Cache, info: &PathInfo) -> bool {
         let Publisher { store, cluster, .. } = &self.privacy.publisher;
         let row = store.listed_path(&cache.name, info.path.hash());
         matches!(row, Ok(Some(row)) if row.info.nar_hash == info.nar_hash)
             || cluster
-                .of(cache)
-                .is_some_and(|(id, cluster)| cluster.has_build(id, info))
+                .for_cache(cache)
+                .is_some_and(|(id, cluster)| cluster.has_version(id, info))
     }
 
     /// Whether the cache has the path now, on any member.
@@ -366,12 +369,12 @@ impl Knowledge<'_> {
         let Publisher { store, cluster, .. } = &self.privacy.publisher;
         matches!(store.listed_path(&cache.name, hash), Ok(Some(_)))
             || cluster
-                .of(cache)
+                .for_cache(cache)
                 .is_some_and(|(id, cluster)| cluster.is_announced(id, hash))
     }
 }
 
 /// Whether a path is public only if it is published. Checking for publication is expensive, and rarely needed.
-fn needs_publication(facts: &PathFacts) -> bool {
-    audience(facts.clone()) != Audience::Everybody
+fn needs_publication(inputs: &AudienceInputs) -> bool {
+    decide_audience(inputs.clone()) != Audience::Everybody
 }

@@ -5,12 +5,12 @@ use attic_store::{PublicKey, Store, StorePathHash};
 
 use crate::caches::announce::LoggedCache;
 use crate::caches::audience::PrivateCache;
-use crate::caches::private_history::Contents;
-use crate::caches::{Cache, CacheError, Caches};
+use crate::caches::private_history::HistoryUpdate;
+use crate::caches::{Cache, CacheError, CacheRegistry};
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
 
-impl Caches {
+impl CacheRegistry {
     /// Records paths of a private cache. Call this before they enter the cache, so that a crash forgets none.
     pub(super) fn remember_paths(
         &self,
@@ -20,15 +20,15 @@ impl Caches {
         let Some(private) = cache.as_private() else {
             return Ok(());
         };
-        let contents = Contents {
+        let contents = HistoryUpdate {
             paths,
-            ..Contents::default()
+            ..HistoryUpdate::default()
         };
         self.private_history.remember(&private, contents)
     }
 
     /// Whether the store may have paths of a private cache that are missing from the history, as after an upgrade.
-    pub(crate) fn may_lack_stored_paths(&self, cache: &Cache) -> bool {
+    pub(crate) fn may_miss_stored_paths(&self, cache: &Cache) -> bool {
         cache
             .as_private()
             .is_some_and(|private| !self.private_history.has_stored_paths(&private))
@@ -49,10 +49,10 @@ impl Caches {
             paths.extend(page.iter().map(|row| *row.info.path.hash()));
             page = store.paths(&cache.name, paths.last().copied(), PAGE)?;
         }
-        let contents = Contents {
+        let contents = HistoryUpdate {
             paths: &paths,
             has_stored_paths: true,
-            ..Contents::default()
+            ..HistoryUpdate::default()
         };
         Ok(self.private_history.remember(&private, contents)?)
     }
@@ -60,15 +60,15 @@ impl Caches {
     /// Remembers the keys of a cache that is about to be destroyed, and whether it is a tenant's.
     /// A write error is only logged, because destroying a cache must work on a full disk too.
     pub(super) fn remember_last_state(&self, cache: &Cache) {
-        let keys = self.keys_ever(cache);
+        let keys = self.current_and_ended_keys(cache);
         let mut names: Vec<_> = self.private_history.tenant_marks().into_keys().collect();
         names.retain(|private| cache.is_or_was(private));
         names.extend(cache.as_private());
         for private in names {
-            let contents = Contents {
+            let contents = HistoryUpdate {
                 keys: if cache.settings.public { &[] } else { &keys },
-                is_tenants: Some(cache.settings.tenant),
-                ..Contents::default()
+                is_tenant_cache: Some(cache.settings.tenant),
+                ..HistoryUpdate::default()
             };
             if let Err(error) = self.private_history.remember(&private, contents) {
                 tracing::warn!(
@@ -99,7 +99,7 @@ impl Caches {
         for cache in caches.values() {
             if let Some(private) = cache.as_private() {
                 keys.extend(
-                    self.keys_ever(cache)
+                    self.current_and_ended_keys(cache)
                         .into_iter()
                         .map(|key| (private.clone(), key)),
                 );
@@ -112,8 +112,8 @@ impl Caches {
         keys
     }
 
-    fn keys_ever(&self, cache: &Cache) -> Vec<PublicKey> {
-        let ended = self.ended_keys.of(&cache.name);
+    fn current_and_ended_keys(&self, cache: &Cache) -> Vec<PublicKey> {
+        let ended = self.ended_keys.for_cache(&cache.name);
         [cache.own_keys.keys(), &ended].concat()
     }
 }

@@ -25,9 +25,9 @@ use crate::data_dir::DataDir;
 use crate::sys::file::{FileError, Secrecy};
 
 /// The history of all private caches: complete in memory, and appended to the file `private-paths`.
-pub(crate) struct PrivateHistory {
+pub(crate) struct PrivateCacheHistory {
     file: PathBuf,
-    caches: RwLock<BTreeMap<PrivateCache, Remembered>>,
+    caches: RwLock<BTreeMap<PrivateCache, CacheHistory>>,
     /// The paths that were pushed from this machine's Nix store to any private cache.
     own_paths: RwLock<HashSet<u64>>,
     /// The lines that could not be written yet. The lock is held while the file is written.
@@ -35,22 +35,22 @@ pub(crate) struct PrivateHistory {
 }
 
 #[derive(Default)]
-struct Remembered {
+struct CacheHistory {
     paths: HashSet<u64>,
     keys: Vec<PublicKey>,
     has_stored_paths: bool,
-    is_tenants: bool,
+    is_tenant_cache: bool,
 }
 
 /// The paths, keys and flags to add to the history of one cache.
 #[derive(Default)]
-pub(crate) struct Contents<'a> {
+pub(crate) struct HistoryUpdate<'a> {
     pub(crate) paths: &'a [StorePathHash],
     pub(crate) keys: &'a [PublicKey],
     /// Whether these are all of its paths in this node's store.
     pub(crate) has_stored_paths: bool,
     /// Whether it is a tenant's; `None` leaves that as it is.
-    pub(crate) is_tenants: Option<bool>,
+    pub(crate) is_tenant_cache: Option<bool>,
 }
 
 /// Returns the first 8 bytes of a hash part, which is a cryptographic hash, so that they identify the path.
@@ -58,15 +58,15 @@ pub(crate) fn short_hash(hash: &StorePathHash) -> u64 {
     u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("8 of 20 bytes"))
 }
 
-impl PrivateHistory {
-    pub(super) fn load(dir: &DataDir) -> Result<PrivateHistory, FileError> {
+impl PrivateCacheHistory {
+    pub(super) fn load(dir: &DataDir) -> Result<PrivateCacheHistory, FileError> {
         let file = dir.private_paths();
         let bytes = match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             bytes => bytes.map_err(|source| FileError::new("read", &file, source))?,
         };
         let text = String::from_utf8_lossy(&bytes);
-        Ok(PrivateHistory {
+        Ok(PrivateCacheHistory {
             file,
             caches: RwLock::new(parse(&text)),
             own_paths: RwLock::new(parse_own_paths(&text)),
@@ -80,7 +80,7 @@ impl PrivateHistory {
     pub(crate) fn remember(
         &self,
         cache: &PrivateCache,
-        contents: Contents,
+        update: HistoryUpdate,
     ) -> Result<(), FileError> {
         let mut unsaved = self.unsaved.lock();
         let words = self
@@ -88,7 +88,7 @@ impl PrivateHistory {
             .write()
             .entry(cache.clone())
             .or_default()
-            .add(contents);
+            .add(update);
         if !words.is_empty() {
             let id = cache.id.map_or("-".to_owned(), |id| id.to_string());
             // The newline comes first, since a crash may have cut off the previous line.
@@ -135,11 +135,11 @@ impl PrivateHistory {
     }
 
     /// The caches that have had the path with this [`short_hash`].
-    pub(crate) fn holders(&self, path: u64) -> Vec<PrivateCache> {
+    pub(crate) fn caches_with_path(&self, path: u64) -> Vec<PrivateCache> {
         self.caches
             .read()
             .iter()
-            .filter(|(_, remembered)| remembered.paths.contains(&path))
+            .filter(|(_, history)| history.paths.contains(&path))
             .map(|(cache, _)| cache.clone())
             .collect()
     }
@@ -154,19 +154,14 @@ impl PrivateHistory {
         self.caches
             .read()
             .iter()
-            .map(|(cache, remembered)| (cache.clone(), remembered.is_tenants))
+            .map(|(cache, history)| (cache.clone(), history.is_tenant_cache))
             .collect()
     }
 
     pub(super) fn keys(&self) -> Vec<(PrivateCache, PublicKey)> {
         let mut keys = Vec::new();
-        for (cache, remembered) in self.caches.read().iter() {
-            keys.extend(
-                remembered
-                    .keys
-                    .iter()
-                    .map(|key| (cache.clone(), key.clone())),
-            );
+        for (cache, history) in self.caches.read().iter() {
+            keys.extend(history.keys.iter().map(|key| (cache.clone(), key.clone())));
         }
         keys
     }
@@ -176,7 +171,7 @@ impl PrivateHistory {
         let caches = self.caches.read();
         caches
             .get(cache)
-            .is_some_and(|remembered| remembered.has_stored_paths)
+            .is_some_and(|history| history.has_stored_paths)
     }
 
     /// The number of paths and keys. It only grows.
@@ -185,34 +180,34 @@ impl PrivateHistory {
             .caches
             .read()
             .values()
-            .map(|remembered| remembered.paths.len() + remembered.keys.len())
+            .map(|history| history.paths.len() + history.keys.len())
             .sum();
         of_caches + self.own_paths.read().len()
     }
 }
 
-impl Remembered {
+impl CacheHistory {
     /// Applies an update, and returns the words to append to the file for its new parts, each after a space.
-    fn add(&mut self, contents: Contents) -> String {
+    fn add(&mut self, update: HistoryUpdate) -> String {
         let mut words = String::new();
-        if let Some(is_tenants) = contents.is_tenants
-            && is_tenants != self.is_tenants
+        if let Some(is_tenant_cache) = update.is_tenant_cache
+            && is_tenant_cache != self.is_tenant_cache
         {
-            self.is_tenants = is_tenants;
-            _ = write!(words, " {}", if is_tenants { TENANT } else { TEAM });
+            self.is_tenant_cache = is_tenant_cache;
+            _ = write!(words, " {}", if is_tenant_cache { TENANT } else { TEAM });
         }
-        for key in contents.keys {
+        for key in update.keys {
             if !self.keys.contains(key) {
                 self.keys.push(key.clone());
                 _ = write!(words, " {key}");
             }
         }
-        for path in contents.paths.iter().map(short_hash) {
+        for path in update.paths.iter().map(short_hash) {
             if self.paths.insert(path) {
                 _ = write!(words, " {path:016x}");
             }
         }
-        if contents.has_stored_paths && !self.has_stored_paths {
+        if update.has_stored_paths && !self.has_stored_paths {
             self.has_stored_paths = true;
             _ = write!(words, " {ALL}");
         }
@@ -221,8 +216,8 @@ impl Remembered {
 }
 
 /// Parses the file, skipping damaged words. Paths whose cache is illegible stay private, with no readers.
-fn parse(text: &str) -> BTreeMap<PrivateCache, Remembered> {
-    let mut caches = BTreeMap::<PrivateCache, Remembered>::new();
+fn parse(text: &str) -> BTreeMap<PrivateCache, CacheHistory> {
+    let mut caches = BTreeMap::<PrivateCache, CacheHistory>::new();
     for line in text.lines() {
         if line.is_empty() || line.starts_with(NO_CACHE) {
             continue;
@@ -233,16 +228,16 @@ fn parse(text: &str) -> BTreeMap<PrivateCache, Remembered> {
             name: name.unwrap_or_else(|_| ILLEGIBLE.parse().expect("a valid name")),
             id: words.next().and_then(|id| id.parse().ok()),
         };
-        let remembered = caches.entry(cache).or_default();
+        let history = caches.entry(cache).or_default();
         for word in words {
             if word == ALL {
-                remembered.has_stored_paths = true;
+                history.has_stored_paths = true;
             } else if word == TENANT || word == TEAM {
-                remembered.is_tenants = word == TENANT;
+                history.is_tenant_cache = word == TENANT;
             } else if let Ok(path) = u64::from_str_radix(word, 16) {
-                remembered.paths.insert(path);
+                history.paths.insert(path);
             } else if let Ok(key) = word.parse() {
-                remembered.keys.push(key);
+                history.keys.push(key);
             }
         }
     }
@@ -280,12 +275,12 @@ mod tests {
         StorePathHash::from_bytes([number; 20])
     }
 
-    fn remember(history: &PrivateHistory, number: u8) -> Result<(), FileError> {
-        let contents = Contents {
+    fn remember(history: &PrivateCacheHistory, number: u8) -> Result<(), FileError> {
+        let update = HistoryUpdate {
             paths: &[hash(number)],
-            ..Contents::default()
+            ..HistoryUpdate::default()
         };
-        history.remember(&team(), contents)
+        history.remember(&team(), update)
     }
 
     #[test]
@@ -293,24 +288,24 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::new(tmp.path());
         let key = SecretKey::generate("team-1", [1; 32]).unwrap().public();
-        let history = PrivateHistory::load(&dir).unwrap();
-        let contents = Contents {
+        let history = PrivateCacheHistory::load(&dir).unwrap();
+        let update = HistoryUpdate {
             paths: &[hash(1)],
             keys: std::slice::from_ref(&key),
             has_stored_paths: true,
-            is_tenants: None,
+            is_tenant_cache: None,
         };
-        history.remember(&team(), contents).unwrap();
+        history.remember(&team(), update).unwrap();
         let first_len = fs::read(dir.private_paths()).unwrap().len();
         remember(&history, 2).unwrap();
-        let whole = fs::read(dir.private_paths()).unwrap();
-        for len in first_len..whole.len() {
-            fs::write(dir.private_paths(), &whole[..len]).unwrap();
-            remember(&PrivateHistory::load(&dir).unwrap(), 3).unwrap();
-            let history = PrivateHistory::load(&dir).unwrap();
-            assert_eq!(history.holders(short_hash(&hash(1))), [team()]);
-            assert_eq!(history.holders(short_hash(&hash(2))), []);
-            assert_eq!(history.holders(short_hash(&hash(3))), [team()]);
+        let complete = fs::read(dir.private_paths()).unwrap();
+        for len in first_len..complete.len() {
+            fs::write(dir.private_paths(), &complete[..len]).unwrap();
+            remember(&PrivateCacheHistory::load(&dir).unwrap(), 3).unwrap();
+            let history = PrivateCacheHistory::load(&dir).unwrap();
+            assert_eq!(history.caches_with_path(short_hash(&hash(1))), [team()]);
+            assert_eq!(history.caches_with_path(short_hash(&hash(2))), []);
+            assert_eq!(history.caches_with_path(short_hash(&hash(3))), [team()]);
             assert_eq!(history.keys(), [(team(), key.clone())]);
             assert!(history.has_stored_paths(&team()));
         }
@@ -320,12 +315,12 @@ mod tests {
     fn a_path_that_could_not_be_written_is_written_with_the_next() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::new(tmp.path().join("absent"));
-        let history = PrivateHistory::load(&dir).unwrap();
+        let history = PrivateCacheHistory::load(&dir).unwrap();
         assert!(remember(&history, 1).is_err());
         assert!(remember(&history, 1).is_err());
         dir.create().unwrap();
         remember(&history, 2).unwrap();
-        let history = PrivateHistory::load(&dir).unwrap();
-        assert_eq!(history.holders(short_hash(&hash(1))), [team()]);
+        let history = PrivateCacheHistory::load(&dir).unwrap();
+        assert_eq!(history.caches_with_path(short_hash(&hash(1))), [team()]);
     }
 }

@@ -13,24 +13,25 @@ use attic_store::pusher::FirstPushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
-use crate::caches::announce::{AnnounceSlot, Cause, GROUP};
-use crate::caches::narinfo_memory::NarinfoMemory;
+use crate::caches::announce::{ANNOUNCE_BATCH_LEN, Cause, ClusterLinkSlot};
+use crate::caches::narinfo_memory::NarinfoMemoryCache;
 use crate::caches::publish_error::PublishError;
-use crate::caches::push::Push;
-use crate::caches::quota::Reservation;
+use crate::caches::push::PushAttribution;
+use crate::caches::quota::QuotaReservation;
 use crate::caches::signatures::{
-    check_required, check_signatures, is_signed, sign, sign_verified, sorted, without_signatures,
+    check_required, check_signatures, is_signed, sign, sign_verified, sort_signatures,
+    without_signatures,
 };
-use crate::caches::{Cache, Caches, content_path};
+use crate::caches::{Cache, CacheRegistry, content_path};
 use crate::sys::clock::unix_now;
 
 /// Publishes paths into caches, and changes their signatures. Pushes, downloads and key changes all go through it.
 #[derive(Clone)]
 pub(crate) struct Publisher {
     pub(crate) store: Store,
-    pub(crate) caches: Arc<Caches>,
-    pub(crate) narinfos: Arc<NarinfoMemory>,
-    pub(crate) cluster: AnnounceSlot,
+    pub(crate) caches: Arc<CacheRegistry>,
+    pub(crate) narinfos: Arc<NarinfoMemoryCache>,
+    pub(crate) cluster: ClusterLinkSlot,
 }
 
 /// How a path arrived.
@@ -51,7 +52,7 @@ pub(crate) enum Arrival {
 
 /// The times of a path's push and of its last use, in seconds since 1970.
 #[derive(Clone, Copy)]
-pub(crate) struct Times {
+pub(crate) struct PathTimes {
     pub(crate) pushed_at: u64,
     pub(crate) used_at: u64,
 }
@@ -67,18 +68,18 @@ impl Publisher {
         cache: &Cache,
         infos: Vec<PathInfo>,
         arrival: Arrival,
-    ) -> Vec<Outcome> {
-        self.publish_for(cache, infos, arrival, None)
+    ) -> Vec<PublishResult> {
+        self.publish_with_pusher(cache, infos, arrival, None)
     }
 
     /// Like [`publish`](Self::publish), and records the pusher. `push` is `None` for a path that the node has fetched.
-    pub(crate) fn publish_for(
+    pub(crate) fn publish_with_pusher(
         &self,
         cache: &Cache,
         infos: Vec<PathInfo>,
         arrival: Arrival,
-        push: Option<&Push>,
-    ) -> Vec<Outcome> {
+        push: Option<&PushAttribution>,
+    ) -> Vec<PublishResult> {
         let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
         let mut seen = BTreeSet::new();
         let check = |info: PathInfo| {
@@ -90,24 +91,24 @@ impl Publisher {
                 check_required(&latest, &info)?;
             }
             let pushed_at = self.push_time(cache, info.path.hash(), arrival);
-            let is_of_cache = push.is_some_and(|push| push.references.contains(info.path.hash()))
+            let was_in_cache = push.is_some_and(|push| push.references.contains(info.path.hash()))
                 && is_signed(cache, &info);
-            let mut checked = self.checked_row(cache, info, arrival, pushed_at)?;
-            checked.needs_write |= self.name_pushers(cache, &mut checked.row, push, is_of_cache);
+            let mut checked = self.check_and_sign(cache, info, arrival, pushed_at)?;
+            checked.needs_write |= self.update_pushers(cache, &mut checked.row, push, was_in_cache);
             Ok(checked)
         };
         let outcome = cache.lifecycle.while_alive(|| {
             let _locks = cache.lifecycle.paths.lock(&hashes);
-            let mut batch: Batch = infos.into_iter().map(check).collect();
+            let mut batch: PublishBatch = infos.into_iter().map(check).collect();
             // Refused paths replace nothing, so they free no quota.
-            let _reservation = match self.reservation(cache, to_write(&batch).map(|row| &row.info))
-            {
-                Ok(reservation) => reservation,
-                Err(error) => {
-                    let refused = batch.into_iter().map(|path| path.and(Err(error.clone())));
-                    return refused.collect();
-                }
-            };
+            let _reservation =
+                match self.reserve_quota(cache, to_write(&batch).map(|row| &row.info)) {
+                    Ok(reservation) => reservation,
+                    Err(error) => {
+                        let refused = batch.into_iter().map(|path| path.and(Err(error.clone())));
+                        return refused.collect();
+                    }
+                };
             let written = self.commit_and_announce(cache, &mut batch, arrival);
             let outcomes = batch.into_iter().map(|path| {
                 if path?.needs_write {
@@ -122,16 +123,16 @@ impl Publisher {
     }
 
     /// Refuses paths that do not all fit below the quota of a cache.
-    pub(crate) fn check_quota(&self, cache: &Cache, infos: &[PathInfo]) -> Outcome {
-        self.reservation(cache, infos).map(drop)
+    pub(crate) fn check_quota(&self, cache: &Cache, infos: &[PathInfo]) -> PublishResult {
+        self.reserve_quota(cache, infos).map(drop)
     }
 
     /// Reserves quota for paths, net of the paths they replace; `None` if no reservation is needed.
-    fn reservation<'a, 'b>(
+    fn reserve_quota<'a, 'b>(
         &self,
         cache: &'a Cache,
         infos: impl IntoIterator<Item = &'b PathInfo>,
-    ) -> Result<Option<Reservation<'a>>, PublishError> {
+    ) -> Result<Option<QuotaReservation<'a>>, PublishError> {
         let Some(quota) = cache.settings.quota else {
             return Ok(None);
         };
@@ -146,8 +147,11 @@ impl Publisher {
         if bytes == 0 {
             return Ok(None);
         }
-        let held = || self.store.nar_bytes(&cache.name);
-        let reservation = cache.lifecycle.reservations.admit(bytes, quota, held)?;
+        let stored_bytes = || self.store.nar_bytes(&cache.name);
+        let reservation = cache
+            .lifecycle
+            .reservations
+            .reserve(bytes, quota, stored_bytes)?;
         reservation
             .map(Some)
             .ok_or_else(|| PublishError::Quota(cache.name.clone(), quota))
@@ -158,8 +162,8 @@ impl Publisher {
         let Some(quota) = cache.settings.quota else {
             return Ok(None);
         };
-        let held = self.store.nar_bytes(&cache.name)?;
-        Ok(Some(quota.saturating_sub(held)))
+        let stored_bytes = self.store.nar_bytes(&cache.name)?;
+        Ok(Some(quota.saturating_sub(stored_bytes)))
     }
 
     /// Re-announces pushed paths that the cache already has, so a concurrent removal spares them.
@@ -171,27 +175,27 @@ impl Publisher {
         &self,
         cache: &Cache,
         hashes: &[StorePathHash],
-        push: &Push,
-    ) -> Outcome {
-        let cluster = self.cluster.of(cache);
+        push: &PushAttribution,
+    ) -> PublishResult {
+        let cluster = self.cluster.for_cache(cache);
         let Some((id, cluster)) = cluster.filter(|(id, cluster)| cluster.is_accepted(*id)) else {
             return Ok(());
         };
         self.check_not_excluded(cache)?;
         let outcome = cache.lifecycle.while_alive(|| {
-            let noted = cluster
-                .note(id, hashes, Cause::Pushed)
+            let queued = cluster
+                .add_to_outbox(id, hashes, Cause::Pushed)
                 .map_err(|error| PublishError::Outbox(Arc::new(error)))?;
             let push_again = |cache: &Cache, row: &mut PathRow| {
                 if cache.secret.is_some() && !is_signed(cache, &row.info) {
                     sign(cache, &mut row.info);
                 }
-                self.name_pushers(cache, row, Some(push), true);
+                self.update_pushers(cache, row, Some(push), true);
             };
-            for page in noted.chunks(SIGN_PAGE) {
+            for page in queued.chunks(SIGN_PAGE) {
                 self.change_rows(cache, page, push_again)?;
             }
-            for group in noted.chunks(GROUP) {
+            for group in queued.chunks(ANNOUNCE_BATCH_LEN) {
                 // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.lifecycle.paths.lock(group);
                 cluster.announce(id, group, Cause::Pushed);
@@ -203,21 +207,21 @@ impl Publisher {
 
     /// Adds `push` to the pushers of a row, after those that the cluster knows. Returns whether the pushers have
     /// changed. `was_in_cache` says that the path was in the cache, or had its signature, before this push.
-    fn name_pushers(
+    fn update_pushers(
         &self,
         cache: &Cache,
         row: &mut PathRow,
-        push: Option<&Push>,
-        is_of_cache: bool,
+        push: Option<&PushAttribution>,
+        was_in_cache: bool,
     ) -> bool {
         let before = row.pushers.clone();
         if before.is_empty()
-            && let Some((id, cluster)) = self.cluster.of(cache)
+            && let Some((id, cluster)) = self.cluster.for_cache(cache)
         {
             row.pushers = cluster.pushers(id, &row.info);
         }
         let hash = row.info.path.hash();
-        let came_from_member = is_of_cache || !row.pushers.is_empty();
+        let came_from_member = was_in_cache || !row.pushers.is_empty();
         match push {
             // Building on a path does not vouch for it, so the member only repeats who pushed it. The pusher is
             // unknown for a build that was only shared from a Nix store.
@@ -237,7 +241,7 @@ impl Publisher {
         &self,
         cache: &Cache,
         info: PathInfo,
-        (times, push): (Times, Option<&Push>),
+        (times, push): (PathTimes, Option<&PushAttribution>),
         replaces: impl FnOnce(&PathRow) -> bool,
     ) -> Result<bool, PublishError> {
         let hash = *info.path.hash();
@@ -250,11 +254,11 @@ impl Publisher {
             {
                 return Ok(false);
             }
-            let Checked {
+            let CheckedRow {
                 mut row,
                 needs_write,
-            } = self.checked_row(cache, info, Arrival::Pushed, times.pushed_at)?;
-            let has_new_pushers = self.name_pushers(cache, &mut row, push, false);
+            } = self.check_and_sign(cache, info, Arrival::Pushed, times.pushed_at)?;
+            let has_new_pushers = self.update_pushers(cache, &mut row, push, false);
             row.published_at = times.used_at;
             if let Some(old) = old {
                 row.published_at = row.published_at.max(old.published_at);
@@ -275,22 +279,21 @@ impl Publisher {
     pub(crate) fn follow(&self, cache: &Cache, announced: &PathInfo) -> Result<(), StoreError> {
         let store_dir = &cache.settings.store_dir;
         let fingerprint = announced.fingerprint(store_dir);
-        let follow = |cache: &Cache, info: &mut PathInfo| {
-            let mut followed = info.clone();
-            followed.signatures.retain(|signature| {
+        let adopt = |cache: &Cache, info: &mut PathInfo| {
+            let mut adopted = info.clone();
+            adopted.signatures.retain(|signature| {
                 let newest = cache.public_key();
                 newest.is_some_and(|key| key.verify(fingerprint.as_ref(), signature))
             });
-            followed.signatures.extend_from_slice(&announced.signatures);
-            sign(cache, &mut followed);
-            let followed = sorted(followed);
+            adopted.signatures.extend_from_slice(&announced.signatures);
+            sign(cache, &mut adopted);
+            let adopted = sort_signatures(adopted);
             let is_same = info.fingerprint(store_dir).as_ref() == fingerprint.as_ref();
-            if is_same && is_signed(cache, &followed) && check_signatures(cache, &followed).is_ok()
-            {
-                *info = followed;
+            if is_same && is_signed(cache, &adopted) && check_signatures(cache, &adopted).is_ok() {
+                *info = adopted;
             }
         };
-        let change = || self.change_page(cache, &[*announced.path.hash()], follow);
+        let change = || self.change_page(cache, &[*announced.path.hash()], adopt);
         cache
             .lifecycle
             .while_alive(change)
@@ -315,7 +318,7 @@ impl Publisher {
         change: &dyn Fn(&Cache, &mut PathInfo),
     ) -> Result<u64, StoreError> {
         // A path that is being signed with earlier keys must be stored before the pages are read.
-        cache.lifecycle.paths.wait_for_holders();
+        cache.lifecycle.paths.wait_for_release();
         let mut changed = 0;
         let mut after = None;
         loop {
@@ -383,7 +386,7 @@ impl Publisher {
         let count = rows.len() as u64;
         self.store.publish(rows)?;
         for hash in hashes {
-            self.narinfos.forget(&(cache.serial, *hash));
+            self.narinfos.invalidate(&(cache.serial, *hash));
         }
         Ok(count)
     }
@@ -414,24 +417,24 @@ impl Publisher {
             return 0;
         }
         self.cluster
-            .of(cache)
+            .for_cache(cache)
             .map_or_else(unix_now, |(id, cluster)| cluster.push_time(id, hash))
     }
 
     /// Checks and signs a path. The caller holds its lock.
-    fn checked_row(
+    fn check_and_sign(
         &self,
         cache: &Cache,
         info: PathInfo,
         arrival: Arrival,
         pushed_at: u64,
-    ) -> Result<Checked, PublishError> {
+    ) -> Result<CheckedRow, PublishError> {
         let cache = &self.latest(cache).ok_or(PublishError::CacheGone)?;
         let nar = self.store.nar(&info.nar_hash)?;
         if nar.ok_or(PublishError::NarAbsent)?.nar_size != info.nar_size {
             return Err(PublishError::Mismatch("NarSize"));
         }
-        let mut info = sorted(info);
+        let mut info = sort_signatures(info);
         let known = cache.known_keys.keys();
         info.other_lines
             .drop_signatures_by(|name| known.iter().any(|key| key.name() == name));
@@ -468,21 +471,26 @@ impl Publisher {
             pushers,
         });
         row.pushed_at = row.pushed_at.max(pushed_at);
-        Ok(Checked { row, needs_write })
+        Ok(CheckedRow { row, needs_write })
     }
 
     /// Refuses writes to a shared cache if the cluster would ignore this node's records.
-    fn check_not_excluded(&self, cache: &Cache) -> Outcome {
+    fn check_not_excluded(&self, cache: &Cache) -> PublishResult {
         let why = self
             .cluster
-            .of(cache)
+            .for_cache(cache)
             .and_then(|(_, cluster)| cluster.exclusion_reason());
         why.map_or(Ok(()), |why| Err(PublishError::Excluded(why)))
     }
 
     /// Commits and announces the rows that passed the checks.
-    fn commit_and_announce(&self, cache: &Cache, batch: &mut Batch, arrival: Arrival) -> Outcome {
-        let Some((id, cluster)) = self.cluster.of(cache) else {
+    fn commit_and_announce(
+        &self,
+        cache: &Cache,
+        batch: &mut PublishBatch,
+        arrival: Arrival,
+    ) -> PublishResult {
+        let Some((id, cluster)) = self.cluster.for_cache(cache) else {
             return self.commit(cache, to_write(batch).cloned().collect(), arrival);
         };
         // The cluster still accepts this node's records, so that its earlier ones stay valid. Refuse new paths here.
@@ -500,14 +508,14 @@ impl Publisher {
             Arrival::Offered => Cause::Repeated,
             Arrival::Put | Arrival::Pulled | Arrival::Pushed => Cause::Pushed,
         };
-        let noted = cluster.note(id, &hashes, cause);
-        noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
+        let queued = cluster.add_to_outbox(id, &hashes, cause);
+        queued.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
         let committed = self.commit(cache, to_write(batch).cloned().collect(), arrival);
         cluster.announce(id, &hashes, cause);
         committed
     }
 
-    fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: Arrival) -> Outcome {
+    fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: Arrival) -> PublishResult {
         let hashes: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
         if let Some(latest) = self.latest(cache) {
             self.caches
@@ -515,8 +523,8 @@ impl Publisher {
                 .map_err(|error| PublishError::PrivateHistory(Arc::new(error)))?;
         }
         let is_elsewhere = |hash: &StorePathHash| {
-            let shared = self.cluster.of(cache);
-            shared.is_some_and(|(id, cluster)| cluster.is_elsewhere(id, hash))
+            let shared = self.cluster.for_cache(cache);
+            shared.is_some_and(|(id, cluster)| cluster.is_stored_elsewhere(id, hash))
         };
         let committed = match arrival {
             _ if rows.is_empty() => Ok(()),
@@ -524,22 +532,22 @@ impl Publisher {
             Arrival::Pulled | Arrival::Offered | Arrival::Pushed => self.store.publish(rows),
         };
         for hash in hashes {
-            self.narinfos.forget(&(cache.serial, hash));
+            self.narinfos.invalidate(&(cache.serial, hash));
         }
         committed.map_err(|error| PublishError::Commit(Arc::new(error)))
     }
 }
 
 /// The row of a path that passed the checks, and whether it must be written to the store.
-struct Checked {
+struct CheckedRow {
     row: PathRow,
     needs_write: bool,
 }
 
-type Batch = Vec<Result<Checked, PublishError>>;
-type Outcome = Result<(), PublishError>;
+type PublishBatch = Vec<Result<CheckedRow, PublishError>>;
+type PublishResult = Result<(), PublishError>;
 
-fn to_write(batch: &Batch) -> impl Iterator<Item = &PathRow> {
+fn to_write(batch: &PublishBatch) -> impl Iterator<Item = &PathRow> {
     let passed = batch.iter().flatten();
     passed.filter_map(|path| path.needs_write.then_some(&path.row))
 }
@@ -563,7 +571,7 @@ fn merge(
         return Ok(merged);
     }
     match arrival {
-        Arrival::Put | Arrival::Pulled | Arrival::Offered => Err(PublishError::Differs),
+        Arrival::Put | Arrival::Pulled | Arrival::Offered => Err(PublishError::ContentsDiffer),
         // The old signatures do not cover the new contents.
         Arrival::Pushed => Ok(new),
     }

@@ -41,7 +41,7 @@ pub(crate) enum PublishError {
     #[error("{0} signatures are too many")]
     TooManySignatures(usize),
     #[error("the cache holds this path with other contents")]
-    Differs,
+    ContentsDiffer,
     #[error("it is listed twice")]
     Duplicate,
     #[error("no space below the quota of cache {0} on this node, {1} bytes")]

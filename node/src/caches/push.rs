@@ -7,7 +7,7 @@ use attic_store::pusher::PathPusher;
 
 /// The member that pushes, and what it knows about each path of the push.
 #[derive(Clone, Debug)]
-pub(crate) struct Push {
+pub(crate) struct PushAttribution {
     /// The pusher. Its build time is unset, because that differs for each path.
     pub(crate) by: PathPusher,
     pub(crate) build_seconds: BTreeMap<StorePathHash, u32>,
@@ -15,7 +15,7 @@ pub(crate) struct Push {
     pub(crate) references: BTreeSet<StorePathHash>,
 }
 
-impl Push {
+impl PushAttribution {
     pub(crate) fn pusher_of(&self, hash: &StorePathHash) -> PathPusher {
         PathPusher {
             build_seconds: self.build_seconds.get(hash).copied(),

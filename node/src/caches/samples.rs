@@ -15,16 +15,16 @@ use crate::sys::random::random;
 
 /// The most recent samples, each with its cache's `serial` and its NAR.
 #[derive(Default)]
-pub(crate) struct Samples(Mutex<VecDeque<(u32, PathInfo, Bytes)>>);
+pub(crate) struct SamplePaths(Mutex<VecDeque<(u32, PathInfo, Bytes)>>);
 
-impl Samples {
+impl SamplePaths {
     /// Creates and signs a sample. The caller chooses nothing about the path, so any reader may request one.
-    pub(crate) fn make(&self, cache: &Cache) -> StorePath {
+    pub(crate) fn create(&self, cache: &Cache) -> StorePath {
         let nar = nar_of_file(HEXLOWER.encode(&random::<16>()).as_bytes());
         let nar_hash = NarHash::of(&nar);
         let digest = format!("sha256:{}", nar_hash.hex());
-        let hash = store_path_hash("source", &digest, &cache.settings.store_dir, NAME);
-        let path = StorePath::new(hash, NAME).expect("the name is well-formed");
+        let hash = store_path_hash("source", &digest, &cache.settings.store_dir, SAMPLE_NAME);
+        let path = StorePath::new(hash, SAMPLE_NAME).expect("the name is well-formed");
         let address = format!("fixed:r:sha256:{}", nar_hash.nix32());
         let mut info = PathInfo {
             // A content address would leave Nix's trust in the key untested, so it is only for a node without the key.
@@ -63,5 +63,5 @@ pub(crate) fn nar_of_file(contents: &[u8]) -> Vec<u8> {
     nar
 }
 
-pub(crate) const NAME: &str = "attic-node-check";
+pub(crate) const SAMPLE_NAME: &str = "attic-node-check";
 const SAMPLES_MAX: usize = 32;

@@ -14,7 +14,7 @@ use crate::sys::clock::unix_now;
 /// Settings as they are in `caches/<name>.toml`, which omits the fields that are `None`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct Settings {
+pub(crate) struct CacheSettings {
     pub(crate) public: bool,
     /// An `i32`, as Nix parses it.
     #[serde(deserialize_with = "read_priority")]
@@ -36,7 +36,7 @@ pub(crate) struct Settings {
     pub(crate) founded_as: Option<CacheName>,
     /// The cache's identity in the cluster this node left. On a shared cache, marks that local
     /// contents have yet to be reconciled after rejoining.
-    pub(crate) left: Option<Left>,
+    pub(crate) left: Option<FormerClusterCache>,
     /// Seconds an unused path is retained, 0 for forever; the node's default if absent.
     pub(crate) retention_period: Option<u64>,
     /// Whether a used path keeps its references alive. Only written if false.
@@ -48,18 +48,18 @@ pub(crate) struct Settings {
     /// Bytes of NAR that the cache may have on this node.
     pub(crate) quota: Option<u64>,
     /// When this node first saw the shared cache's retention period.
-    pub(crate) period_seen: Option<PeriodSeen>,
+    pub(crate) period_seen: Option<SeenRetentionPeriod>,
     /// The old keys that expire, and expired ones whose signatures may still be stored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) retiring: Vec<Retiring>,
+    pub(crate) retiring: Vec<KeyRetirement>,
     /// Present until re-signing with the most recently received key has finished.
-    pub(crate) signing: Option<Signing>,
+    pub(crate) signing: Option<PendingResigning>,
 }
 
 /// Pending re-signing after this node received a new key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(crate) struct Signing {
+pub(crate) struct PendingResigning {
     /// The keys that this node signed with before, newest last. Their paths may still need a newer signature.
     pub(crate) held_keys: Vec<PublicKey>,
 }
@@ -67,7 +67,7 @@ pub(crate) struct Signing {
 /// A retention period and when this node first saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(crate) struct PeriodSeen {
+pub(crate) struct SeenRetentionPeriod {
     pub(crate) seconds: u64,
     /// Seconds since 1970.
     pub(crate) at: u64,
@@ -76,7 +76,7 @@ pub(crate) struct PeriodSeen {
 /// A cache of a cluster that this node left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(crate) struct Left {
+pub(crate) struct FormerClusterCache {
     #[serde(with = "text")]
     pub(crate) cluster: ClusterId,
     #[serde(with = "text")]
@@ -89,7 +89,7 @@ pub(crate) struct Left {
 /// An old key that will be retired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(crate) struct Retiring {
+pub(crate) struct KeyRetirement {
     pub(crate) key: PublicKey,
     /// Seconds since 1970.
     pub(crate) until: u64,
@@ -116,11 +116,11 @@ mod optional_text {
     }
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for CacheSettings {
+    fn default() -> CacheSettings {
+        CacheSettings {
             public: true,
-            priority: PRIORITY,
+            priority: DEFAULT_PRIORITY,
             store_dir: StoreDir::default(),
             skip_signed_by: vec![NIXOS_KEY.parse().expect("a well-formed key")],
             upstream_key_names: Vec::new(),
@@ -143,16 +143,16 @@ impl Default for Settings {
 }
 
 /// Lower than cache.nixos.org's 40, so Nix queries this node first.
-const PRIORITY: i32 = 30;
+const DEFAULT_PRIORITY: i32 = 30;
 
 /// Longer periods are clamped so time arithmetic cannot overflow.
 const RETENTION_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 /// Most keys in one list of settings.
 pub(crate) const KEYS_MAX: usize = 64;
 
-impl Settings {
+impl CacheSettings {
     /// The old keys that have expired at `now`.
-    pub(crate) fn keys_due(&self, now: u64) -> Vec<PublicKey> {
+    pub(crate) fn expired_keys(&self, now: u64) -> Vec<PublicKey> {
         let due = self.retiring.iter().filter(|old| old.until <= now);
         due.map(|old| old.key.clone()).collect()
     }
@@ -162,7 +162,9 @@ impl Settings {
         let cache = self.shared_as.take();
         // If the node leaves again before it has caught up, the time of its first departure still applies.
         let at = self.left.map_or(Some(unix_now()), |left| left.at);
-        self.left = cache.map(|cache| Left { cluster, cache, at }).or(self.left);
+        self.left = cache
+            .map(|cache| FormerClusterCache { cluster, cache, at })
+            .or(self.left);
         self.founded_as = None;
         self.signing = None;
         self.period_seen = None;

@@ -6,14 +6,14 @@ use std::path::Path;
 use attic_store::CacheName;
 use serde::de::Error;
 
-use crate::caches::settings::Settings;
-use crate::caches::{CacheError, Caches};
+use crate::caches::settings::CacheSettings;
+use crate::caches::{CacheError, CacheRegistry};
 use crate::sys::file::{FileError, Secrecy, read_file, remove_file, replace_file};
 use crate::sys::log::chain;
 
-impl Caches {
+impl CacheRegistry {
     /// **Errors**: the file cannot be read, or it is damaged and so is the copy.
-    pub(super) fn read_settings(&self, name: &CacheName) -> Result<Settings, CacheError> {
+    pub(super) fn read_settings(&self, name: &CacheName) -> Result<CacheSettings, CacheError> {
         match read(&self.dir.cache_settings(name)) {
             Err(error @ CacheError::Settings { .. }) => {
                 // Leave the file alone: it may be a manual edit with a typo.
@@ -30,18 +30,18 @@ impl Caches {
     pub(super) fn write_settings(
         &self,
         name: &CacheName,
-        settings: &Settings,
+        settings: &CacheSettings,
     ) -> Result<(), FileError> {
         let file = self.dir.cache_settings(name);
-        replace_file(&file, &text_of(settings), Secrecy::Public)?;
+        replace_file(&file, &to_toml(settings), Secrecy::Public)?;
         self.write_copy(name, settings);
         Ok(())
     }
 
     /// Writes the backup copy, best effort.
-    fn write_copy(&self, name: &CacheName, settings: &Settings) {
+    fn write_copy(&self, name: &CacheName, settings: &CacheSettings) {
         let file = self.dir.cache_settings_copy(name);
-        let text = text_of(settings);
+        let text = to_toml(settings);
         if read_file(&file).is_ok_and(|copy| copy == text) {
             return;
         }
@@ -56,7 +56,7 @@ impl Caches {
     }
 }
 
-fn read(path: &Path) -> Result<Settings, CacheError> {
+fn read(path: &Path) -> Result<CacheSettings, CacheError> {
     let settings = match read_file(path) {
         Err(error) if error.is_damage() => Err(toml::de::Error::custom(chain(&error))),
         // An empty file would parse as the defaults, which would make a private cache public.
@@ -69,7 +69,7 @@ fn read(path: &Path) -> Result<Settings, CacheError> {
     })
 }
 
-fn text_of(settings: &Settings) -> String {
+fn to_toml(settings: &CacheSettings) -> String {
     toml::to_string(settings).expect("settings are plain texts, numbers and lists")
 }
 
@@ -92,22 +92,25 @@ mod tests {
             priority: Some(priority),
             ..CachePatch::default()
         };
-        let caches = Caches::load(dir.clone()).unwrap();
+        let caches = CacheRegistry::load(dir.clone()).unwrap();
         caches.create(&name, &patch(7), None).unwrap();
         let file = dir.cache_settings(&name);
         let copy = dir.cache_settings_copy(&name);
         // Edit only the main file, as an earlier version would.
         let changed = fs::read_to_string(&file).unwrap().replace("= 7", "= 8");
         fs::write(&file, changed).unwrap();
-        Caches::load(dir.clone()).unwrap();
+        CacheRegistry::load(dir.clone()).unwrap();
         for damaged in [&b""[..], b"public = fa", b"\0\0\0\0", b"\xff\xfe\xfd"] {
             fs::write(&file, damaged).unwrap();
-            let cache = Caches::load(dir.clone()).unwrap().find("main").unwrap();
+            let cache = CacheRegistry::load(dir.clone())
+                .unwrap()
+                .find("main")
+                .unwrap();
             assert_eq!((cache.settings.public, cache.settings.priority), (false, 8));
             assert_eq!(fs::read(&file).unwrap(), damaged);
         }
         fs::write(&copy, "").unwrap();
-        let error = Caches::load(dir.clone()).err().unwrap().to_string();
+        let error = CacheRegistry::load(dir.clone()).err().unwrap().to_string();
         assert!(error.contains("main.toml holds no settings"), "{error}");
     }
 }

@@ -7,16 +7,16 @@ use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::caches::cache::successor;
-use crate::caches::settings::{KEYS_MAX, PeriodSeen, Settings};
-use crate::caches::{CacheError, Caches, Changed, SharedCache};
+use crate::caches::settings::{CacheSettings, KEYS_MAX, SeenRetentionPeriod};
+use crate::caches::{CacheError, CacheRegistry, ChangeResult, SharedCache};
 use crate::sys::file::remove_file;
 
-impl Caches {
+impl CacheRegistry {
     /// The caches that belong to the cluster.
     pub(crate) fn shared(&self) -> Vec<SharedCache> {
         self.snapshot()
             .values()
-            .filter_map(SharedCache::of)
+            .filter_map(SharedCache::from_cache)
             .collect()
     }
 
@@ -31,8 +31,8 @@ impl Caches {
         &self,
         id: CacheId,
         (name, others): (&CacheName, impl IntoIterator<Item = CacheName>),
-        change: impl FnOnce(&CacheName, &mut Settings),
-    ) -> Changed {
+        change: impl FnOnce(&CacheName, &mut CacheSettings),
+    ) -> ChangeResult {
         let _writer = self.writer.lock();
         let old = self.find_shared(&id);
         let (name, mut settings) = match &old {
@@ -42,7 +42,7 @@ impl Caches {
                 let free = names
                     .find(|name| self.is_free(name))
                     .ok_or_else(|| CacheError::Exists(name.clone()))?;
-                (free, Settings::default())
+                (free, CacheSettings::default())
             }
         };
         settings.shared_as = Some(id);
@@ -91,9 +91,9 @@ impl Caches {
     pub(crate) fn reshare(
         &self,
         name: &CacheName,
-        change: impl FnOnce(&CacheName, &mut Settings),
-    ) -> Changed {
-        let (_writer, old, mut settings) = self.begin(name)?;
+        change: impl FnOnce(&CacheName, &mut CacheSettings),
+    ) -> ChangeResult {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         settings.shared_as = settings.left.map(|left| left.cache);
         change(name, &mut settings);
         self.save(&old, settings)
@@ -103,7 +103,7 @@ impl Caches {
     ///
     /// **Errors**: file errors; the marker then stays.
     pub(crate) fn finish_resharing(&self, name: &CacheName) -> Result<(), CacheError> {
-        let (_writer, old, mut settings) = self.begin(name)?;
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         if old.settings.shared_as.is_none() {
             return Ok(());
         }
@@ -113,19 +113,19 @@ impl Caches {
 
     /// Records a retention period of `seconds` as seen `at` (seconds since 1970), unless already
     /// recorded. Returns when it was first seen.
-    pub(crate) fn see_period(
+    pub(crate) fn record_period(
         &self,
         name: &CacheName,
         seconds: u64,
         at: u64,
     ) -> Result<u64, CacheError> {
-        let (_writer, old, mut settings) = self.begin(name)?;
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         let seen = old.settings.period_seen;
         // A timestamp in the future came from a wrong clock.
         if let Some(seen) = seen.filter(|seen| seen.seconds == seconds && seen.at <= at) {
             return Ok(seen.at);
         }
-        settings.period_seen = Some(PeriodSeen { seconds, at });
+        settings.period_seen = Some(SeenRetentionPeriod { seconds, at });
         self.save(&old, settings)?;
         Ok(at)
     }
@@ -136,16 +136,16 @@ impl Caches {
         name: &CacheName,
         id: CacheId,
     ) -> Result<SharedCache, CacheError> {
-        let (_writer, old, mut settings) = self.begin(name)?;
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         settings.shared_as = Some(id);
         settings.founded_as = None;
         settings.left = None;
-        Ok(SharedCache::of(&self.save(&old, settings)?).expect("the id was just set"))
+        Ok(SharedCache::from_cache(&self.save(&old, settings)?).expect("the id was just set"))
     }
 
     /// Makes a cache that this node owns in `cluster` local, retaining the key.
-    pub(crate) fn unshare(&self, name: &CacheName, cluster: ClusterId) -> Changed {
-        let (_writer, old, mut settings) = self.begin(name)?;
+    pub(crate) fn unshare(&self, name: &CacheName, cluster: ClusterId) -> ChangeResult {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         settings.leave(cluster);
         self.save(&old, settings)
     }
@@ -154,8 +154,8 @@ impl Caches {
     ///
     /// **Errors**: file errors; the cache is the cluster's after a restart, and a second attempt
     /// finishes the work.
-    pub(crate) fn unshare_without_key(&self, name: &CacheName, cluster: ClusterId) -> Changed {
-        let (_writer, old, mut settings) = self.begin(name)?;
+    pub(crate) fn unshare_without_key(&self, name: &CacheName, cluster: ClusterId) -> ChangeResult {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         // Without a secret key the settings must name the public one, or the cache cannot be read.
         if settings.public_key.is_none() {
             settings.public_key = old.public_key();
@@ -170,8 +170,8 @@ impl Caches {
     }
 
     /// Deletes the secret keys of a cache whose settings name the public one.
-    pub(crate) fn delete_keys(&self, name: &CacheName) -> Changed {
-        let (_writer, old, settings) = self.begin(name)?;
+    pub(crate) fn delete_keys(&self, name: &CacheName) -> ChangeResult {
+        let (_writer, old, settings) = self.begin_edit(name)?;
         remove_file(&self.dir.cache_old_keys(name))?;
         remove_file(&self.dir.cache_key(name))?;
         Ok(self.insert(successor(&old, settings, None)))
@@ -181,21 +181,21 @@ impl Caches {
     /// need re-signing.
     ///
     /// **Errors**: file errors; the old key stays in use then.
-    pub(crate) fn give_key(&self, name: &CacheName, secret: SecretKey) -> Changed {
-        let (_writer, old, mut settings) = self.begin(name)?;
-        let held = &mut settings.signing.get_or_insert_default().held_keys;
+    pub(crate) fn install_key(&self, name: &CacheName, secret: SecretKey) -> ChangeResult {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
+        let previous_keys = &mut settings.signing.get_or_insert_default().held_keys;
         if let Some(before) = old.secret.as_ref().map(SecretKey::public) {
-            held.retain(|key| *key != before);
-            held.push(before);
-            let most = held.len().saturating_sub(KEYS_MAX);
-            held.drain(..most);
+            previous_keys.retain(|key| *key != before);
+            previous_keys.push(before);
+            let surplus = previous_keys.len().saturating_sub(KEYS_MAX);
+            previous_keys.drain(..surplus);
         }
         self.switch_key(&old, settings, &secret)
     }
 
     /// Records that existing paths may need a signature by the present key.
-    pub(crate) fn sign_again(&self, name: &CacheName) -> Result<(), CacheError> {
-        let (_writer, old, mut settings) = self.begin(name)?;
+    pub(crate) fn request_resigning(&self, name: &CacheName) -> Result<(), CacheError> {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         settings.signing.get_or_insert_default();
         self.save(&old, settings).map(drop)
     }
@@ -203,8 +203,8 @@ impl Caches {
     /// Records that re-signing with `key` has finished. Does nothing if the key has changed since.
     ///
     /// **Errors**: file errors; the paths are then scanned again.
-    pub(crate) fn signed_with(&self, name: &CacheName, key: &PublicKey) -> Result<(), CacheError> {
-        let (_writer, old, mut settings) = self.begin(name)?;
+    pub(crate) fn finish(&self, name: &CacheName, key: &PublicKey) -> Result<(), CacheError> {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
         if old.secret.as_ref().map(SecretKey::public).as_ref() != Some(key) {
             return Ok(());
         }

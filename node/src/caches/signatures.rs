@@ -60,7 +60,7 @@ pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
 
 /// Adds this node's signatures to a cluster path, since the member that signed it may have been offline since
 /// a key rotation. Paths without a valid cache signature are unchanged.
-pub(crate) fn countersigned(cache: &Cache, mut info: PathInfo) -> PathInfo {
+pub(crate) fn countersign(cache: &Cache, mut info: PathInfo) -> PathInfo {
     let own = cache.secret.as_ref().map(SecretKey::public);
     // If the cache has a newer key that has not arrived yet, the local key may be retired.
     let is_in_force = own.is_some() && own == cache.public_key();
@@ -96,7 +96,7 @@ fn is_invalid(cache: &Cache, fingerprint: &PathFingerprint, signature: &Signatur
 }
 
 /// Sorts and deduplicates the signatures.
-pub(super) fn sorted(mut info: PathInfo) -> PathInfo {
+pub(super) fn sort_signatures(mut info: PathInfo) -> PathInfo {
     for signature in std::mem::take(&mut info.signatures) {
         info.add_signature(signature);
     }

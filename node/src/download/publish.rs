@@ -6,7 +6,7 @@ use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{NarTag, PathRecord};
 use attic_store::PathInfo;
 
-use crate::caches::publish::{Arrival, Publisher, Times};
+use crate::caches::publish::{Arrival, PathTimes, Publisher};
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
@@ -85,7 +85,7 @@ fn add_replica(
     used_at: u64,
 ) -> Result<(), PublishError> {
     let ClusterContext { view, local, .. } = &finder.context;
-    let Some(cache) = &SharedCache::of(cache) else {
+    let Some(cache) = &SharedCache::from_cache(cache) else {
         return Ok(());
     };
     let id = cache.id;
@@ -105,7 +105,7 @@ fn add_replica(
             planner.expected.remove((id, *hash));
         }
     }
-    let times = Times {
+    let times = PathTimes {
         pushed_at: record.pushed_at().0,
         used_at,
     };

@@ -224,7 +224,7 @@ async fn list(server: Shared, caller: Extension<Caller>) -> Json<Vec<CacheView>>
                     .rights(&caller, cache.name.as_str())
                     .has_any()
             })
-            .map(|cache| server.local.caches.listed(cache))
+            .map(|cache| server.local.caches.view_with_ended_keys(cache))
             .collect(),
     )
 }

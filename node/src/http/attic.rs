@@ -28,7 +28,7 @@ use crate::api::{CachePatch, CacheView, RetentionPeriod};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
-use crate::caches::settings::Settings as CacheSettings;
+use crate::caches::settings::CacheSettings;
 use crate::caches::signatures::{drop_invalid_signatures, is_signed};
 use crate::http::ingest::announced_len;
 use crate::http::request::{Shared, caller, parse_name};

@@ -68,7 +68,7 @@ async fn about(
 
 async fn sample(server: Shared, name: Path<String>) -> Reply<StorePath> {
     let cache = server.cache(&name)?;
-    Ok(Json(server.services.resolver.samples.make(&cache)))
+    Ok(Json(server.services.resolver.samples.create(&cache)))
 }
 
 async fn search(

@@ -14,7 +14,7 @@ use hyper::{Method, Request, Response, StatusCode};
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
-use crate::caches::narinfo_memory::Rendered;
+use crate::caches::narinfo_memory::NarinfoText;
 use crate::download::spec::DownloadSpec;
 use crate::http::body::Body;
 use crate::http::client::{NixRequest, own_paths, reads_zstd};
@@ -151,7 +151,7 @@ async fn from_source(
     if origin == Origin::Upstream && may_push() {
         server.services.pusher_downloads.start(cache, path);
     }
-    let rendered = Rendered::new(narinfo.print(&cache.settings.store_dir));
+    let rendered = NarinfoText::new(narinfo.print(&cache.settings.store_dir));
     Some(answered(server, cache, &rendered, &head.headers, origin))
 }
 
@@ -161,7 +161,7 @@ fn render(
     cache: &Cache,
     hash: &StorePathHash,
     zstd: bool,
-) -> Result<Option<Arc<Rendered>>, StoreError> {
+) -> Result<Option<Arc<NarinfoText>>, StoreError> {
     let local = &server.local;
     let key = (cache.serial, *hash);
     let epoch = local.narinfos.epoch(&key);
@@ -176,7 +176,7 @@ fn render(
     } else {
         plain_narinfo(row.info)
     };
-    let rendered = Arc::new(Rendered::new(narinfo.print(&cache.settings.store_dir)));
+    let rendered = Arc::new(NarinfoText::new(narinfo.print(&cache.settings.store_dir)));
     if zstd {
         local.narinfos.keep(key, Arc::clone(&rendered), epoch);
     }
@@ -223,11 +223,11 @@ fn found(
     server: &Server,
     cache: &Cache,
     hash: &StorePathHash,
-    rendered: &Rendered,
+    rendered: &NarinfoText,
     request: &HeaderMap,
 ) -> Response<Body> {
     let now = unix_now();
-    if rendered.due_for_touch(now) {
+    if rendered.try_claim_touch(now) {
         server.local.store.touch(&cache.name, hash, now);
     }
     answered(server, cache, rendered, request, Origin::Local)
@@ -236,7 +236,7 @@ fn found(
 fn answered(
     server: &Server,
     cache: &Cache,
-    rendered: &Rendered,
+    rendered: &NarinfoText,
     request: &HeaderMap,
     origin: Origin,
 ) -> Response<Body> {

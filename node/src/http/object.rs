@@ -122,7 +122,7 @@ async fn signed_trace(
 ) -> Option<Bytes> {
     let trace = BuildTrace::parse(&key.text, text)?;
     let output = trace.output.clone();
-    let signed = trace.signed(cache)?;
+    let signed = trace.sign(cache)?;
     let hash = *output.hash();
     let name = cache.name.clone();
     let read = move |store: &Store| store.path(&name, &hash);

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
     use crate::auth::token_store::TokenStore;
     use crate::auth::{AdminToken, Authenticator};
-    use crate::caches::Caches;
+    use crate::caches::CacheRegistry;
     use crate::config::{Config, Sources};
     use crate::data_dir::DataDir;
     use crate::service::Services;
@@ -170,7 +170,7 @@ mod tests {
             Config::load(&Sources::only(vec![flag])).unwrap(),
             attic_p2p::identity::Identity::from_seed([1; 32]),
             Store::open(&data.store(), StoreOptions::default()).unwrap(),
-            Caches::load(data.clone()).unwrap(),
+            CacheRegistry::load(data.clone()).unwrap(),
             Authenticator {
                 admin: AdminToken::load_or_create(&data.admin_token()).unwrap(),
                 keys: Arc::default(),

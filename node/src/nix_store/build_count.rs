@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::caches::Caches;
+use crate::caches::CacheRegistry;
 use crate::nix_store::NixStore;
 use crate::nix_store::holds::local_builds::is_packages_only;
 use crate::nix_store::scan::BuildCount;
@@ -14,7 +14,7 @@ use crate::nix_store::shared_builds::InputsVersion;
 
 impl NixStore {
     /// Evaluates builds for at most [`STEP_MAX`] and updates the count. Builds that are still pending do not count.
-    pub(super) fn count_offered_builds(&self, count: &mut BuildCount, caches: &Caches) {
+    pub(super) fn count_offered_builds(&self, count: &mut BuildCount, caches: &CacheRegistry) {
         if let Some(cache) = self.builds_cache(caches)
             && let Some(id) = cache.settings.shared_as
         {

@@ -8,7 +8,7 @@ use attic_store::{Store, StorePath};
 
 use crate::api::diagnosis::PathOfferStatus;
 use crate::api::sharing::MissingReference;
-use crate::caches::Caches;
+use crate::caches::CacheRegistry;
 use crate::nix_store::NixStore;
 use crate::nix_store::catalog::Visited;
 
@@ -16,7 +16,7 @@ impl NixStore {
     /// The references of the newest builds that are neither offered nor in the cache.
     pub(crate) fn missing_references(
         &self,
-        caches: &Caches,
+        caches: &CacheRegistry,
         store: &Store,
     ) -> io::Result<Vec<MissingReference>> {
         let rules = self.rules(caches);
@@ -31,7 +31,7 @@ impl NixStore {
         let mut newest = VecDeque::new();
         self.catalog.each(&mut |entry| {
             let offered = rules.apply(entry, |hash, signers| {
-                knowledge.of_signers(hash, signers, || self.catalog.info(hash))
+                knowledge.audience_by_key_names(hash, signers, || self.catalog.info(hash))
             });
             if let Some((path, _)) = offered
                 && entry.built_here

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use attic_store::{StorePath, StorePathHash};
 
 use crate::caches::audience::Audience;
-use crate::caches::privacy::Knowledge;
+use crate::caches::privacy::PrivacySnapshot;
 use crate::caches::private_history::short_hash;
 use crate::nix_store::catalog::{Catalog, Visited};
 use crate::nix_store::entry::CatalogEntry;
@@ -32,14 +32,14 @@ impl Inventory {
         &self,
         catalog: &Catalog,
         rules: &Rules,
-        knowledge: &Knowledge,
+        knowledge: &PrivacySnapshot,
     ) -> io::Result<Inventory> {
         let mut keys = BTreeMap::<Scope, Vec<u64>>::new();
         let mut paths = Vec::new();
         let mut local_builds = BTreeSet::new();
         let mut restricted = BTreeSet::new();
         let audience_of = |hash: &StorePathHash, signers: &[&str]| {
-            let audience = knowledge.of_signers(hash, signers, || catalog.info(hash));
+            let audience = knowledge.audience_by_key_names(hash, signers, || catalog.info(hash));
             if audience != Audience::Everybody {
                 restricted.insert(short_hash(hash));
             }

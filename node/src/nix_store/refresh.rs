@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::caches::Caches;
+use crate::caches::CacheRegistry;
 use crate::nix_store::NixStore;
 use crate::nix_store::scan::{Scan, ScanInputs, Seen};
 use crate::sys::worker::CpuShare;
@@ -15,7 +15,7 @@ impl NixStore {
     }
 
     /// Rebuilds the inventory if necessary. It costs only a few system calls while nothing has changed.
-    pub(crate) fn refresh(&self, caches: &Caches) {
+    pub(crate) fn refresh(&self, caches: &CacheRegistry) {
         let mut scan = self.scan.lock();
         self.checks.tidy(&self.catalog);
 
@@ -42,7 +42,7 @@ impl NixStore {
         self.errors.lock().shut_out = shut_out;
     }
 
-    fn renew_inventory(&self, scan: &mut Scan, caches: &Caches) {
+    fn renew_inventory(&self, scan: &mut Scan, caches: &CacheRegistry) {
         let started = Instant::now();
         let knowledge = self.privacy.now();
         let inputs = ScanInputs {

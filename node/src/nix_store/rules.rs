@@ -149,7 +149,7 @@ fn is_excluded(config: &NixStoreConfig, name: &str) -> bool {
         .exclude
         .iter()
         .map(String::as_str)
-        .chain(["*.drv", samples::NAME]);
+        .chain(["*.drv", samples::SAMPLE_NAME]);
     patterns.any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
 }
 

@@ -10,7 +10,7 @@ use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::caches::privacy::{Knowledge, PrivacyVersion};
+use crate::caches::privacy::{PrivacySnapshot, PrivacyVersion};
 use crate::data_dir::DataDir;
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::entry::Details;
@@ -41,7 +41,7 @@ pub(super) struct InputsVersion {
 }
 
 impl InputsVersion {
-    pub(super) fn of(knowledge: &Knowledge, cache: CacheId) -> InputsVersion {
+    pub(super) fn of(knowledge: &PrivacySnapshot, cache: CacheId) -> InputsVersion {
         let cluster = knowledge.cluster.as_ref();
         InputsVersion {
             cache,
@@ -103,7 +103,7 @@ impl SharedBuilds {
     pub(super) fn has_bad_input(
         &self,
         catalog: &Catalog,
-        knowledge: &Knowledge,
+        knowledge: &PrivacySnapshot,
         cache: &Cache,
         build: &Details,
     ) -> bool {

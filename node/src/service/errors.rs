@@ -101,7 +101,7 @@ impl From<PublishError> for Failure {
                 StoreError::ReferenceEvicted { .. } => Failure::reference_evicted(cause),
                 _ => Failure::internal(error),
             },
-            PublishError::Differs => Failure::new(ErrorKind::Conflict, error),
+            PublishError::ContentsDiffer => Failure::new(ErrorKind::Conflict, error),
             PublishError::Quota(..) => Failure::new(ErrorKind::QuotaReached, error),
             PublishError::NoKey(_) | PublishError::NotSigned(_) | PublishError::Excluded(_) => {
                 Failure::new(ErrorKind::Forbidden, error)

@@ -133,7 +133,7 @@ impl Fetch {
                 Some(_) | None => self.services.info(&self.cache, hash)?,
             });
         }
-        infos.retain(|info| info.nar_hash == self.nar && info.path.name() != samples::NAME);
+        infos.retain(|info| info.nar_hash == self.nar && info.path.name() != samples::SAMPLE_NAME);
         Ok(infos)
     }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::caches::Cache;
-use crate::caches::samples::Samples;
+use crate::caches::samples::SamplePaths;
 use crate::download::active::Download;
 use crate::download::block::Received;
 use crate::download::error::DownloadError;
@@ -19,7 +19,7 @@ use crate::download::spec::{DownloadSpec, Holdback, Key};
 use crate::metrics::Origin;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 
-impl Source for Samples {
+impl Source for SamplePaths {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
         Box::pin(async move {
             let (info, bytes) = self.find(cache, &hash)?;

@@ -20,7 +20,7 @@ use tokio_util::sync::DropGuard;
 use url::Url;
 
 use crate::api::UpstreamStatus;
-use crate::caches::{Cache, Caches};
+use crate::caches::{Cache, CacheRegistry};
 use crate::cluster::current::Current;
 use crate::config::UpstreamConfig;
 use crate::local::Local;
@@ -251,7 +251,7 @@ impl Upstreams {
     }
 
     /// Returns the status of each upstream, in configuration order.
-    pub(crate) fn status(&self, caches: &Caches) -> Vec<UpstreamStatus> {
+    pub(crate) fn status(&self, caches: &CacheRegistry) -> Vec<UpstreamStatus> {
         self.lookups
             .upstreams
             .iter()
@@ -260,7 +260,7 @@ impl Upstreams {
     }
 
     /// Logs configured caches that do not exist. They may be created later, or be typos.
-    pub(crate) fn warn_of_unknown_caches(&self, caches: &Caches) {
+    pub(crate) fn warn_of_unknown_caches(&self, caches: &CacheRegistry) {
         for upstream in &self.lookups.upstreams {
             for cache in upstream.unknown_caches(caches) {
                 let url = &upstream.config.url;
@@ -270,7 +270,7 @@ impl Upstreams {
     }
 
     /// Sets the gauges and labels of the upstreams' metrics.
-    pub(crate) fn measure(&self, caches: &Caches) {
+    pub(crate) fn measure(&self, caches: &CacheRegistry) {
         let all = &self.lookups.upstreams;
         for upstream in all {
             let health = upstream.health();

@@ -210,7 +210,7 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
         let retrier = announcer.clone();
         let retry = thread::spawn(move || retrier.announce_noted(&[(id, hash)]).is_ok());
         // A correct retry gets as far as the lock, and a wrong one to its end.
-        while !retry.is_finished() && !locks.askers.lock().contains(&retry.thread().id()) {
+        while !retry.is_finished() && !locks.waiters.lock().contains(&retry.thread().id()) {
             thread::yield_now();
         }
         announcer.is_noted(id, &hash)
@@ -421,8 +421,8 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
             row.info.add_signature(before.sign(fingerprint.as_ref()));
             services.local.store.publish(vec![row]).unwrap();
         }
-        services.local.caches.give_key(&name, before).unwrap();
-        services.local.caches.give_key(&name, after).unwrap();
+        services.local.caches.install_key(&name, before).unwrap();
+        services.local.caches.install_key(&name, after).unwrap();
     };
     pair.two.work(give).await;
     until("all was looked through", || {

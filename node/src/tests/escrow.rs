@@ -112,7 +112,7 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     founded.await.unwrap();
     until("the cache is here", || caches.find_shared(&id).is_some()).await;
     let vault = caches.find_shared(&id).unwrap();
-    caches.give_key(&vault.name, signing).unwrap();
+    caches.install_key(&vault.name, signing).unwrap();
     let contents = noise("one", 100_000);
     let (path, _) = keeper.member.publish(VAULT, 1, contents).await;
     until("the bucket has the path", || {

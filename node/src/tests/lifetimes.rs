@@ -85,7 +85,7 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
             created_at: 7,
             published: false,
         };
-        let shared = SharedCache::of(&cache).unwrap();
+        let shared = SharedCache::from_cache(&cache).unwrap();
         cluster.owners.retention.pin(&shared, &pin, None).unwrap();
         cluster.owners.planner.sweep(SweepDepth::Records).unwrap();
     })
@@ -198,7 +198,7 @@ async fn nothing_expires_by_a_period_that_is_new() {
         assert!(why.len() == 1 && why[0].contains("is new"), "{why:?}");
     }
     let caches = &one.services.local.caches;
-    let see = |seconds, at| caches.see_period(&main_cache(), seconds, at).unwrap();
+    let see = |seconds, at| caches.record_period(&main_cache(), seconds, at).unwrap();
     // Backdate when the period was first seen.
     see(1, 5);
     assert_eq!(see(100 * HOUR, 10), 10);

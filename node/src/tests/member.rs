@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Caller;
 use crate::caches::nar_file::NarFile;
-use crate::caches::publish::{Arrival, Times};
+use crate::caches::publish::{Arrival, PathTimes};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
 use crate::cluster::network::path_build::Build;
@@ -225,7 +225,7 @@ impl Member {
                         cache,
                         record.info,
                         (
-                            Times {
+                            PathTimes {
                                 pushed_at: 0,
                                 used_at: unix_now()
                             },
@@ -249,7 +249,8 @@ impl Member {
         self.publish_by(cache, number, contents, |services, cache, info| {
             let publisher = &services.local.publisher;
             let push = services.own_push(&Caller::Admin);
-            let outcomes = publisher.publish_for(cache, vec![info], Arrival::Put, Some(&push));
+            let outcomes =
+                publisher.publish_with_pusher(cache, vec![info], Arrival::Put, Some(&push));
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         })
         .await

@@ -7,7 +7,7 @@ use attic_store::{CacheName, StorePathHash};
 use serde_json::{Value, json};
 
 use crate::api::{CachePatch, JoinReply};
-use crate::caches::Caches;
+use crate::caches::CacheRegistry;
 use crate::data_dir::DataDir;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -109,7 +109,7 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
     assert!(after.iter().all(|cache| cache.settings.shared_as.is_none()));
     assert_eq!(after.map(|cache| cache.public_key()), before);
     // Reload from disk, as a restart would.
-    let on_disk = Caches::load(DataDir::new(two.services.local.data.root())).unwrap();
+    let on_disk = CacheRegistry::load(DataDir::new(two.services.local.data.root())).unwrap();
     for (name, _) in local {
         let cache = on_disk.find_shared(&one.cache_id(name)).unwrap();
         assert_eq!(cache.name.as_str(), apart(name, one.cache_id(name)));

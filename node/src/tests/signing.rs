@@ -293,7 +293,12 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
             let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
             caches.retire_keys(&main, u64::MAX).unwrap();
             let mut position = Scan::new(at_start.public_key().unwrap());
-            sign_page(&parts, &SharedCache::of(&at_start).unwrap(), &mut position).unwrap();
+            sign_page(
+                &parts,
+                &SharedCache::from_cache(&at_start).unwrap(),
+                &mut position,
+            )
+            .unwrap();
             services.local.store.path(&main, &hash).unwrap().unwrap()
         })
     });

@@ -10,7 +10,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::Network;
 use parking_lot::Mutex;
 
-use crate::caches::audience::{Audience, Missing, PrivateCache};
+use crate::caches::audience::{Audience, PrivateCache, UnknownCause};
 use crate::cluster::directory::events::Events;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::local::Local;
@@ -146,13 +146,15 @@ impl ClusterContext {
         if nodes.is_empty() {
             return nodes;
         }
-        match self.local.privacy.now().of_hash(cache, &hash) {
+        match self.local.privacy.now().audience_of_hash(cache, &hash) {
             Audience::Everybody => {}
             Audience::ReadersOf(caches) => {
                 nodes.retain(|node| caches.iter().any(|cache| self.may_read(*node, cache)));
             }
-            Audience::Unknown(Missing::Key | Missing::Logs) => self.retain_trusted(&mut nodes),
-            Audience::Unknown(Missing::Store) => nodes.clear(),
+            Audience::Unknown(UnknownCause::MissingReadKey | UnknownCause::LogsNotRead) => {
+                self.retain_trusted(&mut nodes)
+            }
+            Audience::Unknown(UnknownCause::StoreUnreadable) => nodes.clear(),
         }
         nodes
     }

@@ -28,7 +28,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
-use crate::caches::announce::{Cause, GROUP};
+use crate::caches::announce::{ANNOUNCE_BATCH_LEN, Cause};
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
@@ -148,7 +148,7 @@ impl PathAnnouncer {
             tracing::debug!(cache = %cache.name, "paths wait for the key of their cache");
             return;
         }
-        for group in hashes.chunks(GROUP) {
+        for group in hashes.chunks(ANNOUNCE_BATCH_LEN) {
             if self.writer.is_stuck() {
                 tracing::debug!(cache = %cache.name, "paths wait for the log");
                 return;
@@ -357,7 +357,7 @@ impl PathAnnouncer {
     pub(crate) fn backlog(&self) -> Vec<PathKey> {
         let noted = self.noted_paths();
         for cache in self.local.caches.shared() {
-            cache.lifecycle.paths.wait_for_holders();
+            cache.lifecycle.paths.wait_for_release();
         }
         noted
     }

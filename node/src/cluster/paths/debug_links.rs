@@ -20,7 +20,7 @@ pub(crate) fn find(view: &DirectoryView, cache: CacheId, key: &str) -> Option<By
     let path = records(view, cache, key)
         .iter()
         .find_map(|record| view.path(cache, &record.path))?;
-    Some(DebugLink::usual(key, &path.info.nar_hash)?.to_bytes())
+    Some(DebugLink::conventional(key, &path.info.nar_hash)?.to_bytes())
 }
 
 /// Announces an uploaded link, unless the cluster already has it. Returns `None` if the caller must retry later,

@@ -45,7 +45,7 @@ pub(crate) fn clearance(
     hash: &StorePathHash,
 ) -> EvictPermit {
     let cache = local.caches.find(cache.as_str());
-    let Some(cache) = cache.and_then(|cache| SharedCache::of(&cache)) else {
+    let Some(cache) = cache.and_then(|cache| SharedCache::from_cache(&cache)) else {
         return EvictPermit::Granted;
     };
     let row = match local.store.path(&cache.name, hash) {

@@ -15,7 +15,7 @@ use futures::StreamExt;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::caches::signatures::countersigned;
+use crate::caches::signatures::countersign;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::Reply;
 use crate::cluster::network::request::Countersign;
@@ -30,7 +30,7 @@ pub(crate) async fn with_newest_signature(
     let fingerprint = record.info.fingerprint(&cache.settings.store_dir);
     let newest = TrustedKeys::new(cache.public_key());
     let is_current = |info: &PathInfo| newest.verify(&fingerprint, &info.signatures).is_some();
-    let info = countersigned(cache, record.info.clone());
+    let info = countersign(cache, record.info.clone());
     if is_current(&info) {
         return info;
     }
@@ -109,7 +109,7 @@ pub(crate) fn countersign(
     Reply::paths(hashes.iter().map(|hash| {
         let local = local.as_ref().filter(|local| local.secret.is_some())?;
         let record = context.view.path(cache, hash)?;
-        let info = countersigned(local, record.info.clone());
+        let info = countersign(local, record.info.clone());
         Some(PathRecord { info, ..record })
     }))
 }

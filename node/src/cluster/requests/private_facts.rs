@@ -67,13 +67,13 @@ impl ClusterContext {
         }
         let mut facts = PrivateFacts::default();
         for hash in hashes {
-            let known = knowledge.holders(hash);
-            if known.missing.is_some() {
+            let known = knowledge.unsigned_inputs(hash);
+            if known.unknown_cause.is_some() {
                 return None;
             }
             facts
                 .paths
-                .extend(known.held_by.into_iter().map(|cache| (*hash, cache)));
+                .extend(known.stored_in.into_iter().map(|cache| (*hash, cache)));
         }
         facts.keys = knowledge.keys;
         facts

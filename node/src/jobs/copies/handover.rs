@@ -158,7 +158,7 @@ fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, Sto
     let all_unpinned = store.find_evictable(u64::MAX, |_, _, _| true)?;
     for (name, hash, nar) in all_unpinned {
         if let Some(cache) = context.local.caches.find(name.as_str())
-            && let Some(cache) = SharedCache::of(&cache)
+            && let Some(cache) = SharedCache::from_cache(&cache)
             && let Some(row) = store.path(&name, &hash)?
             && needs_handover(promises, &cache, &row)
         {

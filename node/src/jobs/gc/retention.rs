@@ -49,7 +49,7 @@ pub(crate) fn expire(
         let Some(period) = period(&jobs.local, cache) else {
             continue;
         };
-        let outcome = match (SharedCache::of(cache), jobs.cluster.get()) {
+        let outcome = match (SharedCache::from_cache(cache), jobs.cluster.get()) {
             (Some(shared), Some(cluster)) => {
                 expire_shared(&cluster, &shared, period, options, ahead)?
             }

@@ -91,11 +91,7 @@ impl Worker for Resigner {
                         note_page(&parts, &cache, &mut scan)?;
                     }
                     if scan.stage == Stage::Done && !scan.again {
-                        parts
-                            .context
-                            .local
-                            .caches
-                            .signed_with(&cache.name, &scan.key)?;
+                        parts.context.local.caches.finish(&cache.name, &scan.key)?;
                         let key = scan.key.name();
                         tracing::info!(cache = %cache.name, key, "finished re-signing paths");
                     }

@@ -41,7 +41,7 @@ impl Worker for KeyRetirer {
         let now = unix_now();
         let caches = jobs.local.caches.snapshot();
         for cache in caches.values() {
-            let due = cache.settings.keys_due(now);
+            let due = cache.settings.expired_keys(now);
             let store = jobs.local.store.clone();
             // Retiring is irreversible, so it waits while the clock is suspect.
             if due.is_empty()
@@ -82,7 +82,7 @@ pub(crate) async fn retire(
     keys: Vec<PublicKey>,
     unreachable: IfUnreachable,
 ) -> Result<u64, ShareError> {
-    let Some(shared) = SharedCache::of(cache) else {
+    let Some(shared) = SharedCache::from_cache(cache) else {
         let local = Arc::clone(&jobs.local);
         let cache = Arc::clone(cache);
         blocking(move || retire_local(&local, &cache, &keys)).await?;

@@ -8,8 +8,8 @@ use attic_p2p::ids::CacheId;
 
 use crate::api::path_filter::{QueuePushTarget, UpstreamKeys};
 use crate::caches::Cache;
-use crate::caches::audience::audience;
-use crate::caches::privacy::Knowledge;
+use crate::caches::audience::decide_audience;
+use crate::caches::privacy::PrivacySnapshot;
 use crate::nix_store::holds::facts::{Privacy, Push, Pusher};
 use crate::nix_store::holds::gather::{Answer, Gatherer};
 use crate::nix_store::holds::inputs::{Input, Inputs};
@@ -27,7 +27,7 @@ pub(crate) enum Outlet {
 
 /// Decides whether a local build may reach the readers of `cache`.
 pub(crate) struct LocalJudge<'a> {
-    pub(crate) knowledge: &'a Knowledge<'a>,
+    pub(crate) knowledge: &'a PrivacySnapshot<'a>,
     pub(crate) cache: &'a Cache,
     /// The directory of the service's queue.
     pub(crate) queue: &'a Path,
@@ -83,14 +83,14 @@ impl LocalJudge<'_> {
         }
         let hash = input.path.hash();
         let facts = match &input.valid {
-            Some(valid) => self.knowledge.facts(&valid.info),
-            None => self.knowledge.facts_of_hash(id, hash),
+            Some(valid) => self.knowledge.inputs(&valid.info),
+            None => self.knowledge.inputs_for_hash(id, hash),
         };
-        if !audience(facts.clone()).excludes(id) {
+        if !decide_audience(facts.clone()).excludes(id) {
             return Privacy::Public;
         }
         Privacy::Private {
-            is_held: self.knowledge.has_any(&facts.held_by, hash),
+            is_held: self.knowledge.is_in_any(&facts.stored_in, hash),
         }
     }
 }

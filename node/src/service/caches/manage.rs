@@ -10,8 +10,8 @@ use attic_store::{CacheName, PublicKey, SecretKey};
 use crate::api::failure::Failure;
 use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
-use crate::caches::announce::Announce;
-use crate::caches::{Cache, CacheError, SharedCache, fresh_key, patched};
+use crate::caches::announce::ClusterLink;
+use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settings};
 use crate::jobs::keys::retire::{IfUnreachable, retire};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -108,7 +108,7 @@ pub(crate) fn patch_cache(
     let save = || local.caches.patch(name, patch, &local.store);
     let cache = match cluster {
         Some((id, cluster)) => {
-            let settings = patched(&current, patch, &local.store)?;
+            let settings = patched_settings(&current, patch, &local.store)?;
             let change = |config: &mut CacheConfig| {
                 settings.copy_to(config, local.config.gc.default_retention_period);
                 if patch.require_signed_by.is_some() {
@@ -233,7 +233,7 @@ pub(crate) fn replace_key(
     let shared = own_or_alone(services, &current)?;
     let cache = match &shared {
         Some((id, cluster)) => {
-            let secret = secret.map_or_else(|| fresh_key(name), Ok)?;
+            let secret = secret.map_or_else(|| generate_key(name), Ok)?;
             let rotate = |config: &mut CacheConfig| {
                 config.rotate_key(secret.public(), old_until.map(UnixTime))
             };

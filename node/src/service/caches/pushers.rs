@@ -12,7 +12,7 @@ use attic_store::{PathInfo, StoreError};
 use crate::api::failure::Failure;
 use crate::api::pushers::{KnownNode, MemberPushes, PusherView};
 use crate::auth::Caller;
-use crate::caches::push::Push;
+use crate::caches::push::PushAttribution;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::names::{NodeLabel, agent};
 use crate::service::Services;
@@ -21,12 +21,12 @@ use crate::sys::clock::unix_now;
 
 impl Services {
     /// Describes a push that a client of this node makes now.
-    pub(crate) fn own_push(&self, caller: &Caller) -> Push {
+    pub(crate) fn own_push(&self, caller: &Caller) -> PushAttribution {
         self.push_of(self.local.identity().node_id(), caller)
     }
 
     /// Describes a push that a client of `node` makes now.
-    pub(crate) fn push_of(&self, node: NodeId, caller: &Caller) -> Push {
+    pub(crate) fn push_of(&self, node: NodeId, caller: &Caller) -> PushAttribution {
         let subject = match caller {
             Caller::Token(token) => token.subject.clone(),
             Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
@@ -40,7 +40,7 @@ impl Services {
             at: unix_now(),
             ..PathPusher::default()
         };
-        Push {
+        PushAttribution {
             by,
             build_seconds: BTreeMap::new(),
             references: BTreeSet::new(),

@@ -72,7 +72,7 @@ pub(crate) fn remove_paths(
         services.local.store.remove(&cache.name, &doomed)?;
         drop(locks);
         for hash in &doomed {
-            services.local.narinfos.forget(&(cache.serial, *hash));
+            services.local.narinfos.invalidate(&(cache.serial, *hash));
         }
         if let Some((shared, cluster)) = services.shared(cache) {
             cluster.finder.hide(shared.id, &doomed);

@@ -331,7 +331,7 @@ impl<'a> Search<'a> {
         if reason == OnlyHereReason::HeldBack && !hashes.is_empty() {
             // Paths that are in a private cache do not count, because the queue's next attempt drops them.
             let knowledge = self.services.local.privacy.now();
-            hashes.retain(|hash| !knowledge.is_held(hash));
+            hashes.retain(|hash| !knowledge.is_in_private_cache(hash));
         }
         let mut paths = hashes.len() as u64;
         let mut bytes = 0;

@@ -19,7 +19,7 @@ use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
 use crate::api::{ErrorKind, PlanPath, PushPlan, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::push::Push;
+use crate::caches::push::PushAttribution;
 use crate::cluster::requests::nix_store_request::is_removed;
 use crate::local::Local;
 use crate::local::removals::Quarantines;
@@ -61,7 +61,7 @@ pub(crate) fn plan(
         if !plan.dry_run {
             // Touch first: the announcement carries the time of last use.
             touch(present);
-            let push = Push {
+            let push = PushAttribution {
                 references: plan.references.clone(),
                 ..services.own_push(caller)
             };

@@ -12,8 +12,10 @@ use attic_store::{PathInfo, StorePathHash};
 use crate::api::{PrivatePathsReport, PrivateQuery};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::audience::{Audience, Missing, PathFacts, PrivateCache, audience};
-use crate::caches::privacy::Knowledge;
+use crate::caches::audience::{
+    Audience, AudienceInputs, PrivateCache, UnknownCause, decide_audience,
+};
+use crate::caches::privacy::PrivacySnapshot;
 use crate::cluster::network::query::PrivateFacts;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -27,7 +29,7 @@ pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -
         return true;
     }
     let knowledge = services.local.privacy.now();
-    knowledge.has_private_caches() || knowledge.missing.is_some()
+    knowledge.has_private_caches() || knowledge.unknown_cause.is_some()
 }
 
 /// Finds the paths that are private, and those that may be. Queries members if this node cannot decide.
@@ -61,7 +63,7 @@ pub(crate) async fn find_private(
 fn to_ask_about(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
     let knowledge = cluster.context.local.privacy.now();
     let lacks_history = cluster.members.files.is_temporary() && knowledge.has_private_caches();
-    if knowledge.missing != Some(Missing::Key) && !lacks_history {
+    if knowledge.unknown_cause != Some(UnknownCause::MissingReadKey) && !lacks_history {
         return Vec::new();
     }
     paths
@@ -91,25 +93,25 @@ fn report(
     let mut report = PrivatePathsReport::default();
     for info in &query.paths {
         let hash = *info.path.hash();
-        let mut facts = knowledge.facts(info);
+        let mut facts = knowledge.inputs(info);
         if let Some(told) = told {
             for cache in holders.remove(&hash).unwrap_or_default() {
-                knowledge.add_holder(&mut facts, &hash, cache);
+                knowledge.add_private_cache(&mut facts, &hash, cache);
             }
             complete(&mut facts, &knowledge, told, info);
         }
-        for cache in mem::take(&mut facts.held_by_tenants) {
+        for cache in mem::take(&mut facts.in_tenant_caches) {
             if has_pushed(services, caller, &cache, info) {
-                facts.held_by.push(cache);
+                facts.stored_in.push(cache);
             }
         }
         knowledge.add_publication(&mut facts, info);
         facts
-            .held_by
+            .stored_in
             .retain(|cache| may_ask(services, caller, cache));
-        let is_held = knowledge.has_any(&facts.held_by, &hash);
+        let is_held = knowledge.is_in_any(&facts.stored_in, &hash);
         let is_unsigned = facts.signed_by.is_empty();
-        match audience(facts) {
+        match decide_audience(facts) {
             Audience::Everybody => {}
             Audience::ReadersOf(_) => {
                 report.private.push(hash);
@@ -127,13 +129,20 @@ fn report(
 }
 
 /// Adds the signatures by the private caches' keys that members have sent. A missing read key then no longer matters.
-fn complete(facts: &mut PathFacts, knowledge: &Knowledge, told: &PrivateFacts, info: &PathInfo) {
+fn complete(
+    facts: &mut AudienceInputs,
+    knowledge: &PrivacySnapshot,
+    told: &PrivateFacts,
+    info: &PathInfo,
+) {
     for (cache, key) in &told.keys {
         if knowledge.has_signed(key, info) {
             facts.signed_by.push(cache.clone());
         }
     }
-    facts.missing.take_if(|missing| *missing == Missing::Key);
+    facts
+        .unknown_cause
+        .take_if(|missing| *missing == UnknownCause::MissingReadKey);
 }
 
 /// Whether the caller's token subject has pushed the path. It stands in for a machine without a node, which keeps no

@@ -19,7 +19,7 @@ use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::auth::token::TokenError;
 use crate::caches::Cache;
-use crate::caches::audience::{Audience, Missing, audience};
+use crate::caches::audience::{Audience, UnknownCause, decide_audience};
 use crate::caches::publish::Arrival;
 use crate::caches::signatures::check_required;
 use crate::cluster::network::path_build::Build;
@@ -139,9 +139,10 @@ fn sign(
             Arrival::Put
         };
         services.note_pusher(&caller, &cache, from_ref(&info))?;
-        let published = local
-            .publisher
-            .publish_for(&cache, vec![info], arrival, Some(&push));
+        let published =
+            local
+                .publisher
+                .publish_with_pusher(&cache, vec![info], arrival, Some(&push));
         published.into_iter().collect::<Result<(), _>>()?;
     }
     let record = cluster.owners.announcer.path_record(&cache, &hash)?;
@@ -180,19 +181,19 @@ fn refuse_private(
     }
     let context = &cluster.context;
     // Only the job knows which tenants' caches its Nix uses.
-    let mut facts = context.local.privacy.for_client(&[]).facts(info);
+    let mut facts = context.local.privacy.for_client(&[]).inputs(info);
     facts
-        .held_by
+        .stored_in
         .retain(|private| context.may_read(job, private));
-    match audience(facts) {
-        Audience::Everybody | Audience::Unknown(Missing::Key) => Ok(()),
+    match decide_audience(facts) {
+        Audience::Everybody | Audience::Unknown(UnknownCause::MissingReadKey) => Ok(()),
         Audience::ReadersOf(_) => Err(SignReply::Refused(format!(
             "it comes from a private cache, and \"{}\" is public",
             cache.name
         ))),
-        Audience::Unknown(Missing::Logs | Missing::Store) => Err(SignReply::Failed(
-            "it cannot tell whether the path is private".to_owned(),
-        )),
+        Audience::Unknown(UnknownCause::LogsNotRead | UnknownCause::StoreUnreadable) => Err(
+            SignReply::Failed("it cannot tell whether the path is private".to_owned()),
+        ),
     }
 }
 

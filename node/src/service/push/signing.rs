@@ -37,9 +37,9 @@ use tokio::time::{sleep, timeout};
 use crate::api::rights::{CacheRights, Rights};
 use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token};
-use crate::caches::publish::{Arrival, Times};
+use crate::caches::publish::{Arrival, PathTimes};
 use crate::caches::publish_error::PublishError;
-use crate::caches::push::Push;
+use crate::caches::push::PushAttribution;
 use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
@@ -104,7 +104,7 @@ impl Services {
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
         arrival: Arrival,
-        push: Push,
+        push: PushAttribution,
     ) -> Publishing {
         // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
         // so that no request has to wait for a signer.
@@ -137,7 +137,7 @@ impl Services {
             }
             _ => {
                 let publisher = &self.local.publisher;
-                let results = publisher.publish_for(cache, infos, arrival, Some(&push));
+                let results = publisher.publish_with_pusher(cache, infos, arrival, Some(&push));
                 self.local.unattached.path_added();
                 Publishing::Done(results)
             }
@@ -184,7 +184,7 @@ pub(crate) struct RemoteSigning {
     /// `None` if this node requests the signatures by its own right.
     token: Option<Box<Token>>,
     replaces: bool,
-    push: Push,
+    push: PushAttribution,
     /// Protects the NARs from collection.
     lease: Lease,
     /// Time limit for all paths together.
@@ -397,7 +397,7 @@ impl RemoteSigning {
             let nar = info.nar_hash;
             let publisher = &cluster.context.local.publisher;
             let pushed_at = publisher.push_time(&cache, info.path.hash(), Arrival::Pushed);
-            let times = Times {
+            let times = PathTimes {
                 pushed_at,
                 used_at: unix_now(),
             };

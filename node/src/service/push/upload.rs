@@ -13,7 +13,7 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::publish_error::PublishError;
-use crate::caches::push::Push;
+use crate::caches::push::PushAttribution;
 use crate::local::Local;
 use crate::service::Services;
 use crate::sys::decode::{Decoder, Encoding, MAGIC_LEN};
@@ -48,7 +48,7 @@ impl Services {
             }
         }
         if !due.is_empty() {
-            let push = Push {
+            let push = PushAttribution {
                 references: due.iter().copied().collect(),
                 ..self.own_push(caller)
             };

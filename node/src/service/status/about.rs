@@ -39,7 +39,7 @@ pub(crate) async fn about(
     }
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {
-        view: local.caches.listed(cache),
+        view: local.caches.view_with_ended_keys(cache),
         retention_seconds: period(local, cache).map(|period| period.as_secs()),
         rights: services.rights(caller, cache.name.as_str()),
     });

@@ -49,7 +49,8 @@ impl Stalls {
                 let dir = services.local.data.queue();
                 let queue = own_builds::queue(services);
                 let knowledge = LazyCell::new(|| services.local.privacy.now());
-                let is_private = |hash: &StorePathHash| !knowledge.holders(hash).held_by.is_empty();
+                let is_private =
+                    |hash: &StorePathHash| !knowledge.unsigned_inputs(hash).stored_in.is_empty();
                 Stalls {
                     own_builds: own_builds::all(services, &queue.entries),
                     dropped: Dropped::of(&dir, unix_now(), is_private),
@@ -171,7 +172,7 @@ fn held_back(services: &Services, queue: &QueueHealth) -> Option<Problem> {
             let listed = services.local.store.listed_path(&target.cache, path.hash());
             listed.is_ok_and(|row| row.is_some())
         });
-        is_in_target || knowledge.is_held(path.hash())
+        is_in_target || knowledge.is_in_private_cache(path.hash())
     };
     let (path, reason) = queue
         .held_back(unix_now())

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use url::Url;
 
 use crate::api::UpstreamStatus;
-use crate::caches::Caches;
+use crate::caches::CacheRegistry;
 use crate::config::UpstreamConfig;
 use crate::config::value::priority_in;
 use crate::metrics::UpstreamMetrics;
@@ -146,20 +146,20 @@ impl Upstream {
     }
 
     /// Returns whether the node uses the upstream without credentials, and for a cache that is public now.
-    pub(super) fn is_public(&self, caches: &Caches) -> bool {
+    pub(super) fn is_public(&self, caches: &CacheRegistry) -> bool {
         let named = &self.config.caches;
         let mut known = named.iter().filter_map(|name| caches.find(name.as_str()));
         !self.config.is_private() && (named.is_empty() || known.any(|cache| cache.settings.public))
     }
 
     /// Returns the caches that are configured for this upstream but do not exist.
-    pub(super) fn unknown_caches(&self, caches: &Caches) -> Vec<CacheName> {
+    pub(super) fn unknown_caches(&self, caches: &CacheRegistry) -> Vec<CacheName> {
         let named = self.config.caches.iter();
         let unknown = named.filter(|name| caches.find(name.as_str()).is_none());
         unknown.cloned().collect()
     }
 
-    pub(super) fn status(&self, caches: &Caches) -> UpstreamStatus {
+    pub(super) fn status(&self, caches: &CacheRegistry) -> UpstreamStatus {
         let health = self.health();
         let unix = |at: Instant| unix_now().saturating_sub(at.elapsed().as_secs());
         let millis = |latency: Duration| u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);

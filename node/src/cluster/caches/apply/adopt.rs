@@ -9,7 +9,7 @@ use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, SecretKey};
 
-use crate::caches::settings::Settings;
+use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::apply::Applier;
 use crate::cluster::files::ClusterFileError;
@@ -146,10 +146,10 @@ impl Applier {
                 .directory()
                 .last_config_authors(id)
                 .contains(&self.view.me);
-        let follow = |here: &CacheName, settings: &mut Settings| {
+        let follow = |here: &CacheName, settings: &mut CacheSettings| {
             // If this node has announced its default period, the local setting stays unset and so follows the default.
             let has_default_period = is_own_change && settings.retention_period.is_none();
-            settings.follow(config);
+            settings.copy_from(config);
             settings.retention_period.take_if(|_| has_default_period);
             settings.founded_as = (here != founded).then(|| founded.clone());
         };
@@ -206,7 +206,7 @@ impl Applier {
         let founded = &config.genesis.name;
         let cache = self.local.caches.reshare(&left.name, |here, settings| {
             if !leads {
-                settings.follow(config);
+                settings.copy_from(config);
             }
             settings.founded_as = (here != founded).then(|| founded.clone());
         })?;

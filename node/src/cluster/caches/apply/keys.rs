@@ -47,7 +47,7 @@ impl Applier {
             && !cache.secret.as_ref().is_some_and(fits)
             && let Some(secret) = self.keys_given(cache.id).find(fits)
         {
-            self.local.caches.give_key(&cache.name, secret)?;
+            self.local.caches.install_key(&cache.name, secret)?;
             tracing::debug!(cache = %cache.name, "received a cache's signing key");
         }
         Ok(())

@@ -10,7 +10,7 @@ use attic_store::StorePathHash;
 
 use crate::caches::CacheError;
 use crate::caches::audience::PrivateCache;
-use crate::caches::private_history::Contents;
+use crate::caches::private_history::HistoryUpdate;
 use crate::cluster::caches::apply::Applier;
 
 impl Applier {
@@ -47,15 +47,15 @@ impl Applier {
         drop(directory);
         let mut written = Ok(());
         for (id, config, mark) in private {
-            let contents = Contents {
+            let contents = HistoryUpdate {
                 paths: &paths_of(id),
                 keys: &config.public_keys,
                 has_stored_paths: false,
-                is_tenants: mark.map(|mark| mark.is_set),
+                is_tenant_cache: mark.map(|mark| mark.is_set),
             };
             let history = &self.local.caches.private_history;
             // Only the last result matters, because a successful write includes the data of earlier failed ones.
-            written = history.remember(&PrivateCache::logged(id, &config), contents);
+            written = history.remember(&PrivateCache::from_config(id, &config), contents);
         }
         Ok(written?)
     }

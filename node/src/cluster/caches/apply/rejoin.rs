@@ -26,7 +26,7 @@ impl Applier {
             if self.configs.leads(&config, true)? && self.writer.is_accepted(id) && mine != config {
                 self.configs.announce_change(id, None, |_| {})?.detach();
                 if mine.public_keys != config.public_keys {
-                    self.local.caches.sign_again(&cache.name)?;
+                    self.local.caches.request_resigning(&cache.name)?;
                 }
             }
             if let Some(at) = left_long_ago(cache) {

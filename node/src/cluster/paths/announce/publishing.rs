@@ -8,12 +8,12 @@ use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 
 use crate::api::quarantine::{Quarantine, has_quarantined_contents};
-use crate::caches::announce::{Announce, Cause, LoggedCache};
+use crate::caches::announce::{Cause, ClusterLink, LoggedCache};
 use crate::caches::audience::PrivateCache;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 
-impl Announce for PathAnnouncer {
+impl ClusterLink for PathAnnouncer {
     fn is_accepted(&self, id: CacheId) -> bool {
         self.writer.is_accepted(id)
     }
@@ -40,7 +40,7 @@ impl Announce for PathAnnouncer {
         self.members.own_revocation().map(|_| REVOKED)
     }
 
-    fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool {
+    fn is_stored_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool {
         let record = self.view.path(id, hash);
         record.is_some_and(|record| !self.view.holders(&record.info.nar_hash).is_empty())
     }
@@ -49,7 +49,7 @@ impl Announce for PathAnnouncer {
         self.view.is_announced(id, hash)
     }
 
-    fn has_build(&self, id: CacheId, info: &PathInfo) -> bool {
+    fn has_version(&self, id: CacheId, info: &PathInfo) -> bool {
         self.view
             .build(id, info.path.hash(), NarTag::of(&info.nar_hash))
             .is_some_and(|record| record.info.nar_hash == info.nar_hash)
@@ -80,14 +80,14 @@ impl Announce for PathAnnouncer {
         directory
             .private_caches()
             .map(|(id, config)| LoggedCache {
-                cache: PrivateCache::logged(id, config),
-                is_tenants: directory.tenant_mark(id).is_some_and(|mark| mark.is_set),
+                cache: PrivateCache::from_config(id, config),
+                is_tenant_cache: directory.tenant_mark(id).is_some_and(|mark| mark.is_set),
                 keys: config.public_keys.clone(),
             })
             .collect()
     }
 
-    fn awaits_read_key(&self) -> bool {
+    fn is_awaiting_read_key(&self) -> bool {
         if self.view.unopened_caches() == 0 || self.members.issues() {
             return false;
         }
@@ -109,7 +109,7 @@ impl Announce for PathAnnouncer {
         self.view.pushers((id, *info.path.hash()), &info.nar_hash)
     }
 
-    fn note(
+    fn add_to_outbox(
         &self,
         id: CacheId,
         hashes: &[StorePathHash],

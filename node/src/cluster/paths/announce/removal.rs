@@ -211,7 +211,7 @@ impl PathAnnouncer {
         if removed.is_err() && *standing == PathStatus::Removed {
             self.local.store.withhold(&stored);
         }
-        self.local.narinfos.forget(&(cache.serial, *hash));
+        self.local.narinfos.invalidate(&(cache.serial, *hash));
         removed?;
         drop(outbox);
         drop(locks);

@@ -83,7 +83,7 @@ impl Retention {
                 period(&self.local, &cache).filter(|period| is_due(&cache, *period))
             {
                 let caches = &self.local.caches;
-                let seen = caches.see_period(&cache.name, period.as_secs(), unix_now());
+                let seen = caches.record_period(&cache.name, period.as_secs(), unix_now());
                 seen.map_err(ShareError::Cache)?;
                 each_page(&self.local, &cache, |page| {
                     let mut uses = Vec::new();

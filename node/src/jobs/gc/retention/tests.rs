@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 use crate::caches::nar_file::NarFile;
-use crate::caches::settings::Settings;
+use crate::caches::settings::CacheSettings;
 use crate::config::{Config, Sources};
 use crate::node::Node;
 
@@ -28,9 +28,9 @@ fn no_path_expires_before_its_period_is_over() {
     }
     assert_eq!(expires_before(now, Duration::from_secs(4)), now - 7);
     assert_eq!(expires_before(now, Duration::from_secs(1)), now - 2);
-    let longest = Settings {
+    let longest = CacheSettings {
         retention_period: Some(u64::MAX),
-        ..Settings::default()
+        ..CacheSettings::default()
     };
     let longest = longest.retention(Duration::ZERO).unwrap();
     assert_eq!(expires_before(now, longest), 0);

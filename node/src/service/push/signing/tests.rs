@@ -4,7 +4,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::api::CachePatch;
 use crate::api::token::TokenId;
-use crate::caches::Caches;
+use crate::caches::CacheRegistry;
 use crate::cluster::requests::signings::Signings;
 use crate::data_dir::DataDir;
 
@@ -135,7 +135,7 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::new(dir.path());
     data.create().unwrap();
-    let caches = Caches::load(data).unwrap();
+    let caches = CacheRegistry::load(data).unwrap();
     let name = "main".parse().unwrap();
     let cache = caches.create(&name, &CachePatch::default(), None).unwrap();
     let own = cache.secret.clone().unwrap();

@@ -27,10 +27,10 @@ impl Publisher {
             .and_then(|path| path.strip_prefix("nar/"))
             .and_then(NarFile::parse)
             .ok_or(PublishError::Mismatch("URL"))?;
-        if !fits(narinfo.compression, file.suffix) {
+        if !matches_suffix(narinfo.compression, file.suffix) {
             return wrong("Compression");
         }
-        let (nar_hash, hash, len) = self.uploaded_body(cache, narinfo, &file, fetched)?;
+        let (nar_hash, hash, len) = self.resolve_upload(cache, narinfo, &file, fetched)?;
         if nar_hash != narinfo.info.nar_hash {
             return wrong("NarHash");
         }
@@ -45,7 +45,7 @@ impl Publisher {
 
     /// Resolves a narinfo's URL to an upload to this cache, or to the canonical name of a NAR this
     /// cache has. Returns the hash of the NAR, and hash and length of the file.
-    fn uploaded_body(
+    fn resolve_upload(
         &self,
         cache: &Cache,
         narinfo: &NarInfo,
@@ -73,7 +73,7 @@ impl Publisher {
 }
 
 /// Whether the file's extension matches the compression. Nix has no extension for gzip.
-fn fits(compression: Compression, suffix: NarSuffix) -> bool {
+fn matches_suffix(compression: Compression, suffix: NarSuffix) -> bool {
     match compression {
         Compression::None | Compression::Gzip => suffix == NarSuffix::Plain,
         Compression::Zstd => suffix == NarSuffix::Zstd,
