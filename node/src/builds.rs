@@ -17,8 +17,8 @@ use crate::api::builds::{
 };
 use crate::builds::own::{OwnBuilds, build_id};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::names::Names;
-use crate::cluster::requests::claims::ClaimExchange;
+use crate::cluster::network::names::NodeNames;
+use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::local::Local;
 use crate::source::nix_stores::NixStores;
 use crate::sys::recent::{Recent, recent};
@@ -27,11 +27,11 @@ pub(crate) mod own;
 
 /// Handles the requests and reports of this machine's build hook. There is one for each cluster membership.
 pub(crate) struct Builds {
-    pub(crate) exchange: Arc<ClaimExchange>,
+    pub(crate) exchange: Arc<BuildClaimExchange>,
     pub(crate) own: Arc<OwnBuilds>,
     local: Arc<Local>,
     context: ClusterContext,
-    names: Arc<Names>,
+    names: Arc<NodeNames>,
     nix_stores: Arc<NixStores>,
     /// The wait state of each Nix command, by its process id, with the time of its last request.
     waiters: Mutex<BTreeMap<u32, (BuildWaiter, Instant)>>,
@@ -45,10 +45,10 @@ impl Builds {
     pub(crate) fn new(
         local: Arc<Local>,
         context: ClusterContext,
-        names: Arc<Names>,
+        names: Arc<NodeNames>,
         nix_stores: Arc<NixStores>,
     ) -> Builds {
-        let exchange = Arc::new(ClaimExchange::new(context.clone()));
+        let exchange = Arc::new(BuildClaimExchange::new(context.clone()));
         Builds {
             own: Arc::new(OwnBuilds::new(
                 Arc::clone(&local),
@@ -209,7 +209,7 @@ impl Builds {
 
     fn describe(&self, builder: claims::RemoteBuilder) -> BuildingMember {
         BuildingMember {
-            member: self.names.name_of(&self.context.network, builder.node),
+            member: self.names.display_name(&self.context.network, builder.node),
             seconds: builder.time.as_secs_f64().round() as u64,
         }
     }

@@ -20,7 +20,6 @@
 
 pub(crate) mod caches;
 mod clock;
-pub(crate) mod current;
 pub(crate) mod deletion;
 pub(crate) mod directory;
 pub(crate) mod error;
@@ -30,5 +29,6 @@ pub(crate) mod network;
 pub(crate) mod paths;
 pub(crate) mod replica;
 pub(crate) mod requests;
+pub(crate) mod slot;
 pub(crate) mod start;
 pub(crate) mod tasks;

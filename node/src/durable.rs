@@ -33,8 +33,8 @@ pub(crate) mod write_behind;
 /// Starts the jobs of a member that has a bucket.
 pub(crate) fn start(tasks: &ClusterTasks, collector: &Arc<BucketCollector>) {
     let writer = &collector.writer;
-    tasks.start(Indexer::new(writer));
-    tasks.start(BucketWriter::new(writer));
-    tasks.start(Scrubber::new(collector));
-    tasks.start(PeriodicCollector::new(collector));
+    tasks.start_worker(Indexer::new(writer));
+    tasks.start_worker(BucketWriter::new(writer));
+    tasks.start_worker(Scrubber::new(collector));
+    tasks.start_worker(PeriodicCollector::new(collector));
 }

@@ -17,8 +17,8 @@ use crate::api::wire::{encode_commit, encode_ids, parse_commit, parse_ids};
 use crate::api::{CachePatch, KeyImport, PinPut, PushPlan, RemoveRequest};
 use crate::auth::token::{TokenKeys, issue};
 use crate::cluster::network::nix_store_query::StoreReply;
-use crate::cluster::network::query::{Query, Reply};
-use crate::cluster::network::request::{LookUpPaths, Request};
+use crate::cluster::network::query::{PeerQuery, PeerReply};
+use crate::cluster::network::request::{LookUpPaths, PeerRequest};
 use crate::http::attic;
 use crate::http::condition::{Selection, none_match, select};
 use crate::http::host::AllowedHosts;
@@ -106,17 +106,17 @@ pub fn api_body(bytes: &[u8]) {
 /// Decodes a member's query and reply; an accepted one must round-trip.
 pub fn member_message(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
-    if let Some(query) = Query::decode(&bytes) {
-        assert_eq!(Query::decode(&query.encode()), Some(query));
+    if let Some(query) = PeerQuery::decode(&bytes) {
+        assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
     }
-    if let Some(reply) = Reply::decode(&bytes) {
-        assert_eq!(Reply::decode(&reply.encode()).as_ref(), Some(&reply));
-        if let Reply::Peers(peers) = &reply {
+    if let Some(reply) = PeerReply::decode(&bytes) {
+        assert_eq!(PeerReply::decode(&reply.encode()).as_ref(), Some(&reply));
+        if let PeerReply::Peers(peers) = &reply {
             for address in peers.iter().flat_map(|peer| peer.multiaddrs()) {
                 assert!(address.to_string().contains("/p2p/"));
             }
         }
-        if let Reply::Store(StoreReply::Delta(bytes)) = &reply {
+        if let PeerReply::Store(StoreReply::Delta(bytes)) = &reply {
             let plain = delta::decode(&[7; 1000], bytes, 1000);
             assert!(plain.is_none_or(|plain| plain.len() == 1000));
         }

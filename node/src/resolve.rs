@@ -18,8 +18,8 @@ use tracing::instrument;
 
 use crate::caches::Cache;
 use crate::caches::samples::SamplePaths;
-use crate::cluster::current::Current;
 use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::slot::ClusterSlot;
 use crate::download::Downloads;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
@@ -51,7 +51,7 @@ pub(crate) struct Resolver {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) samples: Arc<SamplePaths>,
     pub(crate) upstreams: Arc<Upstreams>,
-    pub(crate) cluster: Current<Arc<ClusterSources>>,
+    pub(crate) cluster: ClusterSlot<Arc<ClusterSources>>,
 }
 
 /// The sources that a node has while it is in a cluster.
@@ -117,7 +117,7 @@ impl Resolver {
             false,
         )];
         let cluster = match cache.settings.shared_as {
-            Some(_) => self.cluster.started().await,
+            Some(_) => self.cluster.get_once_started().await,
             None => None,
         };
         if own == OwnPaths::Served {

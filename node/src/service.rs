@@ -25,7 +25,7 @@ use crate::auth::pushers::Pushers;
 use crate::auth::token_store::TokenStore;
 use crate::caches::announce::ClusterLink;
 use crate::caches::{Cache, CacheRegistry, SharedCache};
-use crate::cluster::current::{Current, no_cluster};
+use crate::cluster::slot::{ClusterSlot, no_cluster_failure};
 use crate::config::Config;
 use crate::download::Downloads;
 use crate::durable::check::BucketChecker;
@@ -66,7 +66,7 @@ pub(crate) struct Services {
     pub(crate) local: Arc<Local>,
     pub(crate) jobs: Arc<Jobs>,
     /// The cluster, while this node is in one.
-    pub(crate) cluster: Current<Arc<Cluster>>,
+    pub(crate) cluster: ClusterSlot<Arc<Cluster>>,
     pub(crate) resolver: Arc<Resolver>,
     pub(crate) fetch_ahead: FetchAhead,
     pub(crate) worker_failures: Failures,
@@ -124,13 +124,13 @@ impl Services {
             downloads: Downloads::new(local.store.clone(), config.data_dir.clone()),
             samples: Arc::default(),
             upstreams: Arc::new(Upstreams::new(&local, upstream_metrics)),
-            cluster: Current::default(),
+            cluster: ClusterSlot::default(),
         });
         let jobs = Arc::new(Jobs::new(Arc::clone(&local)));
         Services {
             next_collection: Arc::new(NextCollection::new(Arc::clone(&jobs))),
             jobs,
-            cluster: Current::default(),
+            cluster: ClusterSlot::default(),
             fetch_ahead: FetchAhead::new(Arc::clone(&resolver)),
             worker_failures: Failures::default(),
             pusher_downloads: Arc::new(PusherDownloads::new(Arc::clone(&resolver))),
@@ -201,7 +201,7 @@ impl Services {
     }
 
     pub(crate) fn require_cluster(&self) -> Result<Arc<Cluster>, Failure> {
-        self.cluster.get().ok_or_else(no_cluster)
+        self.cluster.get().ok_or_else(no_cluster_failure)
     }
 
     pub(crate) fn sharing_status(&self) -> SharingStatus {
@@ -255,7 +255,7 @@ impl Services {
     /// Hands promised paths over to other members if a push of `len` bytes needs their space. This call blocks.
     pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
         match self.cluster.get() {
-            Some(cluster) if len > 0 => cluster.owners.promises.space.make_room(len),
+            Some(cluster) if len > 0 => cluster.owners.promises.capacity.make_space(len),
             Some(_) | None => Ok(()),
         }
     }
@@ -297,7 +297,7 @@ impl Services {
         &self,
         cache: &Cache,
     ) -> Option<(CacheId, Arc<Cluster>)> {
-        let cluster = self.cluster.started().await?;
+        let cluster = self.cluster.get_once_started().await?;
         Some((cache.settings.shared_as?, cluster))
     }
 

@@ -17,7 +17,7 @@ use crate::api::path_filter::{PathAvailability, PathFilter, UpstreamKeys};
 use crate::api::sharing::ShareState;
 use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::requests::claims::ClaimExchange;
+use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::local::Local;
 use crate::nix_store::holds::local_builds::Outlet;
 use crate::nix_store::holds::rules::Verdict;
@@ -29,7 +29,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 pub(crate) struct OwnBuilds {
     local: Arc<Local>,
     context: ClusterContext,
-    exchange: Arc<ClaimExchange>,
+    exchange: Arc<BuildClaimExchange>,
     builds: Mutex<BTreeMap<BuildId, OwnBuild>>,
     /// Wakes the watcher when a build has ended, or the first one has begun.
     changed: Notify,
@@ -99,7 +99,7 @@ impl OwnBuilds {
     pub(super) fn new(
         local: Arc<Local>,
         context: ClusterContext,
-        exchange: Arc<ClaimExchange>,
+        exchange: Arc<BuildClaimExchange>,
     ) -> OwnBuilds {
         OwnBuilds {
             local,

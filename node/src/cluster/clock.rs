@@ -7,14 +7,14 @@ use attic_p2p::time::UnixMillis;
 use crate::sys::clock::unix_now_millis;
 
 /// Reports Unix time in milliseconds. It reads the wall clock only once, so its time never jumps.
-pub(super) struct Clock {
+pub(super) struct ProtocolClock {
     start: Instant,
     start_millis: u64,
 }
 
-impl Clock {
-    pub(super) fn new() -> Clock {
-        Clock {
+impl ProtocolClock {
+    pub(super) fn new() -> ProtocolClock {
+        ProtocolClock {
             start: Instant::now(),
             start_millis: unix_now_millis(),
         }
@@ -25,8 +25,8 @@ impl Clock {
     }
 
     /// Converts a state machine's wake-up time into a deadline for a timer.
-    pub(super) fn instant(&self, at: UnixMillis) -> Instant {
-        let at = at.0.min(self.now().0 + WAKE_MAX);
+    pub(super) fn to_instant(&self, at: UnixMillis) -> Instant {
+        let at = at.0.min(self.now().0 + WAKE_MAX_MILLIS);
         let after = at.saturating_sub(self.start_millis);
         // The timer fires one millisecond late, because an early tick would find nothing due.
         self.start + Duration::from_millis(after + 1)
@@ -34,7 +34,7 @@ impl Clock {
 }
 
 /// Wake-up times are capped at one year from now, in milliseconds.
-const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;
+const WAKE_MAX_MILLIS: u64 = 365 * 24 * 3600 * 1000;
 
 #[cfg(test)]
 mod tests {
@@ -42,8 +42,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timers_still_wait_after_two_years() {
-        let clock = Clock::new();
-        tokio::time::advance(Duration::from_millis(2 * WAKE_MAX)).await;
-        assert!(clock.instant(UnixMillis(clock.now().0 + 1000)) > Instant::now());
+        let clock = ProtocolClock::new();
+        tokio::time::advance(Duration::from_millis(2 * WAKE_MAX_MILLIS)).await;
+        assert!(clock.to_instant(UnixMillis(clock.now().0 + 1000)) > Instant::now());
     }
 }

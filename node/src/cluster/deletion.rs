@@ -12,13 +12,13 @@ use crate::cluster::network::context::ClusterContext;
 
 /// The reason why this node must not delete anything by age at the moment.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub(crate) enum HeldBack {
+pub(crate) enum DeletionBlocked {
     #[error("no other node is connected")]
-    Alone,
+    Disconnected,
     #[error("this node has not compared its logs with another node yet")]
-    NotCompared,
+    LogsNotCompared,
     #[error("no other node is connected that could confirm this machine's clock")]
-    NoClock,
+    ClockUnconfirmed,
     #[error("this machine's clock is more than an hour ahead of the others'")]
     ClockAhead,
 }
@@ -27,45 +27,45 @@ pub(crate) enum HeldBack {
 /// replied. The only member of a cluster has no such comparison, so the caller must check its clock. This call blocks.
 pub(crate) fn may_delete(
     context: &ClusterContext,
-    ahead: Option<Duration>,
-) -> Result<(), HeldBack> {
-    by_age(Company::of(context), ahead)
+    clock_lead: Option<Duration>,
+) -> Result<(), DeletionBlocked> {
+    by_age(PeerSync::from_context(context), clock_lead)
 }
 
 /// How up to date this node's logs are, compared with those of its peers.
 #[derive(Clone, Copy, Debug)]
-enum Company {
+enum PeerSync {
     OnlyMember,
-    Alone,
+    Disconnected,
     Behind,
-    Level,
+    InSync,
 }
 
-impl Company {
-    fn of(context: &ClusterContext) -> Company {
+impl PeerSync {
+    fn from_context(context: &ClusterContext) -> PeerSync {
         if context.view.is_only_member() {
-            Company::OnlyMember
+            PeerSync::OnlyMember
         } else if context.network.peers().is_empty() {
-            Company::Alone
-        } else if context.view.has_all_of_a_peer() {
-            Company::Level
+            PeerSync::Disconnected
+        } else if context.view.is_in_sync_with_a_peer() {
+            PeerSync::InSync
         } else {
-            Company::Behind
+            PeerSync::Behind
         }
     }
 }
 
-fn by_age(company: Company, ahead: Option<Duration>) -> Result<(), HeldBack> {
-    match (company, ahead) {
-        (Company::Alone, _) => Err(HeldBack::Alone),
-        (Company::Behind, _) => Err(HeldBack::NotCompared),
-        (Company::Level, None) => Err(HeldBack::NoClock),
-        (_, Some(ahead)) if ahead > AHEAD_MAX => Err(HeldBack::ClockAhead),
-        (Company::Level | Company::OnlyMember, _) => Ok(()),
+fn by_age(sync: PeerSync, clock_lead: Option<Duration>) -> Result<(), DeletionBlocked> {
+    match (sync, clock_lead) {
+        (PeerSync::Disconnected, _) => Err(DeletionBlocked::Disconnected),
+        (PeerSync::Behind, _) => Err(DeletionBlocked::LogsNotCompared),
+        (PeerSync::InSync, None) => Err(DeletionBlocked::ClockUnconfirmed),
+        (_, Some(clock_lead)) if clock_lead > CLOCK_LEAD_MAX => Err(DeletionBlocked::ClockAhead),
+        (PeerSync::InSync | PeerSync::OnlyMember, _) => Ok(()),
     }
 }
 
-const AHEAD_MAX: Duration = Duration::from_secs(60 * 60);
+const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60 * 60);
 
 #[cfg(test)]
 mod tests {
@@ -75,15 +75,31 @@ mod tests {
     #[test]
     fn age_counts_only_with_current_logs_and_a_confirmed_clock() {
         let right = Some(Duration::ZERO);
-        let wrong = Some(2 * AHEAD_MAX);
+        let wrong = Some(2 * CLOCK_LEAD_MAX);
         for (sync, clock_lead, expected) in [
-            (Company::Level, right, Ok(())),
-            (Company::Level, None, Err(HeldBack::NoClock)),
-            (Company::Level, wrong, Err(HeldBack::ClockAhead)),
-            (Company::Behind, right, Err(HeldBack::NotCompared)),
-            (Company::Alone, right, Err(HeldBack::Alone)),
-            (Company::OnlyMember, None, Ok(())),
-            (Company::OnlyMember, wrong, Err(HeldBack::ClockAhead)),
+            (PeerSync::InSync, right, Ok(())),
+            (
+                PeerSync::InSync,
+                None,
+                Err(DeletionBlocked::ClockUnconfirmed),
+            ),
+            (PeerSync::InSync, wrong, Err(DeletionBlocked::ClockAhead)),
+            (
+                PeerSync::Behind,
+                right,
+                Err(DeletionBlocked::LogsNotCompared),
+            ),
+            (
+                PeerSync::Disconnected,
+                right,
+                Err(DeletionBlocked::Disconnected),
+            ),
+            (PeerSync::OnlyMember, None, Ok(())),
+            (
+                PeerSync::OnlyMember,
+                wrong,
+                Err(DeletionBlocked::ClockAhead),
+            ),
         ] {
             assert_eq!(
                 by_age(sync, clock_lead),

@@ -58,7 +58,7 @@ type Result<T, E = ClusterFileError> = std::result::Result<T, E>;
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterFiles {
     dir: PathBuf,
-    left: PathBuf,
+    left_dir: PathBuf,
 }
 
 /// A node's membership credentials.
@@ -74,15 +74,15 @@ impl ClusterFiles {
     pub(crate) fn new(data: &DataDir) -> ClusterFiles {
         ClusterFiles {
             dir: data.cluster(),
-            left: data.left(),
+            left_dir: data.left(),
         }
     }
 
     /// Returns the files that this node saved when it left `cluster`.
-    fn left(&self, cluster: ClusterId) -> ClusterFiles {
+    fn saved_after_leaving(&self, cluster: ClusterId) -> ClusterFiles {
         ClusterFiles {
-            dir: self.left.join(cluster.to_string()),
-            left: self.left.clone(),
+            dir: self.left_dir.join(cluster.to_string()),
+            left_dir: self.left_dir.clone(),
         }
     }
 
@@ -105,7 +105,7 @@ impl ClusterFiles {
     }
 
     /// Saves the credentials of a member that does not have to fetch the logs from other members first.
-    pub(crate) fn found(&self, credentials: &Credentials) -> Result<()> {
+    pub(crate) fn save_as_founder(&self, credentials: &Credentials) -> Result<()> {
         make_dir(&self.dir)?;
         // A crash may have ended a join before it wrote the certificate.
         self.finish_joining()?;
@@ -119,12 +119,12 @@ impl ClusterFiles {
             .iter()
             .map(|address| format!("{address}\n"))
             .collect();
-        self.write_list(JOINING, &text)?;
+        self.write_text(JOINING, &text)?;
         self.write_credentials(credentials)
     }
 
     /// Returns the addresses that were given to [`join`](Self::join), until the join is finished.
-    pub(crate) fn joining(&self) -> Option<Vec<Multiaddr>> {
+    pub(crate) fn joining_addresses(&self) -> Option<Vec<Multiaddr>> {
         self.path(JOINING).exists().then(|| self.addresses(JOINING))
     }
 
@@ -133,7 +133,7 @@ impl ClusterFiles {
     }
 
     fn write_credentials(&self, credentials: &Credentials) -> Result<()> {
-        for dir in [self.path(OWNERS), self.path(READERS), self.log()] {
+        for dir in [self.path(OWNERS), self.path(READERS), self.log_dir()] {
             make_dir(&dir)?;
         }
         self.write(GENESIS, &credentials.genesis.encode(), Secrecy::Public)?;
@@ -194,18 +194,18 @@ impl ClusterFiles {
     }
 
     /// Saves the keys of owned caches before this node leaves the cluster.
-    pub(crate) fn keep_owned(&self, cluster: ClusterId) -> Result<()> {
-        self.copy_owned(&self.left(cluster))
+    pub(crate) fn save_owned_keys(&self, cluster: ClusterId) -> Result<()> {
+        self.copy_owned_keys(&self.saved_after_leaving(cluster))
     }
 
     /// Restores the saved keys after rejoining. They remain saved after an error.
-    pub(crate) fn take_back_owned(&self, cluster: ClusterId) -> Result<()> {
-        let left = self.left(cluster);
-        left.copy_owned(self)?;
-        remove_dir(&left.dir)
+    pub(crate) fn restore_owned_keys(&self, cluster: ClusterId) -> Result<()> {
+        let saved = self.saved_after_leaving(cluster);
+        saved.copy_owned_keys(self)?;
+        remove_dir(&saved.dir)
     }
 
-    fn copy_owned(&self, to: &ClusterFiles) -> Result<()> {
+    fn copy_owned_keys(&self, to: &ClusterFiles) -> Result<()> {
         for cache in caches_in(&self.path(OWNERS))? {
             if let Some(seed) = self.owner_seed(&cache)?.map(Zeroizing::new) {
                 to.write_owned(&cache, &seed, self.epoch_key(&cache)?)?;
@@ -215,7 +215,7 @@ impl ClusterFiles {
     }
 
     /// Saves the keys of caches that were in escrow, so that this node owns them. After an error it can be repeated.
-    pub(crate) fn take_over(&self, caches: &[EscrowedKey]) -> Result<()> {
+    pub(crate) fn save_escrowed_keys(&self, caches: &[EscrowedKey]) -> Result<()> {
         for escrowed in caches {
             self.write_owned(&escrowed.cache, &escrowed.owner_seed, escrowed.epoch_key())?;
         }
@@ -235,7 +235,7 @@ impl ClusterFiles {
 
     /// Marks this membership as one that ends soon, like that of a CI job's node.
     pub(crate) fn mark_temporary(&self) -> Result<()> {
-        Ok(self.write_list(TEMPORARY, "")?)
+        Ok(self.write_text(TEMPORARY, "")?)
     }
 
     pub(crate) fn is_temporary(&self) -> bool {
@@ -244,13 +244,13 @@ impl ClusterFiles {
 
     /// Records that this node was absent until `at`, for so long that the cluster may have forgotten the removals of
     /// paths that were pushed before then.
-    pub(crate) fn note_absence(&self, at: u64) -> Result<()> {
+    pub(crate) fn record_absence(&self, at: u64) -> Result<()> {
         // Callers repeat this while the absence lasts, so the file is rewritten at most once a day.
         if self
             .absent_until()
-            .is_none_or(|noted| noted.abs_diff(at) > 24 * 60 * 60)
+            .is_none_or(|recorded| recorded.abs_diff(at) > 24 * 60 * 60)
         {
-            self.write_list(ABSENT_UNTIL, &format!("{at}\n"))?;
+            self.write_text(ABSENT_UNTIL, &format!("{at}\n"))?;
         }
         Ok(())
     }
@@ -267,7 +267,7 @@ impl ClusterFiles {
 
     pub(crate) fn write_port(&self, port: u16) -> Result<()> {
         make_dir(&self.dir)?;
-        Ok(self.write_list(PORT, &format!("{port}\n"))?)
+        Ok(self.write_text(PORT, &format!("{port}\n"))?)
     }
 
     /// Reads the counted tickets that this node has issued. A damaged file reads as empty: new tickets are easily made.
@@ -275,7 +275,7 @@ impl ClusterFiles {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
         let invites = self.read(INVITES, read_secret, parse);
         let warning = "damaged: tickets issued by this node are no longer valid";
-        Ok(unless_damaged(invites, warning)?.unwrap_or_default())
+        Ok(ignore_damage(invites, warning)?.unwrap_or_default())
     }
 
     pub(crate) fn write_invites(&self, invites: &InviteTable) -> Result<()> {
@@ -288,7 +288,7 @@ impl ClusterFiles {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
         let tickets = self.read(OPEN_TICKETS, read_secret, parse);
         let warning = "damaged: `ticket list` lacks the open tickets that nobody has used";
-        Ok(unless_damaged(tickets, warning)?.unwrap_or_default())
+        Ok(ignore_damage(tickets, warning)?.unwrap_or_default())
     }
 
     pub(crate) fn write_open_tickets(&self, tickets: &BTreeMap<NodeId, InviteTerms>) -> Result<()> {
@@ -319,7 +319,7 @@ impl ClusterFiles {
     fn epoch_key(&self, cache: &CacheId) -> Result<Option<EpochKey>> {
         let parse = |text: &str| EpochKey::from_bytes(&decode(text)?);
         let key = self.read(&format!("{READERS}/{cache}"), read_secret, parse);
-        unless_damaged(key, "a damaged key is left out")
+        ignore_damage(key, "a damaged key is left out")
     }
 
     pub(crate) fn write_epoch_key(&self, cache: &CacheId, key: &EpochKey) -> Result<()> {
@@ -337,15 +337,15 @@ impl ClusterFiles {
     }
 
     /// Removes all logs of a cluster that this node is not in.
-    pub(crate) fn forget_logs(&self) -> Result<()> {
-        remove_dir(&self.log())
+    pub(crate) fn remove_logs(&self) -> Result<()> {
+        remove_dir(&self.log_dir())
     }
 
-    pub(crate) fn log(&self) -> PathBuf {
+    pub(crate) fn log_dir(&self) -> PathBuf {
         self.path("log")
     }
 
-    pub(crate) fn bucket(&self) -> PathBuf {
+    pub(crate) fn bucket_dir(&self) -> PathBuf {
         self.path("bucket")
     }
 
@@ -358,18 +358,18 @@ impl ClusterFiles {
         read_list(&self.path(name)).unwrap_or_default()
     }
 
-    pub(crate) fn write_list(&self, name: &str, text: &str) -> Result<(), FileError> {
+    pub(crate) fn write_text(&self, name: &str, text: &str) -> Result<(), FileError> {
         replace_file(&self.path(name), text, Secrecy::Public)
     }
 
     /// Runs `write_text` on the blocking pool. The write continues if the future is dropped.
-    pub(crate) async fn save_list(
+    pub(crate) async fn save_text(
         &self,
         name: &'static str,
         text: String,
     ) -> Result<(), FileError> {
         let files = self.clone();
-        blocking(move || files.write_list(name, &text)).await
+        blocking(move || files.write_text(name, &text)).await
     }
 
     /// Reads a small file, if it exists. The file counts as damaged if `parse` returns `None`.
@@ -401,14 +401,14 @@ impl ClusterFiles {
 
 /// Returns the cache ids among the file names in `dir`, or none if `dir` does not exist.
 fn caches_in(dir: &Path) -> Result<BTreeSet<CacheId>, FileError> {
-    let list = |source| FileError::new("list", dir, source);
+    let list_error = |source| FileError::new("list", dir, source);
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        entries => entries.map_err(list)?,
+        entries => entries.map_err(list_error)?,
     };
     let mut caches = BTreeSet::new();
     for entry in entries {
-        let name = entry.map_err(list)?.file_name();
+        let name = entry.map_err(list_error)?.file_name();
         caches.extend(name.to_str().and_then(|name| name.parse::<CacheId>().ok()));
     }
     Ok(caches)
@@ -428,7 +428,7 @@ fn decode(text: &str) -> Option<Zeroizing<Vec<u8>>> {
     Some(BASE64.decode(text.trim().as_bytes()).ok()?.into())
 }
 
-fn unless_damaged<T>(read: Result<Option<T>>, warning: &str) -> Result<Option<T>> {
+fn ignore_damage<T>(read: Result<Option<T>>, warning: &str) -> Result<Option<T>> {
     if let Err(ClusterFileError::Damaged(file)) = &read {
         tracing::warn!(file = %file.display(), "{warning}");
         return Ok(None);
@@ -506,7 +506,7 @@ mod tests {
         let (_tmp, files) = empty();
         let credentials = credentials();
         assert!(files.load().unwrap().is_none());
-        files.found(&credentials).unwrap();
+        files.save_as_founder(&credentials).unwrap();
         let read = files.load().unwrap().unwrap();
         assert_eq!(read.genesis, credentials.genesis);
         assert_eq!(read.certificate, credentials.certificate);
@@ -530,20 +530,20 @@ mod tests {
             let key = EpochKey::derive(&[5; 32], epoch).unwrap();
             files.write_epoch_key(&cache, &key).unwrap();
         }
-        files.keep_owned(one).unwrap();
+        files.save_owned_keys(one).unwrap();
         files.leave().unwrap();
         assert_eq!(files.owner_seed(&own).unwrap(), None);
-        files.take_back_owned(other).unwrap();
+        files.restore_owned_keys(other).unwrap();
         assert_eq!(files.owner_seed(&own).unwrap(), None, "of another cluster");
         // Restoring is idempotent.
         for _ in 0..2 {
-            files.take_back_owned(one).unwrap();
+            files.restore_owned_keys(one).unwrap();
             assert_eq!(files.owner_seed(&own).unwrap(), Some([5; 32]));
             let keys = files.epoch_keys().unwrap();
             let keys: Vec<_> = keys.iter().map(|(of, key)| (*of, key.epoch())).collect();
             assert_eq!(keys, [(own, 3)]);
         }
-        assert!(!files.left(one).dir.exists());
+        assert!(!files.saved_after_leaving(one).dir.exists());
     }
 
     #[test]
@@ -582,7 +582,7 @@ mod tests {
         let (_tmp, files) = empty();
         for file in ["certificate", "genesis", "cluster.key"] {
             for damaged in [&b"x"[..], b"\xff"] {
-                files.found(&credentials()).unwrap();
+                files.save_as_founder(&credentials()).unwrap();
                 fs::write(files.dir.join(file), damaged).unwrap();
                 assert!(
                     matches!(files.load(), Err(ClusterFileError::Damaged(path)) if path.ends_with(file))

@@ -5,4 +5,4 @@ pub(crate) mod clones;
 pub(crate) mod join;
 pub(crate) mod members;
 pub(crate) mod reader_keys;
-mod responder;
+mod server_probe;

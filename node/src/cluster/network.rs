@@ -6,7 +6,7 @@ pub(crate) mod context;
 pub(crate) mod member_list;
 pub(crate) mod names;
 pub(crate) mod nix_store_query;
-pub(crate) mod path_build;
+pub(crate) mod path_version;
 pub(crate) mod peer_exchange;
 pub(crate) mod port;
 pub(crate) mod query;

@@ -16,35 +16,37 @@ use attic_p2p::replica::{Replica, ReplicaSetup};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 
-use crate::cluster::caches::apply::Applier;
-use crate::cluster::caches::configs::CacheConfigs;
-use crate::cluster::directory::events::Events;
+use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::log::LogFiles;
-use crate::cluster::directory::log::reserve::Reserve;
+use crate::cluster::directory::log::reserve::DiskReserve;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::clones::{CloneGate, CloneWatcher};
-use crate::cluster::membership::members::{Admission, Members};
-use crate::cluster::membership::reader_keys::PrivateKeys;
+use crate::cluster::membership::members::{MemberGateState, Members};
+use crate::cluster::membership::reader_keys::PrivateCacheKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::member_list::{MemberFollower, may_be_member, member_list};
-use crate::cluster::network::names::agent;
+use crate::cluster::network::member_list::{MemberListUpdater, may_be_member, member_list};
+use crate::cluster::network::names::agent_string;
 use crate::cluster::network::peer_exchange::PeerExchange;
 use crate::cluster::network::port;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::attachments::Attachments;
+use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::outbox::Outbox;
-use crate::cluster::paths::planner::Planner;
+use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::retention::Retention;
+use crate::cluster::replica::driver::{
+    PENDING_MAX, ReactorQueues, ReplicaDriver, ReplicationCounters,
+};
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::runtime::{Counters, News, PENDING_MAX, Runtime};
 use crate::cluster::replica::writer::LogWriter;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::push_notices::PushNotices;
-use crate::cluster::requests::startup_sync::{StartupSync, sync};
+use crate::cluster::requests::startup_sync::{StartupSync, run_startup_sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
 use crate::exchange::Exchange;
@@ -55,39 +57,39 @@ use crate::sys::random::random;
 use crate::sys::task::blocking;
 
 /// The running base components that [`start`] returns. `service::cluster` builds the rest of a member on them.
-pub(crate) struct Started {
+pub(crate) struct StartedCluster {
     pub(crate) addresses: Arc<AddressBook>,
-    pub(crate) owners: Owners,
+    pub(crate) parts: LogComponents,
     pub(crate) context: ClusterContext,
-    pub(crate) finder: Arc<Finder>,
+    pub(crate) finder: Arc<PathFinder>,
     pub(crate) exchange: Exchange,
-    pub(crate) counters: watch::Receiver<Counters>,
+    pub(crate) counters: watch::Receiver<ReplicationCounters>,
     /// The streams that peers open to request chunks.
     pub(crate) streams: mpsc::Receiver<BulkStream>,
-    pub(crate) news: News,
+    pub(crate) reactor_queues: ReactorQueues,
 }
 
 /// The components that write to this node's log or apply the directory. Each depends only on earlier fields.
 #[derive(Clone)]
-pub(crate) struct Owners {
+pub(crate) struct LogComponents {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) member_records: Arc<MemberRecords>,
     pub(crate) promises: Arc<Promises>,
     pub(crate) announcer: Arc<PathAnnouncer>,
-    pub(crate) attachments: Arc<Attachments>,
+    pub(crate) attachments: Arc<AttachmentTracker>,
     pub(crate) retention: Arc<Retention>,
-    pub(crate) planner: Arc<Planner>,
-    pub(crate) configs: Arc<CacheConfigs>,
-    pub(crate) applier: Arc<Applier>,
+    pub(crate) planner: Arc<PathPlanner>,
+    pub(crate) configs: Arc<CacheConfigWriter>,
+    pub(crate) applier: Arc<DirectoryApplier>,
 }
 
-impl Owners {
+impl LogComponents {
     fn new(
         context: &ClusterContext,
         writer: LogWriter,
         outbox: Outbox,
         is_temporary: bool,
-    ) -> Owners {
+    ) -> LogComponents {
         let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
@@ -110,7 +112,7 @@ impl Owners {
             view.clone(),
             announcer.clone(),
         ));
-        let configs = CacheConfigs::new(
+        let configs = CacheConfigWriter::new(
             local.clone(),
             view.clone(),
             members,
@@ -118,14 +120,14 @@ impl Owners {
             retention.clone(),
         );
         let configs = Arc::new(configs);
-        let attachments = Arc::new(Attachments::new(promises.clone()));
-        let planner = Arc::new(Planner::new(
+        let attachments = Arc::new(AttachmentTracker::new(promises.clone()));
+        let planner = Arc::new(PathPlanner::new(
             announcer.clone(),
             attachments.clone(),
             retention.clone(),
         ));
-        Owners {
-            applier: Arc::new(Applier::new(configs.clone(), planner.clone())),
+        LogComponents {
+            applier: Arc::new(DirectoryApplier::new(configs.clone(), planner.clone())),
             member_records: Arc::new(member_records),
             writer,
             promises,
@@ -139,7 +141,7 @@ impl Owners {
 }
 
 /// The reason why a node starts its cluster components.
-pub(crate) enum Occasion {
+pub(crate) enum StartReason {
     /// The node has just founded the cluster.
     Founded,
     /// The node has never caught up with the logs, and knows these addresses of members. It creates no local caches for
@@ -155,96 +157,96 @@ pub(crate) enum Occasion {
 pub(crate) async fn start(
     local: &Arc<Local>,
     credentials: Credentials,
-    occasion: Occasion,
+    reason: StartReason,
     tasks: &ClusterTasks,
-) -> Result<Started, ClusterError> {
+) -> Result<StartedCluster, ClusterError> {
     let identity = local.identity();
     let cluster = credentials.genesis.cluster_id();
     let (records, to_append) = mpsc::channel(RECORDS_MAX);
     let (segments, to_fold) = mpsc::channel(1);
-    let loading = Arc::clone(local);
+    let local_for_load = Arc::clone(local);
     let loaded = blocking(move || {
-        let (keys, outbox) = load(&loading, credentials)?;
+        let (keys, outbox) = load(&local_for_load, credentials)?;
         let list = member_list(&keys.view);
         let addresses = Arc::new(AddressBook::new(&keys.members.files.peers()));
         addresses.retain(|node| may_be_member(&keys.view, &list, node));
         Ok::<_, ClusterError>((list, addresses, keys, outbox))
     });
     let (list, addresses, keys, outbox) = loaded.await?;
-    let is_newcomer = matches!(occasion, Occasion::Joining(_) | Occasion::Rebuilt);
-    let is_resumed = matches!(occasion, Occasion::Resumed);
-    let choosing = Arc::clone(local);
+    let is_newcomer = matches!(reason, StartReason::Joining(_) | StartReason::Rebuilt);
+    let is_resumed = matches!(reason, StartReason::Resumed);
+    let local_for_port = Arc::clone(local);
     let choose = if is_resumed {
-        port::resume
+        port::resume_listen_address
     } else {
-        port::choose
+        port::choose_listen_address
     };
-    let listen = blocking(move || choose(&choosing)).await?;
+    let listen = blocking(move || choose(&local_for_port)).await?;
 
     let config = &local.config.cluster;
     let topic = GossipTopic::new(format!("attic-node/{cluster}/log"));
     let is_temporary = keys.members.files.is_temporary();
     let mut options = network_options(config, &topic, is_temporary);
     options.listen = listen.map(listen_addresses).unwrap_or_default();
-    match occasion {
-        Occasion::Founded => keys.view.replica().start_first_log(),
-        Occasion::Joining(members) => {
+    match reason {
+        StartReason::Founded => keys.view.replica().start_first_log(),
+        StartReason::Joining(members) => {
             keys.view.replica().start_as_newcomer();
             options.from_ticket = members;
         }
-        Occasion::Rebuilt | Occasion::Resumed => {}
+        StartReason::Rebuilt | StartReason::Resumed => {}
     }
     options.remembered = addresses.remembered();
     options.members = Arc::new(list);
     let gate = Arc::new(CloneGate {
-        inner: MemberGate::new(Admission(Arc::clone(&keys.members))),
+        inner: MemberGate::new(MemberGateState(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
     });
     let (network, NetworkInbox { events, streams }) = Network::start(options, gate, identity)?;
-    tasks.start(CloneWatcher::new(&keys.members.clones, &network));
+    tasks.start_worker(CloneWatcher::new(&keys.members.clones, &network));
     let context = ClusterContext {
         me: keys.view.me,
         network: network.clone(),
         view: keys.view.clone(),
-        events: Events::default(),
+        events: ClusterEvents::default(),
         sightings: Arc::default(),
         local: Arc::clone(local),
     };
     let writer = LogWriter::new(keys, records, segments);
-    let owners = Owners::new(&context, writer, outbox, is_temporary);
+    let parts = LogComponents::new(&context, writer, outbox, is_temporary);
     if !is_newcomer {
-        owners.applier.settle();
+        parts.applier.start_adopting();
     }
     let uploads = Uploads::new(config.upload_rate_max.and_then(NonZeroU64::new));
     let view = context.view.clone();
     let is_wireless = move |node| view.is_wireless(node);
     let exchange = Exchange::new(network.clone(), context.me, cluster, uploads, is_wireless);
 
-    let (news_sender, in_order) = mpsc::channel(NEWS_MAX);
+    let (sender, in_order) = mpsc::channel(REACTOR_EVENTS_MAX);
     let (read_sender, reads) = mpsc::channel(PENDING_MAX);
-    let (counted, counters) = watch::channel(Counters::default());
-    let runtime = Runtime::new(&context, exchange.clone(), topic, counted, read_sender);
-    tasks.spawn_once("log", runtime.run(events, to_append, to_fold, news_sender));
+    let (counted, counters) = watch::channel(ReplicationCounters::default());
+    let runtime = ReplicaDriver::new(&context, exchange.clone(), topic, counted, read_sender);
+    tasks.spawn_once("log", runtime.run(events, to_append, to_fold, sender));
     let (synced, has_synced) = watch::channel(false);
-    tasks.spawn(sync(context.clone(), synced));
-    tasks.start(PeerExchange::new(&context));
-    tasks.start(MemberFollower::new(&context, &addresses));
-    let finder = Arc::new(Finder {
+    tasks.spawn(run_startup_sync(context.clone(), synced));
+    tasks.start_worker(PeerExchange::new(&context));
+    tasks.start_worker(MemberListUpdater::new(&context, &addresses));
+    let finder = Arc::new(PathFinder {
         notices: Arc::new(PushNotices::new(context.clone())),
         context: context.clone(),
         sync: StartupSync(has_synced),
         deadline: config.deadline,
         state: Arc::default(),
     });
-    Ok(Started {
+    Ok(StartedCluster {
         addresses,
-        owners,
+        parts,
         context,
         finder,
         exchange,
         counters,
         streams,
-        news: News { in_order, reads },
+        reactor_queues: ReactorQueues { in_order, reads },
     })
 }
 
@@ -264,18 +266,22 @@ fn network_options(
         autonat: config.autonat,
         congestion_control: config.congestion_control.as_deref().map(Arc::from),
         topics: vec![topic.clone()],
-        agent: agent(config.name.as_deref()),
+        agent: agent_string(config.name.as_deref()),
         seed: u64::from_le_bytes(random()),
         ..NetworkOptions::default()
     }
 }
 
 /// Loads the logs, the keys and the membership. Blocks on the disk.
-fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox), ClusterError> {
+fn load(
+    local: &Local,
+    credentials: Credentials,
+) -> Result<(PrivateCacheKeys, Outbox), ClusterError> {
     let identity = &local.identity();
     let files = ClusterFiles::new(&local.data);
-    let mut log = LogFiles::open(&files.log(), identity.node_id()).map_err(ClusterError::Log)?;
-    log.reserve = Reserve::beside(&local.store);
+    let mut log =
+        LogFiles::open(&files.log_dir(), identity.node_id()).map_err(ClusterError::Log)?;
+    log.reserve = DiskReserve::for_store(&local.store);
     let mut keyring = Keyring::new(credentials.genesis.cluster_id());
     for (cache, key) in files.epoch_keys()? {
         keyring.insert(cache, key);
@@ -292,14 +298,14 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
     });
     let replica = replica.map_err(|error| ClusterError::Log(error.source))?;
     let members = Arc::new(Members::of_member(identity, files.clone(), credentials)?);
-    members.follow(replica.directory());
+    members.apply_directory(replica.directory());
     // Peers would refuse an issuer whose certificate expired while it was offline.
-    members.renew_own()?;
+    members.renew_own_if_due()?;
     let view = DirectoryView::new(replica, identity.node_id());
-    if view.is_out_of_touch() {
-        files.note_absence(unix_now())?;
+    if view.may_have_missed_removals() {
+        files.record_absence(unix_now())?;
     }
-    let keys = PrivateKeys {
+    let keys = PrivateCacheKeys {
         opening_key: OpeningKey::from_identity(identity),
         view: view.clone(),
         members: Arc::clone(&members),
@@ -325,4 +331,4 @@ pub(crate) fn listen_addresses(address: SocketAddr) -> Vec<Multiaddr> {
 
 /// The maximum number of record batches that are queued for the replica.
 const RECORDS_MAX: usize = 64;
-const NEWS_MAX: usize = 256;
+const REACTOR_EVENTS_MAX: usize = 256;

@@ -21,7 +21,7 @@ impl ClusterTasks {
     }
 
     /// Starts a background job. It is dropped in the middle of a step when the node leaves or stops.
-    pub(crate) fn start(&self, worker: impl Worker) {
+    pub(crate) fn start_worker(&self, worker: impl Worker) {
         self.spawn(worker::run(worker, self.failures.clone(), None));
     }
 

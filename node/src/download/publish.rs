@@ -10,10 +10,10 @@ use crate::caches::publish::{Arrival, PathTimes, Publisher};
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::planner::Planner;
-use crate::cluster::replica::writer::Writes;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::requests::finder::PathFinder;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -32,8 +32,8 @@ pub(crate) enum PublicationKind {
         record: Arc<PathRecord>,
         /// The time of the path's last use. A copy in the background does not count as a use.
         used_at: u64,
-        planner: Arc<Planner>,
-        finder: Arc<Finder>,
+        planner: Arc<PathPlanner>,
+        finder: Arc<PathFinder>,
     },
 }
 
@@ -57,7 +57,7 @@ impl Publication {
                 finder,
             } => {
                 planner
-                    .blocking(move |planner: &Planner| {
+                    .blocking(move |planner: &PathPlanner| {
                         add_replica(planner, &finder, &cache, &record, info, used_at)
                     })
                     .await
@@ -77,8 +77,8 @@ impl Publication {
 /// Makes this node a holder of a path, unless the path was removed meanwhile or the node has left its cluster.
 /// This blocks on the disk.
 fn add_replica(
-    planner: &Planner,
-    finder: &Finder,
+    planner: &PathPlanner,
+    finder: &PathFinder,
     cache: &Arc<Cache>,
     record: &PathRecord,
     info: PathInfo,
@@ -92,17 +92,17 @@ fn add_replica(
     let hash = record.info.path.hash();
     let nar = &record.info.nar_hash;
     let is_announced = view
-        .build(id, hash, NarTag::of(nar))
+        .version(id, hash, NarTag::of(nar))
         .is_some_and(|current| current.info.nar_hash == *nar);
     if !(is_announced || finder.was_found_by_query(record)) || planner.writer().has_stopped() {
         return Ok(());
     }
     if !is_announced {
         // The path is marked as expected before the check, so that a removal clears the mark whenever it arrives.
-        planner.expected.add((id, *hash));
-        let standing = view.standing((id, *hash), nar, record.pushed_at());
+        planner.expected_records.add((id, *hash));
+        let standing = view.status((id, *hash), nar, record.pushed_at());
         if !matches!(standing, PathStatus::Unrecorded | PathStatus::Expired) {
-            planner.expected.remove((id, *hash));
+            planner.expected_records.remove((id, *hash));
         }
     }
     let times = PathTimes {
@@ -112,20 +112,20 @@ fn add_replica(
     let mut replaced = None;
     let is_new = local.publisher.keep(cache, info, (times, None), |other| {
         replaced = Some(other.clone());
-        !planner.announcer.is_noted(id, hash)
+        !planner.announcer.is_pending(id, hash)
             && view
                 .path(id, hash)
                 .is_some_and(|winner| winner.info.nar_hash == *nar)
     })?;
     if is_new {
-        planner.announcer.hold(cache, nar);
+        planner.announcer.announce_nar(cache, nar);
         if let Some(replaced) = replaced {
             planner
                 .promises
-                .pass_on(cache, replaced, Build::of(&record.info))?;
+                .transfer_promise(cache, replaced, PathVersion::of(&record.info))?;
         }
     }
     // A removal or new signatures that arrived during the download found no row to change, so they are applied now.
-    planner.follow(id, &[*hash]);
+    planner.plan_changed_paths(id, &[*hash]);
     Ok(())
 }

@@ -194,7 +194,7 @@ impl Worker for PeriodicCollector {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let collector = &self.collector;
         let context = &collector.writer.context;
-        if !context.am_keeper() {
+        if !context.is_keeper() {
             collector.history.set_next_of_bucket(None);
             return Ok(until_next_second());
         }

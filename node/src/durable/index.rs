@@ -172,7 +172,7 @@ impl Worker for Indexer {
 /// Returns the interval between listings of all packs. A keeper must notice lost packs while members still have their
 /// paths, so it lists as often as a budget of one request for each refresh allows. Blocks.
 fn list_every(writer: &WriteBehind) -> Duration {
-    if !writer.context.am_keeper() {
+    if !writer.context.is_keeper() {
         return LIST_EVERY;
     }
     let pages = 1 + writer.bucket.index().packs().len() / PAGE_LEN;

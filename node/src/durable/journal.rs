@@ -16,12 +16,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::bucket::journals::{entry_number, find_journal_end};
 use crate::bucket::{SharedBucket, keys, listing_order};
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::Members;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::local::Local;
 use crate::sys::log::chain;
@@ -160,9 +160,10 @@ impl Journal {
         loop {
             let view = self.view.clone();
             let journaled = self.journaled.clone();
-            let beyond = blocking(move || view.segments_beyond(&journaled, SEGMENTS_LEN_MAX)).await;
+            let beyond =
+                blocking(move || view.unjournaled_segments(&journaled, SEGMENTS_LEN_MAX)).await;
             // References come last, so that their records are already in the journal.
-            let batch = if beyond.is_all {
+            let batch = if beyond.is_complete {
                 take_some(&mut references)
             } else {
                 Vec::new()
@@ -184,7 +185,7 @@ impl Journal {
             shared.own_entry.lock().get_or_insert_with(|| key.clone());
             self.journaled = beyond.journaled;
             self.save(&self.members.files, &key).await;
-            if beyond.is_all && references.is_empty() {
+            if beyond.is_complete && references.is_empty() {
                 break;
             }
         }
@@ -203,7 +204,7 @@ impl Journal {
             .map(|(node, seq)| format!("{node} {seq}\n"))
             .collect();
         let text = format!("{last}\n{lines}{ENTRIES}{}\n", self.entries);
-        if let Err(error) = files.save_list(JOURNALED, text).await {
+        if let Err(error) = files.save_text(JOURNALED, text).await {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
     }
@@ -235,7 +236,7 @@ async fn may_fill(
         return is_same;
     }
     // The logs tell a new keeper whether the cluster has a bucket already.
-    while view.knowledge() == LogSyncState::CatchingUp {
+    while view.sync_state() == LogSyncState::CatchingUp {
         sleep(RETRY.first).await;
     }
     if has_written {
@@ -274,7 +275,7 @@ async fn has_genesis(local: &Local, members: &Members) -> Result<bool, BucketErr
 }
 
 /// Marks the bucket as the cluster's, for `s3 adopt`.
-pub(crate) async fn write_genesis(configs: &CacheConfigs) -> Result<(), BucketError> {
+pub(crate) async fn write_genesis(configs: &CacheConfigWriter) -> Result<(), BucketError> {
     put_genesis(&configs.local, &configs.members).await
 }
 

@@ -35,14 +35,14 @@ impl NewsRoute {
         let keepers = context.view.other_keepers_with_bucket();
         let present = keepers
             .iter()
-            .filter(|keeper| context.answers(keeper))
+            .filter(|keeper| context.is_open(keeper))
             .count();
         // In a large cluster, few members are connected to a keeper, and those pass its records on.
         let hears_from_others =
             context.network.is_dialing_on_demand() && !context.network.peers().is_empty();
         if present == keepers.len() {
             NewsRoute::Members
-        } else if context.am_keeper() {
+        } else if context.is_keeper() {
             NewsRoute::Bucket
         } else if hears_from_others {
             NewsRoute::Members
@@ -107,7 +107,7 @@ impl JournalLogs {
         for (keeper, end) in std::mem::take(&mut self.unconfirmed) {
             if self.writer.context.view.replica().has_compared(keeper) {
                 self.advance(keeper, end);
-            } else if self.writer.context.answers(&keeper) {
+            } else if self.writer.context.is_open(&keeper) {
                 self.unconfirmed.insert(keeper, end);
             }
         }
@@ -154,7 +154,7 @@ impl JournalLogs {
                 NewsRoute::Both => position.is_some(),
                 NewsRoute::Bucket => true,
             };
-            if context.answers(&keeper) {
+            if context.is_open(&keeper) {
                 self.compare_with(keeper, end).await;
             } else if must_read
                 && let Some(stretch) = writer.bucket.read_skipped_entries(keeper, position).await?
@@ -165,7 +165,7 @@ impl JournalLogs {
             }
         }
         // A connected keeper's segments are on their way by gossip.
-        if self.has_unfolded && keepers.iter().any(|keeper| !context.answers(keeper)) {
+        if self.has_unfolded && keepers.iter().any(|keeper| !context.is_open(keeper)) {
             self.missing.fold(&context.view, &writer.log).await;
             self.has_unfolded = false;
         }
@@ -194,7 +194,7 @@ impl JournalLogs {
                 .map_err(|error| chain(&error))?;
             writer
                 .files
-                .write_list(POSITIONS, &text)
+                .write_text(POSITIONS, &text)
                 .map_err(|error| chain(&error))
         });
         match saved.await {
@@ -213,7 +213,7 @@ impl JournalLogs {
             .replica()
             .request_comparison(keeper);
         // Any event makes the replica start the comparison, so an empty one is sent.
-        self.writer.log.fold(Vec::new()).await;
+        self.writer.log.apply_segments(Vec::new()).await;
     }
 
     fn advance(&mut self, keeper: NodeId, to: String) {

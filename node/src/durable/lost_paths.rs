@@ -104,7 +104,7 @@ impl LostPaths {
                 let last = view.directory().seq(keeper);
                 let before = sampled.insert(keeper, last).unwrap_or(0);
                 let first = before.max(last.saturating_sub(SAMPLED_SEGMENTS_MAX)) + 1;
-                samples.extend(view.made_durable_in(keeper, first..=last));
+                samples.extend(view.find_durable_record(keeper, first..=last));
             }
             (sampled, samples)
         };
@@ -127,10 +127,10 @@ fn sample_missing(writer: &WriteBehind) -> Vec<RecordId> {
 /// Returns whether the record is live and durable, but its NAR is missing from the index. Blocks.
 fn is_missing(writer: &WriteBehind, dot: RecordId) -> bool {
     let view = &writer.context.view;
-    view.knowledge() != LogSyncState::CatchingUp
+    view.sync_state() != LogSyncState::CatchingUp
         && view.liveness(dot) == Liveness::Durable
         && view
-            .path_of(dot)
+            .path_at(dot)
             .is_some_and(|record| !writer.bucket.has(&record.manifest))
 }
 

@@ -20,7 +20,7 @@ impl MissingSegments {
     /// Keeps the segment if it is missing from the logs.
     pub(super) fn add(&mut self, view: &DirectoryView, segment: &Segment) {
         let head = segment.head();
-        if view.lacks(head.node, head.seq) {
+        if view.is_missing(head.node, head.seq) {
             self.0
                 .insert((head.node, head.seq), segment.bytes().clone());
         }
@@ -28,7 +28,7 @@ impl MissingSegments {
 
     /// Drops the segments that the logs have by now, and returns how many are left.
     pub(super) fn recount(&mut self, view: &DirectoryView) -> usize {
-        self.0.retain(|(node, seq), _| view.lacks(*node, *seq));
+        self.0.retain(|(node, seq), _| view.is_missing(*node, *seq));
         self.0.len()
     }
 
@@ -44,7 +44,7 @@ impl MissingSegments {
             before = left;
             let segments: Vec<Bytes> = self.0.values().cloned().collect();
             for some in segments.chunks(FOLDED_AT_ONCE) {
-                log.fold(some.to_vec()).await;
+                log.apply_segments(some.to_vec()).await;
             }
         }
     }

@@ -75,7 +75,7 @@ impl Refill {
             .iter()
             .map(|(cache, hash)| format!("{cache} {hash}\n"))
             .collect();
-        if let Err(error) = self.files.write_list(LIST, &text) {
+        if let Err(error) = self.files.write_text(LIST, &text) {
             tracing::warn!(
                 cause = chain(&error),
                 "cannot save the paths to write again"

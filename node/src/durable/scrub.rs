@@ -72,7 +72,7 @@ impl Worker for Scrubber {
         for pack in shared.damage().take_expired_suspicions() {
             shared.index.restore_copies(pack);
         }
-        if !context.am_keeper() {
+        if !context.is_keeper() {
             // A report fails if no keeper is reached, or if this node is about to become the keeper.
             let is_reported = report(shared, context).await;
             return Ok(if is_reported {
@@ -131,7 +131,7 @@ impl Sweep {
             return Ok(());
         }
         let text = format!("{}\n", self.done.as_secs());
-        files.save_list(SCRUBBED, text).await
+        files.save_text(SCRUBBED, text).await
     }
 
     /// Returns how long to wait for the next packs.

@@ -11,17 +11,17 @@ use crate::api::ErrorKind;
 use crate::api::bucket::{DurableReply, DurableRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::durable::backlog::Backlog;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.
 pub(crate) async fn wait_until_durable(
     announcer: &Arc<PathAnnouncer>,
-    configs: &Arc<CacheConfigs>,
+    configs: &Arc<CacheConfigWriter>,
     context: &ClusterContext,
     backlog: Option<&Backlog>,
     local: &Cache,
@@ -54,7 +54,7 @@ pub(crate) async fn wait_until_durable(
             let opens = !is_private || configs.is_escrow_durable(id);
             // A path in the outbox may get a newer record, which is not durable yet.
             left.retain(|hash| {
-                !opens || announcer.is_noted(id, hash) || !configs.view.is_durable(id, *hash)
+                !opens || announcer.is_pending(id, hash) || !configs.view.is_durable(id, *hash)
             });
             (left, opens)
         });
@@ -62,7 +62,7 @@ pub(crate) async fn wait_until_durable(
         left = waiting;
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
-            if !left.is_empty() && !context.am_keeper() {
+            if !left.is_empty() && !context.is_keeper() {
                 context.network.reach(&context.view.keepers()).await;
             }
             let error = match backlog.and_then(|backlog| backlog.progress().error) {
@@ -81,7 +81,7 @@ pub(crate) async fn wait_until_durable(
 
 /// Returns whether a private cache's keys are in escrow. It waits briefly, in case the cache was just created.
 async fn is_in_escrow(
-    configs: &Arc<CacheConfigs>,
+    configs: &Arc<CacheConfigWriter>,
     context: &ClusterContext,
     cache: CacheId,
 ) -> bool {
@@ -104,7 +104,7 @@ async fn is_in_escrow(
 
 /// Returns whether this node writes to the bucket, or is connected to a member that may.
 fn reaches_keeper(context: &ClusterContext) -> bool {
-    context.am_keeper() || !context.connected_keepers().is_empty()
+    context.is_keeper() || !context.connected_keepers().is_empty()
 }
 
 /// The longest wait for one request. A client repeats its request to wait longer.

@@ -37,7 +37,7 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::{SharedBucket, keys};
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::Members;
@@ -111,7 +111,7 @@ impl Worker for BucketWriter {
         if self.has_ended {
             return Ok(UNTIL_WOKEN);
         }
-        if !writer.context.am_keeper() {
+        if !writer.context.is_keeper() {
             return Ok(until_next_second());
         }
         let journal = writer.open_journal().await;
@@ -164,7 +164,7 @@ impl WriteBehind {
     pub(crate) fn new(
         bucket: Arc<SharedBucket>,
         paths: Arc<ClusterPaths>,
-        configs: Arc<CacheConfigs>,
+        configs: Arc<CacheConfigWriter>,
     ) -> WriteBehind {
         let refill = Refill::open(ClusterFiles::new(&paths.context.local.data));
         WriteBehind {
@@ -237,7 +237,7 @@ impl WriteBehind {
     fn fill(&self) {
         self.context
             .view
-            .each_not_durable(|key, dots| self.enqueue(key, dots));
+            .for_each_not_durable(|key, dots| self.enqueue(key, dots));
         for key in self.refill.paths() {
             self.enqueue(key, &self.context.view.dots(key.0, &key.1));
         }
@@ -453,7 +453,7 @@ impl WriteBehind {
         };
         // A path may have two NARs. Only the served one is made durable.
         dots.retain(|dot| {
-            let path = self.context.view.path_of(*dot);
+            let path = self.context.view.path_at(*dot);
             path.is_some_and(|path| path.manifest == record.manifest)
         });
         if dots.is_empty() {

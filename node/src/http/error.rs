@@ -87,7 +87,7 @@ mod tests {
     use super::*;
     use crate::caches::CacheError;
     use crate::caches::publish_error::PublishError;
-    use crate::cluster::replica::share_error::ShareError;
+    use crate::cluster::replica::change_error::ShareError;
 
     #[test]
     fn causes_stay_out_of_answers() {

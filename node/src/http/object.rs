@@ -140,7 +140,7 @@ async fn remote_blob(server: &Server, cache: &Cache, key: &BlobKey) -> Option<(B
     if key.kind == BlobKind::DebugInfo {
         let (id, cluster) = shared?;
         let key = key.stored();
-        let link = blocking(move || debug_links::find(&cluster.view, id, &key)).await?;
+        let link = blocking(move || debug_links::find_link(&cluster.view, id, &key)).await?;
         return Some((link, Origin::Peer));
     }
     if let Some((id, cluster)) = shared

@@ -91,7 +91,7 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     let cluster = server.services.cluster.get();
     let away = cluster
         .as_ref()
-        .and_then(|cluster| cluster.context.standing_away())
+        .and_then(|cluster| cluster.context.persistent_peers_offline())
         .or_else(|| {
             brief(&server.services)
                 .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))

@@ -14,8 +14,8 @@ use crate::caches::Cache;
 use crate::caches::debug_link::DEBUG_LINKS;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::paths::debug_links;
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::replica::writer::{Commit, Writes};
+use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::state::Jobs;
 use crate::local::Local;
 use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
@@ -126,7 +126,7 @@ fn attach(
         && let Some(id) = cache.settings.shared_as
     {
         for (hash, _) in ties {
-            cluster.owners.attachments.attached((id, hash));
+            cluster.owners.attachments.record_upload((id, hash));
         }
     }
     Ok(())
@@ -147,13 +147,13 @@ fn announce_debug_links(
         return Ok(());
     };
     let writer = cluster.owners.attachments.writer();
-    let mut commit = Commit::default();
+    let mut commit = PendingCommit::default();
     let mut announced = Vec::new();
     for key in local.store.unattached_keys(&cache.name, DEBUG_LINKS)? {
         let entry = (cache.serial, key);
         if !done.contains(&entry)
             && let Some(appended) =
-                debug_links::announce(&cluster.context, writer, &shared, &entry.1)?
+                debug_links::announce_link(&cluster.context, writer, &shared, &entry.1)?
         {
             commit.add(appended);
             announced.push(entry);

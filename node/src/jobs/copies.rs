@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::cluster::paths::planner::Planner;
+use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::census::Census;
@@ -36,15 +36,15 @@ pub(crate) fn start(
     tasks: &ClusterTasks,
     promiser: &Arc<Promiser>,
     copier: &Arc<AttachmentCopier>,
-    planner: &Arc<Planner>,
+    planner: &Arc<PathPlanner>,
 ) {
-    tasks.start(PathFollower::new(planner, promiser, copier));
+    tasks.start_worker(PathFollower::new(planner, promiser, copier));
     let census = Census::new(Repair::new(planner, promiser), tasks);
-    tasks.start(Scans::new(planner, census));
+    tasks.start_worker(Scans::new(planner, census));
     if promiser.context.local.store.usage().size_cap.is_some() {
-        tasks.start(HandoverJob::new(planner, promiser));
+        tasks.start_worker(HandoverJob::new(planner, promiser));
     }
     if promiser.promises.is_temporary {
-        tasks.start(PulledPaths::new(planner));
+        tasks.start_worker(PulledPaths::new(planner));
     }
 }

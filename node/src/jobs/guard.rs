@@ -8,7 +8,7 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, EvictPermit, StorePathHash};
 
-use crate::cluster::paths::eviction::clearance;
+use crate::cluster::paths::eviction::eviction_clearance;
 use crate::jobs::state::Jobs;
 
 /// Installs the callbacks. The first decides whether a path may be evicted, and if so remembers its last use for
@@ -23,7 +23,7 @@ pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
             };
             let cluster = jobs.cluster.get();
             let announcer = cluster.as_ref().map(|cluster| &*cluster.owners.announcer);
-            let clearance = clearance(&jobs.local, announcer, cache, hash);
+            let clearance = eviction_clearance(&jobs.local, announcer, cache, hash);
             if clearance == EvictPermit::Granted
                 && let Some(cluster) = cluster
             {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::cluster::caches::apply::follow::StepRepeater;
+use crate::cluster::caches::apply::step_runner::StepRetrier;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::names::Names;
-use crate::cluster::start::Owners;
+use crate::cluster::network::names::NodeNames;
+use crate::cluster::start::LogComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::member::announce::{BacklogAnnouncer, ReadAnnouncer};
 use crate::jobs::member::cluster_key::RightsFollower;
@@ -25,19 +25,19 @@ mod renewal;
 pub(crate) fn start(
     tasks: &ClusterTasks,
     context: &ClusterContext,
-    owners: &Owners,
+    owners: &LogComponents,
     addresses: &Arc<AddressBook>,
-    names: &Arc<Names>,
+    names: &Arc<NodeNames>,
 ) {
     let records = &owners.member_records;
-    tasks.start(StepRepeater(Arc::clone(&owners.applier)));
-    tasks.start(MemberSaver::new(owners, addresses));
-    tasks.start(NameSaver::new(records, context, names));
-    tasks.start(BacklogAnnouncer::new(owners));
-    tasks.start(ReadAnnouncer(Arc::clone(&owners.retention)));
-    tasks.start(ContactAnnouncer::new(&owners.writer, context));
-    tasks.start(PauseAnnouncer::new(records, context));
-    tasks.start(PauseFollower::new(context));
-    tasks.start(Renewer::new(records, context));
-    tasks.start(RightsFollower::new(records, context));
+    tasks.start_worker(StepRetrier(Arc::clone(&owners.applier)));
+    tasks.start_worker(MemberSaver::new(owners, addresses));
+    tasks.start_worker(NameSaver::new(records, context, names));
+    tasks.start_worker(BacklogAnnouncer::new(owners));
+    tasks.start_worker(ReadAnnouncer(Arc::clone(&owners.retention)));
+    tasks.start_worker(ContactAnnouncer::new(&owners.writer, context));
+    tasks.start_worker(PauseAnnouncer::new(records, context));
+    tasks.start_worker(PauseFollower::new(context));
+    tasks.start_worker(Renewer::new(records, context));
+    tasks.start_worker(RightsFollower::new(records, context));
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::current::Current;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::start::Owners;
+use crate::cluster::slot::ClusterSlot;
+use crate::cluster::start::LogComponents;
 use crate::jobs::history::GcHistory;
 use crate::local::Local;
 use crate::source::cluster_path::ClusterPaths;
@@ -14,13 +14,13 @@ use crate::source::cluster_path::ClusterPaths;
 /// job reads it anew in each step.
 pub(crate) struct Jobs {
     pub(crate) local: Arc<Local>,
-    pub(crate) cluster: Current<Arc<JobsCluster>>,
+    pub(crate) cluster: ClusterSlot<Arc<JobsCluster>>,
     pub(crate) history: Arc<GcHistory>,
 }
 
 /// The cluster components that these jobs use while the node is a member.
 pub(crate) struct JobsCluster {
-    pub(crate) owners: Owners,
+    pub(crate) owners: LogComponents,
     pub(crate) context: ClusterContext,
     pub(crate) paths: Arc<ClusterPaths>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
@@ -30,7 +30,7 @@ impl Jobs {
     pub(crate) fn new(local: Arc<Local>) -> Jobs {
         Jobs {
             local,
-            cluster: Current::default(),
+            cluster: ClusterSlot::default(),
             history: Arc::default(),
         }
     }

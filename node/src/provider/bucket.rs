@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BucketChunks;
-use crate::cluster::directory::provenance::Provenance;
-use crate::cluster::network::query::FromBucket;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::directory::provenance::NarProvenance;
+use crate::cluster::network::query::BucketServeRequest;
+use crate::cluster::requests::finder::PathFinder;
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::sys::recent::{Recent, recent};
@@ -25,8 +25,8 @@ use crate::sys::task::blocking;
 pub(crate) struct BucketProvider {
     bucket: Arc<SharedBucket>,
     chunks: Arc<BucketChunks>,
-    finder: Arc<Finder>,
-    provenance: Arc<Provenance>,
+    finder: Arc<PathFinder>,
+    provenance: Arc<NarProvenance>,
     offered: Mutex<Recent<NarObject, ()>>,
 }
 
@@ -34,8 +34,8 @@ impl BucketProvider {
     pub(crate) fn new(
         bucket: Arc<SharedBucket>,
         exchange: &Exchange,
-        finder: Arc<Finder>,
-        provenance: Arc<Provenance>,
+        finder: Arc<PathFinder>,
+        provenance: Arc<NarProvenance>,
     ) -> Arc<BucketProvider> {
         Arc::new(BucketProvider {
             chunks: Arc::new(BucketChunks::new(Arc::clone(&bucket), exchange.memory())),
@@ -47,7 +47,7 @@ impl BucketProvider {
     }
 
     /// Offers a NAR if the member may read it and the bucket can deliver it. Returns whether the NAR is offered now.
-    pub(crate) async fn offer(self: &Arc<Self>, from: NodeId, request: FromBucket) -> bool {
+    pub(crate) async fn offer(self: &Arc<Self>, from: NodeId, request: BucketServeRequest) -> bool {
         let provider = Arc::clone(self);
         let Some(nar) = blocking(move || provider.readable_by(from, request)).await else {
             return false;
@@ -79,14 +79,14 @@ impl BucketProvider {
 
     /// Returns the NAR if the peer may read it. Knowing its hashes grants no access, because the bucket has the NARs of
     /// all caches. This blocks the thread.
-    fn readable_by(&self, peer: NodeId, request: FromBucket) -> Option<AnnouncedNar> {
-        let FromBucket {
+    fn readable_by(&self, peer: NodeId, request: BucketServeRequest) -> Option<AnnouncedNar> {
+        let BucketServeRequest {
             cache,
             nar,
             manifest,
         } = request;
         let view = &self.finder.context.view;
-        if !view.may_read(peer, cache) || view.is_out_of_touch() {
+        if !view.may_read(peer, cache) || view.may_have_missed_removals() {
             return None;
         }
         let object = NarObject {
@@ -94,7 +94,7 @@ impl BucketProvider {
             nar,
             manifest,
         };
-        let record = view.path_of(view.dots_of(cache, &object).pop()?)?;
+        let record = view.path_at(view.dots_of_object(cache, &object).pop()?)?;
         let nar = AnnouncedNar::of(&record);
         if self.finder.is_hidden(cache, record.info.path.hash()) || !self.provenance.may_reuse(&nar)
         {

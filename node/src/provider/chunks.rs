@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::directory::provenance::{Access, Permission};
+use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::spec::Key;
@@ -49,7 +49,7 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) bucket: Option<Arc<BucketProvider>>,
     /// The server bans peers that violate the protocol through this.
     pub(crate) exchange: Exchange,
-    pub(crate) permission: Arc<dyn Permission>,
+    pub(crate) permission: Arc<dyn PeerAccessControl>,
     pub(crate) deltas: Arc<DeltaEncoder>,
     /// Reports the start of each download of chunks, and the sections (runs of chunks) that it gains.
     pub(crate) gained: mpsc::Receiver<ProviderEvent>,
@@ -226,9 +226,9 @@ impl Server {
         self.tasks.spawn(async move {
             let open = known.clone();
             let stored = on_thread(&threads, move || match permission.access(peer, &object) {
-                Access::Nothing => None,
-                Access::Downloading => Some(None),
-                Access::Everything => Some(look_up(&store, &object, open)),
+                ObjectAccess::Denied => None,
+                ObjectAccess::DownloadsOnly => Some(None),
+                ObjectAccess::Full => Some(look_up(&store, &object, open)),
             });
             let Some(mut found) = stored.await else {
                 return Done::Refused(task);

@@ -11,14 +11,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::cluster::requests::bases::BaseSource;
+use crate::cluster::requests::delta_bases::DeltaBaseSource;
 use crate::local::base::{Base, NoBase, STORED_LEN_MAX};
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;
 
 /// Encodes the deltas for the chunk server and the Nix store provider, on [`THREADS`] threads with under 4 MiB each.
 pub(crate) struct DeltaEncoder {
-    source: Arc<dyn BaseSource>,
+    source: Arc<dyn DeltaBaseSource>,
     /// Caches the opened bases, which saves a check of the rights for each chunk. `None` marks an unusable base.
     open_bases: Mutex<Recent<Grant, Option<Arc<Base>>>>,
     /// Limits the deltas that are being encoded or wait for a thread.
@@ -29,7 +29,7 @@ pub(crate) struct DeltaEncoder {
 type Grant = (NodeId, CacheId, DeltaBaseId);
 
 impl DeltaEncoder {
-    pub(crate) fn new(source: Arc<dyn BaseSource>) -> Arc<DeltaEncoder> {
+    pub(crate) fn new(source: Arc<dyn DeltaBaseSource>) -> Arc<DeltaEncoder> {
         Arc::new(DeltaEncoder {
             source,
             open_bases: Mutex::new(Recent::new(OPEN_BASES)),

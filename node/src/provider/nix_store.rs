@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::api::diagnosis::PathOfferStatus;
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::requests::nix_store_request::is_barred_from_stores;
+use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::local::base::NoBase;
@@ -75,7 +75,7 @@ impl Worker for StoreWatcher {
     }
 }
 
-/// Replies to the members' queries for offers, narinfos and pieces. A slow reply becomes [`StoreReply::Later`].
+/// Replies to the members' queries for offers, narinfos and pieces. A slow reply becomes [`StoreReply::RetryLater`].
 pub(crate) struct NixStoreProvider {
     local: Arc<Local>,
     context: ClusterContext,
@@ -91,7 +91,7 @@ type Announced = BTreeMap<NodeId, (Vec<(Scope, Summary)>, Instant)>;
 /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
 pub(crate) struct OfferAnnouncer {
     provider: Arc<NixStoreProvider>,
-    changes: Subscription,
+    changes: EventSubscription,
     announced: Announced,
     requests: Tasks,
 }
@@ -252,7 +252,12 @@ impl NixStoreProvider {
             }
             query => {
                 let provider = Arc::clone(self);
-                blocking(move || provider.read(from, query).unwrap_or(StoreReply::Nothing)).await
+                blocking(move || {
+                    provider
+                        .read(from, query)
+                        .unwrap_or(StoreReply::Unavailable)
+                })
+                .await
             }
         }
     }
@@ -261,7 +266,7 @@ impl NixStoreProvider {
         let prepare = or_later(self.piece_reply(request));
         let frame_len = |reply: &StoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
         let admitted = self.exchange.uploads().admit(prepare, frame_len).await;
-        let reply = admitted.unwrap_or(StoreReply::Later);
+        let reply = admitted.unwrap_or(StoreReply::RetryLater);
         if let Some(frame) = reply.frame() {
             self.exchange.traffic().sent(member, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
@@ -291,10 +296,10 @@ impl NixStoreProvider {
         let delta = Arc::clone(&self.deltas).encode(cache, offer, plain.len(), move || Some(plain));
         match delta.await {
             Ok(Some(delta)) => match piece.region {
-                Some(region) => StoreReply::PlacedDelta(region, delta),
+                Some(region) => StoreReply::RegionDelta(region, delta),
                 None => StoreReply::Delta(delta),
             },
-            Err(NoBase::Later) => StoreReply::Later,
+            Err(NoBase::Later) => StoreReply::RetryLater,
             Ok(None) | Err(NoBase::Unusable) => {
                 let provider = Arc::clone(self);
                 let asked_at = Instant::now();
@@ -307,12 +312,12 @@ impl NixStoreProvider {
     fn open(&self, grant: Grant, nar: NarHash, check: Check) -> Result<Arc<Checked>, StoreReply> {
         let info = self.narinfos.granted(grant);
         let Some(info) = info.filter(|info| info.nar_hash == nar) else {
-            return Err(StoreReply::Nothing);
+            return Err(StoreReply::Unavailable);
         };
         match self.local.nix_store.check(&info, check) {
             Outcome::Good(checked) => Ok(checked),
-            Outcome::Later => Err(StoreReply::Later),
-            Outcome::Unusable => Err(StoreReply::Nothing),
+            Outcome::Later => Err(StoreReply::RetryLater),
+            Outcome::Unusable => Err(StoreReply::Unavailable),
         }
     }
 
@@ -326,14 +331,14 @@ impl NixStoreProvider {
         {
             match self.deltas.open((member, cache, offer.base)) {
                 Ok(base) => region = base.piece_region(&checked, request.number),
-                Err(NoBase::Later) => return Err(StoreReply::Later),
+                Err(NoBase::Later) => return Err(StoreReply::RetryLater),
                 Err(NoBase::Unusable) => {}
             }
         }
         let plain = self.local.nix_store.piece(&checked, request.number);
         Ok(Piece {
             member,
-            plain: plain.ok_or(StoreReply::Nothing)?.into(),
+            plain: plain.ok_or(StoreReply::Unavailable)?.into(),
             passed: checked.passed(),
             is_of_small_nar: checked.info.nar_size <= SMALL_LEN_MAX,
             region,
@@ -357,7 +362,7 @@ impl NixStoreProvider {
             level = level.min(1);
         }
         let Ok(frame) = compress(&piece.plain, level) else {
-            return StoreReply::Nothing;
+            return StoreReply::Unavailable;
         };
         let mut paces = self.paces.lock();
         let mut pace = pace_now(&paces);
@@ -370,13 +375,13 @@ impl NixStoreProvider {
         }
     }
 
-    /// Replies to the queries that never get [`StoreReply::Later`]. This blocks the thread.
+    /// Replies to the queries that never get [`StoreReply::RetryLater`]. This blocks the thread.
     fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
         Some(match query {
             StoreQuery::Changed
             | StoreQuery::Hash { .. }
             | StoreQuery::Nar { .. }
-            | StoreQuery::Paths { .. } => StoreReply::Nothing,
+            | StoreQuery::Paths { .. } => StoreReply::Unavailable,
             StoreQuery::Explain { cache, hash } => {
                 StoreReply::Explanation(self.explain(from, cache, hash))
             }
@@ -435,7 +440,7 @@ impl NixStoreProvider {
 async fn or_later(reply: impl Future<Output = StoreReply>) -> StoreReply {
     timeout(ANSWER_WITHIN, reply)
         .await
-        .unwrap_or(StoreReply::Later)
+        .unwrap_or(StoreReply::RetryLater)
 }
 
 /// An unchanged offer is announced again after this time, in case a notification was lost.

@@ -13,8 +13,8 @@ use attic_store::{Store, StoreError};
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::network::query::{Pull, Pulled, PulledChunk};
-use crate::cluster::requests::signings::Signings;
+use crate::cluster::network::query::{PullReply, PullRequest, PulledChunk};
+use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::download::Downloads;
 use crate::download::block::decode_frame;
 use crate::download::handle::Handle;
@@ -28,31 +28,42 @@ use crate::source::upstream::Upstreams;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Replies to [`Pull`] requests, each of which reads the next chunks of a NAR from an offset.
+/// Replies to [`PullRequest`] requests, each of which reads the next chunks of a NAR from an offset.
 pub(crate) struct UpstreamProvider {
     pub(crate) local: Arc<Local>,
     pub(crate) view: DirectoryView,
     pub(crate) exchange: Exchange,
-    pub(crate) signings: Arc<Signings>,
+    pub(crate) signings: Arc<RemoteSigningState>,
     pub(crate) upstreams: Arc<Upstreams>,
     pub(crate) downloads: Arc<Downloads>,
 }
 
 impl UpstreamProvider {
     /// Returns the chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if necessary.
-    pub(crate) async fn respond(&self, from: NodeId, pull: Pull) -> Pulled {
-        let prepare = async { self.chunks(from, pull).await.unwrap_or(Pulled::Nothing) };
-        let pulled = match self.exchange.uploads().admit(prepare, Pulled::bytes).await {
+    pub(crate) async fn respond(&self, from: NodeId, pull: PullRequest) -> PullReply {
+        let prepare = async {
+            self.chunks(from, pull)
+                .await
+                .unwrap_or(PullReply::Unavailable)
+        };
+        let pulled = match self
+            .exchange
+            .uploads()
+            .admit(prepare, PullReply::bytes)
+            .await
+        {
             Ok(pulled) => pulled,
             // A signer has no other source for the NAR, and continues to wait after this reply.
-            Err(Busy) if self.signings.is_granted(from, &pull.nar) => Pulled::AllSoFar(Vec::new()),
-            Err(Busy) => Pulled::Chunks(Vec::new()),
+            Err(Busy) if self.signings.is_granted(from, &pull.nar) => {
+                PullReply::AllSoFar(Vec::new())
+            }
+            Err(Busy) => PullReply::Chunks(Vec::new()),
         };
         self.exchange.traffic().sent(from, pulled.bytes());
         pulled
     }
 
-    async fn chunks(&self, from: NodeId, pull: Pull) -> Option<Pulled> {
+    async fn chunks(&self, from: NodeId, pull: PullRequest) -> Option<PullReply> {
         let deadline = Instant::now() + WAIT_MAX;
         let room = self.exchange.uploads().reply_len_max();
         let store = self.local.store.clone();
@@ -76,7 +87,7 @@ impl UpstreamProvider {
         };
         // Knowing a NAR's hash grants no access: an upstream of the cache must have the NAR.
         let Ok(found) = timeout_at(deadline, self.upstreams.path_with_nar(&query)).await else {
-            return Some(Pulled::Chunks(Vec::new()));
+            return Some(PullReply::Chunks(Vec::new()));
         };
         let nar = found?.nar;
         let publisher = self.local.publisher.clone();
@@ -100,7 +111,12 @@ impl UpstreamProvider {
 }
 
 /// Returns the chunks of a download that arrive by `deadline`, or `None` if the download fails.
-async fn from_download(handle: Handle, from: u64, room: u64, deadline: Instant) -> Option<Pulled> {
+async fn from_download(
+    handle: Handle,
+    from: u64,
+    room: u64,
+    deadline: Instant,
+) -> Option<PullReply> {
     let received = |handle: &Handle| handle.received.load(Ordering::Relaxed);
     let received_before = received(&handle);
     let mut reader = Reader::new(handle, NarEncoding::Plain, from..u64::MAX);
@@ -115,14 +131,18 @@ async fn from_download(handle: Handle, from: u64, room: u64, deadline: Instant) 
     }
     let is_moving = !reply.chunks.is_empty() || received(reader.handle()) > received_before;
     Some(if is_moving && has_all && reader.handle().has_client() {
-        Pulled::AllSoFar(reply.chunks)
+        PullReply::AllSoFar(reply.chunks)
     } else {
-        Pulled::Chunks(reply.chunks)
+        PullReply::Chunks(reply.chunks)
     })
 }
 
 /// Returns the next chunks of a stored NAR, or `None` if it is not stored. This blocks on the disk.
-fn from_store(store: &Store, pull: Pull, room: u64) -> Result<Option<Pulled>, StoreError> {
+fn from_store(
+    store: &Store,
+    pull: PullRequest,
+    room: u64,
+) -> Result<Option<PullReply>, StoreError> {
     let Some(nar) = store.open_nar(&pull.nar)? else {
         return Ok(None);
     };
@@ -140,13 +160,13 @@ fn from_store(store: &Store, pull: Pull, room: u64) -> Result<Option<Pulled>, St
             _ => compressed(&decode_frame(&frame, raw_len).ok()?[skipped as usize..]),
         });
         let Some(chunk) = chunk else {
-            return Ok(Some(Pulled::Nothing));
+            return Ok(Some(PullReply::Unavailable));
         };
         if !reply.push(chunk) {
             break;
         }
     }
-    Ok(Some(Pulled::Chunks(reply.chunks)))
+    Ok(Some(PullReply::Chunks(reply.chunks)))
 }
 
 fn compressed(plain: &[u8]) -> Option<PulledChunk> {

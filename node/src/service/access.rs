@@ -152,7 +152,7 @@ pub(super) fn member_rights(node: NodeId, cluster: &Cluster, cache: CacheId) -> 
 fn is_revoked(token: &Token, cluster: &Cluster, shared: Option<CacheId>, name: &CacheName) -> bool {
     let may_write = |node: NodeId| match shared {
         Some(cache) => cluster.view.may_write(node, cache),
-        None => cluster.view.may_write_name(node, name),
+        None => cluster.view.may_write_cache_named(node, name),
     };
     revokers(token, cluster).any(|node| token.is_issued_by(node) || may_write(node))
 }

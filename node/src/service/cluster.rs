@@ -11,24 +11,24 @@ use tokio::time::timeout;
 use crate::bucket::SharedBucket;
 use crate::builds::Builds;
 use crate::builds::own::BuildWatcher;
-use crate::cluster::directory::provenance::Provenance;
+use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
 use crate::cluster::membership::members::Members;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::names::{Names, NodeLabel};
+use crate::cluster::network::names::{NodeLabel, NodeNames};
 use crate::cluster::paths::flush;
 use crate::cluster::paths::retention::Retention;
-use crate::cluster::replica::runtime::{Counters, News};
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::replica::writer::Writes;
-use crate::cluster::requests::claims::ClaimSender;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::replica::driver::{ReactorQueues, ReplicationCounters};
+use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::requests::claims::BuildClaimSender;
+use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::pull::PullClient;
-use crate::cluster::requests::signings::Signings;
-use crate::cluster::start::{Occasion, Owners, Started, start};
+use crate::cluster::requests::remote_signing::RemoteSigningState;
+use crate::cluster::start::{LogComponents, StartReason, StartedCluster, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::table::COPIES_MAX;
 use crate::durable;
@@ -72,17 +72,17 @@ pub(crate) struct Cluster {
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
     /// The parts that write this node's log or follow the directory, such as the announcer and the retention.
-    pub(crate) owners: Owners,
+    pub(crate) owners: LogComponents,
     /// Replies to other members' requests to keep a copy of a path.
     pub(crate) promiser: Arc<Promiser>,
     pub(crate) copier: Arc<AttachmentCopier>,
     pub(crate) context: ClusterContext,
-    pub(crate) finder: Arc<Finder>,
+    pub(crate) finder: Arc<PathFinder>,
     pub(crate) addresses: Arc<AddressBook>,
-    pub(crate) names: Arc<Names>,
+    pub(crate) names: Arc<NodeNames>,
     pub(crate) exchange: Exchange,
     pub(crate) pulls: Arc<PullClient>,
-    pub(crate) signings: Arc<Signings>,
+    pub(crate) signings: Arc<RemoteSigningState>,
     pub(crate) sources: Arc<ClusterSources>,
     pub(crate) providers: Providers,
     pub(crate) builds: Builds,
@@ -92,7 +92,7 @@ pub(crate) struct Cluster {
     pub(crate) join_state: watch::Sender<JoinState>,
     /// If set, the join waits only for the keys of these caches, as that of a CI job does.
     pub(crate) only_caches: OnceLock<Vec<CacheName>>,
-    counters: watch::Receiver<Counters>,
+    counters: watch::Receiver<ReplicationCounters>,
     /// The queries that members have sent, encoded.
     #[cfg(test)]
     pub(crate) queries: parking_lot::Mutex<Vec<bytes::Bytes>>,
@@ -114,8 +114,8 @@ impl Cluster {
         resolver: &Resolver,
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
-        occasion: Occasion,
-    ) -> Result<(Cluster, News), ClusterError> {
+        occasion: StartReason,
+    ) -> Result<(Cluster, ReactorQueues), ClusterError> {
         let local = &jobs.local;
         let tasks = ClusterTasks::default();
         let id = credentials.genesis.cluster_id();
@@ -123,8 +123,8 @@ impl Cluster {
         let opening = Arc::clone(local);
         let (bucket, names) = blocking(move || open_files(&opening, id)).await?;
         let join_state = match occasion {
-            Occasion::Joining(_) => JoinState::Syncing,
-            Occasion::Founded | Occasion::Rebuilt | Occasion::Resumed => {
+            StartReason::Joining(_) => JoinState::Syncing,
+            StartReason::Founded | StartReason::Rebuilt | StartReason::Resumed => {
                 JoinState::Complete(NameChanges::default())
             }
         };
@@ -137,14 +137,14 @@ impl Cluster {
                 .get_or_init(|| Arc::clone(bucket));
         }
         let (sources, progress) = sources(&started, bucket.clone(), resolver, &tasks);
-        let Started {
-            owners,
+        let StartedCluster {
+            parts,
             context,
             exchange,
             ..
         } = started;
         let paths = &sources.peers.paths;
-        let signings = Arc::<Signings>::default();
+        let signings = Arc::<RemoteSigningState>::default();
         let deltas = DeltaEncoder::new(Arc::new(context.clone()));
         let bucket_provider = bucket.clone().map(|bucket| {
             BucketProvider::new(
@@ -189,7 +189,7 @@ impl Cluster {
             let writer = Arc::new(WriteBehind::new(
                 bucket,
                 Arc::clone(paths),
-                owners.configs.clone(),
+                parts.configs.clone(),
             ));
             let checker = Arc::clone(checker);
             let history = Arc::clone(&jobs.history);
@@ -205,10 +205,10 @@ impl Cluster {
         let cluster = Cluster {
             builds: Builds::new(local.clone(), context.clone(), names.clone(), nix_stores),
             view: context.view.clone(),
-            members: Arc::clone(&owners.member_records.members),
-            promiser: Arc::new(Promiser::new(&owners, Arc::clone(paths), tasks.clone())),
+            members: Arc::clone(&parts.member_records.members),
+            promiser: Arc::new(Promiser::new(&parts, Arc::clone(paths), tasks.clone())),
             copier: Arc::new(AttachmentCopier::new(
-                owners.attachments.clone(),
+                parts.attachments.clone(),
                 tasks.clone(),
             )),
             finder: started.finder,
@@ -225,7 +225,7 @@ impl Cluster {
             id,
             name,
             names,
-            owners,
+            owners: parts,
             context,
             exchange,
             signings,
@@ -238,7 +238,7 @@ impl Cluster {
         let is_job = cluster.members.files.is_temporary();
         resolver.downloads.set_of_job(is_job);
         cluster.start_jobs();
-        Ok((cluster, started.news))
+        Ok((cluster, started.reactor_queues))
     }
 
     fn start_jobs(&self) {
@@ -251,10 +251,10 @@ impl Cluster {
             &self.names,
         );
         copies::start(tasks, &self.promiser, &self.copier, &self.owners.planner);
-        tasks.start(OfferAnnouncer::new(&self.providers.nix_store));
-        tasks.start(MemberStoreWatcher(Arc::clone(&self.sources.nix_stores)));
-        tasks.start(ClaimSender::new(&self.builds.exchange));
-        tasks.start(BuildWatcher(Arc::clone(&self.builds.own)));
+        tasks.start_worker(OfferAnnouncer::new(&self.providers.nix_store));
+        tasks.start_worker(MemberStoreWatcher(Arc::clone(&self.sources.nix_stores)));
+        tasks.start_worker(BuildClaimSender::new(&self.builds.exchange));
+        tasks.start_worker(BuildWatcher(Arc::clone(&self.builds.own)));
         if let Some(collector) = &self.collector {
             durable::start(tasks, collector);
         }
@@ -269,14 +269,14 @@ impl Cluster {
     }
 
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
-        let met = self.names.label_of(&self.context.network, node);
-        if !self.context.network.is_dialing_on_demand() || self.context.answers(&node) {
+        let met = self.names.current_label(&self.context.network, node);
+        if !self.context.network.is_dialing_on_demand() || self.context.is_open(&node) {
             return met;
         }
         match self.view.directory().contact(node) {
             Some(contact) => NodeLabel {
                 last_seen: met.last_seen,
-                ..NodeLabel::of(&contact.agent)
+                ..NodeLabel::from_agent(&contact.agent)
             },
             None => met,
         }
@@ -297,7 +297,7 @@ impl Cluster {
     /// Returns the bucket's collector if this node is a keeper, a member that may write the bucket.
     pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
         let collector = self.collector.as_ref()?;
-        if !self.context.am_keeper() {
+        if !self.context.is_keeper() {
             return None;
         }
         Some(collector)
@@ -326,7 +326,7 @@ impl Cluster {
     /// Whether no other member has received this node's latest records. Just after the start, it waits for connections.
     pub(crate) async fn is_unheard(&self) -> bool {
         self.finder.sync.wait().await;
-        flush::is_unheard(&self.context).await
+        flush::is_log_unconfirmed(&self.context).await
     }
 
     /// See [`flush::catch_up`]. Just after the start, the members get a moment to connect.
@@ -350,7 +350,7 @@ impl Cluster {
                 && !self.context.connected().is_empty()
             {
                 log_failure(attach_uploads(jobs).await);
-                let fresh = self.owners.attachments.fresh();
+                let fresh = self.owners.attachments.recent_uploads();
                 log_failure(hand_over_attachments(&self.copier, fresh, &self.exchange).await);
             }
         })
@@ -372,7 +372,7 @@ impl Cluster {
         blocking(move || view.sync_due()).await;
         if let Some(text) = self.names.take_unwritten(&[]) {
             let files = self.members.files.clone();
-            log_failure(blocking(move || files.write_list(NAMES, &text)).await);
+            log_failure(blocking(move || files.write_text(NAMES, &text)).await);
         }
     }
 
@@ -386,18 +386,19 @@ impl Cluster {
 fn open_files(
     local: &Local,
     id: ClusterId,
-) -> Result<(Option<Arc<SharedBucket>>, Names), ClusterError> {
+) -> Result<(Option<Arc<SharedBucket>>, NodeNames), ClusterError> {
     let files = ClusterFiles::new(&local.data);
     let endpoint = local.config.s3.as_ref().and_then(|s3| s3.endpoint.as_ref());
     let endpoint = endpoint.map(ToString::to_string).unwrap_or_default();
-    let open = |(remote, name)| SharedBucket::open(remote, name, &endpoint, id, &files.bucket());
+    let open =
+        |(remote, name)| SharedBucket::open(remote, name, &endpoint, id, &files.bucket_dir());
     let bucket = local.open_bucket(&format!("{id}/")).map(open).transpose()?;
-    Ok((bucket.map(Arc::new), Names::read(&files.list(NAMES))))
+    Ok((bucket.map(Arc::new), NodeNames::parse(&files.list(NAMES))))
 }
 
 /// Builds the cluster's sources of NARs, and a channel that reports download progress to the chunk provider.
 fn sources(
-    started: &Started,
+    started: &StartedCluster,
     bucket: Option<Arc<SharedBucket>>,
     resolver: &Resolver,
     tasks: &ClusterTasks,
@@ -405,15 +406,15 @@ fn sources(
     Arc<ClusterSources>,
     mpsc::Receiver<attic_p2p::provider::ProviderEvent>,
 ) {
-    let Started {
-        owners,
+    let StartedCluster {
+        parts,
         context,
         finder,
         exchange,
         ..
     } = started;
     let local = &context.local;
-    let provenance = Arc::new(Provenance::new(Arc::clone(local), context.view.clone()));
+    let provenance = Arc::new(NarProvenance::new(Arc::clone(local), context.view.clone()));
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),
         context: context.clone(),
@@ -425,7 +426,7 @@ fn sources(
     let (chunks, progress) = ChunkFetcher::new(exchange.clone(), bucket.clone(), holders);
     let paths = Arc::new(ClusterPaths {
         downloads: Arc::clone(&resolver.downloads),
-        planner: Arc::clone(&owners.planner),
+        planner: Arc::clone(&parts.planner),
         finder: Arc::clone(finder),
         context: context.clone(),
         copies: Arc::new(Semaphore::new(COPIES_MAX)),

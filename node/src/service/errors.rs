@@ -12,8 +12,8 @@ use crate::caches::publish_error::PublishError;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::membership::members::IssueError;
 use crate::cluster::paths::retention::uses::ExpireError;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Unlogged;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::CommitError;
 use crate::service::cluster::Cluster;
 use crate::service::state::sessions::SessionError;
 use crate::sys::task::blocking;
@@ -50,7 +50,7 @@ impl From<ShareError> for Failure {
             ShareError::OutOfTouch | ShareError::NotInLog | ShareError::NoKey => {
                 Failure::new(ErrorKind::Busy, error)
             }
-            ShareError::Unlogged(error) => error.into(),
+            ShareError::Commit(error) => error.into(),
             ShareError::Cache(error) => error.into(),
             ShareError::Store(error) => error.into(),
             ShareError::Outbox(_)
@@ -61,12 +61,14 @@ impl From<ShareError> for Failure {
     }
 }
 
-impl From<Unlogged> for Failure {
-    fn from(error: Unlogged) -> Failure {
+impl From<CommitError> for Failure {
+    fn from(error: CommitError) -> Failure {
         match error {
-            Unlogged::Stopped => Failure::new(ErrorKind::Busy, error),
+            CommitError::Stopped => Failure::new(ErrorKind::Busy, error),
             // Clients repeat a request to a busy node, and each attempt would wait for the log again.
-            Unlogged::Refused | Unlogged::NotYet => Failure::new(ErrorKind::Conflict, error),
+            CommitError::Refused | CommitError::TimedOut => {
+                Failure::new(ErrorKind::Conflict, error)
+            }
         }
     }
 }

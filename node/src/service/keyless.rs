@@ -31,7 +31,7 @@ pub(crate) fn check_granters(cluster: &Cluster, scopes: &Scopes) -> Result<(), F
 
 /// Refuses keyless scopes for the owner of a cache, which can make itself a new key at any time.
 pub(crate) fn check_owns_nothing(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
-    let Some((_, name)) = cluster.view.made_by(node).pop() else {
+    let Some((_, name)) = cluster.view.caches_created_by(node).pop() else {
         return Ok(());
     };
     let message = format!(

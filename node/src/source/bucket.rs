@@ -10,7 +10,7 @@
 //! The bucket has no transfer of its own. It joins the peers' transfer as one more holder,
 //! [`BUCKET`](crate::bucket::chunks::BUCKET), which replies to the same requests from its packs.
 //!
-//! A node that has no bucket, or cannot reach it, uses a [delegate](crate::cluster::requests::bucket_delegate). It does
+//! A node that has no bucket, or cannot reach it, uses a [delegate](crate::cluster::requests::find_bucket_delegate). It does
 //! so only for an announced path, so an ordinary miss costs no request.
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use attic_store::StorePathHash;
 
 use crate::bucket::SharedBucket;
 use crate::caches::Cache;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::finder::PathFinder;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
@@ -29,14 +29,14 @@ use crate::source::{Lookup, NarQuery, SearchScope, Source};
 /// Finds the announced paths whose NAR the bucket can deliver, directly or through another member.
 pub(crate) struct BucketSource {
     pub(crate) bucket: Option<Arc<SharedBucket>>,
-    pub(crate) finder: Arc<Finder>,
+    pub(crate) finder: Arc<PathFinder>,
     pub(crate) paths: Arc<ClusterPaths>,
 }
 
 impl Source for BucketSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
         Box::pin(async move {
-            let record = self.finder.announced(cache.settings.shared_as?, hash);
+            let record = self.finder.find_announced(cache.settings.shared_as?, hash);
             let record = self.if_in_bucket(record.await?).await?;
             Some(self.paths.remote(cache, record, Origin::S3).await)
         })
@@ -48,7 +48,7 @@ impl Source for BucketSource {
                 return None;
             }
             let id = query.cache.settings.shared_as?;
-            let record = self.finder.nar(id, query.nar, query.path).await?;
+            let record = self.finder.find_nar(id, query.nar, query.path).await?;
             let record = self.if_in_bucket(record).await?;
             Some(self.paths.as_announced(&query.cache, record, Origin::S3))
         })
@@ -57,7 +57,7 @@ impl Source for BucketSource {
 
 impl BucketSource {
     async fn if_in_bucket(&self, record: Arc<PathRecord>) -> Option<Arc<PathRecord>> {
-        let Finder {
+        let PathFinder {
             context, deadline, ..
         } = &*self.finder;
         let is_there = match &self.bucket {
@@ -65,7 +65,7 @@ impl BucketSource {
                 bucket.can_deliver(record.manifest, *deadline).await
             }
             Some(_) | None => context
-                .bucket_delegate(&AnnouncedNar::of(&record))
+                .find_bucket_delegate(&AnnouncedNar::of(&record))
                 .await
                 .is_some(),
         };

@@ -8,11 +8,11 @@ use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
-use crate::cluster::directory::provenance::Provenance;
+use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::planner::Planner;
+use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::countersign::with_newest_signature;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::finder::PathFinder;
 use crate::download::Downloads;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::download::remote::{RemoteNar, Transfer};
@@ -27,9 +27,9 @@ use crate::sys::clock::unix_now;
 pub(crate) struct ClusterPaths {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) chunks: Arc<ChunkFetcher>,
-    pub(crate) planner: Arc<Planner>,
-    pub(crate) finder: Arc<Finder>,
-    pub(crate) provenance: Arc<Provenance>,
+    pub(crate) planner: Arc<PathPlanner>,
+    pub(crate) finder: Arc<PathFinder>,
+    pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) context: ClusterContext,
     /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.
     pub(crate) copies: Arc<Semaphore>,
@@ -131,7 +131,9 @@ impl RemoteNar for ClusterNar {
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         let ClusterNar { paths, record, .. } = self;
-        paths.provenance.note(AnnouncedNar::of(record).object());
+        paths
+            .provenance
+            .mark_supplied(AnnouncedNar::of(record).object());
         Box::pin(async move {
             // The cache's keys may have changed since the download began.
             let cache = paths.context.local.caches.find_shared(&record.cache)?;

@@ -8,7 +8,7 @@ use attic_store::delta::{self, BaseRegion};
 use attic_store::frame::FrameEncoder;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::cluster::requests::bases::Candidate;
+use crate::cluster::requests::delta_bases::BaseCandidate;
 use crate::local::Local;
 use crate::local::base::Base;
 
@@ -38,7 +38,7 @@ impl DeltaDecoder {
         }
     }
 
-    pub(super) async fn open(local: &Arc<Local>, chosen: Candidate) -> Option<DeltaDecoder> {
+    pub(super) async fn open(local: &Arc<Local>, chosen: BaseCandidate) -> Option<DeltaDecoder> {
         let base = chosen.open(local).await?;
         let saved_bytes = local.metrics.delta_saved.clone();
         Some(DeltaDecoder::new(base, chosen.members, saved_bytes))

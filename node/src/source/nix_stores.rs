@@ -30,7 +30,7 @@ use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::requests::nix_store_request::{is_barred_from_stores, store_audience};
+use crate::cluster::requests::nix_store_access::{is_barred_from_stores, store_audience};
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::publish::{Publication, PublicationKind};

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::caches::Cache;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::requests::nix_store_request::is_barred_from_stores;
+use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::download::active::Download;
 use crate::download::block::{Block, Received};
 use crate::download::error::DownloadError;

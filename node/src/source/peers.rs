@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::cluster::directory::provenance::is_upstream;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::finder::PathFinder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
@@ -23,7 +23,7 @@ use crate::sys::task::blocking;
 
 /// Finds the paths that other members have in their caches, for the resolver.
 pub(crate) struct PeerSource {
-    pub(crate) finder: Arc<Finder>,
+    pub(crate) finder: Arc<PathFinder>,
     pub(crate) paths: Arc<ClusterPaths>,
 }
 
@@ -66,14 +66,14 @@ impl Source for PeerSource {
             if self.finder.context.network.is_dialing_on_demand() {
                 let announced = || async {
                     let view = self.finder.context.view.clone();
-                    let builds = blocking(move || view.builds(id, &hash)).await;
+                    let builds = blocking(move || view.versions(id, &hash)).await;
                     (!builds.is_empty()).then_some(builds)
                 };
                 if let Some(builds) = self.finder.sync.look_up(announced).await {
                     self.reach_holder(cache, &builds).await;
                 }
             }
-            let record = self.finder.path(id, hash).await?;
+            let record = self.finder.find_path(id, hash).await?;
             Some(self.paths.remote(cache, record, Origin::Peer).await)
         })
     }
@@ -82,10 +82,10 @@ impl Source for PeerSource {
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
-            let record = match self.finder.nar(id, query.nar, query.path).await {
+            let record = match self.finder.find_nar(id, query.nar, query.path).await {
                 // The reply that gave the narinfo may be forgotten before gossip brings the record.
                 None if scope == SearchScope::LastResort => {
-                    let found = self.finder.path(id, query.path?).await;
+                    let found = self.finder.find_path(id, query.path?).await;
                     found.filter(|record| record.info.nar_hash == query.nar)?
                 }
                 known => known?,

@@ -19,8 +19,8 @@ use url::Url;
 
 use crate::caches::Cache;
 use crate::cluster::directory::provenance::is_upstream;
-use crate::cluster::requests::finder::Finder;
-use crate::cluster::requests::nix_store_request::is_barred_from_stores;
+use crate::cluster::requests::finder::PathFinder;
+use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::metrics::Origin;
 use crate::source::public_caches::PublicCaches;
 use crate::source::race::choice::{Distance, Meter};
@@ -39,7 +39,7 @@ mod splice;
 
 /// Decides for the resolver whether a path of the cluster can race, and against which public cache or upstream.
 pub(crate) struct RaceFinder {
-    finder: Arc<Finder>,
+    finder: Arc<PathFinder>,
     upstreams: Arc<Upstreams>,
     public_caches: PublicCaches,
     meters: Mutex<HashMap<MeterKey, Arc<Mutex<Meter>>>>,
@@ -55,7 +55,7 @@ type ServedBuild = (u32, StorePathHash, NarHash);
 type MeterKey = (Option<Url>, Distance);
 
 impl RaceFinder {
-    pub(crate) fn new(finder: Arc<Finder>, upstreams: Arc<Upstreams>) -> RaceFinder {
+    pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<Upstreams>) -> RaceFinder {
         let local = Arc::clone(&finder.context.local);
         RaceFinder {
             public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
@@ -187,7 +187,7 @@ impl RaceFinder {
             None => {
                 let record = self
                     .finder
-                    .announced(cache.settings.shared_as?, hash)
+                    .find_announced(cache.settings.shared_as?, hash)
                     .await?;
                 self.public_caches.keys_of(&record.info)
             }
@@ -236,7 +236,7 @@ impl RaceFinder {
 }
 
 /// Returns whether the path is removed or quarantined. This blocks the thread.
-fn is_withdrawn(finder: &Finder, cache: CacheId, hash: &StorePathHash) -> bool {
+fn is_withdrawn(finder: &PathFinder, cache: CacheId, hash: &StorePathHash) -> bool {
     finder.is_hidden(cache, hash) || is_barred_from_stores(&finder.context.view, cache, hash)
 }
 

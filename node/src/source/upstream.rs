@@ -21,7 +21,7 @@ use url::Url;
 
 use crate::api::UpstreamStatus;
 use crate::caches::{Cache, CacheRegistry};
-use crate::cluster::current::Current;
+use crate::cluster::slot::ClusterSlot;
 use crate::config::UpstreamConfig;
 use crate::local::Local;
 use crate::metrics::{Origin, UpstreamMetrics};
@@ -105,7 +105,7 @@ impl Upstreams {
             context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),
                 publisher: local.publisher.clone(),
-                delegates: Current::default(),
+                delegates: ClusterSlot::default(),
                 direct: permits(),
                 delegated: permits(),
                 keeps: true,
@@ -149,7 +149,7 @@ impl Upstreams {
             context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),
                 publisher: local.publisher.clone(),
-                delegates: Current::default(),
+                delegates: ClusterSlot::default(),
                 direct: self.context.direct.clone(),
                 delegated: self.context.delegated.clone(),
                 keeps: false,

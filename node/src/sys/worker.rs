@@ -1,6 +1,6 @@
 //! Runs the node's background jobs, all in the same way.
 //!
-//! Implement [`Worker`], and pass it to [`WorkerSet::spawn`], or to `ClusterTasks::start` if it needs a cluster. A
+//! Implement [`Worker`], and pass it to [`WorkerSet::spawn`], or to `ClusterTasks::start_worker` if it needs a cluster. A
 //! worker runs one step at a time, and returns the time until the next. A step that fails or panics is logged, shown by
 //! `status`, and repeated after a pause. Keep pending work in a [`WorkQueue`](super::work_queue::WorkQueue), and
 //! compute the pause after long work with a [`CpuShare`].

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use crate::api::PushPlanReply;
 use crate::caches::announce::Cause;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::service::Services;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -62,7 +62,7 @@ impl Pair {
         };
         until("the path is announced", || !pair.dots(&pair.one).is_empty()).await;
         until("the outbox is empty", || {
-            pair.one.cluster().owners.announcer.noted() == 0
+            pair.one.cluster().owners.announcer.count_pending() == 0
         })
         .await;
         pair.first = pair.dots(&pair.one);
@@ -119,7 +119,7 @@ impl Pair {
             member.until_known(self.id, &self.hash).await;
         }
         assert!(self.is_here(author));
-        let announcer = || author.cluster().owners.announcer.noted();
+        let announcer = || author.cluster().owners.announcer.count_pending();
         until("nothing is left to announce", || announcer() == 0).await;
     }
 
@@ -176,17 +176,20 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         let id = pair.id;
         let hash = pair.hash;
         let note = move || {
-            assert_eq!(announcer.note(id, &[hash], Cause::Pushed).unwrap(), [hash]);
+            assert_eq!(
+                announcer.add_to_outbox(id, &[hash], Cause::Pushed).unwrap(),
+                [hash]
+            );
             // The earlier record must not count as the noted push.
-            planner.records_changed(id, &[hash]);
+            planner.on_records_changed(id, &[hash]);
         };
         spawn_blocking(note).await.unwrap();
         pair.remove_first_at_two().await;
         let announcer = pair.one.cluster().owners.announcer.clone();
         let planner = pair.one.cluster().owners.planner.clone();
         let look = move || {
-            planner.records_changed(id, &[hash]);
-            announcer.announce_noted(&announcer.backlog()).unwrap();
+            planner.on_records_changed(id, &[hash]);
+            announcer.announce_pending(&announcer.backlog()).unwrap();
         };
         spawn_blocking(look).await.unwrap();
         pair.check_stays(&pair.one).await;
@@ -206,14 +209,14 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
     let push = move || {
         let locks = &cache.lifecycle.paths;
         let _held = locks.lock(&[hash]);
-        announcer.note(id, &[hash], Cause::Pushed).unwrap();
+        announcer.add_to_outbox(id, &[hash], Cause::Pushed).unwrap();
         let retrier = announcer.clone();
-        let retry = thread::spawn(move || retrier.announce_noted(&[(id, hash)]).is_ok());
+        let retry = thread::spawn(move || retrier.announce_pending(&[(id, hash)]).is_ok());
         // A correct retry gets as far as the lock, and a wrong one to its end.
         while !retry.is_finished() && !locks.waiters.lock().contains(&retry.thread().id()) {
             thread::yield_now();
         }
-        announcer.is_noted(id, &hash)
+        announcer.is_pending(id, &hash)
     };
     assert!(spawn_blocking(push).await.unwrap());
 }
@@ -246,10 +249,11 @@ async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
     let id = pair.id;
     let hash = pair.hash;
     let announcer = pair.one.cluster().owners.announcer.clone();
-    let noted = announcer.blocking(move |announcer| announcer.note(id, &[hash], Cause::Repeated));
+    let noted =
+        announcer.blocking(move |announcer| announcer.add_to_outbox(id, &[hash], Cause::Repeated));
     noted.await.unwrap();
     pair.remove_first_at_two().await;
-    let retried = announcer.blocking(|announcer| announcer.announce_noted(&announcer.backlog()));
+    let retried = announcer.blocking(|announcer| announcer.announce_pending(&announcer.backlog()));
     retried.await.unwrap();
     pair.until_gone().await;
 }
@@ -273,14 +277,14 @@ async fn a_removal_right_after_a_push_removes_the_new_record() {
         pair.plan(&pair.two, false).await;
     }
     pair.remove_for_good().await;
-    assert_eq!(pair.two.cluster().owners.announcer.noted(), 0);
+    assert_eq!(pair.two.cluster().owners.announcer.count_pending(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_runs_and_read_only_members_announce_nothing() {
     let pair = Pair::holding("main").await;
     pair.plan(&pair.one, true).await;
-    assert_eq!(pair.one.cluster().owners.announcer.noted(), 0);
+    assert_eq!(pair.one.cluster().owners.announcer.count_pending(), 0);
     assert_eq!(pair.dots(&pair.one), pair.first);
 
     let reader = Member::start().await;
@@ -291,7 +295,7 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
     .await;
     reader.store_copy("main", 1, noise("main", 50_000)).await;
     pair.plan(&reader, false).await;
-    assert_eq!(reader.cluster().owners.announcer.noted(), 0);
+    assert_eq!(reader.cluster().owners.announcer.count_pending(), 0);
     assert_eq!(pair.dots(&reader), pair.first);
 }
 
@@ -334,12 +338,12 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
 
         let planner = pair.one.cluster().owners.planner.clone();
         let look = move || {
-            announcer.announce_noted(&announcer.backlog()).unwrap();
+            announcer.announce_pending(&announcer.backlog()).unwrap();
             planner.sweep(SweepDepth::Records).unwrap();
-            (announcer.unannounceable_paths(), announcer.noted())
+            (announcer.count_unannounceable(), announcer.count_pending())
         };
         until("the other path is announced", || {
-            pair.one.cluster().owners.announcer.noted() == 0
+            pair.one.cluster().owners.announcer.count_pending() == 0
         })
         .await;
         assert_eq!(spawn_blocking(look).await.unwrap(), (1, 0), "{name}");
@@ -351,7 +355,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         let route = format!("/caches/{name}/remove");
         pair.one.post(&route, remove).await;
         assert_eq!(
-            pair.one.cluster().owners.announcer.unannounceable_paths(),
+            pair.one.cluster().owners.announcer.count_unannounceable(),
             0
         );
     }
@@ -397,7 +401,13 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         })
         .await;
         // A pending renewal would announce the rows that are altered below.
-        let is_noted = || pair.two.cluster().owners.announcer.is_noted(pair.id, &hash);
+        let is_noted = || {
+            pair.two
+                .cluster()
+                .owners
+                .announcer
+                .is_pending(pair.id, &hash)
+        };
         until("the log has the new signature", || !is_noted()).await;
     }
     // Simulate these paths arriving under the old key, then the new key arriving.

@@ -43,13 +43,13 @@ async fn every_path_of_a_full_cache_is_announced_and_copied_across_a_restart() {
     let two = start().await;
     publish_all(&one).await;
     one.post("/cluster/init", json!({})).await;
-    assert!(one.cluster().owners.announcer.paths_ahead_of_pages() > 0);
+    assert!(one.cluster().owners.announcer.estimate_unpaged_paths() > 0);
     let one = one.restart().await;
     one.admit(&two, "*", &[]).await;
     until_copied(&one, &two).await;
     let announcer = one.cluster().owners.announcer.clone();
     until("an empty outbox", || {
-        announcer.paths_ahead_of_pages() == 0 && announcer.noted() == 0
+        announcer.estimate_unpaged_paths() == 0 && announcer.count_pending() == 0
     })
     .await;
 }

@@ -797,7 +797,7 @@ async fn many_small_paths_take_few_requests() {
     let counters = keeper.bucket.counters();
     let puts = keeper.objects().len();
     assert!(puts <= 12, "{puts} objects, {counters:?}");
-    let since = cluster.view.segments_beyond(&before, 1 << 20).segments;
+    let since = cluster.view.unjournaled_segments(&before, 1 << 20).segments;
     let len: usize = since.iter().map(Vec::len).sum();
     println!("=> {len} bytes announced for 100 paths");
     assert!((100..=100 * 250).contains(&len), "{len}");

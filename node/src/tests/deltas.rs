@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::caches::samples::nar_of_file;
-use crate::cluster::requests::bases::BaseSource;
+use crate::cluster::requests::delta_bases::DeltaBaseSource;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{Request, ResponseBody};
@@ -86,7 +86,7 @@ fn name(nar: &AnnouncedNar) -> DeltaBaseId {
 }
 
 fn open(peer: &Peer, nar: &AnnouncedNar) -> Base {
-    BaseSource::open(&peer.store, peer.node, nar.cache, name(nar)).unwrap()
+    DeltaBaseSource::open(&peer.store, peer.node, nar.cache, name(nar)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@ use attic_store::{SecretKey, StoreDir};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::caches::steps::Step;
+use crate::cluster::caches::steps::ApplyStep;
 use crate::tests::bucket::{Keeper, fetch};
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -126,7 +126,7 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     let applier = Arc::clone(&cluster.owners.applier);
     let started = spawn_blocking(move || {
         configs.members.files.write_owner_seed(&id, &seed).unwrap();
-        applier.follow(&[Step::Grants]).unwrap();
+        applier.run_steps(&[ApplyStep::Grants]).unwrap();
     });
     started.await.unwrap();
     // The key reaches the journal with the next write.

@@ -44,7 +44,7 @@ async fn copies_odd_frame(founder: &Member, write: &str) -> bool {
     assert_eq!(announced.file.0, odd_hash);
     founder.until_known(id, &hash).await;
     let cluster = founder.cluster();
-    let record = cluster.finder.path(id, hash).await.unwrap();
+    let record = cluster.finder.find_path(id, hash).await.unwrap();
     cluster.paths().copy(record).await
 }
 

@@ -3,7 +3,7 @@
 use hyper::Method;
 use serde_json::json;
 
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::tests::lifetimes::pair;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -86,7 +86,7 @@ async fn no_promise_relies_on_a_record_that_is_only_in_memory() {
     let (hash, _) = admin.publish("main", 1, contents.clone()).await;
     member.until_known(id, &hash).await;
     member.store_copy("main", 1, contents).await;
-    let build = Build::of(&member.row("main", &hash).unwrap().info);
+    let build = PathVersion::of(&member.row("main", &hash).unwrap().info);
     let promise = async || {
         let cache = member.shared(&id).unwrap();
         let cluster = member.cluster();

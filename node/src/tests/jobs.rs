@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::api::PushPlanReply;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::copies::pulled::evict_pulled;

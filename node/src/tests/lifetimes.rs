@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::api::{CachePatch, RetentionPeriod};
 use crate::caches::SharedCache;
-use crate::cluster::paths::retention::Needed;
+use crate::cluster::paths::retention::RetentionReason;
 use crate::jobs::gc::retention::{ExpireOptions, expire};
 use crate::service::caches::manage::patch_cache;
 use crate::tests::member::Member;
@@ -130,9 +130,9 @@ async fn references_are_kept_until_the_setting_is_disabled() {
         .await;
         let is_needed = two.work(move |services| {
             let retention = &services.cluster.get().unwrap().owners.retention;
-            retention.forget_unused();
+            retention.invalidate_path_sets();
             let cache = services.local.caches.find_shared(&id).unwrap();
-            let needed = retention.is_needed_here(&cache, &leaf, Needed::ByUse);
+            let needed = retention.is_needed_here(&cache, &leaf, RetentionReason::Use);
             needed.unwrap()
         });
         assert_eq!(is_needed.await, keep_references);
@@ -178,7 +178,7 @@ async fn a_read_of_an_evicted_copy_is_announced() {
         one.cluster().view.touched_at(id, &hash).0 > read_at
     })
     .await;
-    let evicted = two.cluster().owners.retention.unstored.lock().len();
+    let evicted = two.cluster().owners.retention.unstored_uses.lock().len();
     assert_eq!(evicted, 0);
 }
 

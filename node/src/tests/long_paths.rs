@@ -8,8 +8,8 @@ use serde_json::json;
 
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
-use crate::cluster::network::query::{Query, Reply};
-use crate::cluster::network::request::{LookUpPaths, Request};
+use crate::cluster::network::query::{PeerQuery, PeerReply};
+use crate::cluster::network::request::{LookUpPaths, PeerRequest};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::tests::bucket::{Keeper, fetch};
@@ -72,8 +72,8 @@ async fn a_holder_answers_a_query_for_a_long_path() {
     // Only the first fits into the reply.
     let cache = wanted.cache;
     let hashes = vec![hash; 3];
-    let reply = two.ask(&one, Query::Paths { cache, hashes }).await;
-    let records = Reply::decode(&reply)
+    let reply = two.ask(&one, PeerQuery::Paths { cache, hashes }).await;
+    let records = PeerReply::decode(&reply)
         .and_then(LookUpPaths::response)
         .unwrap();
     assert_eq!(records.len(), 1);

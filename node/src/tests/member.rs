@@ -20,9 +20,9 @@ use crate::auth::Caller;
 use crate::caches::nar_file::NarFile;
 use crate::caches::publish::{Arrival, PathTimes};
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
-use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::{KeepRequest, Query};
+use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
+use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::network::query::{KeepRequest, PeerQuery};
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
@@ -173,7 +173,9 @@ impl Member {
         let cluster = self.cluster();
         let request = KeepRequest {
             cache,
-            builds: vec![Build::of(&cluster.view.path(cache, &hash).unwrap().info)],
+            versions: vec![PathVersion::of(
+                &cluster.view.path(cache, &hash).unwrap().info,
+            )],
             is_handover: false,
             frontiers: Vec::new(),
         };
@@ -277,12 +279,12 @@ impl Member {
         (hash, published.await)
     }
 
-    pub(super) async fn ask(&self, other: &Member, query: Query) -> Bytes {
+    pub(super) async fn ask(&self, other: &Member, query: PeerQuery) -> Bytes {
         self.try_ask(other, &query).await.unwrap()
     }
 
     /// The bytes of the reply to any query, also one that no honest member sends.
-    pub(super) async fn try_ask(&self, other: &Member, query: &Query) -> Option<Bytes> {
+    pub(super) async fn try_ask(&self, other: &Member, query: &PeerQuery) -> Option<Bytes> {
         let network = &self.cluster().context.network;
         let reply = network.request(other.id(), SlotPolicy::Any, query.encode());
         reply.await.ok()
@@ -329,8 +331,8 @@ impl Holders for Only {
         (*node == self.0).then_some(Tier::Lan)
     }
 
-    fn changes(&self) -> Subscription {
-        Events::default().subscribe(ClusterEvent::HoldersChanged)
+    fn changes(&self) -> EventSubscription {
+        ClusterEvents::default().subscribe(ClusterEvent::HoldersChanged)
     }
 }
 

@@ -14,7 +14,9 @@ use proptest::test_runner::RngSeed;
 
 use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::query::{Pull, Pulled, PulledChunk, Query, Reply, SignReply};
+use crate::cluster::network::query::{
+    PeerQuery, PeerReply, PullReply, PullRequest, PulledChunk, SignReply,
+};
 use crate::fuzz;
 use crate::http::condition::{Selection, select};
 use crate::http::host::AllowedHosts;
@@ -36,24 +38,24 @@ fn damaged(whole: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u
     })
 }
 
-fn query() -> impl Strategy<Value = Query> {
+fn query() -> impl Strategy<Value = PeerQuery> {
     let parts = any::<([u8; 16], [u8; 20], [u8; 32], u64, String)>();
     (parts, 0..4usize).prop_flat_map(|((cache, hash, nar, number, key), count)| {
         let cache = CacheId::from_bytes(cache);
         let hash = StorePathHash::from_bytes(hash);
         let nar = NarHash::from_bytes(nar);
         prop::sample::select(vec![
-            Query::Paths {
+            PeerQuery::Paths {
                 cache,
                 hashes: vec![hash; count],
             },
-            Query::Pull(Pull {
+            PeerQuery::Pull(PullRequest {
                 cache,
                 hash,
                 nar,
                 from: number,
             }),
-            Query::Store(StoreQuery::Nar {
+            PeerQuery::Store(StoreQuery::Nar {
                 cache,
                 hash,
                 nar,
@@ -62,7 +64,7 @@ fn query() -> impl Strategy<Value = Query> {
                 takes_any_region: false,
                 base: None,
             }),
-            Query::Store(StoreQuery::Nar {
+            PeerQuery::Store(StoreQuery::Nar {
                 cache,
                 hash,
                 nar,
@@ -77,33 +79,33 @@ fn query() -> impl Strategy<Value = Query> {
                     },
                 )),
             }),
-            Query::Store(StoreQuery::Explain { cache, hash }),
-            Query::Store(StoreQuery::Hash { cache, hash, nar }),
-            Query::Store(StoreQuery::Paths {
+            PeerQuery::Store(StoreQuery::Explain { cache, hash }),
+            PeerQuery::Store(StoreQuery::Hash { cache, hash, nar }),
+            PeerQuery::Store(StoreQuery::Paths {
                 cache,
                 hashes: vec![hash],
             }),
-            Query::Blob { cache, key },
+            PeerQuery::Blob { cache, key },
         ])
     })
 }
 
-fn reply() -> impl Strategy<Value = Reply> {
+fn reply() -> impl Strategy<Value = PeerReply> {
     any::<(Vec<u8>, u32, String)>().prop_flat_map(|(bytes, raw_len, text)| {
         let frame = Bytes::from(bytes);
         prop::sample::select(vec![
-            Reply::Paths(vec![Some(frame.clone()), None]),
-            Reply::Store(StoreReply::Bytes(frame.clone())),
-            Reply::Store(StoreReply::Delta(frame.clone())),
-            Reply::Store(StoreReply::PlacedDelta(
+            PeerReply::Paths(vec![Some(frame.clone()), None]),
+            PeerReply::Store(StoreReply::Bytes(frame.clone())),
+            PeerReply::Store(StoreReply::Delta(frame.clone())),
+            PeerReply::Store(StoreReply::RegionDelta(
                 BaseRegion { offset: 1, len: 2 },
                 frame.clone(),
             )),
-            Reply::Store(StoreReply::Explanation(PathOfferStatus::UnknownKeys(vec![
+            PeerReply::Store(StoreReply::Explanation(PathOfferStatus::UnknownKeys(vec![
                 text.clone(),
             ]))),
-            Reply::Sign(SignReply::Refused(text)),
-            Reply::Pull(Pulled::Chunks(vec![PulledChunk { raw_len, frame }])),
+            PeerReply::Sign(SignReply::Refused(text)),
+            PeerReply::Pull(PullReply::Chunks(vec![PulledChunk { raw_len, frame }])),
         ])
     })
 }
@@ -152,8 +154,8 @@ proptest! {
 
     #[test]
     fn messages_round_trip(query in query(), reply in reply()) {
-        prop_assert_eq!(Query::decode(&query.encode()), Some(query));
-        prop_assert_eq!(Reply::decode(&reply.encode()), Some(reply));
+        prop_assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
+        prop_assert_eq!(PeerReply::decode(&reply.encode()), Some(reply));
     }
 
     #[test]

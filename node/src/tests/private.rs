@@ -5,7 +5,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::tests::member::parted;
 use crate::tests::world::{noise, soon, until};
@@ -15,25 +15,25 @@ async fn private_paths_look_absent_to_outsiders() {
     let ([founder, reader, outsider], cache) = parted().await;
     let (present, _) = founder.publish("vault", 1, noise("secret", 50_000)).await;
     let absent = StorePathHash::from_bytes([9; 20]);
-    let paths = |hash| Query::Paths {
+    let paths = |hash| PeerQuery::Paths {
         cache,
         hashes: vec![hash],
     };
-    let hold = |hash| Query::Hold {
+    let hold = |hash| PeerQuery::LegacyFetchPaths {
         cache,
         hashes: vec![hash],
     };
     let reply = reader.ask(&founder, paths(present)).await;
-    let Some(Reply::Paths(reply)) = Reply::decode(&reply) else {
+    let Some(PeerReply::Paths(reply)) = PeerReply::decode(&reply) else {
         panic!("no answer");
     };
     assert!(reply[0].is_some(), "readers are answered");
-    for query in [&paths as &dyn Fn(StorePathHash) -> Query, &hold] {
+    for query in [&paths as &dyn Fn(StorePathHash) -> PeerQuery, &hold] {
         let of_present = outsider.ask(&founder, query(present)).await;
         let of_absent = outsider.ask(&founder, query(absent)).await;
         assert_eq!(of_present, of_absent);
     }
-    let elsewhere = Query::Paths {
+    let elsewhere = PeerQuery::Paths {
         cache: CacheId::from_bytes([9; 16]),
         hashes: vec![absent],
     };

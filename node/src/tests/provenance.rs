@@ -9,8 +9,8 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::directory::provenance::{Access, Permission};
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
+use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::tests::member::{Member, parted_from};
@@ -59,7 +59,7 @@ impl Member {
         hash
     }
 
-    async fn access(&self, peer: &Member, wanted: &AnnouncedNar) -> Access {
+    async fn access(&self, peer: &Member, wanted: &AnnouncedNar) -> ObjectAccess {
         let cluster = self.cluster();
         let peer = peer.node();
         let object = wanted.object();
@@ -113,12 +113,16 @@ async fn a_forged_record_opens_no_private_nar() {
     for victim in [&founder, &reader] {
         victim.until_known(den, &forged).await;
         assert!(outsider.is_refused(victim, &lie).await);
-        let hold = Query::Hold {
+        let hold = PeerQuery::LegacyFetchPaths {
             cache: den,
             hashes: vec![forged],
         };
-        let reply = Reply::decode(&outsider.ask(victim, hold).await);
-        assert_eq!(reply, Some(Reply::Hold { accepted: 1 }), "it tries");
+        let reply = PeerReply::decode(&outsider.ask(victim, hold).await);
+        assert_eq!(
+            reply,
+            Some(PeerReply::LegacyFetchPaths { accepted: 1 }),
+            "it tries"
+        );
         assert!(outsider.is_refused(victim, &lie).await, "while it tries");
         let response = victim.get_nar("den", &lie).await;
         assert_eq!(response.status(), StatusCode::NOT_FOUND);
@@ -129,16 +133,19 @@ async fn a_forged_record_opens_no_private_nar() {
         .await;
         assert!(!victim.has_path(den, &forged));
         assert!(outsider.is_refused(victim, &lie).await, "afterwards");
-        let paths = Query::Paths {
+        let paths = PeerQuery::Paths {
             cache: den,
             hashes: vec![forged],
         };
-        let reply = Reply::decode(&outsider.ask(victim, paths).await);
-        assert_eq!(reply, Some(Reply::Paths(vec![None])));
-        assert_eq!(victim.access(&outsider, &secret).await, Access::Nothing);
+        let reply = PeerReply::decode(&outsider.ask(victim, paths).await);
+        assert_eq!(reply, Some(PeerReply::Paths(vec![None])));
+        assert_eq!(
+            victim.access(&outsider, &secret).await,
+            ObjectAccess::Denied
+        );
     }
-    assert_eq!(reader.access(&founder, &secret).await, Access::Everything);
-    assert_eq!(founder.access(&reader, &secret).await, Access::Everything);
+    assert_eq!(reader.access(&founder, &secret).await, ObjectAccess::Full);
+    assert_eq!(founder.access(&reader, &secret).await, ObjectAccess::Full);
 }
 
 /// If the member really has the bytes, they are fetched from it despite the local copy, and then
@@ -151,11 +158,14 @@ async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
     let (path, own) = outsider.publish("den", 2, noise("both", 3 << 20)).await;
     founder.until_known(den, &path).await;
     assert!(!founder.may_reuse(&own).await);
-    assert_eq!(founder.access(&outsider, &own).await, Access::Downloading);
+    assert_eq!(
+        founder.access(&outsider, &own).await,
+        ObjectAccess::DownloadsOnly
+    );
     founder.keep(&outsider, den, path).await;
     let traffic = founder.cluster().exchange.traffic().of(&outsider.node());
     assert_eq!(traffic.received, own.file.1);
-    assert_eq!(founder.access(&outsider, &own).await, Access::Everything);
+    assert_eq!(founder.access(&outsider, &own).await, ObjectAccess::Full);
     assert!(founder.may_reuse(&own).await, "to mend it");
 }
 

@@ -22,10 +22,10 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::caches::nar_file::NarFile;
 use crate::cluster::network::nix_store_query::StoreQuery;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    AttachmentRequest, FromBucket, KeepRequest, Pull, PushedBy, Query, Reply, SecretText,
-    SignRequest,
+    AttachmentRequest, BucketServeRequest, KeepRequest, PeerQuery, PeerReply, PullRequest,
+    PushedByQuery, SecretText, SignRequest,
 };
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;
@@ -386,13 +386,13 @@ async fn the_owner_of_a_member_without_rights_is_told_no_private_name() {
 }
 
 /// One query of each kind about the private data, as if it were in `cache`.
-fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
+fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<PeerQuery> {
     let hash = secret.path;
     let nar = secret.nar.nar;
     let hashes = || vec![hash];
     let keep = |is_handover| KeepRequest {
         cache,
-        builds: vec![Build {
+        versions: vec![PathVersion {
             hash,
             nar: NarTag::of(&nar),
         }],
@@ -400,78 +400,78 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
         frontiers: Vec::new(),
     };
     vec![
-        Query::Verdict,
-        Query::Paths {
+        PeerQuery::Health,
+        PeerQuery::Paths {
             cache,
             hashes: hashes(),
         },
-        Query::Hold {
+        PeerQuery::LegacyFetchPaths {
             cache,
             hashes: hashes(),
         },
-        Query::Promise {
+        PeerQuery::LegacyPromise {
             cache,
             hashes: hashes(),
         },
-        Query::Vouch {
+        PeerQuery::Countersign {
             cache,
             hashes: hashes(),
         },
-        Query::InBucket {
+        PeerQuery::InBucket {
             cache,
-            builds: keep(false).builds,
+            versions: keep(false).versions,
         },
-        Query::FromBucket(FromBucket {
+        PeerQuery::FromBucket(BucketServeRequest {
             cache,
             nar,
             manifest: secret.nar.manifest,
         }),
-        Query::Keep(keep(false)),
-        Query::Keep(keep(true)),
-        Query::KeepAttachments(AttachmentRequest {
+        PeerQuery::Keep(keep(false)),
+        PeerQuery::Keep(keep(true)),
+        PeerQuery::KeepAttachments(AttachmentRequest {
             cache,
             attachments: vec![(hash, LOG.to_owned())],
             is_parting: true,
         }),
-        Query::Pull(Pull {
+        PeerQuery::Pull(PullRequest {
             cache,
             hash,
             nar,
             from: 0,
         }),
-        Query::Blob {
+        PeerQuery::Blob {
             cache,
             key: LOG.to_owned(),
         },
-        Query::PushedBy(PushedBy {
+        PeerQuery::PushedBy(PushedByQuery {
             cache,
             subject: SUBJECT.to_owned(),
             after: None,
         }),
-        Query::Sign(SignRequest {
+        PeerQuery::Sign(SignRequest {
             cache,
             token: serde_json::from_value(json!(token)).unwrap(),
             path: Bytes::from_static(&[0; 32]),
             replaces: false,
         }),
-        Query::PathToSign([0; 32]),
-        Query::Private(hashes()),
-        Query::Claims(ClaimReport {
+        PeerQuery::PathToSign([0; 32]),
+        PeerQuery::FindPrivate(hashes()),
+        PeerQuery::Claims(ClaimReport {
             cache: Some(cache),
             ..ClaimReport::default()
         }),
-        Query::Store(StoreQuery::Changed),
-        Query::Store(StoreQuery::Offer),
-        Query::Store(StoreQuery::Filter {
+        PeerQuery::Store(StoreQuery::Changed),
+        PeerQuery::Store(StoreQuery::Offer),
+        PeerQuery::Store(StoreQuery::Filter {
             name: [0; 32],
             piece: 0,
         }),
-        Query::Store(StoreQuery::Path { cache, hash }),
-        Query::Store(StoreQuery::Paths {
+        PeerQuery::Store(StoreQuery::Path { cache, hash }),
+        PeerQuery::Store(StoreQuery::Paths {
             cache,
             hashes: vec![hash],
         }),
-        Query::Store(StoreQuery::Nar {
+        PeerQuery::Store(StoreQuery::Nar {
             cache,
             hash,
             nar,
@@ -480,7 +480,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             takes_any_region: false,
             base: None,
         }),
-        Query::Store(StoreQuery::Nar {
+        PeerQuery::Store(StoreQuery::Nar {
             cache,
             hash,
             nar,
@@ -495,19 +495,19 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
                 },
             )),
         }),
-        Query::Store(StoreQuery::Explain { cache, hash }),
-        Query::Store(StoreQuery::Hash { cache, hash, nar }),
-        Query::Renew {
+        PeerQuery::Store(StoreQuery::Explain { cache, hash }),
+        PeerQuery::Store(StoreQuery::Hash { cache, hash, nar }),
+        PeerQuery::Renew {
             certificate: Bytes::new(),
         },
-        Query::Redeem(SecretText(String::new())),
-        Query::Damaged(Vec::new()),
-        Query::Peers,
-        Query::ClusterKey,
-        Query::IsAdmin,
-        Query::IsLeaving,
-        Query::WatchPushes,
-        Query::Pushing,
+        PeerQuery::Redeem(SecretText(String::new())),
+        PeerQuery::Damaged(Vec::new()),
+        PeerQuery::Peers,
+        PeerQuery::ClusterKey,
+        PeerQuery::IsAdmin,
+        PeerQuery::IsLeaving,
+        PeerQuery::WatchPushes,
+        PeerQuery::Pushing,
     ]
 }
 
@@ -542,7 +542,7 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
         for cache in [main, vault] {
             for query in queries(cache, &secret, outsider.node.token()) {
                 let reply = outsider.try_ask(&founder, &query).await;
-                let reply = reply.and_then(|bytes| Reply::decode(&bytes));
+                let reply = reply.and_then(|bytes| PeerReply::decode(&bytes));
                 answers.push((query, reply));
             }
         }
@@ -560,11 +560,11 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
         let shown = format!("{query:?}");
         let mut words = shown.split(|c: char| !c.is_alphanumeric());
         covered.extend(words.next().map(str::to_owned));
-        if let Query::Store(_) = query {
+        if let PeerQuery::Store(_) = query {
             covered.extend(words.next().map(str::to_owned));
         }
     }
-    for variant in [variants::<Query>(), variants::<StoreQuery>()].concat() {
+    for variant in [variants::<PeerQuery>(), variants::<StoreQuery>()].concat() {
         assert!(covered.contains(&variant), "no query of kind {variant}");
     }
 }

@@ -104,7 +104,7 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     publication.results().await.remove(0).unwrap();
     let laptop = laptop.restart().await;
     until("both are promised", || {
-        laptop.cluster().owners.promises.count() == 2
+        laptop.cluster().owners.promises.count_promises() == 2
     })
     .await;
 
@@ -120,7 +120,7 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
             .is_promised(server.cache_id("main"), &row)
     );
     assert!(laptop.row("main", &own).is_some());
-    assert_eq!(laptop.cluster().owners.promises.count(), 1);
+    assert_eq!(laptop.cluster().owners.promises.count_promises(), 1);
 
     let server = server.stop().await;
     until("the reader is back", || {
@@ -288,7 +288,7 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
             caches.replace_key(&main, Some(secret), old_until).unwrap()
         };
         // The cluster does not know these keys, so an adoption would take them away.
-        parts.owners.applier.between_adoptions(|| {
+        parts.owners.applier.with_adoption_paused(|| {
             rotate("retired", 2, None);
             let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
             caches.retire_keys(&main, u64::MAX).unwrap();

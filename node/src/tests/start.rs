@@ -6,7 +6,7 @@ use attic_store::StorePathHash;
 use hyper::StatusCode;
 use tokio::time::timeout;
 
-use crate::cluster::current::Current;
+use crate::cluster::slot::ClusterSlot;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
@@ -43,23 +43,23 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
 /// A node serves local paths while its cluster starts.
 #[tokio::test(start_paused = true)]
 async fn requests_wait_for_the_startup_outcome() {
-    let current = Current::<()>::default();
-    assert!(!current.is_starting() && current.started().await.is_none());
+    let current = ClusterSlot::<()>::default();
+    assert!(!current.is_starting() && current.get_once_started().await.is_none());
     current.set_starting();
     assert!(current.is_starting());
-    let waited = timeout(Duration::from_secs(5), current.started()).await;
+    let waited = timeout(Duration::from_secs(5), current.get_once_started()).await;
     assert!(waited.is_err());
     current.set(None);
-    assert!(!current.is_starting() && current.started().await.is_none());
+    assert!(!current.is_starting() && current.get_once_started().await.is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_start_holds_requests_up_for_seconds_in_all() {
-    let current = Current::<()>::default();
+    let current = ClusterSlot::<()>::default();
     current.set_starting();
     let requests = async {
         for _ in 0..3 {
-            assert!(current.started().await.is_none());
+            assert!(current.get_once_started().await.is_none());
         }
     };
     assert!(timeout(Duration::from_secs(10), requests).await.is_ok());

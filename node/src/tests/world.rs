@@ -25,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::caches::samples::nar_of_file;
-use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
-use crate::cluster::directory::provenance::{Access, Permission};
-use crate::cluster::requests::bases::BaseSource;
+use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
+use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
+use crate::cluster::requests::delta_bases::DeltaBaseSource;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::chunk_map::ChunkMap;
@@ -116,7 +116,7 @@ impl Peer {
                 store: store.clone(),
                 downloads: Arc::clone(&fetcher.downloads),
                 exchange: exchange.clone(),
-                permission: Arc::clone(&access) as Arc<dyn Permission>,
+                permission: Arc::clone(&access) as Arc<dyn PeerAccessControl>,
                 deltas: DeltaEncoder::new(Arc::new(store.clone())),
                 gained,
                 streams,
@@ -331,7 +331,7 @@ impl AdmissionGate for AllIn {
 #[derive(Default)]
 pub(super) struct ListedHolders {
     nodes: Mutex<BTreeMap<NarHash, Vec<(NodeId, Tier)>>>,
-    events: Events,
+    events: ClusterEvents,
     near: Mutex<BTreeSet<NodeId>>,
     /// The base of the next download.
     pub(super) base: Mutex<Option<DeltaDecoder>>,
@@ -373,13 +373,13 @@ impl Holders for ListedHolders {
         Box::pin(async move { self.base.lock().take() })
     }
 
-    fn changes(&self) -> Subscription {
+    fn changes(&self) -> EventSubscription {
         self.events.subscribe(ClusterEvent::HoldersChanged)
     }
 }
 
 /// Every stored NAR is a base for everybody.
-impl BaseSource for Store {
+impl DeltaBaseSource for Store {
     fn open(&self, _: NodeId, _: CacheId, name: DeltaBaseId) -> Result<Base, NoBase> {
         let row = self.nar(&name.nar).unwrap().ok_or(NoBase::Unusable)?;
         Base::in_store(self, &path_info(name.path, name.nar, row.nar_size))
@@ -406,12 +406,12 @@ pub(super) struct Switch {
     pub(super) closed: AtomicBool,
 }
 
-impl Permission for Switch {
-    fn access(&self, _: NodeId, _: &NarObject) -> Access {
+impl PeerAccessControl for Switch {
+    fn access(&self, _: NodeId, _: &NarObject) -> ObjectAccess {
         if self.closed.load(Ordering::Relaxed) {
-            Access::Nothing
+            ObjectAccess::Denied
         } else {
-            Access::Everything
+            ObjectAccess::Full
         }
     }
 }

@@ -10,49 +10,52 @@ use attic_store::{PublicKey, SecretKey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::caches::configs::CacheConfigs;
-use crate::cluster::caches::steps::{Step, Steps};
+use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::caches::steps::{ApplyStep, ApplySteps};
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::Members;
-use crate::cluster::paths::planner::Planner;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::{Local, period};
 
 mod adopt;
-pub(crate) mod follow;
 mod keys;
 mod private;
 mod rejoin;
+pub(crate) mod step_runner;
 
 /// Brings the local caches, their keys and their pins in line with the directory.
 ///
 /// The reactor (`service/members/reactor.rs`) calls it after each change of the directory. Commands and jobs call it to
 /// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed step stays due until it succeeds. The
 /// methods block, so async code calls them through [`HasLogWriter::blocking`].
-pub(crate) struct Applier {
+pub(crate) struct DirectoryApplier {
     local: Arc<Local>,
     view: DirectoryView,
     members: Arc<Members>,
     writer: Arc<LogWriter>,
-    planner: Arc<Planner>,
-    configs: Arc<CacheConfigs>,
+    planner: Arc<PathPlanner>,
+    configs: Arc<CacheConfigWriter>,
     /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
     /// newer one.
     adopting: Mutex<()>,
     /// Whether local caches may be created for the cluster's caches. Their local names are permanent, so a new member
     /// must first know all of the cluster's caches, and rename its own where the names clash.
-    is_settled: AtomicBool,
+    may_adopt: AtomicBool,
     /// The keys that were removed from each cache's settings. Stored paths may still carry their signatures.
     retired: Mutex<BTreeMap<CacheId, Vec<PublicKey>>>,
     /// The steps that have failed or have to wait. `became_due` is notified when one is added.
-    due: Mutex<Steps>,
+    due_steps: Mutex<ApplySteps>,
     became_due: Notify,
 }
 
-impl Applier {
-    pub(crate) fn new(configs: Arc<CacheConfigs>, planner: Arc<Planner>) -> Applier {
-        Applier {
+impl DirectoryApplier {
+    pub(crate) fn new(
+        configs: Arc<CacheConfigWriter>,
+        planner: Arc<PathPlanner>,
+    ) -> DirectoryApplier {
+        DirectoryApplier {
             local: Arc::clone(&configs.local),
             view: configs.view.clone(),
             members: Arc::clone(&configs.members),
@@ -60,9 +63,9 @@ impl Applier {
             planner,
             configs,
             adopting: Mutex::new(()),
-            is_settled: AtomicBool::new(false),
+            may_adopt: AtomicBool::new(false),
             retired: Mutex::default(),
-            due: Mutex::default(),
+            due_steps: Mutex::default(),
             became_due: Notify::new(),
         }
     }
@@ -79,7 +82,7 @@ impl Applier {
         // The record of the cache, or of an earlier change, may still be on its way to the log.
         self.writer.barrier().wait()?;
         self.configs.announce_change(id, secret, change)?.wait()?;
-        self.follow(&[Step::Caches, Step::SigningKeys])
+        self.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys])
     }
 
     /// Publishes this node's default retention period for each owned cache that uses the default, if the cluster has
@@ -93,8 +96,8 @@ impl Applier {
             if logged.is_some_and(|config| config.retention != period)
                 && cache.settings.left.is_none()
                 && cache.settings.retention_period.is_none()
-                && self.writer.is_accepted(cache.id)
-                && self.configs.owns(&cache.id)?
+                && self.writer.may_write(cache.id)
+                && self.configs.is_owner(&cache.id)?
             {
                 self.change_cache(cache.id, None, |config| config.retention = period)?;
             }
@@ -103,7 +106,7 @@ impl Applier {
     }
 }
 
-impl Writes for Applier {
+impl HasLogWriter for DirectoryApplier {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

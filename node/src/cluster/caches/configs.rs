@@ -10,7 +10,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::Members;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::Retention;
-use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::Local;
 
 mod changes;
@@ -23,7 +23,7 @@ mod sharing;
 /// The `DirectoryApplier` and the cache commands in `service/` call it. Only an owner may change a cache: its creator,
 /// or an administrator. Each change has a higher version than the last, and its grants enter the log before it does.
 /// The methods block, so async code calls them through [`HasLogWriter::blocking`].
-pub(crate) struct CacheConfigs {
+pub(crate) struct CacheConfigWriter {
     pub(crate) local: Arc<Local>,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
@@ -37,15 +37,15 @@ pub(crate) struct CacheConfigs {
     pub(crate) editing: ReentrantMutex<()>,
 }
 
-impl CacheConfigs {
+impl CacheConfigWriter {
     pub(crate) fn new(
         local: Arc<Local>,
         view: DirectoryView,
         members: Arc<Members>,
         announcer: Arc<PathAnnouncer>,
         retention: Arc<Retention>,
-    ) -> CacheConfigs {
-        CacheConfigs {
+    ) -> CacheConfigWriter {
+        CacheConfigWriter {
             writer: Arc::clone(&announcer.writer),
             local,
             view,
@@ -58,7 +58,7 @@ impl CacheConfigs {
     }
 }
 
-impl Writes for CacheConfigs {
+impl HasLogWriter for CacheConfigWriter {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

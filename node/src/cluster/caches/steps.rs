@@ -9,7 +9,7 @@ use attic_p2p::ids::CacheId;
 
 /// One idempotent step that brings a part of this node in line with the directory. Steps run in variant order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Step {
+pub(crate) enum ApplyStep {
     /// Flushes the logs to disk. It is first because local files must not get ahead of the logs, and a member that has
     /// left cannot send its log again.
     SyncLogs,
@@ -39,46 +39,46 @@ pub(crate) enum Step {
     Rejoin,
 }
 
-pub(crate) type Steps = BTreeSet<Step>;
+pub(crate) type ApplySteps = BTreeSet<ApplyStep>;
 
 /// Returns the steps that a change makes due. A change of a single path needs none, since the planner handles it.
-pub(crate) fn steps_for(change: &ViewChange) -> Steps {
+pub(crate) fn steps_for(change: &ViewChange) -> ApplySteps {
     let settings = [
-        Step::SyncLogs,
-        Step::ReaderKeys,
-        Step::Caches,
-        Step::SigningKeys,
+        ApplyStep::SyncLogs,
+        ApplyStep::ReaderKeys,
+        ApplyStep::Caches,
+        ApplyStep::SigningKeys,
     ];
     // A cache that is created during a join may appear in the log after the new member.
-    let grants = [Step::MergeConfigs, Step::Grants];
-    let mut steps = Steps::new();
+    let grants = [ApplyStep::MergeConfigs, ApplyStep::Grants];
+    let mut steps = ApplySteps::new();
     match change {
         ViewChange::Path { .. }
         | ViewChange::Attachment { .. }
         | ViewChange::Holders(_)
         | ViewChange::PromiseWithdrawn(_)
         | ViewChange::Durable(_) => {}
-        ViewChange::Pins(cache) => steps.extend([Step::Pins(*cache)]),
+        ViewChange::Pins(cache) => steps.extend([ApplyStep::Pins(*cache)]),
         ViewChange::Grant(_) => steps.extend(settings),
         ViewChange::Member(_) => {
             steps.extend(settings);
             steps.extend(grants);
-            steps.insert(Step::Members);
+            steps.insert(ApplyStep::Members);
         }
         ViewChange::Cache(cache) => {
             steps.extend(settings);
             steps.extend(grants);
-            steps.extend([Step::PrivateHistory, Step::Pins(*cache)]);
+            steps.extend([ApplyStep::PrivateHistory, ApplyStep::Pins(*cache)]);
         }
         ViewChange::Everything => {
             steps.extend(settings);
             steps.extend(grants);
             steps.extend([
-                Step::Members,
-                Step::PrivateHistory,
-                Step::AllPins,
-                Step::AllPaths,
-                Step::Rejoin,
+                ApplyStep::Members,
+                ApplyStep::PrivateHistory,
+                ApplyStep::AllPins,
+                ApplyStep::AllPaths,
+                ApplyStep::Rejoin,
             ]);
         }
     }
@@ -86,34 +86,34 @@ pub(crate) fn steps_for(change: &ViewChange) -> Steps {
 }
 
 /// Returns the steps to run once the log is writable. They finish what a crash or an older version has left undone.
-pub(crate) fn steps_at_start() -> Steps {
-    Steps::from([
-        Step::ReaderKeys,
-        Step::AnnounceCaches,
-        Step::Caches,
-        Step::SigningKeys,
-        Step::MergeConfigs,
-        Step::Grants,
-        Step::AllPins,
-        Step::Rejoin,
+pub(crate) fn steps_at_start() -> ApplySteps {
+    ApplySteps::from([
+        ApplyStep::ReaderKeys,
+        ApplyStep::AnnounceCaches,
+        ApplyStep::Caches,
+        ApplyStep::SigningKeys,
+        ApplyStep::MergeConfigs,
+        ApplyStep::Grants,
+        ApplyStep::AllPins,
+        ApplyStep::Rejoin,
     ])
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for ApplyStep {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Step::SyncLogs => "write the cluster's logs",
-            Step::Members => "apply the rights of members",
-            Step::ReaderKeys => "install the keys of private caches",
-            Step::AnnounceCaches => "announce this node's caches",
-            Step::Caches => "apply the settings of caches",
-            Step::SigningKeys => "install signing keys",
-            Step::MergeConfigs => "merge changes of a cache",
-            Step::Grants => "grant keys to members",
-            Step::PrivateHistory => "save the list of private paths",
-            Step::AllPins | Step::Pins(_) => "copy pins to the store",
-            Step::AllPaths => "review the stored paths",
-            Step::Rejoin => "reconcile a reattached cache",
+            ApplyStep::SyncLogs => "write the cluster's logs",
+            ApplyStep::Members => "apply the rights of members",
+            ApplyStep::ReaderKeys => "install the keys of private caches",
+            ApplyStep::AnnounceCaches => "announce this node's caches",
+            ApplyStep::Caches => "apply the settings of caches",
+            ApplyStep::SigningKeys => "install signing keys",
+            ApplyStep::MergeConfigs => "merge changes of a cache",
+            ApplyStep::Grants => "grant keys to members",
+            ApplyStep::PrivateHistory => "save the list of private paths",
+            ApplyStep::AllPins | ApplyStep::Pins(_) => "copy pins to the store",
+            ApplyStep::AllPaths => "review the stored paths",
+            ApplyStep::Rejoin => "reconcile a reattached cache",
         })
     }
 }
@@ -127,14 +127,14 @@ mod tests {
 
     #[test]
     fn a_change_makes_only_the_steps_due_that_read_it() {
-        use Step::{
+        use ApplyStep::{
             AllPins, Caches, Grants, Members, MergeConfigs, Pins, PrivateHistory, ReaderKeys,
             SigningKeys, SyncLogs,
         };
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         let node = NodeId::from_bytes([3; 32]);
-        let rows: [(ViewChange, &[Step]); 6] = [
+        let rows: [(ViewChange, &[ApplyStep]); 6] = [
             (ViewChange::Path { cache, hash }, &[]),
             (ViewChange::Durable(node), &[]),
             (ViewChange::Pins(cache), &[Pins(cache)]),
@@ -170,7 +170,7 @@ mod tests {
         ];
         let everything = steps_for(&ViewChange::Everything);
         for (change, expected) in rows {
-            let steps: Vec<Step> = steps_for(&change).into_iter().collect();
+            let steps: Vec<ApplyStep> = steps_for(&change).into_iter().collect();
             assert_eq!(steps, expected, "{change:?}");
             for step in steps {
                 let general = if step == Pins(cache) { AllPins } else { step };

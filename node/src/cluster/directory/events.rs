@@ -24,30 +24,30 @@ pub(crate) enum ClusterEvent {
 
 /// One channel for each [`ClusterEvent`], of which `OfferChanged` must be the last. Clones share the channels.
 #[derive(Clone)]
-pub(crate) struct Events(Arc<[Channel; ClusterEvent::OfferChanged as usize + 1]>);
+pub(crate) struct ClusterEvents(Arc<[EventChannel; ClusterEvent::OfferChanged as usize + 1]>);
 
-type Channel = (watch::Sender<()>, watch::Receiver<()>);
+type EventChannel = (watch::Sender<()>, watch::Receiver<()>);
 
-impl Default for Events {
-    fn default() -> Events {
-        Events(Arc::new(std::array::from_fn(|_| watch::channel(()))))
+impl Default for ClusterEvents {
+    fn default() -> ClusterEvents {
+        ClusterEvents(Arc::new(std::array::from_fn(|_| watch::channel(()))))
     }
 }
 
-impl Events {
+impl ClusterEvents {
     pub(crate) fn send(&self, event: ClusterEvent) {
         self.0[event as usize].0.send_replace(());
     }
 
     /// The subscription also sees earlier events, so a task does not miss one that was sent before it started.
-    pub(crate) fn subscribe(&self, event: ClusterEvent) -> Subscription {
-        Subscription(self.0[event as usize].clone())
+    pub(crate) fn subscribe(&self, event: ClusterEvent) -> EventSubscription {
+        EventSubscription(self.0[event as usize].clone())
     }
 }
 
-pub(crate) struct Subscription(Channel);
+pub(crate) struct EventSubscription(EventChannel);
 
-impl Subscription {
+impl EventSubscription {
     /// Waits for an event. Several events since the last call count as one. This is cancel safe.
     pub(crate) async fn next(&mut self) {
         // This cannot fail, because the subscription owns a sender too.

@@ -25,7 +25,7 @@ use attic_p2p::segment::{Segment, SegmentKind};
 use bytes::Bytes;
 
 use crate::cluster::directory::log::file::{COPY_EXTENSION, LogFile};
-use crate::cluster::directory::log::reserve::Reserve;
+use crate::cluster::directory::log::reserve::DiskReserve;
 use crate::sys::recent::{Bounds, Recent};
 
 mod file;
@@ -39,21 +39,21 @@ pub(crate) struct LogFiles {
     dir: PathBuf,
     /// The id of this node.
     own: NodeId,
-    pub(crate) reserve: Reserve,
+    pub(crate) reserve: DiskReserve,
     logs: BTreeMap<NodeId, LogFile>,
     /// The other node whose file stays open until the next sync. Applying a segment to the directory reads its log
     /// back, and must not fail halfway because no file descriptor is free.
     open: Option<NodeId>,
     /// Counts the changes of all logs, and so gives each change a number.
-    changes: u64,
+    change_count: u64,
     /// The logs that may have unsynced changes, each with the number of its last change.
     unsynced: BTreeMap<NodeId, u64>,
     /// The logs whose rewritten copy has not replaced the original yet, each with the number of that change.
     rewritten: BTreeMap<NodeId, u64>,
     /// The files of forgotten logs, which are deleted after the next sync.
-    dropped: Vec<PathBuf>,
+    files_to_delete: Vec<PathBuf>,
     /// Whether a change should be synced although nobody waits for it.
-    wants_sync: bool,
+    is_sync_requested: bool,
     staged: Option<StagedWrite>,
     /// Caches decoded segments. Each step of a download reads the path's record, which would hash its segment again.
     decoded: RefCell<Recent<(NodeId, u64), Segment>>,
@@ -64,7 +64,7 @@ struct StagedWrite {
     seq: u64,
     bytes: Bytes,
     relies_on_others: bool,
-    outcome: Option<Result<(), LogError>>,
+    result: Option<Result<(), LogError>>,
 }
 
 impl LogFiles {
@@ -99,50 +99,50 @@ impl LogFiles {
         Ok(LogFiles {
             dir: dir.to_owned(),
             own,
-            reserve: Reserve::default(),
+            reserve: DiskReserve::default(),
             open: None,
-            changes: 0,
+            change_count: 0,
             unsynced: others.map(|node| (*node, 0)).collect(),
             rewritten: BTreeMap::new(),
-            dropped: Vec::new(),
-            wants_sync: false,
+            files_to_delete: Vec::new(),
+            is_sync_requested: false,
             staged: None,
-            decoded: RefCell::new(Recent::new(DECODED)),
+            decoded: RefCell::new(Recent::new(DECODED_CACHE_BOUNDS)),
             logs,
         })
     }
 
     /// Whether [`LogFiles::sync_due`] has work.
     pub(crate) fn is_sync_due(&self) -> bool {
-        self.wants_sync
+        self.is_sync_requested
             || self
                 .staged
                 .as_ref()
-                .is_some_and(|staged| staged.outcome.is_none())
+                .is_some_and(|staged| staged.result.is_none())
     }
 
     /// Whether [`LogFiles::sync_all`] has no work.
     pub(crate) fn is_synced(&self) -> bool {
-        self.unsynced.is_empty() && self.dropped.is_empty()
+        self.unsynced.is_empty() && self.files_to_delete.is_empty()
     }
 
     pub(crate) fn total_len_bytes(&self) -> u64 {
         self.logs.values().map(|log| log.len).sum()
     }
 
-    pub(crate) fn count(&self) -> u64 {
+    pub(crate) fn count_segments(&self) -> u64 {
         self.logs.values().map(|log| log.entries.len() as u64).sum()
     }
 
     /// Opens or creates the log of `node`.
-    fn of(&mut self, node: NodeId) -> io::Result<&mut LogFile> {
+    fn open_log(&mut self, node: NodeId) -> io::Result<&mut LogFile> {
         if node != self.own && self.open != Some(node) {
             self.close_other();
             self.open = Some(node);
         }
         if !self.logs.contains_key(&node) {
             let log = LogFile::open(&self.path(&node), node)?;
-            self.note_change(node);
+            self.mark_changed(node);
             self.logs.insert(node, log);
         }
         let log = self.logs.get_mut(&node).expect("it was just put there");
@@ -160,34 +160,34 @@ impl LogFiles {
     fn repair_segment(&mut self, node: NodeId, seq: u64, segment: &[u8]) -> io::Result<()> {
         let log = self.logs.get_mut(&node).ok_or(io::ErrorKind::NotFound)?;
         if log.overwrite(seq, segment)? {
-            self.sync_soon(node);
+            self.request_sync(node);
         } else {
             log.rewrite(0, Some((seq, segment)))?;
-            self.note_rewrite(node);
+            self.mark_rewritten(node);
         }
         Ok(())
     }
 
     /// Whether this segment is already written after the last entry of this node's log.
-    fn is_ahead(&self, bytes: &Bytes) -> bool {
+    fn is_written_ahead(&self, bytes: &Bytes) -> bool {
         self.logs
             .get(&self.own)
             .is_some_and(|log| log.ahead.as_ref() == Some(bytes))
     }
 
-    fn note_change(&mut self, node: NodeId) {
-        self.changes += 1;
-        self.unsynced.insert(node, self.changes);
+    fn mark_changed(&mut self, node: NodeId) {
+        self.change_count += 1;
+        self.unsynced.insert(node, self.change_count);
     }
 
-    fn sync_soon(&mut self, node: NodeId) {
-        self.note_change(node);
-        self.wants_sync = true;
+    fn request_sync(&mut self, node: NodeId) {
+        self.mark_changed(node);
+        self.is_sync_requested = true;
     }
 
-    fn note_rewrite(&mut self, node: NodeId) {
-        self.sync_soon(node);
-        self.rewritten.insert(node, self.changes);
+    fn mark_rewritten(&mut self, node: NodeId) {
+        self.request_sync(node);
+        self.rewritten.insert(node, self.change_count);
     }
 
     fn path(&self, node: &NodeId) -> PathBuf {
@@ -214,16 +214,16 @@ impl LogStore for LogFiles {
         bytes: Bytes,
     ) -> Result<(), LogError> {
         self.decoded.get_mut().forget(&(node, seq));
-        let was_staged = self.is_ahead(&bytes);
+        let was_staged = self.is_written_ahead(&bytes);
         let reserve = self.reserve.clone();
         reserve
-            .take(|| self.of(node)?.append(seq, &bytes))
+            .run_write(|| self.open_log(node)?.append(seq, &bytes))
             .map_err(at(node, seq))?;
         if node != self.own {
-            self.note_change(node);
+            self.mark_changed(node);
         } else if !was_staged {
             // A peer has returned a segment that the disk had lost.
-            self.sync_soon(node);
+            self.request_sync(node);
         }
         Ok(())
     }
@@ -232,10 +232,10 @@ impl LogStore for LogFiles {
         let bytes = segment.bytes();
         let staged = self.staged.take().filter(|staged| staged.bytes == *bytes);
         // A repair may have rewritten the file since, without the segment.
-        if let Some(outcome) = staged.and_then(|staged| staged.outcome)
-            && (outcome.is_err() || self.is_ahead(bytes))
+        if let Some(result) = staged.and_then(|staged| staged.result)
+            && (result.is_err() || self.is_written_ahead(bytes))
         {
-            return Poll::Ready(outcome);
+            return Poll::Ready(result);
         }
         let seq = segment.head().seq;
         // Only ordinary appends may use the disk reserve. A checkpoint can wait until there is free space.
@@ -246,7 +246,7 @@ impl LogStore for LogFiles {
             seq,
             bytes: bytes.clone(),
             relies_on_others,
-            outcome: None,
+            result: None,
         });
         Poll::Pending
     }
@@ -292,7 +292,7 @@ impl LogStore for LogFiles {
         let Some(log) = self.logs.get_mut(&node) else {
             return Ok(());
         };
-        let kept: u64 = log.entries.range(seq..).map(|(_, e)| e.whole_len()).sum();
+        let kept: u64 = log.entries.range(seq..).map(|(_, e)| e.entry_len()).sum();
         if kept > log.len / 2 || log.entries.range(..seq).next().is_none() {
             return Ok(());
         }
@@ -301,14 +301,14 @@ impl LogStore for LogFiles {
             return Ok(());
         }
         log.rewrite(seq, None).map_err(at(node, seq))?;
-        self.note_rewrite(node);
+        self.mark_rewritten(node);
         Ok(())
     }
 
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
         if let Some(log) = self.logs.get_mut(&node) {
-            log.cut_after(seq).map_err(at(node, seq))?;
-            self.sync_soon(node);
+            log.truncate_after(seq).map_err(at(node, seq))?;
+            self.request_sync(node);
         }
         Ok(())
     }
@@ -317,10 +317,10 @@ impl LogStore for LogFiles {
         if let Some(log) = self.logs.remove(&node) {
             self.unsynced.remove(&node);
             if self.rewritten.remove(&node).is_some() {
-                self.dropped.push(log.path);
+                self.files_to_delete.push(log.path);
             }
-            self.dropped.push(self.path(&node));
-            self.wants_sync = true;
+            self.files_to_delete.push(self.path(&node));
+            self.is_sync_requested = true;
         }
         Ok(())
     }
@@ -346,7 +346,7 @@ impl LogStore for LogFiles {
 }
 
 /// Decoded segments are cached only briefly, so that corruption on disk is still detected.
-const DECODED: Bounds = Bounds {
+const DECODED_CACHE_BOUNDS: Bounds = Bounds {
     ttl: Duration::from_millis(250),
     len_max: 64,
     weight_max: 1 << 20,

@@ -35,35 +35,35 @@ use crate::local::Local;
 use crate::sys::recent::{Recent, recent};
 
 /// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
-pub(crate) trait Permission: Send + Sync + 'static {
+pub(crate) trait PeerAccessControl: Send + Sync + 'static {
     /// This is called for every request, on a blocking thread.
-    fn access(&self, peer: NodeId, object: &NarObject) -> Access;
+    fn access(&self, peer: NodeId, object: &NarObject) -> ObjectAccess;
 }
 
 /// How much of a requested NAR (an [`NarObject`]) a peer may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum ObjectAccess {
     /// The peer may not even learn whether the object exists.
-    Nothing,
+    Denied,
     /// The peer may read only chunks that are being downloaded for its cache. Any stored copy belongs to other caches.
-    Downloading,
+    DownloadsOnly,
     /// The peer may read all local chunks.
-    Everything,
+    Full,
 }
 
 /// Decides which NARs may be read through which cache, by the rules above. Downloads and the bucket writer consult it
 /// before they reuse chunks, and the chunk server before it serves them.
-pub(crate) struct Provenance {
+pub(crate) struct NarProvenance {
     local: Arc<Local>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
     supplied: Mutex<Recent<NarObject, ()>>,
 }
 
-impl Provenance {
-    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> Provenance {
-        let supplied = Mutex::new(recent(SUPPLIED_FOR, SUPPLIED_MAX));
-        Provenance {
+impl NarProvenance {
+    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> NarProvenance {
+        let supplied = Mutex::new(recent(SUPPLIED_TTL, SUPPLIED_MAX));
+        NarProvenance {
             local,
             view,
             supplied,
@@ -71,7 +71,7 @@ impl Provenance {
     }
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
-    pub(crate) fn note(&self, object: NarObject) {
+    pub(crate) fn mark_supplied(&self, object: NarObject) {
         self.supplied.lock().keep(object, (), 1, Instant::now());
     }
 
@@ -128,7 +128,7 @@ impl Provenance {
                 .dots_of_version(record.cache, *record.info.path.hash(), nar);
         dots.into_iter().any(|dot| {
             is_trusted(dot.node)
-                && self.view.path_of(dot).is_some_and(|signed| {
+                && self.view.path_at(dot).is_some_and(|signed| {
                     signed.manifest == record.manifest && is_first_hand(&signed, dot.node)
                 })
         })
@@ -142,7 +142,7 @@ impl Provenance {
 
     /// Whether this node knows every cache whose data it can reach. The bucket may have caches that it has no key for.
     fn knows_all_caches(&self) -> bool {
-        self.local.bucket.get().is_none() || self.view.unopened_caches() == 0
+        self.local.bucket.get().is_none() || self.view.count_unopened_caches() == 0
     }
 
     /// Whether an announcer of the object may read all data available to this node, or no data is
@@ -157,12 +157,12 @@ impl Provenance {
             .filter(|local| !local.settings.public)
             .collect();
         let knows_all = self.knows_all_caches();
-        let can_read_all = |node: NodeId| {
-            let can_read_known = private.iter().all(|local| self.can_read(node, local));
-            node == self.view.me || can_read_known && (knows_all || self.view.may_read_any(node))
+        let may_read_all = |node: NodeId| {
+            let may_read_known = private.iter().all(|local| self.may_read(node, local));
+            node == self.view.me || may_read_known && (knows_all || self.view.may_read_any(node))
         };
-        let mut dots = self.view.dots_of(cache, object).into_iter();
-        dots.any(|dot| can_read_all(dot.node) || self.view.directory().is_durable(dot))
+        let mut dots = self.view.dots_of_object(cache, object).into_iter();
+        dots.any(|dot| may_read_all(dot.node) || self.view.directory().is_durable(dot))
     }
 
     /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
@@ -173,41 +173,43 @@ impl Provenance {
             ..*object
         };
         let nar = &object.nar;
-        let shows =
+        let has_nar =
             |local: &Cache| matches!(self.local.store.shows_nar(&local.name, nar), Ok(true));
         let local = self.local.caches.find_shared(&cache);
-        if self.was_supplied(object) || local.is_some_and(|local| shows(&local)) {
+        if self.was_supplied(object) || local.is_some_and(|local| has_nar(&local)) {
             return true;
         }
         let snapshot = self.local.caches.snapshot();
-        let others: Vec<&Arc<Cache>> = snapshot.values().filter(|local| shows(local)).collect();
+        let others: Vec<&Arc<Cache>> = snapshot.values().filter(|local| has_nar(local)).collect();
         if others.is_empty() {
             return false;
         }
-        let mut dots = self.view.dots_of(cache, object).into_iter();
-        dots.any(|dot| others.iter().any(|local| self.can_read(dot.node, local)))
+        let mut dots = self.view.dots_of_object(cache, object).into_iter();
+        dots.any(|dot| others.iter().any(|local| self.may_read(dot.node, local)))
     }
 
-    fn can_read(&self, node: NodeId, local: &Cache) -> bool {
+    fn may_read(&self, node: NodeId, local: &Cache) -> bool {
         let shared = local.settings.shared_as;
         local.settings.public || shared.is_some_and(|id| self.view.may_read(node, id))
     }
 }
 
-impl Permission for Provenance {
-    fn access(&self, peer: NodeId, object: &NarObject) -> Access {
+impl PeerAccessControl for NarProvenance {
+    fn access(&self, peer: NodeId, object: &NarObject) -> ObjectAccess {
         let snapshot = self.local.caches.snapshot();
         let local = snapshot.values();
         let shared = local.filter_map(|local| local.settings.shared_as);
         // Older releases name no cache in their requests.
-        let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
-        let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
+        let requested = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
+        let readable: Vec<CacheId> = requested
+            .filter(|id| self.view.may_read(peer, *id))
+            .collect();
         if readable.iter().any(|id| self.belongs_to(*id, object)) {
-            Access::Everything
+            ObjectAccess::Full
         } else if readable.is_empty() {
-            Access::Nothing
+            ObjectAccess::Denied
         } else {
-            Access::Downloading
+            ObjectAccess::DownloadsOnly
         }
     }
 }
@@ -238,5 +240,5 @@ fn has_manifest(local: &Local, object: &NarObject) -> bool {
 }
 
 /// These bound the lifetime and number of `supplied` entries. A NAR whose entry is dropped is fetched again.
-const SUPPLIED_FOR: Duration = Duration::from_secs(10 * 60);
+const SUPPLIED_TTL: Duration = Duration::from_secs(10 * 60);
 const SUPPLIED_MAX: usize = 1 << 14;

@@ -33,21 +33,21 @@ mod rights;
 /// Its methods lock the replica as they go, so two calls may see different states. [`Self::read`] sees a single one.
 #[derive(Clone)]
 pub(crate) struct DirectoryView {
-    replica: Arc<Mutex<Replica<Logs>>>,
+    replica: Arc<Mutex<Replica<LogStorage>>>,
     /// This lock allows only one sync of the logs at a time.
-    syncing: Arc<Mutex<()>>,
+    sync_lock: Arc<Mutex<()>>,
     /// The cluster's S3 bucket. It is set only on a member that has access to the bucket.
     pub(crate) bucket: Arc<OnceLock<Arc<SharedBucket>>>,
     pub(crate) me: NodeId,
 }
 
 /// The log files, together with the segments that stay in memory because the disk is full.
-pub(crate) type Logs = BufferedLog<LogFiles>;
+pub(crate) type LogStorage = BufferedLog<LogFiles>;
 
 /// The locked directory. The lock is not reentrant, so do not call a [`DirectoryView`] while this guard lives.
-pub(crate) struct Locked<'a>(MutexGuard<'a, Replica<Logs>>);
+pub(crate) struct DirectoryGuard<'a>(MutexGuard<'a, Replica<LogStorage>>);
 
-impl Deref for Locked<'_> {
+impl Deref for DirectoryGuard<'_> {
     type Target = Directory;
 
     fn deref(&self) -> &Directory {
@@ -56,22 +56,22 @@ impl Deref for Locked<'_> {
 }
 
 impl DirectoryView {
-    pub(crate) fn new(replica: Replica<Logs>, me: NodeId) -> DirectoryView {
+    pub(crate) fn new(replica: Replica<LogStorage>, me: NodeId) -> DirectoryView {
         let replica = Arc::new(Mutex::new(replica));
         DirectoryView {
             replica,
-            syncing: Arc::default(),
+            sync_lock: Arc::default(),
             bucket: Arc::default(),
             me,
         }
     }
 
-    pub(crate) fn replica(&self) -> MutexGuard<'_, Replica<Logs>> {
+    pub(crate) fn replica(&self) -> MutexGuard<'_, Replica<LogStorage>> {
         self.replica.lock()
     }
 
-    pub(crate) fn directory(&self) -> Locked<'_> {
-        Locked(self.replica())
+    pub(crate) fn directory(&self) -> DirectoryGuard<'_> {
+        DirectoryGuard(self.replica())
     }
 
     pub(crate) fn with_directory<T>(&self, work: impl FnOnce(&Directory) -> T) -> T {
@@ -79,7 +79,7 @@ impl DirectoryView {
     }
 
     /// Runs a query that needs the logs as well as the directory, under one lock.
-    pub(crate) fn read<T>(&self, query: impl FnOnce(&Directory, &Logs) -> T) -> T {
+    pub(crate) fn read<T>(&self, query: impl FnOnce(&Directory, &LogStorage) -> T) -> T {
         let replica = self.replica();
         query(replica.directory(), replica.log())
     }
@@ -90,13 +90,13 @@ impl DirectoryView {
         if self.logs().is_synced() {
             return Ok(());
         }
-        let _syncing = self.syncing.lock();
+        let _syncing = self.sync_lock.lock();
         LogFiles::sync_all(&|| self.logs())
     }
 
     /// Runs the syncs that the replica has requested, after any sync that is already running.
     pub(crate) fn sync_due(&self) {
-        let _syncing = self.syncing.lock();
+        let _syncing = self.sync_lock.lock();
         if let Err(error) = LogFiles::sync_due(&|| self.logs()) {
             tracing::error!(cause = chain(&error), "sync the logs");
         }
@@ -114,12 +114,12 @@ pub(crate) fn key_of(record: &PathRecord) -> PathKey {
     (record.cache, *record.info.path.hash())
 }
 
-fn logged<T>(outcome: Result<Option<T>, LogError>) -> Option<T> {
-    outcome.unwrap_or_else(|error| {
+fn ok_or_log<T>(result: Result<Option<T>, LogError>) -> Option<T> {
+    result.unwrap_or_else(|error| {
         tracing::error!(cause = chain(&error), "a log cannot be read");
         None
     })
 }
 
 /// The number of paths that a scan reads each time it locks the directory.
-const PAGE: usize = 1 << 12;
+const PAGE_LEN: usize = 1 << 12;

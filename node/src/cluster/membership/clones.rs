@@ -17,59 +17,59 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::network::addresses::{Reach, ip_of};
+use crate::cluster::network::addresses::{AddressScope, ip_of};
 use crate::sys::clock::until_next_second;
 use crate::sys::file::FileError;
 use crate::sys::random::random;
 use crate::sys::worker::Worker;
 
 /// Collects the evidence of a clone. [`CloneGate`] feeds it each handshake; publishing and `status` query it.
-pub(crate) struct Clones {
+pub(crate) struct CloneTracker {
     files: ClusterFiles,
-    state: Mutex<CloneState>,
+    state: Mutex<CloneEvidence>,
 }
 
-struct CloneState {
+struct CloneEvidence {
     starts: StartTracker,
     /// When the latest proof arrived. It is cleared when the clone is gone.
     proven_at: Option<Instant>,
     was_proven: bool,
     /// Whether there was a handshake since the last step of the [`CloneWatcher`].
-    has_met: bool,
+    had_handshake: bool,
 }
 
-impl Clones {
-    pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> Clones {
-        let state = Mutex::new(CloneState {
+impl CloneTracker {
+    pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> CloneTracker {
+        let state = Mutex::new(CloneEvidence {
             starts: StartTracker::new(identity.clone(), u64::from_le_bytes(random())),
             proven_at: None,
             was_proven: false,
-            has_met: false,
+            had_handshake: false,
         });
-        Clones { files, state }
+        CloneTracker { files, state }
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    pub(crate) fn is_clone_running(&self) -> bool {
         self.state.lock().proven_at.is_some()
     }
 
     /// Returns whether a clone ran at any time during this membership, so that another machine may still use this
     /// node's id. Blocks on the disk.
-    pub(crate) fn has_run(&self) -> bool {
+    pub(crate) fn has_clone_run(&self) -> bool {
         let was_proven = self.state.lock().was_proven;
         was_proven || self.files.path(CLONED).exists()
     }
 
-    fn forget_old_proof(&self) {
+    fn expire_proof(&self) {
         let mut state = self.state.lock();
         if state.proven_at.take_if(|at| at.elapsed() > QUIET).is_some() {
             tracing::info!("the copy of this node no longer runs");
         }
     }
 
-    fn receive(&self, remote: NodeId, message: &[u8]) {
+    fn receive_handshake(&self, remote: NodeId, message: &[u8]) {
         let mut state = self.state.lock();
-        state.has_met = true;
+        state.had_handshake = true;
         if !state.starts.receive(remote, message) {
             return;
         }
@@ -82,7 +82,7 @@ impl Clones {
 
 /// The background worker that dials this node's former addresses to find a clone, and notices when it is gone.
 pub(crate) struct CloneWatcher {
-    clones: Arc<Clones>,
+    clones: Arc<CloneTracker>,
     network: Network,
     known: Vec<Multiaddr>,
     is_saved: bool,
@@ -90,7 +90,7 @@ pub(crate) struct CloneWatcher {
 }
 
 impl CloneWatcher {
-    pub(crate) fn new(clones: &Arc<Clones>, network: &Network) -> CloneWatcher {
+    pub(crate) fn new(clones: &Arc<CloneTracker>, network: &Network) -> CloneWatcher {
         let saved = clones.files.list(OWN_ADDRESSES);
         CloneWatcher {
             clones: Arc::clone(clones),
@@ -112,11 +112,11 @@ impl Worker for CloneWatcher {
     async fn step(&mut self) -> Result<Duration, FileError> {
         let clones = &self.clones;
         let status = self.network.status();
-        self.is_saved &= !remember(&mut self.known, &status.listen_addresses);
-        let has_met = std::mem::take(&mut clones.state.lock().has_met);
+        self.is_saved &= !remember_addresses(&mut self.known, &status.listen_addresses);
+        let had_handshake = std::mem::take(&mut clones.state.lock().had_handshake);
         if status.peers.iter().any(|peer| peer.since.elapsed() > QUIET) {
-            clones.forget_old_proof();
-        } else if has_met {
+            clones.expire_proof();
+        } else if had_handshake {
             let former = self
                 .known
                 .iter()
@@ -124,15 +124,15 @@ impl Worker for CloneWatcher {
             // The results are ignored, because only the handshake matters.
             join_all(former.map(|address| self.network.dial(address.clone()))).await;
         }
-        if !self.is_marked && clones.is_running() {
-            clones.files.save_list(CLONED, String::new()).await?;
+        if !self.is_marked && clones.is_clone_running() {
+            clones.files.save_text(CLONED, String::new()).await?;
             self.is_marked = true;
         }
         if !self.is_saved {
             let lines = self.known.iter().map(|address| format!("{address}\n"));
             clones
                 .files
-                .save_list(OWN_ADDRESSES, lines.collect())
+                .save_text(OWN_ADDRESSES, lines.collect())
                 .await?;
             self.is_saved = true;
         }
@@ -143,7 +143,7 @@ impl Worker for CloneWatcher {
 /// Wraps the handshake of another gate, and exchanges the signed notes of [`StartTracker`] in its messages.
 pub(crate) struct CloneGate<G> {
     pub(crate) inner: G,
-    pub(crate) clones: Arc<Clones>,
+    pub(crate) clones: Arc<CloneTracker>,
 }
 
 impl<G: AdmissionGate> AdmissionGate for CloneGate<G> {
@@ -159,7 +159,7 @@ impl<G: AdmissionGate> AdmissionGate for CloneGate<G> {
         Box::pin(async move {
             let mut response = response.await;
             if response.admit {
-                self.clones.receive(remote, &hello);
+                self.clones.receive_handshake(remote, &hello);
                 let mut state = self.clones.state.lock();
                 state.starts.append(remote, &mut response.reply);
             }
@@ -169,7 +169,7 @@ impl<G: AdmissionGate> AdmissionGate for CloneGate<G> {
 
     fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), RefusalReason> {
         self.inner.accept(remote, reply)?;
-        self.clones.receive(remote, reply);
+        self.clones.receive_handshake(remote, reply);
         Ok(())
     }
 
@@ -179,10 +179,12 @@ impl<G: AdmissionGate> AdmissionGate for CloneGate<G> {
 }
 
 /// Puts the `current` addresses that other machines can dial at the front of the list. Returns whether one is new.
-fn remember(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
+fn remember_addresses(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
     let current: Vec<Multiaddr> = current
         .iter()
-        .filter(|address| ip_of(address).is_some() && Reach::of(address) == Reach::Routed)
+        .filter(|address| {
+            ip_of(address).is_some() && AddressScope::of(address) == AddressScope::Routed
+        })
         .take(OWN_ADDRESSES_MAX)
         .cloned()
         .collect();
@@ -197,8 +199,8 @@ fn remember(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
 
 /// Returns whether neither this machine nor a connected peer has the IP address of `address`.
 fn is_vacated(address: &Multiaddr, status: &NetworkStatus) -> bool {
-    let of_peers = status.peers.iter().flat_map(|peer| &peer.addresses);
-    let mut taken = status.listen_addresses.iter().chain(of_peers);
+    let peer_addresses = status.peers.iter().flat_map(|peer| &peer.addresses);
+    let mut taken = status.listen_addresses.iter().chain(peer_addresses);
     taken.all(|other| ip_of(other) != ip_of(address))
 }
 

@@ -26,15 +26,15 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::files::{ClusterFiles, Credentials};
-use crate::cluster::membership::members::{Admission, Members, now};
-use crate::cluster::membership::responder::other_server;
+use crate::cluster::membership::members::{MemberGateState, Members, now};
+use crate::cluster::membership::server_probe::identify_server;
 use crate::cluster::network::query::with_peer_id;
 use crate::sys::random::random;
 
 /// The result of a successful join, which `service/members/joining.rs` saves before it starts the cluster.
-pub(crate) struct Admitted {
+pub(crate) struct AdmissionGrant {
     pub(crate) credentials: Credentials,
-    pub(crate) by: NodeId,
+    pub(crate) admitted_by: NodeId,
     /// The addresses of members, taken from the ticket.
     pub(crate) addresses: Vec<Multiaddr>,
 }
@@ -46,10 +46,10 @@ pub(crate) async fn request_admission(
     identity: &Identity,
     files: &ClusterFiles,
     ticket: &Ticket,
-) -> Result<Admitted, JoinError> {
-    let members = newcomer(identity, files, ticket)?;
+) -> Result<AdmissionGrant, JoinError> {
+    let members = newcomer_state(identity, files, ticket)?;
     let addresses = ticket.addresses();
-    let gate = NewcomerGate::new(Admission(Arc::clone(&members)));
+    let gate = NewcomerGate::new(MemberGateState(Arc::clone(&members)));
     let options = NetworkOptions {
         // A relay address in the ticket implies that the relay is needed.
         relay_client: addresses
@@ -60,9 +60,9 @@ pub(crate) async fn request_admission(
     };
     // The inbox is never read, because this network serves no requests.
     let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
-    let asked = dial_all(&network, &members, addresses).await;
+    let dialed_member = dial_all(&network, &members, addresses).await;
     network.shutdown().await;
-    admitted(&members, ticket, asked?)
+    admission_grant(&members, ticket, dialed_member?)
 }
 
 /// Listens for up to [`LISTEN_FOR`] until a member dials this node and admits it. Meanwhile it repeats
@@ -73,9 +73,9 @@ pub(crate) async fn await_admission(
     ticket: &Ticket,
     listen: &[Multiaddr],
     ended: &CancellationToken,
-) -> Result<Admitted, JoinError> {
-    let members = newcomer(identity, files, ticket)?;
-    let gate = NewcomerGate::new(Admission(Arc::clone(&members)));
+) -> Result<AdmissionGrant, JoinError> {
+    let members = newcomer_state(identity, files, ticket)?;
+    let gate = NewcomerGate::new(MemberGateState(Arc::clone(&members)));
     let options = NetworkOptions {
         listen: listen.to_vec(),
         seed: u64::from_le_bytes(random()),
@@ -86,13 +86,13 @@ pub(crate) async fn await_admission(
         loop {
             sleep(REDIAL_AFTER).await;
             match request_admission(identity, files, ticket).await {
-                Err(JoinError::Nobody(_) | JoinError::Unclear(_)) => {}
+                Err(JoinError::Unreachable(_) | JoinError::UnknownRefusal(_)) => {}
                 outcome => return outcome,
             }
         }
     };
     let outcome = tokio::select! {
-        by = await_member(&network, &members) => by.and_then(|by| admitted(&members, ticket, by)),
+        admitted_by = await_member(&network, &members) => admitted_by.and_then(|admitted_by| admission_grant(&members, ticket, admitted_by)),
         outcome = redial => outcome,
         () = ended.cancelled() => Err(JoinError::NotDialed),
     };
@@ -121,15 +121,15 @@ async fn await_member(network: &Network, members: &Members) -> Result<NodeId, Jo
     Err(error)
 }
 
-fn newcomer(
+fn newcomer_state(
     identity: &Identity,
     files: &ClusterFiles,
     ticket: &Ticket,
 ) -> Result<Arc<Members>, JoinError> {
     ticket.check(now())?;
     let sealing_key = OpeningKey::from_identity(identity).sealing_key();
-    let own = ticket.certify(identity.node_id(), sealing_key, now(), random());
-    let membership = own.map_or_else(
+    let certificate = ticket.certify(identity.node_id(), sealing_key, now(), random());
+    let membership = certificate.map_or_else(
         || LocalMembership::Joining(ticket.key().clone()),
         LocalMembership::Member,
     );
@@ -138,16 +138,20 @@ fn newcomer(
     Ok(Arc::new(members))
 }
 
-fn admitted(members: &Members, ticket: &Ticket, by: NodeId) -> Result<Admitted, JoinError> {
+fn admission_grant(
+    members: &Members,
+    ticket: &Ticket,
+    admitted_by: NodeId,
+) -> Result<AdmissionGrant, JoinError> {
     let malformed = JoinError::Refused(Refusal::Malformed);
-    Ok(Admitted {
+    Ok(AdmissionGrant {
         credentials: Credentials {
             genesis: members.genesis(),
             certificate: members.certificate().ok_or(malformed)?,
             cluster_key: None,
         },
-        by,
-        addresses: ticket.addresses().iter().filter_map(dialable).collect(),
+        admitted_by,
+        addresses: ticket.addresses().iter().filter_map(dial_address).collect(),
     })
 }
 
@@ -189,7 +193,7 @@ async fn dial_all(
                 refusal = Some(JoinError::Refused(why.clone()));
             }
             None => {
-                refusal.get_or_insert_with(|| JoinError::Unclear(reason.to_string()));
+                refusal.get_or_insert_with(|| JoinError::UnknownRefusal(reason.to_string()));
             }
         }
     }
@@ -199,7 +203,7 @@ async fn dial_all(
     let described = failures.iter().map(|(address, error)| async move {
         format!("{} ({})", address.multiaddr(), cause(address, error).await)
     });
-    Err(JoinError::Nobody(join_all(described).await))
+    Err(JoinError::Unreachable(join_all(described).await))
 }
 
 /// Dials again for a while if the member is too busy for the handshake.
@@ -225,7 +229,7 @@ async fn dial(network: &Network, address: NodeAddress) -> (NodeAddress, Result<N
 
 async fn dial_once(network: &Network, address: &NodeAddress) -> Result<NodeId, DialError> {
     let unreachable = |why: &str| DialError::Unreachable(why.to_owned());
-    let target = dialable(address).ok_or_else(|| unreachable("not an address of a node"))?;
+    let target = dial_address(address).ok_or_else(|| unreachable("not an address of a node"))?;
     timeout(DIAL_TIMEOUT, network.dial(target))
         .await
         .map_err(|_| unreachable(TIMED_OUT))?
@@ -236,8 +240,8 @@ async fn cause(address: &NodeAddress, error: &DialError) -> String {
     match error {
         DialError::Unreachable(text) | DialError::TurnedAway(text) => {
             if text != TIMED_OUT
-                && let Some(address) = dialable(address)
-                && let Some(server) = other_server(&address).await
+                && let Some(address) = dial_address(address)
+                && let Some(server) = identify_server(&address).await
             {
                 return format!("{server} answers there, and no member");
             }
@@ -248,7 +252,7 @@ async fn cause(address: &NodeAddress, error: &DialError) -> String {
     }
 }
 
-fn dialable(address: &NodeAddress) -> Option<Multiaddr> {
+fn dial_address(address: &NodeAddress) -> Option<Multiaddr> {
     with_peer_id(address.multiaddr(), &address.node())
 }
 
@@ -282,10 +286,10 @@ pub(crate) enum JoinError {
     Refused(Refusal),
     /// A node refused with an unrecognized reason.
     #[error("refused: {0}")]
-    Unclear(String),
+    UnknownRefusal(String),
     /// No member was reached. The list has each address that was tried, with its error.
     #[error("no member of the cluster answers at {}", .0.join(", "))]
-    Nobody(Vec<String>),
+    Unreachable(Vec<String>),
     #[error("no member has connected")]
     NotDialed,
     #[error(

@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
 use crate::cluster::files::{ClusterFileError, ClusterFiles, Credentials};
-use crate::cluster::membership::clones::Clones;
+use crate::cluster::membership::clones::CloneTracker;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 use crate::sys::random::random;
@@ -47,7 +47,7 @@ use crate::sys::random::random;
 /// administrator only while it has the cluster key and no signed rights say otherwise.
 pub(crate) struct Members {
     pub(crate) files: ClusterFiles,
-    pub(crate) clones: Arc<Clones>,
+    pub(crate) clones: Arc<CloneTracker>,
     cluster_key: RwLock<Option<ClusterKey>>,
     view: RwLock<Arc<GateSnapshot>>,
     invites: RwLock<InviteTable>,
@@ -55,7 +55,7 @@ pub(crate) struct Members {
     unlogged: Mutex<Vec<Record>>,
     /// The refusals of outgoing dials, each with the side that refused, newest last.
     refusals: Mutex<VecDeque<(NodeId, Refusal, RefusingSide)>>,
-    met: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
+    presented: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
     /// Wakes the job that calls [`Members::take_unlogged`] when there are records for it.
@@ -104,13 +104,13 @@ impl Members {
                 tickets: BTreeMap::new(),
                 legacy_nodes: LegacyNodePolicy::Admitted,
             })),
-            clones: Arc::new(Clones::new(identity, files.clone())),
+            clones: Arc::new(CloneTracker::new(identity, files.clone())),
             files,
             cluster_key: RwLock::new(cluster_key),
             invites: RwLock::default(),
             unlogged: Mutex::default(),
             refusals: Mutex::default(),
-            met: Mutex::default(),
+            presented: Mutex::default(),
             renewed: Notify::new(),
             unlogged_added: Notify::new(),
         }
@@ -144,7 +144,7 @@ impl Members {
     }
 
     /// Returns this node's certificate with the latest signed change of its rights applied.
-    pub(crate) fn in_force(&self) -> Option<Certificate> {
+    pub(crate) fn effective_certificate(&self) -> Option<Certificate> {
         let view = self.view();
         let certificate = self.certificate()?;
         let rights = view.rights_of(&view.node);
@@ -160,7 +160,7 @@ impl Members {
         self.certificate()
             .is_some_and(|own| own.value().scopes.may_write(name))
             && self
-                .in_force()
+                .effective_certificate()
                 .is_some_and(|own| own.scopes.may_write(name))
     }
 
@@ -171,13 +171,13 @@ impl Members {
         if let Some(rights) = view.rights_of(&node) {
             return rights.scopes.is_keyless() || directory.is_keyless_member(node);
         }
-        let is_certified_so = self
+        let has_keyless_certificate = self
             .certificate()
             .is_some_and(|own| own.value().scopes.is_keyless());
-        (node == view.node && is_certified_so) || directory.is_keyless_member(node)
+        (node == view.node && has_keyless_certificate) || directory.is_keyless_member(node)
     }
 
-    pub(crate) fn issues(&self) -> bool {
+    pub(crate) fn is_admin(&self) -> bool {
         self.view.read().is_issuer
     }
 
@@ -189,14 +189,14 @@ impl Members {
     /// Returns the cluster key, if this node is an administrator.
     pub(crate) fn admin_key(&self) -> Result<ClusterKey, IssueError> {
         let key = self.cluster_key().ok_or(IssueError::NotAnIssuer)?;
-        if !self.issues() {
+        if !self.is_admin() {
             return Err(IssueError::NotAnIssuer);
         }
         Ok(key)
     }
 
     /// Saves the cluster key. Blocks on the disk.
-    pub(crate) fn take_cluster_key(&self, key: ClusterKey) -> Result<(), IssueError> {
+    pub(crate) fn install_cluster_key(&self, key: ClusterKey) -> Result<(), IssueError> {
         if key.public() != self.view().genesis.cluster_key {
             return Err(IssueError::OtherKey);
         }
@@ -219,7 +219,7 @@ impl Members {
     /// Deletes the cluster key, unless this node is an administrator again. Blocks on the disk.
     pub(crate) fn release_cluster_key(&self) -> Result<(), ClusterFileError> {
         let key = self.cluster_key.upgradable_read();
-        if !self.issues() {
+        if !self.is_admin() {
             self.files.remove_cluster_key()?;
             *RwLockUpgradableReadGuard::upgrade(key) = None;
             // New rights may have arrived meanwhile.
@@ -259,7 +259,7 @@ impl Members {
         std::mem::take(&mut self.unlogged.lock())
     }
 
-    fn log_soon(&self, record: Record) {
+    fn queue_record(&self, record: Record) {
         self.unlogged.lock().push(record);
         self.unlogged_added.notify_one();
     }
@@ -287,15 +287,15 @@ impl Members {
     }
 
     /// Returns the details of the last certificate that `node` has presented since startup.
-    pub(crate) fn met(&self, node: &NodeId) -> Option<PresentedCertificate> {
-        self.met.lock().get(node).copied()
+    pub(crate) fn presented_certificate(&self, node: &NodeId) -> Option<PresentedCertificate> {
+        self.presented.lock().get(node).copied()
     }
 
     /// Returns this node's certificate if it is due for renewal and another node has to renew it.
-    pub(crate) fn wants_renewal(&self) -> Option<Signed<Certificate>> {
+    pub(crate) fn certificate_to_renew(&self) -> Option<Signed<Certificate>> {
         let certificate = self.certificate()?;
         let due = self.view().renewal(certificate.value(), now()).is_some();
-        (due && !self.issues()).then_some(certificate)
+        (due && !self.is_admin()).then_some(certificate)
     }
 
     /// Renews a connected member's certificate. Returns `None` if it is ineligible or not due, or if this node is not
@@ -305,12 +305,12 @@ impl Members {
         member: NodeId,
         certificate: &Signed<Certificate>,
     ) -> Option<Signed<Certificate>> {
-        let holder = check_renewal(&self.view(), now(), member, certificate);
-        self.certify(holder.ok().flatten()?)
+        let subject = check_renewal(&self.view(), now(), member, certificate);
+        self.certify(subject.ok().flatten()?)
     }
 
     /// Installs a requested renewal, if it is valid for this node, and tries to persist it.
-    pub(crate) fn take_renewed(&self, renewed: Signed<Certificate>) -> Result<(), Refusal> {
+    pub(crate) fn install_renewed(&self, renewed: Signed<Certificate>) -> Result<(), Refusal> {
         check_renewed(&self.view(), now(), &renewed)?;
         self.save_certificate(&renewed);
         self.set_certificate(renewed);
@@ -324,7 +324,7 @@ impl Members {
     }
 
     /// Adds a revocation from the directory. Returns whether it is new.
-    pub(crate) fn revoke_known(&self, revocation: &Signed<Revocation>) -> bool {
+    pub(crate) fn add_revocation(&self, revocation: &Signed<Revocation>) -> bool {
         let mut view = self.view.write();
         let view = Arc::make_mut(&mut view);
         let is_new = view.revocations.insert(revocation.clone(), &view.genesis);
@@ -332,9 +332,9 @@ impl Members {
     }
 
     /// Copies the revocations, rights, departures and used open tickets from the directory into the gate's view.
-    pub(crate) fn follow(&self, directory: &Directory) {
+    pub(crate) fn apply_directory(&self, directory: &Directory) {
         for revocation in directory.revocations() {
-            self.revoke_known(revocation);
+            self.add_revocation(revocation);
         }
         self.change_view(|view| {
             for rights in directory.all_rights() {
@@ -362,10 +362,10 @@ impl Members {
 
     pub(crate) fn sign_revocation(
         &self,
-        of: RevokeTarget,
+        subject: RevokeTarget,
     ) -> Result<Signed<Revocation>, IssueError> {
         Ok(Signed::new(
-            Revocation::new(self.cluster(), of, now()),
+            Revocation::new(self.cluster(), subject, now()),
             &self.admin_key()?,
         ))
     }
@@ -391,11 +391,11 @@ impl Members {
         let view = self.view();
         let is_revoked = |node: &NodeId| view.revocations.get(RevokeTarget::Node(*node)).is_some();
         self.change_invites(|invites| {
-            let of_node = invites.list().filter(|invite| {
+            let compromised = invites.list().filter(|invite| {
                 let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
                 is_open && invite.redeemed().iter().any(is_revoked)
             });
-            let keys: Vec<NodeId> = of_node.map(Invite::key).collect();
+            let keys: Vec<NodeId> = compromised.map(Invite::key).collect();
             Ok(keys.into_iter().filter(|key| invites.revoke(*key)).count() as u64)
         })?
     }
@@ -406,13 +406,13 @@ impl Members {
     }
 
     /// Withdraws a counted ticket. Returns false if this node has none with this key. Blocks on the disk.
-    pub(crate) fn withdraw_counted(&self, key: NodeId) -> Result<bool, ClusterFileError> {
+    pub(crate) fn withdraw_counted_ticket(&self, key: NodeId) -> Result<bool, ClusterFileError> {
         self.change_invites(|invites| Ok(invites.revoke(key)))?
     }
 
     /// Issues a counted ticket, which `uses` nodes can redeem at this node. Without `uses` it issues an open ticket,
     /// which any number of nodes can redeem at any member. Blocks on the disk.
-    pub(crate) fn invite(
+    pub(crate) fn issue_ticket(
         &self,
         terms: InviteTerms,
         uses: Option<u32>,
@@ -441,7 +441,7 @@ impl Members {
 
     /// Counts the use of a ticket by `node`. Returns its terms, and whether the use is the node's
     /// first. Blocks on the disk.
-    pub(crate) fn count_use(
+    pub(crate) fn count_ticket_use(
         &self,
         invite: NodeId,
         node: NodeId,
@@ -458,13 +458,13 @@ impl Members {
         })?
     }
 
-    fn redeem_now(
+    fn redeem_ticket(
         &self,
         invite: NodeId,
         joiner: NodeId,
         sealing_key: SealingKey,
     ) -> Result<Signed<Certificate>, Refusal> {
-        let (mut terms, is_first_use) = self.count_use(invite, joiner)?;
+        let (mut terms, is_first_use) = self.count_ticket_use(invite, joiner)?;
         if self
             .view()
             .rights_of(&joiner)
@@ -483,20 +483,20 @@ impl Members {
                 (terms.role, terms.scopes.clone()),
                 std::convert::identity,
             );
-            self.log_soon(Record::Rights(rights));
+            self.queue_record(Record::Rights(rights));
         }
-        let holder = CertificateSubject {
+        let subject = CertificateSubject {
             node: joiner,
             sealing_key,
             role: terms.role,
             scopes: terms.scopes,
         };
-        self.certify(holder).ok_or(Refusal::TicketUnknown)
+        self.certify(subject).ok_or(Refusal::TicketUnknown)
     }
 
-    fn certify(&self, holder: CertificateSubject) -> Option<Signed<Certificate>> {
+    fn certify(&self, subject: CertificateSubject) -> Option<Signed<Certificate>> {
         Some(certify(
-            holder,
+            subject,
             self.cluster(),
             &self.admin_key().ok()?,
             now(),
@@ -504,13 +504,13 @@ impl Members {
     }
 
     /// Renews this node's own certificate when it is due and the cluster's key is here.
-    pub(crate) fn renew_own(&self) -> Result<(), ClusterFileError> {
+    pub(crate) fn renew_own_if_due(&self) -> Result<(), ClusterFileError> {
         self.certify_self(now())
     }
 
     /// Renews this node's certificate at once, after it has become an administrator. When the log has the new
     /// certificate, the node installs the keys of all caches.
-    pub(crate) fn renew_certificate(&self) -> Result<(), ClusterFileError> {
+    pub(crate) fn force_own_renewal(&self) -> Result<(), ClusterFileError> {
         self.certify_self(UnixTime(u64::MAX))
     }
 
@@ -523,10 +523,10 @@ impl Members {
         let view = self.view();
         let rights = view.rights_of(&view.node);
         if due_at >= old.renew_after() || rights.is_some_and(|rights| rights.exceeds(old)) {
-            let holder = rights.map_or_else(|| old.subject(), |rights| rights.widen(old));
+            let subject = rights.map_or_else(|| old.subject(), |rights| rights.widen(old));
             // The directory prefers the certificate that was issued last, so the time must increase.
             let issued_at = now().max(UnixTime(old.issued_at.0.saturating_add(1)));
-            let next = certify(holder, self.cluster(), &key, issued_at);
+            let next = certify(subject, self.cluster(), &key, issued_at);
             self.files.write_certificate(&next)?;
             self.set_certificate(next);
         }
@@ -544,9 +544,9 @@ impl Members {
 }
 
 /// Exposes the membership state to the transport's gate.
-pub(crate) struct Admission(pub(crate) Arc<Members>);
+pub(crate) struct MemberGateState(pub(crate) Arc<Members>);
 
-impl GateState for Admission {
+impl GateState for MemberGateState {
     fn now(&self) -> UnixTime {
         now()
     }
@@ -562,18 +562,18 @@ impl GateState for Admission {
         sealing_key: SealingKey,
     ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
         let members = Arc::clone(&self.0);
-        let redeemed = spawn_blocking(move || members.redeem_now(invite, joiner, sealing_key));
+        let redeemed = spawn_blocking(move || members.redeem_ticket(invite, joiner, sealing_key));
         Box::pin(async move { redeemed.await.unwrap_or(Err(Refusal::Unavailable)) })
     }
 
-    fn renew(&self, holder: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
-        Box::pin(std::future::ready(self.0.certify(holder)))
+    fn renew(&self, subject: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
+        Box::pin(std::future::ready(self.0.certify(subject)))
     }
 
     fn add_revocations(&self, revocations: Vec<Signed<Revocation>>) {
         for revocation in revocations {
-            if self.0.revoke_known(&revocation) {
-                self.0.log_soon(Record::Revoke(revocation));
+            if self.0.add_revocation(&revocation) {
+                self.0.queue_record(Record::Revoke(revocation));
             }
         }
     }
@@ -588,14 +588,14 @@ impl GateState for Admission {
     }
 
     fn record_peer(&self, certificate: &Certificate) {
-        let mut met = self.0.met.lock();
-        if met.len() >= MET_MAX && !met.contains_key(&certificate.node) {
-            met.pop_first();
+        let mut presented = self.0.presented.lock();
+        if presented.len() >= PRESENTED_MAX && !presented.contains_key(&certificate.node) {
+            presented.pop_first();
         }
         let role = certificate.role;
         let not_after = certificate.not_after;
-        met.insert(certificate.node, PresentedCertificate { role, not_after });
-        drop(met);
+        presented.insert(certificate.node, PresentedCertificate { role, not_after });
+        drop(presented);
         let mut refusals = self.0.refusals.lock();
         refusals.retain(|(node, ..)| *node != certificate.node);
     }
@@ -611,12 +611,12 @@ impl GateState for Admission {
 }
 
 fn certify(
-    holder: CertificateSubject,
+    subject: CertificateSubject,
     cluster: ClusterId,
     key: &ClusterKey,
     at: UnixTime,
 ) -> Signed<Certificate> {
-    let certificate = Certificate::new(cluster, holder, CertIssuer::Cluster, at, random());
+    let certificate = Certificate::new(cluster, subject, CertIssuer::Cluster, at, random());
     Signed::new(certificate, key)
 }
 
@@ -648,14 +648,14 @@ pub(crate) fn founder(
     genesis: ClusterGenesis,
     key: ClusterKey,
 ) -> Credentials {
-    let holder = CertificateSubject {
+    let subject = CertificateSubject {
         node: identity.node_id(),
         sealing_key: OpeningKey::from_identity(identity).sealing_key(),
         role: Role::Keeper,
         scopes: Scopes::all(),
     };
     Credentials {
-        certificate: certify(holder, genesis.cluster_id(), &key, now()),
+        certificate: certify(subject, genesis.cluster_id(), &key, now()),
         genesis,
         cluster_key: Some(key),
     }
@@ -681,7 +681,7 @@ pub(crate) enum IssueError {
 }
 
 /// The maximum number of peers whose certificate is remembered.
-const MET_MAX: usize = 1024;
+const PRESENTED_MAX: usize = 1024;
 /// The maximum number of nodes whose refusal is remembered.
 const REFUSALS_MAX: usize = 64;
 
@@ -697,16 +697,16 @@ mod tests {
     }
 
     /// The gate state of a member that holds the cluster key.
-    fn founded() -> (tempfile::TempDir, Admission, ClusterKey) {
+    fn founded() -> (tempfile::TempDir, MemberGateState, ClusterKey) {
         let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.create_genesis("office".parse().unwrap(), [2; 16]);
         let identity = Identity::from_seed([3; 32]);
         let credentials = founder(&identity, genesis, key.clone());
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
-        files.found(&credentials).unwrap();
+        files.save_as_founder(&credentials).unwrap();
         let members = Members::of_member(&identity, files, credentials).unwrap();
-        (dir, Admission(Arc::new(members)), key)
+        (dir, MemberGateState(Arc::new(members)), key)
     }
 
     #[test]
@@ -752,7 +752,7 @@ mod tests {
                 scopes: attic_p2p::membership::scopes::Scopes::read_all(),
                 not_after: now().plus(Duration::from_secs(3600)),
             };
-            let ticket = members.invite(terms, Some(uses), Vec::new()).unwrap();
+            let ticket = members.issue_ticket(terms, Some(uses), Vec::new()).unwrap();
             ticket.key().id()
         };
         let shared = ticket(3);
@@ -760,18 +760,18 @@ mod tests {
         let used = ticket(1);
         let key = OpeningKey::from_identity(&Identity::from_seed([8; 32])).sealing_key();
         for (invite, joiner) in [(shared, 7), (shared, 8), (other, 8), (used, 7)] {
-            members.redeem_now(invite, node(joiner), key).unwrap();
+            members.redeem_ticket(invite, node(joiner), key).unwrap();
         }
-        members.revoke_known(
+        members.add_revocation(
             &members
                 .sign_revocation(RevokeTarget::Node(node(7)))
                 .unwrap(),
         );
         assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 1);
         assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 0);
-        let refused = members.redeem_now(shared, node(9), key);
+        let refused = members.redeem_ticket(shared, node(9), key);
         assert_eq!(refused.unwrap_err(), Refusal::TicketUnknown);
-        members.redeem_now(other, node(9), key).unwrap();
+        members.redeem_ticket(other, node(9), key).unwrap();
         assert_eq!(members.files.invites().unwrap().list().count(), 2);
     }
 }

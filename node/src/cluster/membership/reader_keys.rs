@@ -33,7 +33,7 @@ use crate::sys::random::random;
 ///
 /// The `LogWriter` owns it and seals records with it. The `DirectoryApplier` installs granted keys, and the
 /// `CacheConfigWriter` creates grants. The replica always gets the same keyring. All methods block.
-pub(crate) struct PrivateKeys {
+pub(crate) struct PrivateCacheKeys {
     pub(crate) opening_key: OpeningKey,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
@@ -45,8 +45,8 @@ pub(crate) struct PrivateKeys {
     pub(crate) unsaved: Mutex<BTreeSet<CacheId>>,
 }
 
-impl PrivateKeys {
-    pub(crate) fn has(&self, cache: CacheId) -> bool {
+impl PrivateCacheKeys {
+    pub(crate) fn has_key_for(&self, cache: CacheId) -> bool {
         self.keyring.read().newest(cache).is_some()
     }
 
@@ -71,14 +71,14 @@ impl PrivateKeys {
     }
 
     /// Derives and saves the first key of a cache that this node creates.
-    pub(crate) fn found(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), PrivateKeyError> {
-        let first = EpochKey::derive(seed, 1).ok_or(PrivateKeyError::UsedUp(cache))?;
-        self.take(cache, first)?;
+    pub(crate) fn found(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), ReaderKeyError> {
+        let first = EpochKey::derive(seed, 1).ok_or(ReaderKeyError::EpochsExhausted(cache))?;
+        self.install(cache, first)?;
         self.save()
     }
 
     /// Writes the keys that were installed. After an error the next call writes the rest.
-    pub(crate) fn save(&self) -> Result<(), PrivateKeyError> {
+    pub(crate) fn save(&self) -> Result<(), ReaderKeyError> {
         let keyring = self.keyring.upgradable_read();
         let mut unsaved = self.unsaved.lock();
         while let Some(cache) = unsaved.first() {
@@ -91,7 +91,7 @@ impl PrivateKeys {
     }
 
     /// Installs the keys granted to this node. Returns whether they unsealed any records.
-    pub(crate) fn take_granted(&self) -> Result<bool, PrivateKeyError> {
+    pub(crate) fn install_granted(&self) -> Result<bool, ReaderKeyError> {
         let cluster = self.members.cluster();
         let mut has_unsealed = false;
         if let Ok(cluster_key) = self.members.admin_key() {
@@ -99,17 +99,17 @@ impl PrivateKeys {
                 if let Some(key) =
                     open_escrow(grant, &cluster_key, cluster).and_then(|secret| secret.epoch_key())
                 {
-                    has_unsealed |= self.take(grant.value().cache, key)?;
+                    has_unsealed |= self.install(grant.value().cache, key)?;
                 }
             }
         }
         for grant in &self.newer_grants(self.view.me, Right::Read) {
             if let Some((genesis, key)) = open_read_grant(grant, &self.opening_key, cluster)
-                && let Some(own) = self.members.in_force()
+                && let Some(own) = self.members.effective_certificate()
                 && own.scopes.may_decrypt(&genesis.name)
             {
                 tracing::debug!(cache = %genesis.name, "received the key to read a private cache");
-                has_unsealed |= self.take(genesis.cache_id(), key)?;
+                has_unsealed |= self.install(genesis.cache_id(), key)?;
             }
         }
         Ok(has_unsealed)
@@ -129,15 +129,15 @@ impl PrivateKeys {
 
     /// Creates the missing read grants of an owned cache. It rotates the key first if a recipient of the newest key has
     /// lost access.
-    pub(crate) fn grants(
+    pub(crate) fn create_grants(
         &self,
         genesis: &CacheGenesis,
         owner_seed: &[u8; 32],
-    ) -> Result<Vec<Record>, PrivateKeyError> {
+    ) -> Result<Vec<Record>, ReaderKeyError> {
         let cache = genesis.cache_id();
         let owner = Identity::from_seed(*owner_seed);
         let key = self.current_key(genesis, owner_seed)?;
-        let given = self.given(cache, key.epoch());
+        let given = self.recent_grantees(cache, key.epoch());
         let mut records = Vec::new();
         for reader in self.view.key_recipients() {
             let node = reader.node;
@@ -166,7 +166,7 @@ impl PrivateKeys {
         &self,
         genesis: &CacheGenesis,
         owner_seed: &[u8; 32],
-    ) -> Result<EpochKey, PrivateKeyError> {
+    ) -> Result<EpochKey, ReaderKeyError> {
         let cache = genesis.cache_id();
         // Every CI job has a grant, so a grant's signature is verified only if it affects the result.
         let grantees = self.view.directory().grantees(cache, Right::Read);
@@ -178,21 +178,24 @@ impl PrivateKeys {
             .map(|(epoch, _)| *epoch);
         let installed = self.keyring.read().newest(cache).map(EpochKey::epoch);
         let epoch = logged.max(installed).unwrap_or(1);
-        let lost = self.given(cache, epoch).into_iter().any(is_excluded)
+        let lost = self
+            .recent_grantees(cache, epoch)
+            .into_iter()
+            .any(is_excluded)
             || grantees
                 .iter()
                 .any(|(of, node)| *of == epoch && is_excluded(*node) && is_signed(epoch, *node));
         let next = EpochKey::derive(owner_seed, epoch + u32::from(lost));
-        let key = next.ok_or(PrivateKeyError::UsedUp(cache))?;
+        let key = next.ok_or(ReaderKeyError::EpochsExhausted(cache))?;
         if lost {
             tracing::info!(cache = %genesis.name, "a reader lost access: the cache has a new key");
         }
-        self.take(cache, key.clone())?;
+        self.install(cache, key.clone())?;
         Ok(key)
     }
 
     /// Installs a key if it is new. Returns whether it unsealed any records.
-    fn take(&self, cache: CacheId, key: EpochKey) -> Result<bool, PrivateKeyError> {
+    fn install(&self, cache: CacheId, key: EpochKey) -> Result<bool, ReaderKeyError> {
         let current = self.keyring.upgradable_read();
         let mut next = Keyring::clone(&current);
         if !next.insert(cache, key) {
@@ -204,7 +207,7 @@ impl PrivateKeys {
         Ok(!self.view.replica().set_keys(current.clone())?.is_empty())
     }
 
-    fn given(&self, cache: CacheId, epoch: u32) -> BTreeSet<NodeId> {
+    fn recent_grantees(&self, cache: CacheId, epoch: u32) -> BTreeSet<NodeId> {
         let mut given = self.given.lock();
         let nodes = given.entry((cache, epoch)).or_default();
         nodes.retain(|node| !self.view.is_forgotten(*node));
@@ -214,9 +217,12 @@ impl PrivateKeys {
     /// Returns whether a node definitely may not read a cache. A missing certificate is not enough, since the node's
     /// log may not have arrived yet.
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
-        let known = self.members.view();
-        known.revocations.get(RevokeTarget::Node(node)).is_some()
-            || known
+        let gate_view = self.members.view();
+        gate_view
+            .revocations
+            .get(RevokeTarget::Node(node))
+            .is_some()
+            || gate_view
                 .rights_of(&node)
                 .is_some_and(|rights| !rights.scopes.may_decrypt(name))
             || self.view.is_excluded(node)
@@ -225,10 +231,10 @@ impl PrivateKeys {
 }
 
 #[derive(Debug, Error)]
-pub(crate) enum PrivateKeyError {
+pub(crate) enum ReaderKeyError {
     /// The cache's readers changed too often.
     #[error("cache {0} has no keys left: make another")]
-    UsedUp(CacheId),
+    EpochsExhausted(CacheId),
     #[error(transparent)]
     File(#[from] ClusterFileError),
     /// The node's cluster components must be restarted after this error.

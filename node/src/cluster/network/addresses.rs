@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::names::agent;
+use crate::cluster::network::names::agent_string;
 use crate::cluster::network::query::with_peer_id;
 use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, Rank};
@@ -32,8 +32,8 @@ impl AddressBook {
     pub(crate) fn new(saved: &[Multiaddr]) -> AddressBook {
         let (named, addresses) = saved
             .iter()
-            .filter_map(|whole| {
-                let text = whole.to_string();
+            .filter_map(|full_address| {
+                let text = full_address.to_string();
                 let (address, node) = text.rsplit_once("/p2p/")?;
                 Some((
                     node.parse::<NodeId>().ok()?,
@@ -54,8 +54,8 @@ impl AddressBook {
         } else {
             self.addresses.lock()
         };
-        let has_room = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
-        if has_room && addresses.insert(node, address.clone()) != Some(address) {
+        let has_capacity = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
+        if has_capacity && addresses.insert(node, address.clone()) != Some(address) {
             self.added.notify_one();
         }
     }
@@ -104,7 +104,7 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
             is_circuit(address),
         )
     });
-    let mut all = reachable([announced.clone(), others].concat());
+    let mut all = keep_widest_scope([announced.clone(), others].concat());
     let is_minor = |address: &Multiaddr| {
         !announced.contains(address) && rank(address).is_some_and(|rank| rank.is_minor())
     };
@@ -121,7 +121,7 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
 
 /// Picks the first host name and the first public address of each IP version, or none if no address is likely public.
 fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
-    if !addresses.iter().any(looks_public) {
+    if !addresses.iter().any(is_likely_public) {
         return Vec::new();
     }
     let mut by_kind = BTreeMap::new();
@@ -140,44 +140,45 @@ pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
     let addresses = own_addresses(context);
     let hub = match config.relay_server {
         Some(true) => Some(HubKind::Configured),
-        None if !config.announce.is_empty() || addresses.iter().any(looks_public) => {
+        None if !config.announce.is_empty() || addresses.iter().any(is_likely_public) => {
             Some(HubKind::Public)
         }
         Some(false) | None => None,
     };
-    MemberContact::new(&agent(config.name.as_deref()), addresses, hub)
+    MemberContact::new(&agent_string(config.name.as_deref()), addresses, hub)
 }
 
 /// Returns the addresses for a ticket: this node's best ones, those of other members, and this node's remaining ones.
 /// Any of these nodes can redeem an open ticket. Members that outsiders can reach come before other members.
-pub(crate) fn addresses_of_all(
+pub(crate) fn ticket_addresses(
     context: &ClusterContext,
     book: &AddressBook,
 ) -> Vec<(NodeId, Multiaddr)> {
     let mut others = Vec::new();
     for peer in context.network.peers() {
-        let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
+        let (circuits, direct): (Vec<_>, _) =
+            peer_addresses(&peer).into_iter().partition(is_circuit);
         let best = direct
             .iter()
-            .min_by_key(|address| Exposure::of(&peer, address));
+            .min_by_key(|address| Reachability::of(&peer, address));
         if let Some(best) = best {
-            let exposure = Exposure::of(&peer, best);
+            let exposure = Reachability::of(&peer, best);
             let mut chosen = vec![best.clone()];
             let public = public_addresses(&[&chosen[..], &direct].concat());
-            if exposure <= Exposure::Public && !public.is_empty() {
+            if exposure <= Reachability::Public && !public.is_empty() {
                 chosen = public;
             }
             others.push((exposure, peer.node, chosen));
         }
         for circuit in circuits.into_iter().take(1) {
-            others.push((Exposure::of(&peer, &circuit), peer.node, vec![circuit]));
+            others.push((Reachability::of(&peer, &circuit), peer.node, vec![circuit]));
         }
     }
     others.retain(|(_, node, _)| !context.view.is_temporary(*node));
     // One offline member with a public address is included too, because it may only be restarting.
-    let away = context.view.members().into_iter().find_map(|member| {
+    let offline = context.view.members().into_iter().find_map(|member| {
         let node = member.node;
-        if context.answers(&node) || context.view.is_temporary(node) {
+        if context.is_open(&node) || context.view.is_temporary(node) {
             return None;
         }
         let reached_at = book
@@ -191,67 +192,67 @@ pub(crate) fn addresses_of_all(
             known.extend(contact.addresses.iter().cloned());
         }
         let chosen = public_addresses(&known);
-        (!chosen.is_empty()).then_some((Exposure::Away, node, chosen))
+        (!chosen.is_empty()).then_some((Reachability::PublicOffline, node, chosen))
     });
-    others.extend(away);
+    others.extend(offline);
     others.sort_by_key(|(exposure, ..)| *exposure);
 
     let mut own = own_addresses(context);
-    let first_own = public_addresses(&own).len().max(1).min(own.len());
-    let later_own = own.split_off(first_own);
+    let first_own_count = public_addresses(&own).len().max(1).min(own.len());
+    let later_own = own.split_off(first_own_count);
     // This node's next address may be the only one in the newcomer's network, so it goes into the ticket's last slot.
     // It never displaces an address of the first other member.
-    let first_other = others.first().map_or(0, |(.., addresses)| addresses.len());
-    let place = (first_own + first_other).max(Ticket::ADDRESSES_MAX - 1);
-    let of_me = |address| (context.me, address);
-    let mut all: Vec<_> = own.into_iter().map(of_me).collect();
+    let first_other_count = others.first().map_or(0, |(.., addresses)| addresses.len());
+    let insert_at = (first_own_count + first_other_count).max(Ticket::ADDRESSES_MAX - 1);
+    let with_own_id = |address| (context.me, address);
+    let mut all: Vec<_> = own.into_iter().map(with_own_id).collect();
     for (_, node, addresses) in others {
         all.extend(addresses.into_iter().map(|address| (node, address)));
     }
-    let place = place.min(all.len());
-    all.splice(place..place, later_own.into_iter().map(of_me));
+    let insert_at = insert_at.min(all.len());
+    all.splice(insert_at..insert_at, later_own.into_iter().map(with_own_id));
     all
 }
 
 /// How likely it is that a peer's address can be dialed from another network, the most likely first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Exposure {
+enum Reachability {
     /// The address is public, and this node has dialed it from outside the peer's LAN.
-    PublicFromAfar,
+    PublicRemote,
     PublicDialed,
     Public,
     /// The address is public, but its member is not connected.
-    Away,
+    PublicOffline,
     /// The address is private, but this node has dialed it from outside the peer's LAN, as through a VPN.
-    FromAfar,
+    PrivateRemote,
     Local,
     /// The member is connected through a relay, so its address has not worked from here.
     Failed,
 }
 
-impl Exposure {
-    fn of(peer: &PeerInfo, address: &Multiaddr) -> Exposure {
+impl Reachability {
+    fn of(peer: &PeerInfo, address: &Multiaddr) -> Reachability {
         let is_dialed = peer.is_dialable && peer.addresses.first() == Some(address);
-        let is_from_afar = is_dialed && peer.tier != Tier::Lan;
+        let is_remote = is_dialed && peer.tier != Tier::Lan;
         if peer.relay.is_some() {
-            Exposure::Failed
-        } else if is_from_afar && is_public(address) {
-            Exposure::PublicFromAfar
-        } else if is_from_afar {
-            Exposure::FromAfar
-        } else if !looks_public(address) {
-            Exposure::Local
+            Reachability::Failed
+        } else if is_remote && is_public(address) {
+            Reachability::PublicRemote
+        } else if is_remote {
+            Reachability::PrivateRemote
+        } else if !is_likely_public(address) {
+            Reachability::Local
         } else if is_dialed {
-            Exposure::PublicDialed
+            Reachability::PublicDialed
         } else {
-            Exposure::Public
+            Reachability::Public
         }
     }
 }
 
 /// Returns whether outsiders can probably dial `address`. A public IPv6 address does not count, because machines behind
 /// a router's firewall have those too.
-pub(crate) fn looks_public(address: &Multiaddr) -> bool {
+pub(crate) fn is_likely_public(address: &Multiaddr) -> bool {
     is_public(address) && !is_circuit(address) && ip_of(address).is_none_or(|ip| ip.is_ipv4())
 }
 
@@ -283,14 +284,14 @@ pub(crate) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
 }
 
 /// Returns the addresses at which other nodes can reach a peer, the best first.
-pub(crate) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
+pub(crate) fn peer_addresses(peer: &PeerInfo) -> Vec<Multiaddr> {
     // The first address is that of the connection, which cannot always be dialed.
     let not_dialed = usize::from(!peer.is_dialable);
     let mut addresses: Vec<_> = peer.addresses.iter().skip(not_dialed).cloned().collect();
     // A peer lists the addresses of all its interfaces. The one that it connects from is known not to be internal.
     let seen_at = peer.addresses.first().and_then(ip_of);
     addresses.sort_by_cached_key(|address| ip_of(address) != seen_at);
-    reachable(addresses)
+    keep_widest_scope(addresses)
 }
 
 /// Returns the IP address in `address`, or `None` for a relayed address or a host name.
@@ -303,33 +304,35 @@ pub(crate) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
 
 /// Sorts addresses in dial order and deduplicates them. Drops loopback and link-local addresses if
 /// wider ones exist.
-fn reachable(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
-    addresses.sort_by_key(Reach::of);
+fn keep_widest_scope(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
+    addresses.sort_by_key(AddressScope::of);
     addresses.dedup();
-    let widest = addresses.first().map_or(Reach::Routed, Reach::of);
-    addresses.retain(|address| Reach::of(address) == widest);
+    let widest = addresses
+        .first()
+        .map_or(AddressScope::Routed, AddressScope::of);
+    addresses.retain(|address| AddressScope::of(address) == widest);
     addresses
 }
 
 /// How far an address is valid: across routers, on one link, or on one host. The widest scope comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reach {
+pub(crate) enum AddressScope {
     Routed,
     Link,
     Host,
 }
 
-impl Reach {
-    pub(crate) fn of(address: &Multiaddr) -> Reach {
+impl AddressScope {
+    pub(crate) fn of(address: &Multiaddr) -> AddressScope {
         let text = address.to_string();
         let scopes = [
-            ("/ip4/127.", Reach::Host),
-            ("/ip6/::1/", Reach::Host),
-            ("/ip4/169.254.", Reach::Link),
-            ("/ip6/fe80:", Reach::Link),
+            ("/ip4/127.", AddressScope::Host),
+            ("/ip6/::1/", AddressScope::Host),
+            ("/ip4/169.254.", AddressScope::Link),
+            ("/ip6/fe80:", AddressScope::Link),
         ];
         let scope = scopes.iter().find(|(prefix, _)| text.starts_with(prefix));
-        scope.map_or(Reach::Routed, |(_, reach)| *reach)
+        scope.map_or(AddressScope::Routed, |(_, address_scope)| *address_scope)
     }
 }
 

@@ -19,8 +19,8 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::Reply;
-use crate::cluster::network::request::{Request, Retry};
+use crate::cluster::network::query::PeerReply;
+use crate::cluster::network::request::{PeerRequest, RetryRule};
 
 /// The reason why a call has no response. The member may have acted on the request all the same.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -34,33 +34,33 @@ pub(crate) enum CallError {
 
 impl ClusterContext {
     /// Sends a request to one member and returns its response. Dropping the future is safe.
-    pub(crate) async fn call<R: Request>(
+    pub(crate) async fn call<R: PeerRequest>(
         &self,
         node: NodeId,
         request: R,
     ) -> Result<R::Response, CallError> {
-        let class = request.class();
+        let policy = request.send_policy();
         let query = request.into_query().encode();
-        if class.dials && !self.answers(&node) {
+        if policy.dials && !self.is_open(&node) {
             self.network.reach(&[node]).await;
         }
         let mut failures = 0;
         let bytes = loop {
             let sent_at = Instant::now();
-            let error = match self.network.request(node, class.slot, query.clone()).await {
+            let error = match self.network.request(node, policy.slot, query.clone()).await {
                 Ok(bytes) => break bytes,
                 Err(error) => error,
             };
-            let pause = pause_before_retry(class.retry, error, sent_at.elapsed(), failures);
+            let pause = pause_before_retry(policy.retry, error, sent_at.elapsed(), failures);
             sleep(pause.ok_or(error)?).await;
             failures += 1;
         };
-        let reply = Reply::decode(&bytes).ok_or(CallError::Reply)?;
+        let reply = PeerReply::decode(&bytes).ok_or(CallError::Reply)?;
         R::response(reply).ok_or(CallError::Reply)
     }
 
     /// Sends a request to all `nodes` at once, and yields the results as they arrive. Dropping the stream cancels them.
-    pub(crate) fn call_each<'a, R: Request + Clone + 'a>(
+    pub(crate) fn call_each<'a, R: PeerRequest + Clone + 'a>(
         &'a self,
         nodes: &[NodeId],
         request: R,
@@ -76,14 +76,14 @@ impl ClusterContext {
     /// Removes this node from `nodes`, and moves the members that are already connected to the front.
     pub(crate) fn connected_first(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         nodes.retain(|node| *node != self.me);
-        nodes.sort_by_cached_key(|node| !self.answers(node));
+        nodes.sort_by_cached_key(|node| !self.is_open(node));
         nodes
     }
 }
 
 /// Returns the pause before the next attempt, or `None` if the request must not be retried.
 fn pause_before_retry(
-    retry: Retry,
+    retry: RetryRule,
     error: RequestError,
     took: Duration,
     failures: u32,
@@ -91,9 +91,9 @@ fn pause_before_retry(
     // A request that fails late was cut off by an older member, and would be again.
     let was_turned_away = error == RequestError::Failed && took < REQUEST_DEADLINE;
     match retry {
-        Retry::IfTurnedAway if was_turned_away && failures < 5 => Some(BACKOFF.pause(failures)),
-        Retry::Twice if failures < 2 => Some(BACKOFF.max),
-        Retry::Never | Retry::IfTurnedAway | Retry::Twice => None,
+        RetryRule::IfDropped if was_turned_away && failures < 5 => Some(BACKOFF.pause(failures)),
+        RetryRule::Twice if failures < 2 => Some(BACKOFF.max),
+        RetryRule::Never | RetryRule::IfDropped | RetryRule::Twice => None,
     }
 }
 
@@ -111,12 +111,12 @@ mod tests {
         use RequestError::{Deadline, Failed, NotConnected};
         let soon = Duration::ZERO;
         for (retry, error, took, expected) in [
-            (Retry::Never, Failed, soon, 0),
-            (Retry::IfTurnedAway, Failed, soon, 5),
-            (Retry::IfTurnedAway, Failed, REQUEST_DEADLINE, 0),
-            (Retry::IfTurnedAway, NotConnected, soon, 0),
-            (Retry::Twice, NotConnected, soon, 2),
-            (Retry::Twice, Deadline, REQUEST_DEADLINE, 2),
+            (RetryRule::Never, Failed, soon, 0),
+            (RetryRule::IfDropped, Failed, soon, 5),
+            (RetryRule::IfDropped, Failed, REQUEST_DEADLINE, 0),
+            (RetryRule::IfDropped, NotConnected, soon, 0),
+            (RetryRule::Twice, NotConnected, soon, 2),
+            (RetryRule::Twice, Deadline, REQUEST_DEADLINE, 2),
         ] {
             let pauses =
                 (0..).map_while(|failures| pause_before_retry(retry, error, took, failures));

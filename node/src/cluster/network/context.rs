@@ -11,7 +11,7 @@ use attic_p2p::network::Network;
 use parking_lot::Mutex;
 
 use crate::caches::audience::{Audience, PrivateCache, UnknownCause};
-use crate::cluster::directory::events::Events;
+use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::local::Local;
 
@@ -22,7 +22,7 @@ pub(crate) struct ClusterContext {
     pub(crate) me: NodeId,
     pub(crate) network: Network,
     pub(crate) view: DirectoryView,
-    pub(crate) events: Events,
+    pub(crate) events: ClusterEvents,
     pub(crate) local: Arc<Local>,
     /// The unconnected members that the last peer exchange reported, each with the peer that reported it.
     pub(crate) sightings: Arc<Mutex<BTreeMap<NodeId, NodeId>>>,
@@ -45,17 +45,17 @@ impl ClusterContext {
     }
 
     /// Returns whether there is any connection to a member, even one that cannot transfer paths.
-    pub(crate) fn answers(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_open(&self, node: &NodeId) -> bool {
         self.network.status().peer(node).is_some()
     }
 
     /// Counts the members that this node should always be connected to, but is not. Returns `None` in a full mesh.
-    pub(crate) fn standing_away(&self) -> Option<u64> {
-        let standing = self.network.status().persistent_peers.clone()?;
-        let away = standing
+    pub(crate) fn persistent_peers_offline(&self) -> Option<u64> {
+        let persistent = self.network.status().persistent_peers.clone()?;
+        let offline = persistent
             .iter()
-            .filter(|node| **node != self.me && !self.answers(node));
-        Some(away.count() as u64)
+            .filter(|node| **node != self.me && !self.is_open(node));
+        Some(offline.count() as u64)
     }
 
     /// Returns the network distance of a connected member.
@@ -80,7 +80,7 @@ impl ClusterContext {
             .lock()
             .get(node)
             .copied()
-            .filter(|peer| self.answers(peer))
+            .filter(|peer| self.is_open(peer))
     }
 
     /// Returns those of `nodes` that are connected, each with its rank as a source of NARs. The rank is the member's
@@ -133,7 +133,7 @@ impl ClusterContext {
     }
 
     /// Returns whether this node has a bucket and may write to it.
-    pub(crate) fn am_keeper(&self) -> bool {
+    pub(crate) fn is_keeper(&self) -> bool {
         self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
     }
 
@@ -183,7 +183,7 @@ impl ClusterContext {
     }
 
     /// Counts the members that are banned for misbehaviour. Revoked nodes are not counted.
-    pub(crate) fn banned(&self) -> u64 {
+    pub(crate) fn banned_count(&self) -> u64 {
         let status = self.network.status();
         let bans = status.bans.iter();
         bans.filter(|ban| !self.view.is_revoked(ban.node)).count() as u64

@@ -12,23 +12,23 @@ use attic_p2p::membership::Role;
 use attic_p2p::record::{CopyPolicy, MemberContact};
 use tokio::time::sleep;
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::network::addresses::{AddressBook, Reach};
+use crate::cluster::network::addresses::{AddressBook, AddressScope};
 use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The background worker that updates the network's member list, and removes former members from the address book.
-pub(crate) struct MemberFollower {
+pub(crate) struct MemberListUpdater {
     context: ClusterContext,
     book: Arc<AddressBook>,
-    changes: Subscription,
+    changes: EventSubscription,
 }
 
-impl MemberFollower {
-    pub(crate) fn new(context: &ClusterContext, book: &Arc<AddressBook>) -> MemberFollower {
-        MemberFollower {
+impl MemberListUpdater {
+    pub(crate) fn new(context: &ClusterContext, book: &Arc<AddressBook>) -> MemberListUpdater {
+        MemberListUpdater {
             context: context.clone(),
             book: Arc::clone(book),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
@@ -36,7 +36,7 @@ impl MemberFollower {
     }
 }
 
-impl Worker for MemberFollower {
+impl Worker for MemberListUpdater {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -55,8 +55,8 @@ impl Worker for MemberFollower {
             list
         });
         self.context.network.set_members(Arc::new(list.await)).await;
-        sleep(PAUSE).await;
-        Ok(LOOK_EVERY)
+        sleep(DEBOUNCE).await;
+        Ok(POLL_INTERVAL)
     }
 
     async fn woken(&mut self) {
@@ -72,7 +72,7 @@ pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
         ..MemberList::default()
     };
     let own = view.member(view.me);
-    let is_routed = |address: &Multiaddr| Reach::of(address) == Reach::Routed;
+    let is_routed = |address: &Multiaddr| AddressScope::of(address) == AddressScope::Routed;
     // Loopback addresses are of use only in a cluster on one machine.
     let is_on_one_host = view
         .directory()
@@ -126,6 +126,6 @@ pub(crate) fn may_be_member(view: &DirectoryView, list: &MemberList, node: &Node
 }
 
 /// The list is also rebuilt at this interval, because neither catching up nor a disconnect sends an event.
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// This pause lets one rebuild of the list cover several changes.
-const PAUSE: Duration = Duration::from_millis(100);
+const DEBOUNCE: Duration = Duration::from_millis(100);

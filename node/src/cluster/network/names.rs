@@ -15,7 +15,7 @@ use crate::sys::clock::unix_now;
 
 /// The labels of all known nodes, including offline ones. Status output reads them, and a job saves them to a file.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct NodeNames {
     labels: Mutex<BTreeMap<NodeId, NodeLabel>>,
     /// The last saved text, without the `last_seen` times of the peers that were connected then.
     written: Mutex<String>,
@@ -32,20 +32,20 @@ pub(crate) struct NodeLabel {
     pub(crate) last_seen: Option<u64>,
 }
 
-impl Names {
+impl NodeNames {
     /// Parses the saved names, skipping invalid lines.
-    pub(crate) fn read(text: &str) -> Names {
+    pub(crate) fn parse(text: &str) -> NodeNames {
         let labels = text.lines().filter_map(|line| {
             let (node, rest) = line.split_once(' ')?;
             let mut fields = rest.split('\t');
             let label = NodeLabel {
-                name: fields.next().and_then(name_of),
-                version: fields.next().and_then(version_of),
+                name: fields.next().and_then(sanitize_name),
+                version: fields.next().and_then(sanitize_version),
                 last_seen: fields.next().and_then(|text| text.parse().ok()),
             };
             Some((node.parse().ok()?, label))
         });
-        Names {
+        NodeNames {
             labels: Mutex::new(labels.collect()),
             written: Mutex::new(text.to_owned()),
         }
@@ -54,12 +54,12 @@ impl Names {
     /// Returns the new file contents if they changed, and marks them as written. A new `last_seen` time of a
     /// `connected` peer does not count as a change, so that an idle node writes nothing.
     pub(crate) fn take_unwritten(&self, connected: &[NodeId]) -> Option<String> {
-        let compared = self.text(connected);
+        let compared = self.to_text(connected);
         let written = std::mem::replace(&mut *self.written.lock(), compared.clone());
-        (written != compared).then(|| self.text(&[]))
+        (written != compared).then(|| self.to_text(&[]))
     }
 
-    fn text(&self, without_time: &[NodeId]) -> String {
+    fn to_text(&self, without_time: &[NodeId]) -> String {
         let mut lines = String::new();
         for (node, label) in self.labels.lock().iter() {
             let Some(name) = &label.name else {
@@ -77,12 +77,12 @@ impl Names {
         lines
     }
 
-    pub(crate) fn note(&self, peers: &[PeerInfo]) {
+    pub(crate) fn record_peers(&self, peers: &[PeerInfo]) {
         let mut labels = self.labels.lock();
         for peer in peers.iter().filter(|peer| !peer.agent.is_empty()) {
             let label = NodeLabel {
                 last_seen: Some(unix_now()),
-                ..NodeLabel::of(&peer.agent)
+                ..NodeLabel::from_agent(&peer.agent)
             };
             labels.insert(peer.node, label);
         }
@@ -108,21 +108,21 @@ impl Names {
     }
 
     /// Returns the name that a node has reported, or else its id.
-    pub(crate) fn name_of(&self, network: &Network, node: NodeId) -> String {
-        self.label_of(network, node)
+    pub(crate) fn display_name(&self, network: &Network, node: NodeId) -> String {
+        self.current_label(network, node)
             .name
             .unwrap_or_else(|| node.to_string())
     }
 
-    pub(crate) fn label_of(&self, network: &Network, node: NodeId) -> NodeLabel {
+    pub(crate) fn current_label(&self, network: &Network, node: NodeId) -> NodeLabel {
         let status = network.status();
-        self.of(&node, status.peer(&node))
+        self.label(&node, status.peer(&node))
     }
 
     /// Returns the label that a connected `peer` reports, or else the node's last known label.
-    pub(crate) fn of(&self, node: &NodeId, peer: Option<&PeerInfo>) -> NodeLabel {
+    pub(crate) fn label(&self, node: &NodeId, peer: Option<&PeerInfo>) -> NodeLabel {
         match peer.filter(|peer| !peer.agent.is_empty()) {
-            Some(peer) => NodeLabel::of(&peer.agent),
+            Some(peer) => NodeLabel::from_agent(&peer.agent),
             None => self.labels.lock().get(node).cloned().unwrap_or_default(),
         }
     }
@@ -130,21 +130,21 @@ impl Names {
 
 impl NodeLabel {
     /// Parses an agent string, which has the form `attic-node/VERSION NAME`.
-    pub(crate) fn of(agent: &str) -> NodeLabel {
+    pub(crate) fn from_agent(agent: &str) -> NodeLabel {
         let (program, name) = agent.split_once(' ').unwrap_or((agent, ""));
         NodeLabel {
-            name: name_of(name),
-            version: program.strip_prefix(PROGRAM).and_then(version_of),
+            name: sanitize_name(name),
+            version: program.strip_prefix(PROGRAM).and_then(sanitize_version),
             last_seen: None,
         }
     }
 
-    pub(crate) fn is_of_first_version(&self) -> bool {
+    pub(crate) fn runs_first_version(&self) -> bool {
         is_first_version(self.version.as_deref())
     }
 }
 
-fn version_of(text: &str) -> Option<String> {
+fn sanitize_version(text: &str) -> Option<String> {
     let version: String = text
         .chars()
         .filter(|c| c.is_ascii_alphanumeric() || "._+-".contains(*c))
@@ -154,7 +154,7 @@ fn version_of(text: &str) -> Option<String> {
 }
 
 /// Returns the string with which this node reports its version and name to peers.
-pub(crate) fn agent(name: Option<&str>) -> String {
+pub(crate) fn agent_string(name: Option<&str>) -> String {
     let name = name.map_or_else(host_name, str::to_owned);
     format!("{PROGRAM}{} {name}", env!("CARGO_PKG_VERSION"))
 }
@@ -162,11 +162,11 @@ pub(crate) fn agent(name: Option<&str>) -> String {
 /// Returns the sanitized host name.
 pub(crate) fn host_name() -> String {
     let name = rustix::system::uname();
-    name_of(&name.nodename().to_string_lossy()).unwrap_or_else(|| "node".to_owned())
+    sanitize_name(&name.nodename().to_string_lossy()).unwrap_or_else(|| "node".to_owned())
 }
 
 /// Removes invalid characters from a name and truncates it. Returns `None` if nothing remains.
-fn name_of(text: &str) -> Option<String> {
+fn sanitize_name(text: &str) -> Option<String> {
     let chars = text.chars().filter(|c| is_name_char(*c));
     let name: String = chars.take(NAME_LEN_MAX).collect();
     let name = name.trim();
@@ -199,7 +199,7 @@ mod tests {
             ),
             (&long, Some(&*"x".repeat(64)), Some("1")),
         ] {
-            let label = NodeLabel::of(agent);
+            let label = NodeLabel::from_agent(agent);
             assert_eq!(label.name.as_deref(), name, "{agent:?}");
             assert_eq!(label.version.as_deref(), version, "{agent:?}");
         }
@@ -207,14 +207,14 @@ mod tests {
 
     #[test]
     fn the_agent_string_round_trips() {
-        let label = NodeLabel::of(&agent(Some("build-1")));
+        let label = NodeLabel::from_agent(&agent_string(Some("build-1")));
         assert_eq!(label.name.as_deref(), Some("build-1"));
         assert_eq!(label.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
-        assert!(NodeLabel::of(&agent(None)).name.is_some());
+        assert!(NodeLabel::from_agent(&agent_string(None)).name.is_some());
     }
 
     #[test]
-    fn the_oldest_jobs_make_room_for_new_names() {
+    fn the_oldest_former_members_are_forgotten_first() {
         let nodes: Vec<_> = (0..FORMER_MAX + 2)
             .map(|_| Identity::generate().node_id())
             .collect();
@@ -222,11 +222,11 @@ mod tests {
             .iter()
             .enumerate()
             .map(|(seen, node)| format!("{node} runner\t1\t{seen}\n"));
-        let names = Names::read(&lines.collect::<String>());
+        let names = NodeNames::parse(&lines.collect::<String>());
         names.trim(&BTreeSet::from([nodes[0]]));
         let nameless: Vec<_> = nodes
             .iter()
-            .filter(|node| names.of(node, None).name.is_none())
+            .filter(|node| names.label(node, None).name.is_none())
             .collect();
         assert_eq!(nameless, [&nodes[1]]);
     }
@@ -235,8 +235,8 @@ mod tests {
     fn names_outlive_a_restart() {
         let node = Identity::from_seed([7; 32]).node_id();
         let text = format!("nonsense\n{node} desk 4\nx y\n");
-        let names = Names::read(&text);
-        assert_eq!(names.of(&node, None).name.as_deref(), Some("desk 4"));
+        let names = NodeNames::parse(&text);
+        assert_eq!(names.label(&node, None).name.as_deref(), Some("desk 4"));
         let text = format!("{node} desk 4\n");
         assert_eq!(
             names.take_unwritten(&[]),
@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn the_time_of_a_peer_is_written_when_it_has_gone() {
         let node = Identity::from_seed([7; 32]).node_id();
-        let names = Names::read(&format!("{node} desk\t1\t5\n"));
+        let names = NodeNames::parse(&format!("{node} desk\t1\t5\n"));
         names.take_unwritten(&[node]);
         names.labels.lock().get_mut(&node).unwrap().last_seen = Some(9000);
         assert_eq!(names.take_unwritten(&[node]), None);

@@ -61,9 +61,9 @@ pub(crate) enum StoreQuery {
 /// The sharer's reply to a [`StoreQuery`]. Variants are encoded by position, so their order must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoreReply {
-    Nothing,
+    Unavailable,
     /// The sharer is still reading its store, or has reached its upload limit.
-    Later,
+    RetryLater,
     Offer(Vec<(Scope, Summary)>),
     Bytes(Bytes),
     Explanation(PathOfferStatus),
@@ -73,7 +73,7 @@ pub(crate) enum StoreReply {
     Unhashed(Bytes),
     Intact,
     /// A piece of a NAR, as a delta against a region that the sharer has chosen.
-    PlacedDelta(BaseRegion, Bytes),
+    RegionDelta(BaseRegion, Bytes),
 }
 
 impl StoreReply {
@@ -82,10 +82,10 @@ impl StoreReply {
         match self {
             StoreReply::Bytes(frame)
             | StoreReply::Delta(frame)
-            | StoreReply::PlacedDelta(_, frame)
+            | StoreReply::RegionDelta(_, frame)
             | StoreReply::Unhashed(frame) => Some(frame),
-            StoreReply::Nothing
-            | StoreReply::Later
+            StoreReply::Unavailable
+            | StoreReply::RetryLater
             | StoreReply::Intact
             | StoreReply::Offer(_)
             | StoreReply::Explanation(_) => None,

@@ -19,8 +19,8 @@ use attic_p2p::network::{NetworkStatus, PeerInfo, is_circuit};
 use attic_store::Backoff;
 use tokio::time::sleep;
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
-use crate::cluster::network::addresses::{Reach, addresses_of};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
+use crate::cluster::network::addresses::{AddressScope, peer_addresses};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses};
 use crate::cluster::network::request::ListPeers;
@@ -31,10 +31,10 @@ use crate::sys::worker::Worker;
 /// The background worker that requests the addresses of unconnected members from peers.
 pub(crate) struct PeerExchange {
     context: ClusterContext,
-    changes: Subscription,
+    changes: EventSubscription,
     has_changed: bool,
-    asked: BTreeMap<NodeId, Instant>,
-    received: Received,
+    queried: BTreeMap<NodeId, Instant>,
+    received: ReceivedAddresses,
     /// The number of rounds since the peers last changed, which sets the backoff.
     rounds: u32,
 }
@@ -45,8 +45,8 @@ impl PeerExchange {
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
             context: context.clone(),
             has_changed: false,
-            asked: BTreeMap::new(),
-            received: Received::default(),
+            queried: BTreeMap::new(),
+            received: ReceivedAddresses::default(),
             rounds: 0,
         }
     }
@@ -62,11 +62,11 @@ impl Worker for PeerExchange {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         if std::mem::take(&mut self.has_changed) {
             self.rounds = 0;
-            sleep(SETTLE).await;
+            sleep(DEBOUNCE).await;
         }
         let peers = self.context.network.peers();
-        for peer in to_ask(&mut self.asked, &peers, random_index()) {
-            ask(&self.context, &peer, &mut self.received).await;
+        for peer in peers_to_query(&mut self.queried, &peers, random_index()) {
+            query_peer(&self.context, &peer, &mut self.received).await;
         }
         let pause = BACKOFF.pause(self.rounds);
         self.rounds = self.rounds.saturating_add(1);
@@ -82,7 +82,7 @@ impl Worker for PeerExchange {
 /// Waits until this node has tried every way to reach the members that its oldest peer is connected to.
 ///
 /// CI jobs are not awaited: they hand their paths to other members, and often start together.
-pub(crate) async fn meet_members(context: &ClusterContext) {
+pub(crate) async fn wait_for_members(context: &ClusterContext) {
     let Some(peer) = context
         .network
         .peers()
@@ -91,7 +91,7 @@ pub(crate) async fn meet_members(context: &ClusterContext) {
     else {
         return;
     };
-    let mut sought = ask(context, &peer, &mut Received::default()).await;
+    let mut sought = query_peer(context, &peer, &mut ReceivedAddresses::default()).await;
     sought.retain(|node| !context.view.is_temporary(*node));
     context
         .network
@@ -102,9 +102,13 @@ pub(crate) async fn meet_members(context: &ClusterContext) {
 }
 
 /// Requests the peers of `peer`, and has the network dial those that this node is missing. Returns those members.
-async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received) -> Vec<NodeId> {
+async fn query_peer(
+    context: &ClusterContext,
+    peer: &PeerInfo,
+    received: &mut ReceivedAddresses,
+) -> Vec<NodeId> {
     let all = context.clone();
-    let missing = blocking(move || missing(&all)).await;
+    let missing = blocking(move || missing_members(&all)).await;
     if missing.is_empty() {
         context.sightings.lock().clear();
         return Vec::new();
@@ -122,7 +126,7 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
     if !seen.is_empty() {
         context
             .network
-            .suggest_addresses(received.take(peer, &listed, &missing))
+            .suggest_addresses(received.accept_reply(peer, &listed, &missing))
             .await;
         context.network.seek(seen.clone()).await;
     }
@@ -130,7 +134,7 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
 }
 
 /// Returns the unconnected members that this node should be connected to, or has no address to dial on demand. Blocks.
-fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
+fn missing_members(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);
     members
@@ -144,28 +148,28 @@ fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
 }
 
 /// Selects the peers to query: all that have connected since the last call, or else one chosen by `index`.
-fn to_ask(
-    asked: &mut BTreeMap<NodeId, Instant>,
+fn peers_to_query(
+    queried: &mut BTreeMap<NodeId, Instant>,
     peers: &[PeerInfo],
     index: usize,
 ) -> Vec<PeerInfo> {
     let mut to_ask = peers.to_vec();
-    to_ask.retain(|peer| asked.get(&peer.node) != Some(&peer.since));
+    to_ask.retain(|peer| queried.get(&peer.node) != Some(&peer.since));
     if to_ask.is_empty() && !peers.is_empty() {
         to_ask.push(peers[index % peers.len()].clone());
     }
-    *asked = peers.iter().map(|peer| (peer.node, peer.since)).collect();
+    *queried = peers.iter().map(|peer| (peer.node, peer.since)).collect();
     to_ask
 }
 
 /// Builds the reply for `requester`, which lists the other peers with their listen addresses. If there are more than
 /// [`PEERS_MAX`], `index` selects a subset.
-pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], index: usize) -> Vec<PeerAddresses> {
+pub(crate) fn peers_for(requester: NodeId, peers: &[PeerInfo], index: usize) -> Vec<PeerAddresses> {
     let first = index % peers.len().max(1);
-    let turned = peers[first..].iter().chain(&peers[..first]);
-    let others = turned.filter(|peer| peer.node != asker);
+    let rotated = peers[first..].iter().chain(&peers[..first]);
+    let others = rotated.filter(|peer| peer.node != requester);
     let listening = others.filter_map(|peer| {
-        let addresses = best(addresses_of(peer));
+        let addresses = truncate_addresses(peer_addresses(peer));
         // A peer that has identified itself without an address can still be reached through a relay.
         (!addresses.is_empty() || !peer.agent.is_empty())
             .then(|| PeerAddresses::new(peer.node, &addresses))
@@ -174,7 +178,7 @@ pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], index: usize) -> Vec<
 }
 
 /// Truncates one node's addresses to the limit, but keeps up to [`CIRCUITS_MAX`] relayed ones.
-fn best(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
+fn truncate_addresses(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     let (circuits, direct): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_circuit);
     let circuits: Vec<_> = circuits.into_iter().take(CIRCUITS_MAX).collect();
     let direct = direct.into_iter().take(PEER_ADDRESSES_MAX - circuits.len());
@@ -187,17 +191,17 @@ pub(crate) fn random_index() -> usize {
 
 /// The addresses received for members that are still missing.
 #[derive(Default)]
-struct Received(BTreeMap<Multiaddr, Report>);
+struct ReceivedAddresses(BTreeMap<Multiaddr, AddressReport>);
 
-struct Report {
+struct AddressReport {
     member: NodeId,
     first_sender: NodeId,
 }
 
-impl Received {
+impl ReceivedAddresses {
     /// Returns the addresses of `missing` members in a reply. It accepts at most [`RECEIVED_MAX`] addresses in total
     /// and [`PER_PEER_MAX`] from each peer.
-    fn take(
+    fn accept_reply(
         &mut self,
         sender: &PeerInfo,
         peers: &[PeerAddresses],
@@ -207,21 +211,23 @@ impl Received {
             && sender
                 .addresses
                 .first()
-                .is_some_and(|place| Reach::of(place) == Reach::Host);
+                .is_some_and(|address| AddressScope::of(address) == AddressScope::Host);
         self.0.retain(|_, report| missing.contains(&report.member));
-        let mut taken = Vec::new();
+        let mut accepted = Vec::new();
         for peer in peers.iter().filter(|peer| missing.contains(&peer.node)) {
-            taken.extend(
+            accepted.extend(
                 peer.multiaddrs()
-                    .filter(|address| is_on_this_host || Reach::of(address) == Reach::Routed)
-                    .filter(|address| self.note(address, peer.node, sender.node)),
+                    .filter(|address| {
+                        is_on_this_host || AddressScope::of(address) == AddressScope::Routed
+                    })
+                    .filter(|address| self.accept_address(address, peer.node, sender.node)),
             );
         }
-        taken
+        accepted
     }
 
     /// Records an address unless that exceeds a limit. Returns whether the address may be dialed.
-    fn note(&mut self, address: &Multiaddr, member: NodeId, sender: NodeId) -> bool {
+    fn accept_address(&mut self, address: &Multiaddr, member: NodeId, sender: NodeId) -> bool {
         if self.0.contains_key(address) {
             return true;
         }
@@ -230,12 +236,12 @@ impl Received {
             .values()
             .filter(|report| report.first_sender == sender)
             .count();
-        if self.0.len() >= RECEIVED_MAX || by_sender >= FROM_ONE_MAX {
+        if self.0.len() >= RECEIVED_MAX || by_sender >= PER_PEER_MAX {
             return false;
         }
         self.0.insert(
             address.clone(),
-            Report {
+            AddressReport {
                 member,
                 first_sender: sender,
             },
@@ -250,13 +256,13 @@ const BACKOFF: Backoff = Backoff {
     max: Duration::from_secs(60),
 };
 /// This pause after a change lets one request cover several changes.
-const SETTLE: Duration = Duration::from_millis(250);
+const DEBOUNCE: Duration = Duration::from_millis(250);
 /// The maximum number of relayed addresses that a reply has for one node.
 const CIRCUITS_MAX: usize = 2;
 /// The maximum number of addresses that are accepted from all peers together.
-const RECEIVED_MAX: usize = 4 * FROM_ONE_MAX;
+const RECEIVED_MAX: usize = 4 * PER_PEER_MAX;
 /// The maximum number of addresses that are accepted from one peer, which is as many as one reply can have.
-const FROM_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
+const PER_PEER_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
 
 #[cfg(test)]
 mod tests {
@@ -322,8 +328,8 @@ mod tests {
             ),
         ];
         let received = peers_for(node(1), &peers, 0);
-        let wanted = [named(2, listens), named(3, "/ip4/10.0.0.3/tcp/7746")];
-        assert_eq!(addresses(&received), wanted);
+        let expected = [named(2, listens), named(3, "/ip4/10.0.0.3/tcp/7746")];
+        assert_eq!(addresses(&received), expected);
         assert_eq!(peers_for(node(1), &[], 7), []);
     }
 
@@ -360,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn many_direct_addresses_leave_room_for_circuits() {
+    fn many_direct_addresses_do_not_displace_circuits() {
         let relay = node(9).peer_id().unwrap();
         let circuit = format!("/ip4/10.0.0.9/tcp/1/p2p/{relay}/p2p-circuit");
         let direct = (1..20).map(|port| format!("/ip4/10.0.0.1/tcp/{port}"));
@@ -373,23 +379,23 @@ mod tests {
     }
 
     #[test]
-    fn new_peers_are_asked_first_then_a_random_one() {
+    fn new_peers_are_queried_first_then_a_random_one() {
         let one = peer(1, ConnectionDirection::Inbound, &[]);
         let two = peer(2, ConnectionDirection::Inbound, &[]);
-        let mut asked = BTreeMap::new();
-        let mut ask = |peers: &[PeerInfo], index| -> Vec<NodeId> {
-            let to_ask = to_ask(&mut asked, peers, index);
-            to_ask.into_iter().map(|peer| peer.node).collect()
+        let mut queried = BTreeMap::new();
+        let mut query_peer = |peers: &[PeerInfo], index| -> Vec<NodeId> {
+            let peers_to_query = peers_to_query(&mut queried, peers, index);
+            peers_to_query.into_iter().map(|peer| peer.node).collect()
         };
         let both = [one.clone(), two.clone()];
-        assert_eq!(ask(&[], 7), []);
-        assert_eq!(ask(&both[..1], 0), [one.node]);
-        assert_eq!(ask(&both, 0), [two.node]);
-        assert_eq!(ask(&both, 0), [one.node]);
-        assert_eq!(ask(&both, 3), [two.node]);
+        assert_eq!(query_peer(&[], 7), []);
+        assert_eq!(query_peer(&both[..1], 0), [one.node]);
+        assert_eq!(query_peer(&both, 0), [two.node]);
+        assert_eq!(query_peer(&both, 0), [one.node]);
+        assert_eq!(query_peer(&both, 3), [two.node]);
         let mut again = one.clone();
         again.since += Duration::from_secs(1);
-        assert_eq!(ask(&[again, two], 1), [one.node]);
+        assert_eq!(query_peer(&[again, two], 1), [one.node]);
     }
 
     #[test]
@@ -404,29 +410,34 @@ mod tests {
         let all: Vec<Multiaddr> = texts.iter().map(|text| text.parse().unwrap()).collect();
         let peers = [node(1), node(2)].map(|node| PeerAddresses::new(node, &all));
         let missing = BTreeSet::from([node(1)]);
-        for (place, relayed, wanted) in [
+        for (address, relayed, expected) in [
             ("/ip4/10.0.0.9/tcp/1", false, 1),
             ("/ip4/127.0.0.2/tcp/1", false, texts.len()),
             ("/ip4/127.0.0.2/tcp/1", true, 1),
         ] {
-            let mut sender = peer(9, ConnectionDirection::Inbound, &[place]);
+            let mut sender = peer(9, ConnectionDirection::Inbound, &[address]);
             sender.relay = relayed.then(|| node(8));
-            let tried = Received::default().take(&sender, &peers, &missing);
+            let tried = ReceivedAddresses::default().accept_reply(&sender, &peers, &missing);
             let tried: Vec<_> = tried.iter().map(ToString::to_string).collect();
-            let wanted: Vec<_> = texts[..wanted].iter().map(|text| named(1, text)).collect();
-            assert_eq!(tried, wanted, "{place}");
+            let expected: Vec<_> = texts[..expected]
+                .iter()
+                .map(|text| named(1, text))
+                .collect();
+            assert_eq!(tried, expected, "{address}");
         }
     }
 
     #[test]
     fn nodes_that_come_and_go_use_up_no_share() {
-        let mut received = Received::default();
+        let mut received = ReceivedAddresses::default();
         let sender = peer(0, ConnectionDirection::Inbound, &[]);
         for (port, job) in (1..=RECEIVED_MAX + 1).zip([node(1), node(2)].into_iter().cycle()) {
             let address = format!("/ip4/10.0.0.1/tcp/{port}").parse().unwrap();
             let peers = [PeerAddresses::new(job, &[address])];
             assert_eq!(
-                received.take(&sender, &peers, &BTreeSet::from([job])).len(),
+                received
+                    .accept_reply(&sender, &peers, &BTreeSet::from([job]))
+                    .len(),
                 1
             );
         }
@@ -434,17 +445,17 @@ mod tests {
 
     #[test]
     fn a_liar_uses_up_its_own_share_and_no_more() {
-        let mut received = Received::default();
+        let mut received = ReceivedAddresses::default();
         let missing = BTreeSet::from([node(1)]);
         let mut receive = |sender: u8, port: usize| {
             let address = format!("/ip4/10.0.0.{sender}/tcp/{port}").parse().unwrap();
             let peers = [PeerAddresses::new(node(1), &[address])];
             let sender = peer(sender, ConnectionDirection::Inbound, &[]);
-            received.take(&sender, &peers, &missing).len()
+            received.accept_reply(&sender, &peers, &missing).len()
         };
         for sender in 2..=5 {
-            let taken = (1..=FROM_ONE_MAX + 1).map(|port| receive(sender, port));
-            assert_eq!(taken.sum::<usize>(), FROM_ONE_MAX);
+            let accepted = (1..=PER_PEER_MAX + 1).map(|port| receive(sender, port));
+            assert_eq!(accepted.sum::<usize>(), PER_PEER_MAX);
             assert_eq!(receive(sender, 1), 1, "known already");
         }
         assert_eq!(receive(6, 1), 0, "enough of all");

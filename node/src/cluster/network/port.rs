@@ -8,11 +8,11 @@ use crate::cluster::files::{ClusterFileError, ClusterFiles};
 use crate::local::Local;
 
 /// Chooses the listen address of a node that is entering a cluster. Blocks on the disk.
-pub(crate) fn choose(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
-    let Some(mut address) = replaceable(local) else {
+pub(crate) fn choose_listen_address(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
+    let Some(mut address) = replaceable_address(local) else {
         return Ok(local.config.cluster.listen);
     };
-    address.set_port(kept(local).unwrap_or(address.port()));
+    address.set_port(saved_port(local).unwrap_or(address.port()));
     // If no port is free, the taken one stays, because its bind error tells the user more.
     if is_taken(address)
         && let Some(port) = free_port(address)
@@ -27,21 +27,21 @@ pub(crate) fn choose(local: &Local) -> Result<Option<SocketAddr>, ClusterFileErr
 
 /// Chooses the listen address at a later start. A member that has used the default port keeps it, because firewalls and
 /// other members may name it.
-pub(crate) fn resume(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
-    match kept(local) {
-        Some(_) => choose(local),
+pub(crate) fn resume_listen_address(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
+    match saved_port(local) {
+        Some(_) => choose_listen_address(local),
         None => Ok(local.config.cluster.listen),
     }
 }
 
 /// Returns the default port if the node has chosen another one. Blocks on the disk.
-pub(crate) fn replaced(local: &Local) -> Option<u16> {
-    kept(local)?;
-    Some(replaceable(local)?.port())
+pub(crate) fn replaced_default(local: &Local) -> Option<u16> {
+    saved_port(local)?;
+    Some(replaceable_address(local)?.port())
 }
 
 /// Returns the default listen address, unless the operator or a service manager relies on its port.
-fn replaceable(local: &Local) -> Option<SocketAddr> {
+fn replaceable_address(local: &Local) -> Option<SocketAddr> {
     let config = &local.config.cluster;
     if config.is_listen_set || !config.announce.is_empty() || local.config.is_of_service() {
         return None;
@@ -49,7 +49,7 @@ fn replaceable(local: &Local) -> Option<SocketAddr> {
     config.listen
 }
 
-fn kept(local: &Local) -> Option<u16> {
+fn saved_port(local: &Local) -> Option<u16> {
     ClusterFiles::new(&local.data).port()
 }
 

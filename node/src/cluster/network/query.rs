@@ -21,12 +21,12 @@ use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
 use crate::caches::audience::PrivateCache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::exchange::crowd::CrowdPlace;
 
 /// A request from one member to another, as it is sent. Callers use the typed wrappers in `request.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Query {
+pub(crate) enum PeerQuery {
     /// Carries a message of the log replication protocol.
     Sync(Bytes),
     /// Looks up at most [`HASHES_MAX`] paths.
@@ -35,7 +35,7 @@ pub(crate) enum Query {
         hashes: Vec<StorePathHash>,
     },
     /// Requests that the peer fetches these paths. Only older versions, whose logs have no promises, send or get it.
-    Hold {
+    LegacyFetchPaths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
@@ -47,22 +47,22 @@ pub(crate) enum Query {
     /// Requests the peer's own peers and their listen addresses.
     Peers,
     /// Requests chunks of an upstream NAR.
-    Pull(Pull),
+    Pull(PullRequest),
     /// Requests the peer's time.
     Clock,
     /// Requests that the peer keeps at most [`HASHES_MAX`] paths that it has. Only older versions send or get it.
-    Promise {
+    LegacyPromise {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
     /// Requests that the peer signs and publishes a path that was pushed to the sender.
     Sign(SignRequest),
     /// Requests the paths that the subject of a token has pushed to the peer.
-    PushedBy(PushedBy),
+    PushedBy(PushedByQuery),
     /// Reports at most [`PACKS_MAX`] damaged packs of the bucket to a keeper.
     Damaged(Vec<PackId>),
     /// Requests signatures by the cache's newest key, for at most [`HASHES_MAX`] paths.
-    Vouch {
+    Countersign {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
@@ -87,13 +87,16 @@ pub(crate) enum Query {
     /// Requests that the peer keeps build logs and realisations, if it has that ability. The reply is a `Keep`.
     KeepAttachments(AttachmentRequest),
     /// Queries which of at most [`PRIVATE_MAX`] paths are private, if the peer has that ability.
-    Private(Vec<StorePathHash>),
+    FindPrivate(Vec<StorePathHash>),
     /// Requests the peer's health, for an administrator.
-    Verdict,
+    Health,
     /// Queries which of at most [`HASHES_MAX`] path versions a keeper finds intact in the bucket.
-    InBucket { cache: CacheId, builds: Vec<Build> },
+    InBucket {
+        cache: CacheId,
+        versions: Vec<PathVersion>,
+    },
     /// Requests that the peer serves a NAR's chunks from its bucket, if it has that ability.
-    FromBucket(FromBucket),
+    FromBucket(BucketServeRequest),
     /// Requests a `Pushing` message when the peer receives its next push.
     WatchPushes,
     /// Reports that the sender is receiving pushes.
@@ -104,7 +107,7 @@ pub(crate) enum Query {
 
 /// Names a NAR whose chunks the receiver should read from its bucket and serve to the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FromBucket {
+pub(crate) struct BucketServeRequest {
     pub(crate) cache: CacheId,
     pub(crate) nar: NarHash,
     pub(crate) manifest: ManifestId,
@@ -125,7 +128,7 @@ pub(crate) struct AttachmentRequest {
 pub(crate) struct KeepRequest {
     pub(crate) cache: CacheId,
     /// The list has at most [`HASHES_MAX`] entries.
-    pub(crate) builds: Vec<Build>,
+    pub(crate) versions: Vec<PathVersion>,
     /// Whether the sender is about to give up its copies, so that the peer must check its own.
     pub(crate) is_handover: bool,
     /// In a handover, the peer must have the logs up to these positions, so that it knows of the pushes.
@@ -134,13 +137,13 @@ pub(crate) struct KeepRequest {
 
 /// The reply to the [`PeerQuery`] of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Reply {
+pub(crate) enum PeerReply {
     /// The replica's response, possibly empty.
     Sync(Bytes),
     /// For each requested hash, the encoded path record, if there is one.
     Paths(Vec<Option<Bytes>>),
     /// The number of paths accepted for replication.
-    Hold {
+    LegacyFetchPaths {
         accepted: u32,
     },
     /// The renewed signed certificate, in wire form. `None` if it is not due or the peer cannot
@@ -149,11 +152,11 @@ pub(crate) enum Reply {
     /// At most [`PEERS_MAX`] peers.
     Peers(Vec<PeerAddresses>),
     /// The next chunks of the NAR.
-    Pull(Pulled),
+    Pull(PullReply),
     /// The peer's time, in Unix seconds.
     Clock(u64),
     /// For each path, whether it will be kept.
-    Promise(Vec<bool>),
+    LegacyPromise(Vec<bool>),
     Sign(SignReply),
     /// A sorted page of paths.
     PushedBy(Vec<StorePathHash>),
@@ -173,9 +176,9 @@ pub(crate) enum Reply {
     /// The peer's decision for each path.
     Keep(Vec<KeepReply>),
     /// The value is `None` if the peer cannot tell.
-    Private(Option<PrivateFacts>),
+    FindPrivate(Option<PrivateMatches>),
     /// The health is JSON, so that it can gain fields. It has at most [`HEALTH_LEN_MAX`] bytes.
-    Verdict(String),
+    Health(String),
     /// The paths whose requested version is intact in the bucket.
     InBucket(Vec<StorePathHash>),
     /// Whether the peer will serve the NAR.
@@ -188,7 +191,7 @@ pub(crate) enum Reply {
 
 /// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PrivateFacts {
+pub(crate) struct PrivateMatches {
     /// The requested paths that one of these caches has or had.
     pub(crate) paths: Vec<(StorePathHash, PrivateCache)>,
     /// The public keys that these caches have or had.
@@ -237,60 +240,59 @@ pub(crate) fn with_peer_id(address: impl Display, node: &NodeId) -> Option<Multi
     format!("{address}/p2p/{}", node.peer_id()?).parse().ok()
 }
 
-impl Query {
+impl PeerQuery {
     pub(crate) fn encode(&self) -> Bytes {
         postcard::to_stdvec(self).expect("plain data").into()
     }
 
     /// Returns `None` for malformed input or an overlong list.
-    pub(crate) fn decode(bytes: &Bytes) -> Option<Query> {
+    pub(crate) fn decode(bytes: &Bytes) -> Option<PeerQuery> {
         if bytes.len() > REQUEST_LEN_MAX {
             return None;
         }
         let query = postcard::from_bytes(bytes).ok()?;
-        let fits = match &query {
-            Query::Paths { hashes, .. }
-            | Query::Hold { hashes, .. }
-            | Query::Promise { hashes, .. }
-            | Query::Store(StoreQuery::Paths { hashes, .. })
-            | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
-            Query::Keep(KeepRequest { builds, .. }) | Query::InBucket { builds, .. } => {
-                builds.len() <= HASHES_MAX
-            }
-            Query::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
-            Query::Private(hashes) => hashes.len() <= PRIVATE_MAX,
-            Query::Damaged(packs) => packs.len() <= PACKS_MAX,
+        let is_within_limits = match &query {
+            PeerQuery::Paths { hashes, .. }
+            | PeerQuery::LegacyFetchPaths { hashes, .. }
+            | PeerQuery::LegacyPromise { hashes, .. }
+            | PeerQuery::Store(StoreQuery::Paths { hashes, .. })
+            | PeerQuery::Countersign { hashes, .. } => hashes.len() <= HASHES_MAX,
+            PeerQuery::Keep(KeepRequest { versions, .. })
+            | PeerQuery::InBucket { versions, .. } => versions.len() <= HASHES_MAX,
+            PeerQuery::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
+            PeerQuery::FindPrivate(hashes) => hashes.len() <= PRIVATE_MAX,
+            PeerQuery::Damaged(packs) => packs.len() <= PACKS_MAX,
             _ => true,
         };
-        fits.then_some(query)
+        is_within_limits.then_some(query)
     }
 }
 
-impl Reply {
+impl PeerReply {
     pub(crate) fn encode(&self) -> Bytes {
         postcard::to_stdvec(self).expect("plain data").into()
     }
 
     /// Builds a `Paths` reply. Records that would exceed the size limit become `None`.
-    pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> Reply {
-        let mut room = PATHS_LEN_MAX;
+    pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> PeerReply {
+        let mut remaining_len = PATHS_LEN_MAX;
         let message = |record: Option<PathRecord>| {
             let message = record?.to_message().ok()?;
-            room = room.checked_sub(message.len())?;
+            remaining_len = remaining_len.checked_sub(message.len())?;
             Some(message.into())
         };
-        Reply::Paths(records.map(message).collect())
+        PeerReply::Paths(records.map(message).collect())
     }
 
     /// Returns `None` for malformed input or an overlong list.
-    pub(crate) fn decode(bytes: &Bytes) -> Option<Reply> {
+    pub(crate) fn decode(bytes: &Bytes) -> Option<PeerReply> {
         if bytes.len() > RESPONSE_LEN_MAX {
             return None;
         }
         let is_long = |peer: &PeerAddresses| peer.addresses.len() > PEER_ADDRESSES_MAX;
         match postcard::from_bytes(bytes).ok()? {
-            Reply::Peers(peers) if peers.len() > PEERS_MAX || peers.iter().any(is_long) => None,
-            Reply::Verdict(json) if json.len() > VERDICT_LEN_MAX => None,
+            PeerReply::Peers(peers) if peers.len() > PEERS_MAX || peers.iter().any(is_long) => None,
+            PeerReply::Health(json) if json.len() > HEALTH_LEN_MAX => None,
             reply => Some(reply),
         }
     }
@@ -298,7 +300,7 @@ impl Reply {
 
 /// A request for the next chunks of a NAR that the peer gets from an upstream, or wants the requester to sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Pull {
+pub(crate) struct PullRequest {
     pub(crate) cache: CacheId,
     /// The path that the NAR belongs to.
     pub(crate) hash: StorePathHash,
@@ -308,9 +310,9 @@ pub(crate) struct Pull {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Pulled {
+pub(crate) enum PullReply {
     /// The peer cannot supply the NAR.
-    Nothing,
+    Unavailable,
     /// Consecutive chunks. Empty if no chunk is ready yet.
     Chunks(Vec<PulledChunk>),
     /// Like `Chunks`, but the peer has no more yet and is worth waiting for. Either it is still fetching for its own
@@ -318,12 +320,12 @@ pub(crate) enum Pulled {
     AllSoFar(Vec<PulledChunk>),
 }
 
-impl Pulled {
+impl PullReply {
     /// Returns the total length of the compressed chunks.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
-            Pulled::Nothing => 0,
-            Pulled::Chunks(chunks) | Pulled::AllSoFar(chunks) => {
+            PullReply::Unavailable => 0,
+            PullReply::Chunks(chunks) | PullReply::AllSoFar(chunks) => {
                 chunks.iter().map(|chunk| chunk.frame.len() as u64).sum()
             }
         }
@@ -340,7 +342,7 @@ pub(crate) struct PulledChunk {
 
 /// A request for the paths that a token subject pushed to a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PushedBy {
+pub(crate) struct PushedByQuery {
     pub(crate) cache: CacheId,
     pub(crate) subject: String,
     /// The page starts after this hash.
@@ -382,7 +384,7 @@ pub(crate) const PRIVATE_MAX: usize = 1024;
 /// The maximum bytes of the records in one reply. The rest of the reply is for their length prefixes.
 const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;
 const _: () = assert!(PathRecord::LEN_MAX + 8 <= PATHS_LEN_MAX);
-const VERDICT_LEN_MAX: usize = 16 << 10;
+const HEALTH_LEN_MAX: usize = 16 << 10;
 /// The maximum number of nodes in one reply.
 pub(crate) const PEERS_MAX: usize = 64;
 /// The maximum number of addresses for one node, which is as many as a dialer keeps.
@@ -403,66 +405,72 @@ mod tests {
     use crate::nix_store::checked::Check;
 
     #[test]
-    fn questions_survive_the_wire_and_long_lists_do_not() {
+    fn queries_round_trip_and_long_lists_are_refused() {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         for (count, is_read) in [(0, true), (HASHES_MAX, true), (HASHES_MAX + 1, false)] {
             let hashes = vec![hash; count];
-            let query = Query::Paths { cache, hashes };
-            assert_eq!(Query::decode(&query.encode()), is_read.then_some(query));
+            let query = PeerQuery::Paths { cache, hashes };
+            assert_eq!(PeerQuery::decode(&query.encode()), is_read.then_some(query));
         }
-        let query = Query::Sync(Bytes::from_static(b"x"));
-        assert_eq!(Query::decode(&query.encode()), Some(query));
+        let query = PeerQuery::Sync(Bytes::from_static(b"x"));
+        assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
     }
 
     /// Bytes that nodes of earlier versions send and understand.
     #[test]
-    fn golden_questions_and_answers() {
+    fn golden_queries_and_replies() {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         let ab = || Bytes::from_static(b"ab");
         let one = "01".repeat(16);
         let two = "02".repeat(20);
         let three = "03".repeat(32);
-        let query = |query: Query, golden: &str| {
+        let query = |query: PeerQuery, golden: &str| {
             assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
-            assert_eq!(Query::decode(&query.encode()), Some(query));
+            assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
         };
-        let of_paths = |tag: &str, make: &dyn Fn(Vec<StorePathHash>) -> Query| {
+        let of_paths = |tag: &str, make: &dyn Fn(Vec<StorePathHash>) -> PeerQuery| {
             query(make(vec![hash]), &format!("{tag}{one}01{two}"));
         };
-        of_paths("01", &|hashes| Query::Paths { cache, hashes });
-        of_paths("02", &|hashes| Query::Hold { cache, hashes });
-        of_paths("07", &|hashes| Query::Promise { cache, hashes });
-        of_paths("0b", &|hashes| Query::Vouch { cache, hashes });
-        query(Query::Sync(ab()), "00026162");
-        query(Query::Renew { certificate: ab() }, "03026162");
-        query(Query::Peers, "04");
-        let pull = Pull {
+        of_paths("01", &|hashes| PeerQuery::Paths { cache, hashes });
+        of_paths("02", &|hashes| PeerQuery::LegacyFetchPaths {
+            cache,
+            hashes,
+        });
+        of_paths("07", &|hashes| PeerQuery::LegacyPromise { cache, hashes });
+        of_paths("0b", &|hashes| PeerQuery::Countersign { cache, hashes });
+        query(PeerQuery::Sync(ab()), "00026162");
+        query(PeerQuery::Renew { certificate: ab() }, "03026162");
+        query(PeerQuery::Peers, "04");
+        let pull = PullRequest {
             cache,
             hash,
             nar: NarHash::from_bytes([3; 32]),
             from: 300,
         };
-        query(Query::Pull(pull), &format!("05{one}{two}{three}ac02"));
-        query(Query::Clock, "06");
-        query(Query::Verdict, "17");
-        query(Query::Private(vec![hash]), &format!("1601{two}"));
+        query(PeerQuery::Pull(pull), &format!("05{one}{two}{three}ac02"));
+        query(PeerQuery::Clock, "06");
+        query(PeerQuery::Health, "17");
+        query(PeerQuery::FindPrivate(vec![hash]), &format!("1601{two}"));
         let sign = SignRequest {
             cache,
             token: "t".into(),
             path: ab(),
             replaces: true,
         };
-        query(Query::Sign(sign), &format!("08{one}017402616201"));
-        let pushed_by = PushedBy {
+        query(PeerQuery::Sign(sign), &format!("08{one}017402616201"));
+        let pushed_by = PushedByQuery {
             cache,
             subject: "ci".to_owned(),
             after: Some(hash),
         };
-        query(Query::PushedBy(pushed_by), &format!("09{one}02636901{two}"));
+        query(
+            PeerQuery::PushedBy(pushed_by),
+            &format!("09{one}02636901{two}"),
+        );
         let pack = PackId::from_bytes([1; 16]);
-        query(Query::Damaged(vec![pack]), &format!("0a01{one}"));
+        query(PeerQuery::Damaged(vec![pack]), &format!("0a01{one}"));
         let build = BuildId::from_bytes([1; 16]);
         let stage = ClaimStage::Built;
         let report = ClaimReport {
@@ -475,49 +483,58 @@ mod tests {
             }],
         };
         let claims = format!("ac0201{one}01{one}0205");
-        query(Query::Claims(report.clone()), &format!("13{claims}"));
+        query(PeerQuery::Claims(report.clone()), &format!("13{claims}"));
 
-        let reply = |reply: Reply, golden: &str| {
+        let reply = |reply: PeerReply, golden: &str| {
             assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");
-            assert_eq!(Reply::decode(&reply.encode()), Some(reply));
+            assert_eq!(PeerReply::decode(&reply.encode()), Some(reply));
         };
-        reply(Reply::Sync(ab()), "00026162");
-        reply(Reply::Paths(vec![None, Some(ab())]), "01020001026162");
-        reply(Reply::Hold { accepted: 300 }, "02ac02");
-        reply(Reply::Renew(None), "0300");
-        reply(Reply::Renew(Some(ab())), "0301026162");
-        let peers = Reply::Peers(vec![peer()]);
+        reply(PeerReply::Sync(ab()), "00026162");
+        reply(PeerReply::Paths(vec![None, Some(ab())]), "01020001026162");
+        reply(PeerReply::LegacyFetchPaths { accepted: 300 }, "02ac02");
+        reply(PeerReply::Renew(None), "0300");
+        reply(PeerReply::Renew(Some(ab())), "0301026162");
+        let peers = PeerReply::Peers(vec![peer()]);
         reply(peers, &format!("0401{three}0108040a000001061e42"));
-        reply(Reply::Pull(Pulled::Nothing), "0500");
+        reply(PeerReply::Pull(PullReply::Unavailable), "0500");
         let raw_len = 300;
         let frame = ab();
         let chunks = vec![PulledChunk { raw_len, frame }];
-        reply(Reply::Pull(Pulled::Chunks(chunks)), "050101ac02026162");
-        reply(Reply::Pull(Pulled::AllSoFar(Vec::new())), "050200");
-        reply(Reply::Clock(300), "06ac02");
-        reply(Reply::Promise(vec![true, false]), "07020100");
-        reply(Reply::Sign(SignReply::Working), "0800");
-        reply(Reply::Sign(SignReply::Signed(ab())), "0801026162");
-        reply(Reply::Sign(SignReply::Refused("no".into())), "0802026e6f");
-        reply(Reply::Sign(SignReply::NotHere), "0803");
-        reply(Reply::Sign(SignReply::Failed("no".into())), "0804026e6f");
-        reply(Reply::PushedBy(vec![hash]), &format!("0901{two}"));
-        reply(Reply::PushedRecently(vec![hash]), &format!("0a01{two}"));
-        reply(Reply::Damaged, "0b");
-        reply(Reply::Private(None), "1400");
+        reply(
+            PeerReply::Pull(PullReply::Chunks(chunks)),
+            "050101ac02026162",
+        );
+        reply(PeerReply::Pull(PullReply::AllSoFar(Vec::new())), "050200");
+        reply(PeerReply::Clock(300), "06ac02");
+        reply(PeerReply::LegacyPromise(vec![true, false]), "07020100");
+        reply(PeerReply::Sign(SignReply::Working), "0800");
+        reply(PeerReply::Sign(SignReply::Signed(ab())), "0801026162");
+        reply(
+            PeerReply::Sign(SignReply::Refused("no".into())),
+            "0802026e6f",
+        );
+        reply(PeerReply::Sign(SignReply::NotHere), "0803");
+        reply(
+            PeerReply::Sign(SignReply::Failed("no".into())),
+            "0804026e6f",
+        );
+        reply(PeerReply::PushedBy(vec![hash]), &format!("0901{two}"));
+        reply(PeerReply::PushedRecently(vec![hash]), &format!("0a01{two}"));
+        reply(PeerReply::Damaged, "0b");
+        reply(PeerReply::FindPrivate(None), "1400");
         let private = PrivateCache {
             name: "ci".parse().unwrap(),
             id: Some(cache),
         };
-        let facts = PrivateFacts {
+        let matches = PrivateMatches {
             paths: vec![(hash, private)],
             keys: Vec::new(),
         };
         reply(
-            Reply::Private(Some(facts)),
+            PeerReply::FindPrivate(Some(matches)),
             &format!("140101{two}02636901{one}00"),
         );
-        reply(Reply::Claims(report), &format!("12{claims}"));
+        reply(PeerReply::Claims(report), &format!("12{claims}"));
     }
 
     #[test]
@@ -529,7 +546,7 @@ mod tests {
         let ab = || "ab".to_owned();
         let keep = KeepRequest {
             cache,
-            builds: vec![Build {
+            versions: vec![PathVersion {
                 hash,
                 nar: NarTag::of(&nar),
             }],
@@ -558,94 +575,103 @@ mod tests {
             cache,
             hashes: vec![hash],
         };
-        let in_bucket = Query::InBucket {
+        let in_bucket = PeerQuery::InBucket {
             cache,
-            builds: keep.builds.clone(),
+            versions: keep.versions.clone(),
         };
-        let from_bucket = Query::FromBucket(FromBucket {
+        let from_bucket = PeerQuery::FromBucket(BucketServeRequest {
             cache,
             nar: NarHash::from_bytes([3; 32]),
             manifest: ManifestId::from_bytes([3; 32]),
         });
         for (query, golden) in [
-            (Query::WatchPushes, "1a".into()),
-            (Query::Pushing, "1b".into()),
-            (Query::EnterCrowd, "1c".into()),
+            (PeerQuery::WatchPushes, "1a".into()),
+            (PeerQuery::Pushing, "1b".into()),
+            (PeerQuery::EnterCrowd, "1c".into()),
             (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
-            (Query::Blob { cache, key: ab() }, format!("0c{one}026162")),
-            (Query::Store(StoreQuery::Changed), "0d00".into()),
-            (Query::Store(StoreQuery::Offer), "0d01".into()),
-            (Query::Store(filter), format!("0d02{three}05")),
             (
-                Query::Store(StoreQuery::Path { cache, hash }),
+                PeerQuery::Blob { cache, key: ab() },
+                format!("0c{one}026162"),
+            ),
+            (PeerQuery::Store(StoreQuery::Changed), "0d00".into()),
+            (PeerQuery::Store(StoreQuery::Offer), "0d01".into()),
+            (PeerQuery::Store(filter), format!("0d02{three}05")),
+            (
+                PeerQuery::Store(StoreQuery::Path { cache, hash }),
                 format!("0d03{one}{two}"),
             ),
             (
-                Query::Store(piece),
+                PeerQuery::Store(piece),
                 format!("0d04{one}{two}{three}05000101"),
             ),
             (
-                Query::Store(StoreQuery::Explain { cache, hash }),
+                PeerQuery::Store(StoreQuery::Explain { cache, hash }),
                 format!("0d05{one}{two}"),
             ),
-            (Query::Store(paths), format!("0d06{one}01{two}")),
+            (PeerQuery::Store(paths), format!("0d06{one}01{two}")),
             (
-                Query::Store(StoreQuery::Hash { cache, hash, nar }),
+                PeerQuery::Store(StoreQuery::Hash { cache, hash, nar }),
                 format!("0d07{one}{two}{three}"),
             ),
-            (Query::PathToSign([3; 32]), format!("0e{three}")),
-            (Query::ClusterKey, "0f".into()),
-            (Query::IsAdmin, "10".into()),
-            (Query::Redeem(SecretText(ab())), "11026162".into()),
-            (Query::IsLeaving, "12".into()),
+            (PeerQuery::PathToSign([3; 32]), format!("0e{three}")),
+            (PeerQuery::ClusterKey, "0f".into()),
+            (PeerQuery::IsAdmin, "10".into()),
+            (PeerQuery::Redeem(SecretText(ab())), "11026162".into()),
+            (PeerQuery::IsLeaving, "12".into()),
             (
-                Query::Keep(keep),
+                PeerQuery::Keep(keep),
                 format!("14{one}01{two}{}0100", &three[..16]),
             ),
             (
-                Query::KeepAttachments(attachments),
+                PeerQuery::KeepAttachments(attachments),
                 format!("15{one}01{two}02616201"),
             ),
         ] {
             assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
-            assert_eq!(Query::decode(&query.encode()), Some(query));
+            assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
         }
         let explanation = StoreReply::Explanation(PathOfferStatus::NotShared);
-        let placed = StoreReply::PlacedDelta(BaseRegion { offset: 1, len: 2 }, ab().into());
+        let region_delta = StoreReply::RegionDelta(BaseRegion { offset: 1, len: 2 }, ab().into());
         for (reply, golden) in [
-            (Reply::Blob(Some(ab().into())), "0c01026162"),
-            (Reply::Store(StoreReply::Nothing), "0d00"),
-            (Reply::Store(StoreReply::Later), "0d01"),
-            (Reply::Store(StoreReply::Offer(Vec::new())), "0d0200"),
-            (Reply::Store(StoreReply::Bytes(ab().into())), "0d03026162"),
-            (Reply::Store(explanation), "0d0401"),
-            (Reply::Store(StoreReply::Delta(ab().into())), "0d05026162"),
+            (PeerReply::Blob(Some(ab().into())), "0c01026162"),
+            (PeerReply::Store(StoreReply::Unavailable), "0d00"),
+            (PeerReply::Store(StoreReply::RetryLater), "0d01"),
+            (PeerReply::Store(StoreReply::Offer(Vec::new())), "0d0200"),
             (
-                Reply::Store(StoreReply::Unhashed(ab().into())),
+                PeerReply::Store(StoreReply::Bytes(ab().into())),
+                "0d03026162",
+            ),
+            (PeerReply::Store(explanation), "0d0401"),
+            (
+                PeerReply::Store(StoreReply::Delta(ab().into())),
+                "0d05026162",
+            ),
+            (
+                PeerReply::Store(StoreReply::Unhashed(ab().into())),
                 "0d06026162",
             ),
-            (Reply::Store(StoreReply::Intact), "0d07"),
-            (Reply::Store(placed), "0d080102026162"),
-            (Reply::ClusterKey(Some(SecretText(ab()))), "0e01026162"),
-            (Reply::IsAdmin(true), "0f01"),
-            (Reply::Redeem(Ok(true)), "100001"),
-            (Reply::IsLeaving(true), "1101"),
-            (Reply::Keep(vec![KeepReply::Promised]), "130100"),
-            (Reply::WatchPushes(true), "1801"),
-            (Reply::Pushing, "19"),
+            (PeerReply::Store(StoreReply::Intact), "0d07"),
+            (PeerReply::Store(region_delta), "0d080102026162"),
+            (PeerReply::ClusterKey(Some(SecretText(ab()))), "0e01026162"),
+            (PeerReply::IsAdmin(true), "0f01"),
+            (PeerReply::Redeem(Ok(true)), "100001"),
+            (PeerReply::IsLeaving(true), "1101"),
+            (PeerReply::Keep(vec![KeepReply::Promised]), "130100"),
+            (PeerReply::WatchPushes(true), "1801"),
+            (PeerReply::Pushing, "19"),
             (
-                Reply::EnterCrowd(CrowdPlace {
+                PeerReply::EnterCrowd(CrowdPlace {
                     others: 9,
                     ahead: 2,
                 }),
                 "1a0902",
             ),
-            (Reply::FromBucket(true), "1701"),
-            (Reply::InBucket(vec![hash]), &format!("1601{two}")),
+            (PeerReply::FromBucket(true), "1701"),
+            (PeerReply::InBucket(vec![hash]), &format!("1601{two}")),
         ] {
             assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");
-            assert_eq!(Reply::decode(&reply.encode()), Some(reply));
+            assert_eq!(PeerReply::decode(&reply.encode()), Some(reply));
         }
     }
 
@@ -664,16 +690,16 @@ mod tests {
         ] {
             let mut peer = peer();
             peer.addresses.resize(addresses, peer.addresses[0].clone());
-            let reply = Reply::Peers(vec![peer; peers]);
-            assert_eq!(Reply::decode(&reply.encode()), is_read.then_some(reply));
+            let reply = PeerReply::Peers(vec![peer; peers]);
+            assert_eq!(PeerReply::decode(&reply.encode()), is_read.then_some(reply));
         }
     }
 
     #[test]
-    fn the_longest_list_of_peers_fits_into_an_answer() {
+    fn the_longest_list_of_peers_fits_into_a_reply() {
         let mut peer = peer();
         peer.addresses = vec![vec![0; ADDRESS_LEN_MAX].into(); PEER_ADDRESSES_MAX];
-        let reply = Reply::Peers(vec![peer; PEERS_MAX]);
+        let reply = PeerReply::Peers(vec![peer; PEERS_MAX]);
         assert!(reply.encode().len() <= RESPONSE_LEN_MAX);
     }
 
@@ -709,13 +735,13 @@ mod tests {
     fn any_bytes_are_read_or_refused() {
         let cache = CacheId::from_bytes([1; 16]);
         let hashes = vec![StorePathHash::from_bytes([2; 20]); 3];
-        let bytes = Query::Hold { cache, hashes }.encode();
+        let bytes = PeerQuery::LegacyFetchPaths { cache, hashes }.encode();
         for len in 0..bytes.len() {
-            assert_eq!(Query::decode(&bytes.slice(..len)), None, "{len}");
+            assert_eq!(PeerQuery::decode(&bytes.slice(..len)), None, "{len}");
         }
         for byte in 0..=255 {
-            let _ = Query::decode(&Bytes::copy_from_slice(&[byte; 40]));
-            let _ = Reply::decode(&Bytes::copy_from_slice(&[byte; 40]));
+            let _ = PeerQuery::decode(&Bytes::copy_from_slice(&[byte; 40]));
+            let _ = PeerReply::decode(&Bytes::copy_from_slice(&[byte; 40]));
         }
     }
 }

@@ -13,77 +13,77 @@ use bytes::Bytes;
 
 use crate::api::health::HealthReport;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    AttachmentRequest, FromBucket, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled,
-    PushedBy, Query, Reply, SecretText, SignReply, SignRequest,
+    AttachmentRequest, BucketServeRequest, KeepRequest, PeerAddresses, PeerQuery, PeerReply,
+    PrivateMatches, PullReply, PullRequest, PushedByQuery, SecretText, SignReply, SignRequest,
 };
 use crate::exchange::crowd::CrowdPlace;
 
 /// A typed request, which converts itself to a [`PeerQuery`] and extracts its response from a [`PeerReply`].
-pub(crate) trait Request {
+pub(crate) trait PeerRequest {
     type Response;
 
-    fn class(&self) -> Class;
+    fn send_policy(&self) -> SendPolicy;
 
-    fn into_query(self) -> Query;
+    fn into_query(self) -> PeerQuery;
 
     /// Extracts the response. Returns `None` if `reply` belongs to another kind of request.
-    fn response(reply: Reply) -> Option<Self::Response>;
+    fn response(reply: PeerReply) -> Option<Self::Response>;
 }
 
 /// How a request is sent: whether the member is dialed, how the request waits for a slot, and when it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Class {
+pub(crate) struct SendPolicy {
     /// Whether the member is dialed first. This matters only in a large cluster, since a small one is fully connected.
     pub(super) dials: bool,
     pub(super) slot: SlotPolicy,
-    pub(super) retry: Retry,
+    pub(super) retry: RetryRule,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retry {
+pub(super) enum RetryRule {
     Never,
     /// Retries if a busy member has dropped the request. Older members drop unknown requests in the same way.
-    IfTurnedAway,
+    IfDropped,
     /// Retries twice after any failure, because giving up would waste a lot of work.
     Twice,
 }
 
-impl Class {
+impl SendPolicy {
     /// This policy is for a command or a job that needs this particular member.
-    const ERRAND: Class = Class {
+    const DIALING: SendPolicy = SendPolicy {
         dials: true,
         slot: SlotPolicy::Any,
-        retry: Retry::Never,
+        retry: RetryRule::Never,
     };
     /// This policy is for a caller that has a deadline, or that queries only connected members.
-    const PROMPT: Class = Class {
+    const CONNECTED_ONLY: SendPolicy = SendPolicy {
         dials: false,
-        ..Class::ERRAND
+        ..SendPolicy::DIALING
     };
     /// This policy is for a path that probably does not exist. Nix requests many, so they must not fill a queue.
-    const MISS: Class = Class {
+    const LIKELY_MISS: SendPolicy = SendPolicy {
         slot: SlotPolicy::IfFree,
-        ..Class::PROMPT
+        ..SendPolicy::CONNECTED_ONLY
     };
     /// This policy is for a path that a member probably has, where a failure would make Nix build it.
-    const HIT: Class = Class {
-        retry: Retry::IfTurnedAway,
-        ..Class::PROMPT
+    const LIKELY_HIT: SendPolicy = SendPolicy {
+        retry: RetryRule::IfDropped,
+        ..SendPolicy::CONNECTED_ONLY
     };
-    const PIECE: Class = Class {
+    const PIECE: SendPolicy = SendPolicy {
         slot: SlotPolicy::Transfer,
-        ..Class::HIT
+        ..SendPolicy::LIKELY_HIT
     };
-    const PULL: Class = Class {
+    const PULL: SendPolicy = SendPolicy {
         slot: SlotPolicy::Poll,
-        retry: Retry::Twice,
-        ..Class::PROMPT
+        retry: RetryRule::Twice,
+        ..SendPolicy::CONNECTED_ONLY
     };
-    const SIGNING: Class = Class {
-        retry: Retry::Twice,
-        ..Class::ERRAND
+    const SIGNING: SendPolicy = SendPolicy {
+        retry: RetryRule::Twice,
+        ..SendPolicy::DIALING
     };
 }
 
@@ -94,19 +94,19 @@ macro_rules! request {
         send $fields:pat => $query:expr;
         $(receive $reply:pat => $value:expr;)+
     ) => {
-        impl Request for $request {
+        impl PeerRequest for $request {
             type Response = $response;
 
-            fn class(&self) -> Class {
-                Class::$class
+            fn send_policy(&self) -> SendPolicy {
+                SendPolicy::$class
             }
 
-            fn into_query(self) -> Query {
+            fn into_query(self) -> PeerQuery {
                 let $fields = self;
                 $query
             }
 
-            fn response(reply: Reply) -> Option<$response> {
+            fn response(reply: PeerReply) -> Option<$response> {
                 match reply {
                     $($reply => Some($value),)+
                     _ => None,
@@ -120,63 +120,63 @@ macro_rules! request {
 #[derive(Clone)]
 pub(crate) struct SyncLogs(pub(crate) Bytes);
 request! {
-    SyncLogs => Bytes, PROMPT;
-    send SyncLogs(message) => Query::Sync(message);
-    receive Reply::Sync(message) => message;
+    SyncLogs => Bytes, CONNECTED_ONLY;
+    send SyncLogs(message) => PeerQuery::Sync(message);
+    receive PeerReply::Sync(message) => message;
 }
 
 pub(crate) struct ListPeers;
 request! {
-    ListPeers => Vec<PeerAddresses>, PROMPT;
-    send ListPeers => Query::Peers;
-    receive Reply::Peers(peers) => peers;
+    ListPeers => Vec<PeerAddresses>, CONNECTED_ONLY;
+    send ListPeers => PeerQuery::Peers;
+    receive PeerReply::Peers(peers) => peers;
 }
 
 /// Requests a member's health. The response is `None` if it is malformed.
-pub(crate) struct ReadVerdict;
+pub(crate) struct ReadHealth;
 request! {
-    ReadVerdict => Option<HealthReport>, PROMPT;
-    send ReadVerdict => Query::Verdict;
-    receive Reply::Verdict(json) => serde_json::from_str(&json).ok();
+    ReadHealth => Option<HealthReport>, CONNECTED_ONLY;
+    send ReadHealth => PeerQuery::Health;
+    receive PeerReply::Health(json) => serde_json::from_str(&json).ok();
 }
 
 /// Requests a member's time, in Unix seconds.
 #[derive(Clone)]
 pub(crate) struct ReadClock;
 request! {
-    ReadClock => u64, PROMPT;
-    send ReadClock => Query::Clock;
-    receive Reply::Clock(time) => time;
+    ReadClock => u64, CONNECTED_ONLY;
+    send ReadClock => PeerQuery::Clock;
+    receive PeerReply::Clock(time) => time;
 }
 
 /// Carries the sender's signed certificate. The response is the renewed one, if a renewal is due.
-pub(crate) struct Renew(pub(crate) Bytes);
+pub(crate) struct RenewCertificate(pub(crate) Bytes);
 request! {
-    Renew => Option<Bytes>, ERRAND;
-    send Renew(certificate) => Query::Renew { certificate };
-    receive Reply::Renew(next) => next;
+    RenewCertificate => Option<Bytes>, DIALING;
+    send RenewCertificate(certificate) => PeerQuery::Renew { certificate };
+    receive PeerReply::Renew(next) => next;
 }
 
 /// Carries a ticket whose rights the sender requests. The response tells whether the sender's rights have changed.
-pub(crate) struct Redeem(pub(crate) SecretText);
+pub(crate) struct RedeemTicket(pub(crate) SecretText);
 request! {
-    Redeem => Result<bool, Refusal>, ERRAND;
-    send Redeem(ticket) => Query::Redeem(ticket);
-    receive Reply::Redeem(outcome) => outcome;
+    RedeemTicket => Result<bool, Refusal>, DIALING;
+    send RedeemTicket(ticket) => PeerQuery::Redeem(ticket);
+    receive PeerReply::Redeem(outcome) => outcome;
 }
 
 pub(crate) struct FetchClusterKey;
 request! {
-    FetchClusterKey => Option<SecretText>, PROMPT;
-    send FetchClusterKey => Query::ClusterKey;
-    receive Reply::ClusterKey(key) => key;
+    FetchClusterKey => Option<SecretText>, CONNECTED_ONLY;
+    send FetchClusterKey => PeerQuery::ClusterKey;
+    receive PeerReply::ClusterKey(key) => key;
 }
 
-pub(crate) struct IsAdmin;
+pub(crate) struct CheckIsAdmin;
 request! {
-    IsAdmin => bool, PROMPT;
-    send IsAdmin => Query::IsAdmin;
-    receive Reply::IsAdmin(is_admin) => is_admin;
+    CheckIsAdmin => bool, CONNECTED_ONLY;
+    send CheckIsAdmin => PeerQuery::IsAdmin;
+    receive PeerReply::IsAdmin(is_admin) => is_admin;
 }
 
 pub(crate) struct LookUpPaths {
@@ -184,9 +184,9 @@ pub(crate) struct LookUpPaths {
     pub(crate) hashes: Vec<StorePathHash>,
 }
 request! {
-    LookUpPaths => Vec<PathRecord>, MISS;
-    send LookUpPaths { cache, hashes } => Query::Paths { cache, hashes };
-    receive Reply::Paths(messages) => records(messages);
+    LookUpPaths => Vec<PathRecord>, LIKELY_MISS;
+    send LookUpPaths { cache, hashes } => PeerQuery::Paths { cache, hashes };
+    receive PeerReply::Paths(messages) => decode_records(messages);
 }
 
 /// Requests a path's record with a signature by the cache's newest key.
@@ -196,9 +196,9 @@ pub(crate) struct Countersign {
     pub(crate) hash: StorePathHash,
 }
 request! {
-    Countersign => Option<PathRecord>, PROMPT;
-    send Countersign { cache, hash } => Query::Vouch { cache, hashes: vec![hash] };
-    receive Reply::Paths(messages) => records(messages).pop();
+    Countersign => Option<PathRecord>, CONNECTED_ONLY;
+    send Countersign { cache, hash } => PeerQuery::Countersign { cache, hashes: vec![hash] };
+    receive PeerReply::Paths(messages) => decode_records(messages).pop();
 }
 
 /// Requests a build log or a realisation.
@@ -208,185 +208,185 @@ pub(crate) struct FetchBlob {
     pub(crate) key: String,
 }
 request! {
-    FetchBlob => Option<Bytes>, PROMPT;
-    send FetchBlob { cache, key } => Query::Blob { cache, key };
-    receive Reply::Blob(blob) => blob;
+    FetchBlob => Option<Bytes>, CONNECTED_ONLY;
+    send FetchBlob { cache, key } => PeerQuery::Blob { cache, key };
+    receive PeerReply::Blob(blob) => blob;
 }
 
 /// Queries which of these paths belong to private caches. The response is `None` if the member cannot tell.
 pub(crate) struct FindPrivate(pub(crate) Vec<StorePathHash>);
 request! {
-    FindPrivate => Option<PrivateFacts>, PROMPT;
-    send FindPrivate(hashes) => Query::Private(hashes);
-    receive Reply::Private(facts) => facts;
+    FindPrivate => Option<PrivateMatches>, CONNECTED_ONLY;
+    send FindPrivate(hashes) => PeerQuery::FindPrivate(hashes);
+    receive PeerReply::FindPrivate(matches) => matches;
 }
 
-pub(crate) struct PushedPage {
+pub(crate) struct PushedPathsPage {
     pub(crate) paths: Vec<StorePathHash>,
     /// Whether the oldest pushes are no longer on record.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 request! {
-    PushedBy => PushedPage, ERRAND;
-    send request => Query::PushedBy(request);
-    receive Reply::PushedBy(paths) => PushedPage { paths, is_cut: false };
-    receive Reply::PushedRecently(paths) => PushedPage { paths, is_cut: true };
+    PushedByQuery => PushedPathsPage, DIALING;
+    send request => PeerQuery::PushedBy(request);
+    receive PeerReply::PushedBy(paths) => PushedPathsPage { paths, is_truncated: false };
+    receive PeerReply::PushedRecently(paths) => PushedPathsPage { paths, is_truncated: true };
 }
 
 request! {
     SignRequest => SignReply, SIGNING;
-    send request => Query::Sign(request);
-    receive Reply::Sign(reply) => reply;
+    send request => PeerQuery::Sign(request);
+    receive PeerReply::Sign(reply) => reply;
 }
 
 /// Requests the path that a [`SignRequest`] names by its hash.
 pub(crate) struct FetchPathToSign(pub(crate) [u8; 32]);
 request! {
-    FetchPathToSign => Option<PathRecord>, PROMPT;
-    send FetchPathToSign(hash) => Query::PathToSign(hash);
-    receive Reply::Paths(messages) => records(messages).pop();
+    FetchPathToSign => Option<PathRecord>, CONNECTED_ONLY;
+    send FetchPathToSign(hash) => PeerQuery::PathToSign(hash);
+    receive PeerReply::Paths(messages) => decode_records(messages).pop();
 }
 
 request! {
-    Pull => Pulled, PULL;
-    send pull => Query::Pull(pull);
-    receive Reply::Pull(pulled) => pulled;
+    PullRequest => PullReply, PULL;
+    send pull => PeerQuery::Pull(pull);
+    receive PeerReply::Pull(pulled) => pulled;
 }
 
 request! {
-    FromBucket => bool, HIT;
-    send request => Query::FromBucket(request);
-    receive Reply::FromBucket(is_offered) => is_offered;
+    BucketServeRequest => bool, LIKELY_HIT;
+    send request => PeerQuery::FromBucket(request);
+    receive PeerReply::FromBucket(is_offered) => is_offered;
 }
 
 request! {
-    ClaimReport => ClaimReport, PROMPT;
-    send report => Query::Claims(report);
-    receive Reply::Claims(report) => report;
+    ClaimReport => ClaimReport, CONNECTED_ONLY;
+    send report => PeerQuery::Claims(report);
+    receive PeerReply::Claims(report) => report;
 }
 
-impl Request for StoreQuery {
+impl PeerRequest for StoreQuery {
     type Response = StoreReply;
 
-    fn class(&self) -> Class {
+    fn send_policy(&self) -> SendPolicy {
         match self {
-            StoreQuery::Nar { .. } => Class::PIECE,
-            StoreQuery::Explain { .. } => Class::PROMPT,
+            StoreQuery::Nar { .. } => SendPolicy::PIECE,
+            StoreQuery::Explain { .. } => SendPolicy::CONNECTED_ONLY,
             StoreQuery::Changed
             | StoreQuery::Offer
             | StoreQuery::Filter { .. }
             | StoreQuery::Hash { .. }
             | StoreQuery::Path { .. }
-            | StoreQuery::Paths { .. } => Class::HIT,
+            | StoreQuery::Paths { .. } => SendPolicy::LIKELY_HIT,
         }
     }
 
-    fn into_query(self) -> Query {
-        Query::Store(self)
+    fn into_query(self) -> PeerQuery {
+        PeerQuery::Store(self)
     }
 
-    fn response(reply: Reply) -> Option<StoreReply> {
+    fn response(reply: PeerReply) -> Option<StoreReply> {
         match reply {
-            Reply::Store(reply) => Some(reply),
+            PeerReply::Store(reply) => Some(reply),
             _ => None,
         }
     }
 }
 
 request! {
-    KeepRequest => Vec<KeepReply>, PROMPT;
-    send request => Query::Keep(request);
-    receive Reply::Keep(answers) => answers;
+    KeepRequest => Vec<KeepReply>, CONNECTED_ONLY;
+    send request => PeerQuery::Keep(request);
+    receive PeerReply::Keep(decisions) => decisions;
 }
 
 request! {
-    AttachmentRequest => Vec<KeepReply>, PROMPT;
-    send request => Query::KeepAttachments(request);
-    receive Reply::Keep(answers) => answers;
+    AttachmentRequest => Vec<KeepReply>, CONNECTED_ONLY;
+    send request => PeerQuery::KeepAttachments(request);
+    receive PeerReply::Keep(decisions) => decisions;
 }
 
 /// Queries which of these path versions a keeper finds intact in the bucket now. The response lists their paths.
 #[derive(Clone)]
 pub(crate) struct FindInBucket {
     pub(crate) cache: CacheId,
-    pub(crate) builds: Vec<Build>,
+    pub(crate) versions: Vec<PathVersion>,
 }
 request! {
-    FindInBucket => Vec<StorePathHash>, ERRAND;
-    send FindInBucket { cache, builds } => Query::InBucket { cache, builds };
-    receive Reply::InBucket(paths) => paths;
+    FindInBucket => Vec<StorePathHash>, DIALING;
+    send FindInBucket { cache, versions } => PeerQuery::InBucket { cache, versions };
+    receive PeerReply::InBucket(paths) => paths;
 }
 
 pub(crate) struct ReportDamage(pub(crate) Vec<PackId>);
 request! {
-    ReportDamage => (), ERRAND;
-    send ReportDamage(packs) => Query::Damaged(packs);
-    receive Reply::Damaged => ();
+    ReportDamage => (), DIALING;
+    send ReportDamage(packs) => PeerQuery::Damaged(packs);
+    receive PeerReply::Damaged => ();
 }
 
 /// Requests that an older member fetches paths. The response is how many it accepts, counted from the first.
-pub(crate) struct Hold {
+pub(crate) struct LegacyFetchPaths {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
 }
 request! {
-    Hold => u32, PROMPT;
-    send Hold { cache, hashes } => Query::Hold { cache, hashes };
-    receive Reply::Hold { accepted } => accepted;
+    LegacyFetchPaths => u32, CONNECTED_ONLY;
+    send LegacyFetchPaths { cache, hashes } => PeerQuery::LegacyFetchPaths { cache, hashes };
+    receive PeerReply::LegacyFetchPaths { accepted } => accepted;
 }
 
 /// Requests that an older member keeps paths. The response tells for each path whether it will.
-pub(crate) struct Promise {
+pub(crate) struct LegacyPromisePaths {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
 }
 request! {
-    Promise => Vec<bool>, PROMPT;
-    send Promise { cache, hashes } => Query::Promise { cache, hashes };
-    receive Reply::Promise(given) => given;
+    LegacyPromisePaths => Vec<bool>, CONNECTED_ONLY;
+    send LegacyPromisePaths { cache, hashes } => PeerQuery::LegacyPromise { cache, hashes };
+    receive PeerReply::LegacyPromise(given) => given;
 }
 
 /// Queries which of these paths an older member stores.
-pub(crate) struct ListStored {
+pub(crate) struct ListStoredPaths {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
 }
 request! {
-    ListStored => Vec<PathRecord>, PROMPT;
-    send ListStored { cache, hashes } => Query::Paths { cache, hashes };
-    receive Reply::Paths(messages) => records(messages);
+    ListStoredPaths => Vec<PathRecord>, CONNECTED_ONLY;
+    send ListStoredPaths { cache, hashes } => PeerQuery::Paths { cache, hashes };
+    receive PeerReply::Paths(messages) => decode_records(messages);
 }
 
-pub(crate) struct IsLeaving;
+pub(crate) struct CheckIsLeaving;
 request! {
-    IsLeaving => bool, PROMPT;
-    send IsLeaving => Query::IsLeaving;
-    receive Reply::IsLeaving(is_leaving) => is_leaving;
+    CheckIsLeaving => bool, CONNECTED_ONLY;
+    send CheckIsLeaving => PeerQuery::IsLeaving;
+    receive PeerReply::IsLeaving(is_leaving) => is_leaving;
 }
 
 pub(crate) struct WatchPushes;
 request! {
-    WatchPushes => bool, PROMPT;
-    send WatchPushes => Query::WatchPushes;
-    receive Reply::WatchPushes(has_pushed) => has_pushed;
+    WatchPushes => bool, CONNECTED_ONLY;
+    send WatchPushes => PeerQuery::WatchPushes;
+    receive PeerReply::WatchPushes(has_pushed) => has_pushed;
 }
 
-pub(crate) struct Pushing;
+pub(crate) struct NotifyPushing;
 request! {
-    Pushing => (), HIT;
-    send Pushing => Query::Pushing;
-    receive Reply::Pushing => ();
+    NotifyPushing => (), LIKELY_HIT;
+    send NotifyPushing => PeerQuery::Pushing;
+    receive PeerReply::Pushing => ();
 }
 
 #[derive(Clone)]
 pub(crate) struct EnterCrowd;
 request! {
-    EnterCrowd => CrowdPlace, PROMPT;
-    send EnterCrowd => Query::EnterCrowd;
-    receive Reply::EnterCrowd(place) => place;
+    EnterCrowd => CrowdPlace, CONNECTED_ONLY;
+    send EnterCrowd => PeerQuery::EnterCrowd;
+    receive PeerReply::EnterCrowd(position) => position;
 }
 
-fn records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {
+fn decode_records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {
     let messages = messages.into_iter().flatten();
     messages
         .filter_map(|message| PathRecord::from_message(&message))

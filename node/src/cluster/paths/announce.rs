@@ -32,17 +32,17 @@ use crate::caches::announce::{ANNOUNCE_BATCH_LEN, Cause};
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
-use crate::cluster::paths::outbox::{Entries, Outbox};
+use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::Local;
 use crate::sys::log::chain;
 
-mod holdings;
+pub(crate) mod paged;
 mod publishing;
 mod removal;
-pub(crate) mod whole_cache;
+mod stored_nars;
 
 /// Writes this node's path records. Caches call it for each push through `ClusterLink`, the planner calls it to
 /// repeat or delete paths, and `jobs/member/announce.rs` retries what is left in the outbox.
@@ -57,9 +57,9 @@ pub(crate) struct PathAnnouncer {
     /// This lock is held while the outbox file is synced.
     outbox: Mutex<Outbox>,
     /// The outbox's entries, which can be read without waiting for that lock.
-    pending: Arc<RwLock<Entries>>,
+    pending: Arc<RwLock<OutboxEntries>>,
     /// This lock is held while a page of a newly shared cache is announced, or its cursor is reset.
-    paging: Mutex<()>,
+    paging_lock: Mutex<()>,
     /// These two wake the jobs in [`jobs::announce`](crate::jobs::member::announce).
     pub(crate) pages_due: Notify,
     pub(crate) retry_due: Notify,
@@ -82,7 +82,7 @@ impl PathAnnouncer {
             promises,
             pending: Arc::clone(&outbox.entries),
             outbox: Mutex::new(outbox),
-            paging: Mutex::new(()),
+            paging_lock: Mutex::new(()),
             pages_due: Notify::new(),
             retry_due: Notify::new(),
             oversized: Mutex::default(),
@@ -93,7 +93,7 @@ impl PathAnnouncer {
     /// paths with no announcement in flight.
     ///
     /// **Errors**: the outbox cannot be written; the paths must not be committed.
-    pub(crate) fn note(
+    pub(crate) fn add_to_outbox(
         &self,
         cache: CacheId,
         hashes: &[StorePathHash],
@@ -108,16 +108,16 @@ impl PathAnnouncer {
         let end = self.view.log_end();
         self.promises.cancel_handover(cache, hashes);
         let quarantines = match cause {
-            Cause::Pushed => self.quarantines(cache, hashes)?,
+            Cause::Pushed => self.lifted_quarantines(cache, hashes)?,
             Cause::Repeated => BTreeMap::new(),
         };
         self.outbox
             .lock()
-            .note(cache, hashes, end, cause, &quarantines)
+            .add(cache, hashes, end, cause, &quarantines)
     }
 
     /// The times of the quarantines that a push of these paths lifts.
-    fn quarantines(
+    fn lifted_quarantines(
         &self,
         cache: CacheId,
         hashes: &[StorePathHash],
@@ -137,14 +137,14 @@ impl PathAnnouncer {
 
     /// Adds stored paths to the outbox and announces them as repeats, in case the cluster is missing their records.
     pub(crate) fn repeat(&self, cache: &SharedCache, hashes: &[StorePathHash]) -> io::Result<()> {
-        self.note(cache.id, hashes, Cause::Repeated)?;
+        self.add_to_outbox(cache.id, hashes, Cause::Repeated)?;
         self.announce(cache, hashes, Cause::Repeated);
         Ok(())
     }
 
     /// Announces outbox paths after their commit. A path with a pending push is announced as a push.
     pub(crate) fn announce(&self, cache: &SharedCache, hashes: &[StorePathHash], cause: Cause) {
-        if !self.writer.can_append_for(cache) {
+        if !self.writer.may_append_for(cache) {
             tracing::debug!(cache = %cache.name, "paths wait for the key of their cache");
             return;
         }
@@ -156,8 +156,8 @@ impl PathAnnouncer {
             let mut paths = Vec::new();
             for hash in group {
                 let cause = self
-                    .noted_cause(cache.id, hash)
-                    .map_or(cause, |noted| noted.max(cause));
+                    .pending_cause(cache.id, hash)
+                    .map_or(cause, |pending| pending.max(cause));
                 match self.record_to_announce(cache, hash, cause) {
                     Ok(record) => paths.extend(record),
                     Err(error) => {
@@ -193,18 +193,18 @@ impl PathAnnouncer {
             };
             return Ok(Some(record));
         }
-        if self.view.is_out_of_touch() {
+        if self.view.may_have_missed_removals() {
             return Ok(None);
         }
         let pushed_at = self.view.last_push(cache.id, hash).max(record.pushed_at());
         record.origin = PathOrigin::Repeat(pushed_at);
         match self
             .view
-            .standing((cache.id, *hash), &record.info.nar_hash, pushed_at)
+            .status((cache.id, *hash), &record.info.nar_hash, pushed_at)
         {
             PathStatus::Expired | PathStatus::Unrecorded => return Ok(Some(record)),
             PathStatus::Alive(_) | PathStatus::Unverified => {
-                self.hold(cache, &record.info.nar_hash)
+                self.announce_nar(cache, &record.info.nar_hash)
             }
             PathStatus::Replaced(_, rival) if !self.promises.rival(&rival).is_kept => {
                 record.used_at = record.used_at.max(rival.used_at);
@@ -224,7 +224,7 @@ impl PathAnnouncer {
     /// Appends the records of paths to the log, preceded by this node's promise to keep them.
     fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>) {
         let mut nars = Vec::new();
-        let mut builds = Vec::new();
+        let mut versions = Vec::new();
         let mut records = Vec::new();
         for path in paths {
             let hash = *path.info.path.hash();
@@ -247,14 +247,14 @@ impl PathAnnouncer {
                 self.promises.queue.request_sweep(SweepDepth::Store);
             }
             nars.push(nar);
-            builds.push(VersionTag::new(&hash, nar));
+            versions.push(VersionTag::new(&hash, nar));
             records.push(parts);
         }
         if records.is_empty() {
             return;
         }
         let mut batch = vec![Record::Have(nars)];
-        batch.extend(self.promises.for_own_paths(cache.id, builds));
+        batch.extend(self.promises.for_own_paths(cache.id, versions));
         for parts in records {
             let is_long = parts.len() > 1;
             batch.extend(parts);
@@ -305,16 +305,16 @@ impl PathAnnouncer {
         }
         let quarantine = self.view.directory().quarantined_at(cache, *hash);
         match quarantine {
-            Some(at) if self.standing(cache, row) != PathStatus::Removed => at,
+            Some(at) if self.status(cache, row) != PathStatus::Removed => at,
             Some(_) | None => UnixTime(0),
         }
     }
 
     /// Compares a stored path with the cluster's records and removals.
-    pub(crate) fn standing(&self, cache: CacheId, row: &PathRow) -> PathStatus {
+    pub(crate) fn status(&self, cache: CacheId, row: &PathRow) -> PathStatus {
         let key = (cache, *row.info.path.hash());
         self.view
-            .standing(key, &row.info.nar_hash, UnixTime(row.pushed_at))
+            .status(key, &row.info.nar_hash, UnixTime(row.pushed_at))
     }
 
     /// Whether this node may have missed the removal of a path that was pushed at this Unix time.
@@ -323,18 +323,18 @@ impl PathAnnouncer {
     }
 
     /// The number of paths that wait to be announced, without the oversized ones.
-    pub(crate) fn noted(&self) -> usize {
-        let noted = self.pending.read().len();
-        noted.saturating_sub(self.oversized.lock().len())
+    pub(crate) fn count_pending(&self) -> usize {
+        let pending = self.pending.read().len();
+        pending.saturating_sub(self.oversized.lock().len())
     }
 
     /// The paths that have an entry in the outbox.
-    pub(crate) fn noted_paths(&self) -> Vec<PathKey> {
+    pub(crate) fn pending_paths(&self) -> Vec<PathKey> {
         self.pending.read().paths()
     }
 
     /// The number of paths whose record has turned out too long to announce.
-    pub(crate) fn unannounceable_paths(&self) -> u64 {
+    pub(crate) fn count_unannounceable(&self) -> u64 {
         self.oversized.lock().len() as u64
     }
 
@@ -344,28 +344,28 @@ impl PathAnnouncer {
     }
 
     /// Whether the path is in the outbox, and so possibly unannounced.
-    pub(crate) fn is_noted(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+    pub(crate) fn is_pending(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.pending.read().contains(cache, hash)
     }
 
     /// Why a path is in the outbox, or `None` if it has no entry of its own.
-    pub(crate) fn noted_cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
+    pub(crate) fn pending_cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
         self.pending.read().cause(cache, hash)
     }
 
     /// The paths in the outbox. It returns only after running pushes have committed and announced their paths.
     pub(crate) fn backlog(&self) -> Vec<PathKey> {
-        let noted = self.noted_paths();
+        let pending = self.pending_paths();
         for cache in self.local.caches.shared() {
             cache.lifecycle.paths.wait_for_release();
         }
-        noted
+        pending
     }
 
     /// Announces the paths of a [`backlog`](Self::backlog) that are still missing from the log. This runs at startup
     /// and periodically, because the log is not always writable.
-    pub(crate) fn announce_noted(&self, noted: &[PathKey]) -> Result<(), ShareError> {
-        for &(id, hash) in noted {
+    pub(crate) fn announce_pending(&self, pending: &[PathKey]) -> Result<(), ShareError> {
+        for &(id, hash) in pending {
             let Some(cache) = self.local.caches.find_shared(&id) else {
                 self.clear(id, &[hash]);
                 continue;
@@ -379,7 +379,7 @@ impl PathAnnouncer {
                 continue;
             }
             self.clear_if_logged(id, &hash);
-            if let Some(cause) = self.noted_cause(id, &hash) {
+            if let Some(cause) = self.pending_cause(id, &hash) {
                 self.announce(&cache, &[hash], cause);
             }
         }
@@ -387,8 +387,8 @@ impl PathAnnouncer {
     }
 
     /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
-    pub(crate) fn is_noted_by_itself(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.pending.read().noted_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
+    pub(crate) fn has_own_outbox_entry(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.pending.read().added_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
     }
 
     /// Whether this node has a live record for the path.
@@ -399,7 +399,7 @@ impl PathAnnouncer {
 
     /// Clears a path that was logged since it was added to the outbox.
     pub(crate) fn clear_if_logged(&self, cache: CacheId, hash: &StorePathHash) {
-        if self.pending.read().noted_at(cache, hash).is_none() {
+        if self.pending.read().added_at(cache, hash).is_none() {
             return;
         }
         let logged_at = self.view.announced_at(cache, hash);
@@ -407,7 +407,7 @@ impl PathAnnouncer {
         let outbox = self.outbox.lock();
         if outbox
             .read()
-            .noted_at(cache, hash)
+            .added_at(cache, hash)
             .is_some_and(|end| logged_at > Some(end))
         {
             self.clear_locked(outbox, cache, &[*hash]);
@@ -435,7 +435,7 @@ impl PathAnnouncer {
     }
 }
 
-impl Writes for PathAnnouncer {
+impl HasLogWriter for PathAnnouncer {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

@@ -15,51 +15,51 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
 use crate::local::attachments::is_attachment;
 
 /// Compares this node's attachments with those in the directory, and announces them. The planner and
 /// `jobs/copies/attachments.rs` call it; the latter does the transfers. The methods block on the disk.
-pub(crate) struct Attachments {
+pub(crate) struct AttachmentTracker {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
     /// The paths that recently got an attachment, the oldest first.
-    fresh: Mutex<VecDeque<(PathKey, Instant)>>,
+    recent_uploads: Mutex<VecDeque<(PathKey, Instant)>>,
 }
 
-impl Attachments {
-    pub(crate) fn new(promises: Arc<Promises>) -> Attachments {
-        Attachments {
+impl AttachmentTracker {
+    pub(crate) fn new(promises: Arc<Promises>) -> AttachmentTracker {
+        AttachmentTracker {
             context: promises.context.clone(),
             promises,
-            fresh: Mutex::default(),
+            recent_uploads: Mutex::default(),
         }
     }
 
     /// Records that an upload was attached to the path, and queues the path so that the upload is announced.
-    pub(crate) fn attached(&self, path: PathKey) {
-        let mut fresh = self.fresh.lock();
-        if fresh.len() == FRESH_MAX {
-            fresh.pop_front();
+    pub(crate) fn record_upload(&self, path: PathKey) {
+        let mut recent_uploads = self.recent_uploads.lock();
+        if recent_uploads.len() == RECENT_UPLOADS_MAX {
+            recent_uploads.pop_front();
         }
-        fresh.push_back((path, Instant::now()));
+        recent_uploads.push_back((path, Instant::now()));
         self.promises.queue.paths.add(path);
     }
 
     /// The paths with uploads that other members may not have fetched yet.
-    pub(crate) fn fresh(&self) -> Vec<PathKey> {
-        let fresh = self.fresh.lock();
-        fresh
+    pub(crate) fn recent_uploads(&self) -> Vec<PathKey> {
+        let recent_uploads = self.recent_uploads.lock();
+        recent_uploads
             .iter()
-            .filter(|(_, at)| at.elapsed() < FRESH_FOR)
+            .filter(|(_, at)| at.elapsed() < RECENT_UPLOAD_TTL)
             .map(|(path, _)| *path)
             .collect()
     }
 
     /// All paths that have attachments on this node.
-    pub(crate) fn stored(&self) -> Result<Vec<PathKey>, ShareError> {
+    pub(crate) fn paths_with_attachments(&self) -> Result<Vec<PathKey>, ShareError> {
         let local = &self.context.local;
         let mut paths = Vec::new();
         for cache in local.caches.shared() {
@@ -70,7 +70,7 @@ impl Attachments {
     }
 
     /// Queues the paths whose stored attachments differ from the directory. It does not read their contents.
-    pub(crate) fn review(&self) -> Result<(), ShareError> {
+    pub(crate) fn queue_mismatched_paths(&self) -> Result<(), ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         for cache in local.caches.shared() {
             let mut hashes = local.store.paths_with_attachments(&cache.name)?;
@@ -78,15 +78,16 @@ impl Attachments {
             for hash in hashes {
                 let stored = local.store.attachments(&cache.name, &hash)?;
                 let is_listed = local.store.listed_path(&cache.name, &hash)?.is_some();
-                let is_due = if self.keeps(&cache, &hash)? || (is_listed && !stored.is_empty()) {
-                    let announced = self.announced(&cache, &hash)?;
-                    announced.len() != stored.len()
-                        || !stored
-                            .iter()
-                            .all(|blob| announced.iter().any(|record| record.key == blob.key))
-                } else {
-                    !stored.is_empty()
-                };
+                let is_due =
+                    if self.is_promised_here(&cache, &hash)? || (is_listed && !stored.is_empty()) {
+                        let announced = self.announced(&cache, &hash)?;
+                        announced.len() != stored.len()
+                            || !stored
+                                .iter()
+                                .all(|blob| announced.iter().any(|record| record.key == blob.key))
+                    } else {
+                        !stored.is_empty()
+                    };
                 // Adding a path that is already queued would reset its backoff.
                 let queue = &self.promises.queue.paths;
                 if is_due && !queue.contains(&(cache.id, hash)) {
@@ -102,12 +103,12 @@ impl Attachments {
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
-    ) -> Result<Commit, ShareError> {
+    ) -> Result<PendingCommit, ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         let writer = self.writer();
-        let mut commit = Commit::default();
-        if !writer.is_accepted(cache.id)
-            || !writer.can_append_for(cache)
+        let mut commit = PendingCommit::default();
+        if !writer.may_write(cache.id)
+            || !writer.may_append_for(cache)
             || !view.is_announced(cache.id, hash)
         {
             return Ok(commit);
@@ -147,21 +148,21 @@ impl Attachments {
     }
 
     /// Whether this node stores the path, and has promised it.
-    pub(crate) fn keeps(
+    pub(crate) fn is_promised_here(
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
     ) -> Result<bool, ShareError> {
         let row = self.context.local.store.path(&cache.name, hash)?;
-        Ok(row.is_some_and(|row| self.promises.has_given(cache.id, &row)))
+        Ok(row.is_some_and(|row| self.promises.has_promised(cache.id, &row)))
     }
 }
 
-impl Writes for Attachments {
+impl HasLogWriter for AttachmentTracker {
     fn writer(&self) -> &LogWriter {
         &self.promises.writer
     }
 }
 
-const FRESH_FOR: Duration = Duration::from_secs(60);
-const FRESH_MAX: usize = 4096;
+const RECENT_UPLOAD_TTL: Duration = Duration::from_secs(60);
+const RECENT_UPLOADS_MAX: usize = 4096;

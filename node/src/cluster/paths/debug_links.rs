@@ -12,12 +12,12 @@ use crate::caches::SharedCache;
 use crate::caches::debug_link::DebugLink;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::replica::writer::{Commit, LogWriter};
+use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::replica::writer::{LogWriter, PendingCommit};
 
 /// Returns the link with this key, if it belongs to a live path.
-pub(crate) fn find(view: &DirectoryView, cache: CacheId, key: &str) -> Option<Bytes> {
-    let path = records(view, cache, key)
+pub(crate) fn find_link(view: &DirectoryView, cache: CacheId, key: &str) -> Option<Bytes> {
+    let path = link_records(view, cache, key)
         .iter()
         .find_map(|record| view.path(cache, &record.path))?;
     Some(DebugLink::conventional(key, &path.info.nar_hash)?.to_bytes())
@@ -25,16 +25,16 @@ pub(crate) fn find(view: &DirectoryView, cache: CacheId, key: &str) -> Option<By
 
 /// Announces an uploaded link, unless the cluster already has it. Returns `None` if the caller must retry later,
 /// because the link's path has not arrived or this node cannot write the cache yet.
-pub(crate) fn announce(
+pub(crate) fn announce_link(
     context: &ClusterContext,
     writer: &LogWriter,
     cache: &SharedCache,
     key: &str,
-) -> Result<Option<Commit>, StoreError> {
+) -> Result<Option<PendingCommit>, StoreError> {
     let ClusterContext { local, view, .. } = context;
     let text = local.store.blob(&cache.name, key)?.unwrap_or_default();
     let Some(link) = DebugLink::parse(&text) else {
-        return Ok(Some(Commit::default()));
+        return Ok(Some(PendingCommit::default()));
     };
     let Some(nar) = link.nar(&local.store, cache)? else {
         return Ok(None);
@@ -42,13 +42,13 @@ pub(crate) fn announce(
     let Some(path) = local.store.paths_with_nar(&cache.name, &nar, 1)?.pop() else {
         return Ok(None);
     };
-    if records(view, cache.id, key)
+    if link_records(view, cache.id, key)
         .iter()
         .any(|record| record.path == path)
     {
-        return Ok(Some(Commit::default()));
+        return Ok(Some(PendingCommit::default()));
     }
-    if !writer.is_accepted(cache.id) || !writer.can_append_for(cache) {
+    if !writer.may_write(cache.id) || !writer.may_append_for(cache) {
         return Ok(None);
     }
     let record = Attachment {
@@ -63,7 +63,7 @@ pub(crate) fn announce(
     ))
 }
 
-fn records(view: &DirectoryView, cache: CacheId, key: &str) -> Vec<Attachment> {
-    let records = view.read(|directory, log| directory.attachments_by_key(log, cache, key));
-    log_failure(records).unwrap_or_default()
+fn link_records(view: &DirectoryView, cache: CacheId, key: &str) -> Vec<Attachment> {
+    let link_records = view.read(|directory, log| directory.attachments_by_key(log, cache, key));
+    log_failure(link_records).unwrap_or_default()
 }

@@ -16,7 +16,7 @@ use crate::local::Local;
 
 /// The role that this node's copy of a path has in the cluster.
 #[derive(Clone, Copy, Debug)]
-enum CopyState {
+enum CopyRole {
     /// The cluster is starting, or the cache has not been reconciled since this node rejoined.
     Unknown,
     /// The path's record and promise are not in the log yet.
@@ -28,17 +28,17 @@ enum CopyState {
 }
 
 /// This function is pure. `is_upstream` verifies a signature, so it is called only when the result depends on it.
-fn may_evict(copy: CopyState, is_upstream: impl FnOnce() -> bool) -> EvictPermit {
+fn may_evict(copy: CopyRole, is_upstream: impl FnOnce() -> bool) -> EvictPermit {
     match copy {
-        CopyState::Spare | CopyState::Needed(EvictPermit::Granted) => EvictPermit::Granted,
+        CopyRole::Spare | CopyRole::Needed(EvictPermit::Granted) => EvictPermit::Granted,
         _ if is_upstream() => EvictPermit::Granted,
-        CopyState::Needed(by_bucket) => by_bucket,
-        CopyState::Unknown | CopyState::Unannounced => EvictPermit::Refused,
+        CopyRole::Needed(by_bucket) => by_bucket,
+        CopyRole::Unknown | CopyRole::Unannounced => EvictPermit::Refused,
     }
 }
 
 /// Whether the store may evict a path now. `announcer` is `None` while the cluster is not running.
-pub(crate) fn clearance(
+pub(crate) fn eviction_clearance(
     local: &Local,
     announcer: Option<&PathAnnouncer>,
     cache: &CacheName,
@@ -55,24 +55,24 @@ pub(crate) fn clearance(
         Err(_) => return EvictPermit::Refused,
     };
     let copy = match announcer {
-        Some(announcer) if cache.settings.left.is_none() => copy_state(announcer, cache.id, &row),
-        Some(_) | None => CopyState::Unknown,
+        Some(announcer) if cache.settings.left.is_none() => copy_role(announcer, cache.id, &row),
+        Some(_) | None => CopyRole::Unknown,
     };
     may_evict(copy, || is_upstream(local, &cache, &row.info))
 }
 
-fn copy_state(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyState {
+fn copy_role(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyRole {
     let promises = &announcer.promises;
     let hash = *row.info.path.hash();
-    if is_alone(&promises.context) {
-        CopyState::Spare
-    } else if announcer.is_noted(id, &hash) {
+    if is_standalone(&promises.context) {
+        CopyRole::Spare
+    } else if announcer.is_pending(id, &hash) {
         // The outbox must be checked before the promises, because a path leaves it once its promise is logged.
-        CopyState::Unannounced
+        CopyRole::Unannounced
     } else if promises.must_keep(id, row) {
-        CopyState::Needed(promises.bucket_copies.clearance((id, hash)))
+        CopyRole::Needed(promises.bucket_copies.clearance((id, hash)))
     } else {
-        CopyState::Spare
+        CopyRole::Spare
     }
 }
 
@@ -84,12 +84,12 @@ pub(crate) fn needs_handover(promises: &Promises, cache: &SharedCache, row: &Pat
 /// Whether this node could evict a path even if it had promised it.
 pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: &PathInfo) -> bool {
     let path = (cache.id, *info.path.hash());
-    let copy = CopyState::Needed(promises.bucket_copies.clearance(path));
+    let copy = CopyRole::Needed(promises.bucket_copies.clearance(path));
     may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictPermit::Refused
 }
 
 /// Whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
-pub(crate) fn is_alone(context: &ClusterContext) -> bool {
+pub(crate) fn is_standalone(context: &ClusterContext) -> bool {
     context.local.bucket.get().is_none() && context.view.is_only_member()
 }
 
@@ -102,12 +102,12 @@ mod tests {
     #[test]
     fn a_copy_goes_only_if_it_is_spare_or_the_bucket_or_an_upstream_has_it() {
         let rows = [
-            (CopyState::Spare, Granted),
-            (CopyState::Needed(Granted), Granted),
-            (CopyState::Needed(Unconfirmed), Unconfirmed),
-            (CopyState::Needed(Refused), Refused),
-            (CopyState::Unannounced, Refused),
-            (CopyState::Unknown, Refused),
+            (CopyRole::Spare, Granted),
+            (CopyRole::Needed(Granted), Granted),
+            (CopyRole::Needed(Unconfirmed), Unconfirmed),
+            (CopyRole::Needed(Refused), Refused),
+            (CopyRole::Unannounced, Refused),
+            (CopyRole::Unknown, Refused),
         ];
         for (copy, without_upstream) in rows {
             assert_eq!(may_evict(copy, || false), without_upstream, "{copy:?}");
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn no_signature_is_checked_for_a_copy_that_may_go_anyway() {
-        for copy in [CopyState::Spare, CopyState::Needed(Granted)] {
+        for copy in [CopyRole::Spare, CopyRole::Needed(Granted)] {
             may_evict(copy, || panic!("checked for {copy:?}"));
         }
     }

@@ -16,18 +16,18 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::SyncLogs;
-use crate::cluster::paths::eviction::is_alone;
+use crate::cluster::paths::eviction::is_standalone;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::sys::clock::unix_now_millis;
 
 /// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns
 /// at once if nothing was announced lately.
 pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
-    if is_alone(context) && !context.view.is_writable() {
+    if is_standalone(context) && !context.view.is_writable() {
         return;
     }
-    if timeout(WRITE_MAX, writer.written()).await.is_err() {
+    if timeout(WRITE_TIMEOUT, writer.written()).await.is_err() {
         tracing::warn!("this node's latest changes are not in its log");
         return;
     }
@@ -39,7 +39,7 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
     // One peer is enough, as it forwards the records. Another may be asleep.
     let peers = context.network.peer_ids();
     let confirmed =
-        confirmations(context, peers, CONFIRM_PATIENCE).any(|has_log| async move { has_log });
+        confirmations(context, peers, CONFIRM_TIMEOUT).any(|has_log| async move { has_log });
     if !confirmed.await {
         tracing::warn!(
             "no member confirmed this node's latest changes: it sends them when it is back"
@@ -49,11 +49,11 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
 
 /// Announces the departure and waits briefly until some peers, if any, have it. The node
 /// publishes no membership records afterwards.
-pub(crate) async fn depart(records: &Arc<MemberRecords>, context: &ClusterContext) {
+pub(crate) async fn announce_departure(records: &Arc<MemberRecords>, context: &ClusterContext) {
     let commit = records.blocking(MemberRecords::announce_departure).await;
-    let is_written = timeout(WRITE_MAX, commit.settled()).await == Ok(Ok(()));
+    let is_written = timeout(WRITE_TIMEOUT, commit.wait_unbounded()).await == Ok(Ok(()));
     let peers = context.network.peer_ids();
-    let confirmed: Vec<bool> = confirmations(context, peers, DEPARTURE_PATIENCE)
+    let confirmed: Vec<bool> = confirmations(context, peers, DEPARTURE_TIMEOUT)
         .collect()
         .await;
     if !is_written || confirmed.contains(&false) {
@@ -62,18 +62,18 @@ pub(crate) async fn depart(records: &Arc<MemberRecords>, context: &ClusterContex
 }
 
 /// Whether there are other members, and none confirms that it has all of this node's log.
-pub(crate) async fn is_unheard(context: &ClusterContext) -> bool {
-    let Some(peers) = reached_members(context) else {
+pub(crate) async fn is_log_unconfirmed(context: &ClusterContext) -> bool {
+    let Some(peers) = connected_persistent_members(context) else {
         return false;
     };
-    let confirmations = confirmations(context, peers, CONFIRM_PATIENCE);
+    let confirmations = confirmations(context, peers, CONFIRM_TIMEOUT);
     !confirmations.any(|has_log| async move { has_log }).await
 }
 
 /// Fetches the new log segments of the connected members. Returns false if the cluster has other members, but the
 /// comparison of logs succeeded with none of them.
 pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bool {
-    let Some(mut peers) = reached_members(context) else {
+    let Some(mut peers) = connected_persistent_members(context) else {
         return true;
     };
     peers.truncate(CONFIRMERS_MAX);
@@ -81,24 +81,24 @@ pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bo
         context.view.replica().request_comparison(*peer);
     }
     // The requested comparisons start at the replica's next event, so this sends an empty one.
-    writer.fold(Vec::new()).await;
+    writer.apply_segments(Vec::new()).await;
     let has_compared = |peer: &NodeId| context.view.replica().has_compared(*peer);
-    let deadline = Instant::now() + REACH_PATIENCE;
+    let deadline = Instant::now() + DELIVERY_TIMEOUT;
     while !peers.iter().all(has_compared) && Instant::now() < deadline {
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     peers.iter().any(has_compared)
 }
 
 /// The connected members, without CI jobs, which cannot pass records on. `None` if no other such member exists.
-fn reached_members(context: &ClusterContext) -> Option<Vec<NodeId>> {
+fn connected_persistent_members(context: &ClusterContext) -> Option<Vec<NodeId>> {
     let view = &context.view;
     let mut others: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
     others.retain(|node| *node != context.me && !view.is_temporary(*node));
     if others.is_empty() {
         return None;
     }
-    others.retain(|node| context.answers(node));
+    others.retain(|node| context.is_open(node));
     Some(others)
 }
 
@@ -106,26 +106,32 @@ fn reached_members(context: &ClusterContext) -> Option<Vec<NodeId>> {
 fn confirmations(
     context: &ClusterContext,
     peers: Vec<NodeId>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> FuturesUnordered<impl Future<Output = bool>> {
     let seq = context.view.log_end();
-    let some = peers.into_iter().take(CONFIRMERS_MAX);
-    some.map(|peer| log_reaches(context, peer, seq, patience))
+    let confirmers = peers.into_iter().take(CONFIRMERS_MAX);
+    confirmers
+        .map(|peer| log_reaches(context, peer, seq, time_limit))
         .collect()
 }
 
 /// Waits until a peer has this node's log up to `seq`. Returns false if a request fails, or if the peer makes no
 /// progress for `time_limit` and for at least [`POLLS_MIN`] polls.
-async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64, patience: Duration) -> bool {
+async fn log_reaches(
+    context: &ClusterContext,
+    peer: NodeId,
+    seq: u64,
+    time_limit: Duration,
+) -> bool {
     let groups = group_mask(&context.me);
     let request = SyncLogs(SyncRequest::Tips { groups }.encode());
     let link = context.network.link(peer);
     let mut reached = 0;
     let mut advanced_at = Instant::now();
     let mut polls = 0;
-    while (polls < POLLS_MIN || advanced_at.elapsed() < patience)
+    while (polls < POLLS_MIN || advanced_at.elapsed() < time_limit)
         && let Ok(Ok(bytes)) = link
-            .wait(patience, context.call(peer, request.clone()))
+            .wait(time_limit, context.call(peer, request.clone()))
             .await
         && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
     {
@@ -138,24 +144,24 @@ async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64, patience:
             }
             Some(_) | None => polls += 1,
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     false
 }
 
 /// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
-pub(crate) async fn log_reaches_all(context: &ClusterContext, nodes: BTreeSet<NodeId>) -> bool {
-    not_reached(context, nodes).await.is_empty()
+pub(crate) async fn deliver_log_to_all(context: &ClusterContext, nodes: BTreeSet<NodeId>) -> bool {
+    deliver_log(context, nodes).await.is_empty()
 }
 
 /// Waits until `nodes` have this node's current log, and returns those that do not get it in time.
-pub(crate) async fn not_reached(
+pub(crate) async fn deliver_log(
     context: &ClusterContext,
     nodes: BTreeSet<NodeId>,
 ) -> BTreeSet<NodeId> {
     let seq = context.view.log_end();
     let missed = join_all(nodes.into_iter().map(|node| async move {
-        let reached = log_reaches(context, node, seq, REACH_PATIENCE).await;
+        let reached = log_reaches(context, node, seq, DELIVERY_TIMEOUT).await;
         (!reached).then_some(node)
     }));
     missed.await.into_iter().flatten().collect()
@@ -163,13 +169,13 @@ pub(crate) async fn not_reached(
 
 /// At most this many peers are polled. Each forwards the records to the others.
 const CONFIRMERS_MAX: usize = 8;
-const DEPARTURE_PATIENCE: Duration = Duration::from_secs(3);
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a start without peers, the log takes no records for three seconds.
-const WRITE_MAX: Duration = Duration::from_secs(4);
-const CONFIRM_PATIENCE: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this long, peers have compared logs and fetched what gossip lost.
 const SPREAD_MILLIS: u64 = 30_000;
-const PAUSE: Duration = Duration::from_millis(50);
-const REACH_PATIENCE: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// On a slow link, polls queue behind the log segments. Counting polls thus adapts the timeout to the link's speed.
 const POLLS_MIN: u32 = 20;

@@ -36,14 +36,14 @@ pub(crate) struct Outbox {
     path: PathBuf,
     file: File,
     /// This is never write-locked during an fsync, so readers can use it without locking the outbox.
-    pub(super) entries: Arc<RwLock<Entries>>,
+    pub(super) entries: Arc<RwLock<OutboxEntries>>,
     /// The number of lines in the file.
     lines: usize,
 }
 
 /// The in-memory contents of an [`Outbox`].
 #[derive(Default)]
-pub(crate) struct Entries {
+pub(crate) struct OutboxEntries {
     paths: BTreeMap<PathKey, OutboxEntry>,
     /// The caches in which all paths are pending, or all paths after the given one.
     caches: BTreeMap<CacheId, Option<StorePathHash>>,
@@ -55,14 +55,14 @@ struct OutboxEntry {
     end: u64,
     cause: Cause,
     /// The time of the quarantine that this node knew of at the push, or 0.
-    seen: u64,
+    since: u64,
 }
 
 impl OutboxEntry {
-    fn line(self, (cache, hash): PathKey) -> String {
+    fn to_line(self, (cache, hash): PathKey) -> String {
         match self.cause {
-            Cause::Pushed if self.seen > 0 => {
-                format!("+{cache} {hash} {} {SEEN}{}\n", self.end, self.seen)
+            Cause::Pushed if self.since > 0 => {
+                format!("+{cache} {hash} {} {SEEN}{}\n", self.end, self.since)
             }
             Cause::Pushed => format!("+{cache} {hash} {}\n", self.end),
             Cause::Repeated => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
@@ -84,12 +84,12 @@ impl Outbox {
             entries: Arc::default(),
             lines: 0,
         };
-        let whole = text.rfind('\n').map_or(0, |end| end + 1);
-        for line in text[..whole].lines() {
+        let complete_len = text.rfind('\n').map_or(0, |end| end + 1);
+        for line in text[..complete_len].lines() {
             outbox.lines += 1;
-            outbox.entries.write().apply(line, end);
+            outbox.entries.write().apply_line(line, end);
         }
-        if whole < text.len() {
+        if complete_len < text.len() {
             outbox.rewrite()?;
         }
         Ok(outbox)
@@ -97,7 +97,7 @@ impl Outbox {
 
     /// Durably adds paths that need a record after log position `end`. A pending push stays a push.
     /// `quarantines` are those that the push lifts. Returns the paths whose entries changed.
-    pub(crate) fn note(
+    pub(crate) fn add(
         &mut self,
         cache: CacheId,
         hashes: &[StorePathHash],
@@ -108,11 +108,11 @@ impl Outbox {
         let mut changed = Vec::new();
         for hash in hashes {
             let old = self.read().paths.get(&(cache, *hash)).copied();
-            let seen = quarantines.get(hash).copied().unwrap_or(0);
-            let new = old.map_or(OutboxEntry { end, cause, seen }, |old| OutboxEntry {
+            let since = quarantines.get(hash).copied().unwrap_or(0);
+            let new = old.map_or(OutboxEntry { end, cause, since }, |old| OutboxEntry {
                 end: old.end.max(end),
                 cause: old.cause.max(cause),
-                seen: old.seen.max(seen),
+                since: old.since.max(since),
             });
             if old != Some(new) {
                 changed.push(((cache, *hash), new));
@@ -121,7 +121,7 @@ impl Outbox {
         if !changed.is_empty() {
             let lines: String = changed
                 .iter()
-                .map(|(key, entry)| entry.line(*key))
+                .map(|(key, entry)| entry.to_line(*key))
                 .collect();
             self.write(&lines, changed.len())?;
             self.file.sync_data()?;
@@ -131,7 +131,7 @@ impl Outbox {
     }
 
     /// Durably marks all paths of a cache as pending.
-    pub(crate) fn note_all(&mut self, cache: CacheId) -> io::Result<()> {
+    pub(crate) fn mark_all_pending(&mut self, cache: CacheId) -> io::Result<()> {
         self.write(&format!("*{cache}\n"), 1)?;
         self.file.sync_data()?;
         self.entries.write().caches.insert(cache, None);
@@ -139,7 +139,7 @@ impl Outbox {
     }
 
     /// Narrows a cache-wide entry to the paths after `last`, without syncing.
-    pub(crate) fn advance(&mut self, cache: CacheId, last: StorePathHash) -> io::Result<()> {
+    pub(crate) fn advance_cursor(&mut self, cache: CacheId, last: StorePathHash) -> io::Result<()> {
         self.write(&format!("*{cache} {last}\n"), 1)?;
         self.entries.write().caches.insert(cache, Some(last));
         Ok(())
@@ -150,7 +150,7 @@ impl Outbox {
         for hash in hashes {
             self.entries.write().paths.remove(&(cache, *hash));
         }
-        if self.read().lines() == 0 {
+        if self.read().line_count() == 0 {
             self.file.set_len(0)?;
             self.lines = 0;
             return Ok(());
@@ -172,7 +172,7 @@ impl Outbox {
         self.rewrite()
     }
 
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Entries> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, OutboxEntries> {
         self.entries.read()
     }
 
@@ -199,28 +199,28 @@ impl Outbox {
             self.read()
                 .paths
                 .iter()
-                .map(|(key, entry)| entry.line(*key)),
+                .map(|(key, entry)| entry.to_line(*key)),
         );
         let mut file = AtomicFile::create(&self.path, PRIVATE_MODE)?;
         file.write_all(text.as_bytes())?;
         fcntl_setfl(file.file(), OFlags::APPEND)?;
         self.file = file.commit()?;
-        self.lines = self.entries.read().lines();
+        self.lines = self.entries.read().line_count();
         Ok(())
     }
 }
 
-impl Entries {
+impl OutboxEntries {
     /// Whether a path is pending, individually or with its cache.
     pub(crate) fn contains(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.caches
             .get(&cache)
             .is_some_and(|last| *last < Some(*hash))
-            || self.noted_at(cache, hash).is_some()
+            || self.added_at(cache, hash).is_some()
     }
 
     /// The log position of the path's own entry, if it has one.
-    pub(crate) fn noted_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
+    pub(crate) fn added_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         self.paths.get(&(cache, *hash)).map(|entry| entry.end)
     }
 
@@ -232,7 +232,7 @@ impl Entries {
     /// For a pending push, the time of the quarantine that it lifts, or 0.
     pub(crate) fn seen_quarantine(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         let entry = self.paths.get(&(cache, *hash))?;
-        (entry.cause == Cause::Pushed).then_some(entry.seen)
+        (entry.cause == Cause::Pushed).then_some(entry.since)
     }
 
     /// The number of individual path entries.
@@ -256,7 +256,7 @@ impl Entries {
     }
 
     /// Applies one line of the file. Returns `None` if the line is corrupt.
-    fn apply(&mut self, line: &str, end_now: u64) -> Option<()> {
+    fn apply_line(&mut self, line: &str, end_now: u64) -> Option<()> {
         let (sign, rest) = line.split_at_checked(1)?;
         let mut words = rest.split(' ');
         if sign == "*" {
@@ -270,22 +270,22 @@ impl Entries {
             .next()
             .and_then(|end| end.parse().ok())
             .unwrap_or(end_now);
-        let remark = words.next();
-        let seen = remark
+        let suffix = words.next();
+        let since = suffix
             .and_then(|word| word.strip_prefix(SEEN)?.parse().ok())
             .unwrap_or(0);
-        let cause = match remark {
+        let cause = match suffix {
             Some(RENEWED) => Cause::Repeated,
             _ => Cause::Pushed,
         };
         match sign {
-            "+" => self.paths.insert(key, OutboxEntry { end, cause, seen }),
+            "+" => self.paths.insert(key, OutboxEntry { end, cause, since }),
             _ => self.paths.remove(&key),
         };
         Some(())
     }
 
-    fn lines(&self) -> usize {
+    fn line_count(&self) -> usize {
         self.paths.len() + self.caches.len()
     }
 }
@@ -324,7 +324,7 @@ mod tests {
     fn pending_paths_survive_a_crash() {
         let (_dir, path, mut outbox) = empty();
         outbox
-            .note(
+            .add(
                 CACHE,
                 &[hash(1), hash(2), hash(3)],
                 3,
@@ -346,19 +346,19 @@ mod tests {
     #[test]
     fn a_path_added_again_is_new_once_the_log_has_advanced() {
         let (_dir, path, mut outbox) = empty();
-        let mut note = |hashes: &[StorePathHash], end| {
+        let mut add = |hashes: &[StorePathHash], end| {
             outbox
-                .note(CACHE, hashes, end, Cause::Pushed, &BTreeMap::new())
+                .add(CACHE, hashes, end, Cause::Pushed, &BTreeMap::new())
                 .unwrap()
         };
-        assert_eq!(note(&[hash(1), hash(2)], 3), [hash(1), hash(2)]);
-        assert_eq!(note(&[hash(1), hash(3)], 3), [hash(3)]);
-        assert_eq!(note(&[hash(1)], 4), [hash(1)]);
-        assert_eq!(note(&[hash(1)], 3), [], "it is noted for later than that");
+        assert_eq!(add(&[hash(1), hash(2)], 3), [hash(1), hash(2)]);
+        assert_eq!(add(&[hash(1), hash(3)], 3), [hash(3)]);
+        assert_eq!(add(&[hash(1)], 4), [hash(1)]);
+        assert_eq!(add(&[hash(1)], 3), [], "it is noted for later than that");
         drop(outbox);
         let outbox = Outbox::open(&path, END).unwrap();
-        let noted = [1, 2, 3, 4].map(|n| outbox.read().noted_at(CACHE, &hash(n)));
-        assert_eq!(noted, [Some(4), Some(3), Some(3), None]);
+        let log_ends = [1, 2, 3, 4].map(|n| outbox.read().added_at(CACHE, &hash(n)));
+        assert_eq!(log_ends, [Some(4), Some(3), Some(3), None]);
     }
 
     #[test]
@@ -366,14 +366,14 @@ mod tests {
         let (_dir, path, mut outbox) = empty();
         let hashes = [1, 2, 3].map(hash);
         outbox
-            .note(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
+            .add(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
             .unwrap();
         outbox
-            .note(CACHE, &hashes, 4, Cause::Repeated, &BTreeMap::new())
+            .add(CACHE, &hashes, 4, Cause::Repeated, &BTreeMap::new())
             .unwrap();
         assert_eq!(
             outbox
-                .note(CACHE, &[hash(2)], 4, Cause::Pushed, &BTreeMap::new())
+                .add(CACHE, &[hash(2)], 4, Cause::Pushed, &BTreeMap::new())
                 .unwrap(),
             [hash(2)]
         );
@@ -381,7 +381,7 @@ mod tests {
             outbox = Outbox::open(&path, END).unwrap();
             let causes = hashes.map(|hash| outbox.read().cause(CACHE, &hash).unwrap());
             assert_eq!(causes, [Cause::Pushed, Cause::Pushed, Cause::Repeated]);
-            assert_eq!(outbox.read().noted_at(CACHE, &hash(1)), Some(4));
+            assert_eq!(outbox.read().added_at(CACHE, &hash(1)), Some(4));
             outbox.rewrite().unwrap();
         }
     }
@@ -393,21 +393,21 @@ mod tests {
         let two = hash(2);
         std::fs::write(&path, format!("+{CACHE} {one}\n+{CACHE} {two} 4\n")).unwrap();
         let outbox = Outbox::open(&path, END).unwrap();
-        let noted = [one, two].map(|hash| outbox.read().noted_at(CACHE, &hash));
-        assert_eq!(noted, [Some(END), Some(4)]);
+        let log_ends = [one, two].map(|hash| outbox.read().added_at(CACHE, &hash));
+        assert_eq!(log_ends, [Some(END), Some(4)]);
     }
 
     #[test]
-    fn a_whole_cache_is_noted_until_it_is_crossed_out() {
+    fn an_entire_cache_stays_pending_until_it_is_cleared() {
         let (_dir, path, mut outbox) = empty();
-        outbox.note_all(CACHE).unwrap();
+        outbox.mark_all_pending(CACHE).unwrap();
         outbox
-            .note(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
+            .add(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
             .unwrap();
         outbox.clear(CACHE, &[hash(1)]).unwrap();
         let mut outbox = Outbox::open(&path, END).unwrap();
         assert!(outbox.read().contains(CACHE, &hash(9)));
-        outbox.advance(CACHE, hash(9)).unwrap();
+        outbox.advance_cursor(CACHE, hash(9)).unwrap();
         for _ in 0..2 {
             outbox = Outbox::open(&path, END).unwrap();
             assert!(
@@ -429,14 +429,14 @@ mod tests {
     fn the_file_stays_small() {
         let (_dir, path, mut outbox) = empty();
         outbox
-            .note(CACHE, &[hash(0)], 3, Cause::Pushed, &BTreeMap::new())
+            .add(CACHE, &[hash(0)], 3, Cause::Pushed, &BTreeMap::new())
             .unwrap();
         for round in 0..3000u32 {
             let mut bytes = [1; 20];
             bytes[..4].copy_from_slice(&round.to_le_bytes());
             let other = StorePathHash::from_bytes(bytes);
             outbox
-                .note(CACHE, &[other], 3, Cause::Pushed, &BTreeMap::new())
+                .add(CACHE, &[other], 3, Cause::Pushed, &BTreeMap::new())
                 .unwrap();
             outbox.clear(CACHE, &[other]).unwrap();
         }

@@ -19,15 +19,15 @@ use crate::caches::SharedCache;
 use crate::caches::announce::Cause;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::attachments::Attachments;
-use crate::cluster::paths::expected::ExpectedRecords;
+use crate::cluster::paths::attachments::AttachmentTracker;
+use crate::cluster::paths::expected_records::ExpectedRecords;
+use crate::cluster::paths::inspector::{PathInspector, is_awaiting_record};
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::retention::{Needed, Retention};
-use crate::cluster::paths::survey::{Survey, awaits_record};
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::paths::retention::{Retention, RetentionReason};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::rows::each_page;
 use crate::sys::log::chain;
 
@@ -36,12 +36,12 @@ use crate::sys::log::chain;
 ///
 /// Planning a path twice is harmless, so callers may always retry. Nothing is planned while the cluster ignores this
 /// node's log. The methods block on the disk, so call them on the blocking pool.
-pub(crate) struct Planner {
+pub(crate) struct PathPlanner {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
     pub(crate) announcer: Arc<PathAnnouncer>,
-    pub(crate) expected: ExpectedRecords,
-    attachments: Arc<Attachments>,
+    pub(crate) expected_records: ExpectedRecords,
+    attachments: Arc<AttachmentTracker>,
     retention: Arc<Retention>,
     /// The paths whose last plan was [`PathAction::Report`]: they have no record, and this node may not write one.
     unrecorded: Mutex<BTreeSet<PathKey>>,
@@ -56,16 +56,16 @@ pub(crate) struct PlanFailure {
     pub(crate) error: ShareError,
 }
 
-impl Planner {
+impl PathPlanner {
     pub(crate) fn new(
         announcer: Arc<PathAnnouncer>,
-        attachments: Arc<Attachments>,
+        attachments: Arc<AttachmentTracker>,
         retention: Arc<Retention>,
-    ) -> Planner {
-        Planner {
+    ) -> PathPlanner {
+        PathPlanner {
             context: attachments.context.clone(),
             promises: Arc::clone(&announcer.promises),
-            expected: ExpectedRecords::default(),
+            expected_records: ExpectedRecords::default(),
             unrecorded: Mutex::default(),
             announcer,
             attachments,
@@ -74,14 +74,14 @@ impl Planner {
     }
 
     /// Handles the directory's report that the records of these paths have changed.
-    pub(crate) fn records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
+    pub(crate) fn on_records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
         let (pushed, others): (Vec<_>, Vec<_>) = hashes
             .iter()
-            .partition(|hash| self.announcer.noted_cause(id, hash) == Some(Cause::Pushed));
+            .partition(|hash| self.announcer.pending_cause(id, hash) == Some(Cause::Pushed));
         for hash in hashes {
-            self.announcer.follow_removal(id, hash);
+            self.announcer.complete_legacy_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
-            self.expected.remove((id, *hash));
+            self.expected_records.remove((id, *hash));
             self.promises.older.forget((id, *hash));
         }
         self.enqueue(
@@ -89,11 +89,11 @@ impl Planner {
             self.act(id, &pushed, PlanTrigger::Change),
             Cause::Pushed,
         );
-        self.follow(id, &others);
+        self.plan_changed_paths(id, &others);
     }
 
     /// Plans paths that may differ from their records, and queues those that need a job.
-    pub(crate) fn follow(&self, id: CacheId, hashes: &[StorePathHash]) {
+    pub(crate) fn plan_changed_paths(&self, id: CacheId, hashes: &[StorePathHash]) {
         self.enqueue(
             id,
             self.act(id, hashes, PlanTrigger::Change),
@@ -107,7 +107,7 @@ impl Planner {
     pub(crate) fn sweep(&self, depth: SweepDepth) -> Result<(), ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         if depth == SweepDepth::Records {
-            self.expected.clear();
+            self.expected_records.clear();
         }
         for cache in local.caches.shared() {
             let members = self.promises.copy_counter(cache.id).members;
@@ -121,11 +121,11 @@ impl Planner {
                         found.push(*row.info.path.hash());
                     }
                 }
-                self.follow(cache.id, &found);
+                self.plan_changed_paths(cache.id, &found);
                 Ok::<_, ShareError>(())
             })?;
         }
-        self.attachments.review()
+        self.attachments.queue_mismatched_paths()
     }
 
     /// Plans all paths of a cache that this node brings back into the cluster, and marks the cache
@@ -134,10 +134,10 @@ impl Planner {
         let local = &self.context.local;
         let mut remaining = Remaining::new();
         each_page(local, cache, |rows| {
-            let survey = self.survey(cache, PlanTrigger::Rejoin);
+            let inspector = self.inspector(cache, PlanTrigger::Rejoin);
             let mut actions = Remaining::new();
             for row in rows {
-                actions.extend(self.act_on(&survey, *row.info.path.hash())?);
+                actions.extend(self.plan_path(&inspector, *row.info.path.hash())?);
             }
             self.announce(cache, &mut actions)?;
             remaining.extend(actions);
@@ -158,7 +158,7 @@ impl Planner {
         hashes: &[StorePathHash],
         trigger: PlanTrigger,
     ) -> Remaining {
-        let (remaining, failure) = self.try_act(id, hashes, trigger);
+        let (remaining, failure) = self.try_plan_paths(id, hashes, trigger);
         if let Some(PlanFailure { error, .. }) = failure {
             tracing::error!(cause = chain(&error), "plan a path");
         }
@@ -166,7 +166,7 @@ impl Planner {
     }
 
     /// Plans paths, and executes the actions that need no other member. A path that fails gets [`PathAction::Wait`].
-    pub(crate) fn try_act(
+    pub(crate) fn try_plan_paths(
         &self,
         id: CacheId,
         hashes: &[StorePathHash],
@@ -180,11 +180,11 @@ impl Planner {
             self.unrecorded.lock().retain(|(cache, _)| *cache != id);
             return (remaining, None);
         };
-        let survey = self.survey(&cache, trigger);
+        let inspector = self.inspector(&cache, trigger);
         let mut paths = Vec::new();
         let mut last_error = None;
         for &hash in hashes {
-            match self.act_on(&survey, hash) {
+            match self.plan_path(&inspector, hash) {
                 Ok(actions) => remaining.extend(actions),
                 Err(error) => {
                     remaining.push((hash, PathAction::Wait));
@@ -197,7 +197,7 @@ impl Planner {
             // `OutOfTouch` means that the other members are offline, which is not a failure of this node.
             Ok(()) | Err(ShareError::OutOfTouch) => {}
             Err(error) => {
-                paths.extend(to_announce(&remaining));
+                paths.extend(paths_to_announce(&remaining));
                 last_error = Some(error);
             }
         }
@@ -214,7 +214,7 @@ impl Planner {
         let retention = &self.retention;
         let mut unpinned = Vec::new();
         for hash in hashes {
-            if !retention.is_needed_here(&cache, hash, Needed::ByPins)? {
+            if !retention.is_needed_here(&cache, hash, RetentionReason::Pin)? {
                 unpinned.push(*hash);
             }
         }
@@ -222,12 +222,12 @@ impl Planner {
     }
 
     /// Whether a record for a stored path is about to arrive, from the outbox or from another member.
-    pub(crate) fn awaits_record(&self, path: PathKey) -> bool {
-        awaits_record(&self.announcer, &self.expected, path)
+    pub(crate) fn is_awaiting_record(&self, path: PathKey) -> bool {
+        is_awaiting_record(&self.announcer, &self.expected_records, path)
     }
 
     /// The number of paths that this node keeps without a record, since it may not announce them.
-    pub(crate) fn unrecorded_paths(&self) -> u64 {
+    pub(crate) fn count_unrecorded_paths(&self) -> u64 {
         self.unrecorded.lock().len() as u64
     }
 
@@ -241,26 +241,30 @@ impl Planner {
         Some(cache)
     }
 
-    fn survey<'a>(&'a self, cache: &'a SharedCache, trigger: PlanTrigger) -> Survey<'a> {
-        let knows_cache = self.context.view.directory().cache(cache.id).is_some();
-        Survey {
+    fn inspector<'a>(&'a self, cache: &'a SharedCache, trigger: PlanTrigger) -> PathInspector<'a> {
+        let is_cache_known = self.context.view.directory().cache(cache.id).is_some();
+        PathInspector {
             announcer: &self.announcer,
             attachments: &self.attachments,
             retention: &self.retention,
-            expected: &self.expected,
-            may_write: self.writer().is_accepted(cache.id),
+            expected_records: &self.expected_records,
+            may_write: self.writer().may_write(cache.id),
             counter: self.promises.copy_counter(cache.id),
-            knows_cache,
+            is_cache_known,
             cache,
             trigger,
         }
     }
 
-    fn act_on(&self, survey: &Survey<'_>, hash: StorePathHash) -> Result<Remaining, ShareError> {
-        let cache = survey.cache;
+    fn plan_path(
+        &self,
+        inspector: &PathInspector<'_>,
+        hash: StorePathHash,
+    ) -> Result<Remaining, ShareError> {
+        let cache = inspector.cache;
         let store = &self.context.local.store;
         let row = store.listed_path(&cache.name, &hash)?;
-        let state = survey.state(hash, row.as_ref())?;
+        let state = inspector.inspect(hash, row.as_ref())?;
         if let Some(stored) = &state.stored
             && stored.mismatch.is_none()
         {
@@ -273,7 +277,7 @@ impl Planner {
         }
         let mut remaining = Remaining::new();
         for action in actions {
-            if let Some(action) = self.carry_out(cache, hash, row.as_ref(), action)? {
+            if let Some(action) = self.execute(cache, hash, row.as_ref(), action)? {
                 remaining.push((hash, action));
             }
         }
@@ -281,7 +285,7 @@ impl Planner {
     }
 
     /// Executes an action if it is local. Returns the action that is left for the caller, if any.
-    fn carry_out(
+    fn execute(
         &self,
         cache: &SharedCache,
         hash: StorePathHash,
@@ -292,7 +296,10 @@ impl Planner {
         match (action, row) {
             (PathAction::TakeSignatures(info), _) => local.publisher.follow(cache, &info)?,
             (PathAction::Promise, Some(row)) => {
-                drop(self.promises.promise(cache, &[Build::of(&row.info)])?);
+                drop(
+                    self.promises
+                        .promise(cache, &[PathVersion::of(&row.info)])?,
+                );
             }
             (PathAction::ReportUnrecorded, _) => {
                 _ = self.unrecorded.lock().insert((cache.id, hash))
@@ -303,8 +310,8 @@ impl Planner {
                     .remove_records(&[dot], RemovalReason::Expired);
                 removal.detach();
             }
-            (PathAction::Delete(standing), Some(row)) => {
-                if !self.announcer.delete_row(cache, row, &standing)? {
+            (PathAction::Delete(status), Some(row)) => {
+                if !self.announcer.delete_row(cache, row, &status)? {
                     return Ok(Some(PathAction::Wait));
                 }
             }
@@ -327,7 +334,7 @@ impl Planner {
 
     /// Executes all `Announce` actions in one batch, because each write to the outbox costs an fsync.
     fn announce(&self, cache: &SharedCache, actions: &mut Remaining) -> Result<(), ShareError> {
-        let hashes = to_announce(actions);
+        let hashes = paths_to_announce(actions);
         if !hashes.is_empty() {
             self.announcer.repeat(cache, &hashes)?;
             actions.retain(|(_, action)| *action != PathAction::Announce);
@@ -346,7 +353,7 @@ impl Planner {
     }
 }
 
-fn to_announce(actions: &Remaining) -> Vec<StorePathHash> {
+fn paths_to_announce(actions: &Remaining) -> Vec<StorePathHash> {
     actions
         .iter()
         .filter(|(_, action)| *action == PathAction::Announce)
@@ -354,7 +361,7 @@ fn to_announce(actions: &Remaining) -> Vec<StorePathHash> {
         .collect()
 }
 
-impl Writes for Planner {
+impl HasLogWriter for PathPlanner {
     fn writer(&self) -> &LogWriter {
         &self.promises.writer
     }

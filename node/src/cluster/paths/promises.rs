@@ -25,21 +25,23 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::promises::bucket_copies::BucketCopies;
-use crate::cluster::paths::promises::older::{CONFIRMED_FOR, OlderCopies, RECONFIRM_AFTER};
-use crate::cluster::paths::promises::shortage::Shortage;
-use crate::cluster::paths::promises::space::Space;
+use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::paths::promises::bucket_copies::BucketCopyChecker;
+use crate::cluster::paths::promises::capacity::CapacityTracker;
+use crate::cluster::paths::promises::legacy_copies::{
+    CONFIRMATION_TTL, LegacyCopies, RECONFIRM_AFTER,
+};
+use crate::cluster::paths::promises::shortage::ShortageStats;
 use crate::cluster::paths::queue::PathQueue;
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::replica::writer::{Commit, LogWriter, Unlogged, Writes};
+use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::replica::writer::{CommitError, HasLogWriter, LogWriter, PendingCommit};
 use crate::local::rows::each_row;
 use crate::sys::task::spawn;
 
 pub(crate) mod bucket_copies;
-pub(crate) mod older;
+pub(crate) mod capacity;
+pub(crate) mod legacy_copies;
 pub(crate) mod shortage;
-pub(crate) mod space;
 
 /// Gives and withdraws this node's promises. It keeps the changes that have not reached the log yet, and what the node
 /// has learnt about other copies. None of that is on disk. The methods block, unless they are async.
@@ -58,25 +60,25 @@ pub(crate) struct Promises {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
     /// Recent checks of the bucket. `jobs/eviction_guard.rs`, `handover.rs` and `leave.rs` use them.
-    pub(crate) bucket_copies: Arc<BucketCopies>,
+    pub(crate) bucket_copies: Arc<BucketCopyChecker>,
     /// The copies on members that log no promises. `requester.rs` adds them; `planner.rs` and `responder.rs` drop them.
-    pub(crate) older: OlderCopies,
+    pub(crate) older: LegacyCopies,
     /// The paths to plan again. Any code may add to it, and the workers in `jobs/copies` take from it.
     pub(crate) queue: PathQueue,
     /// The counts that `status` shows. `monitor.rs` and `lost.rs` update them.
-    pub(crate) shortage: Shortage,
+    pub(crate) shortage: ShortageStats,
     /// The capacity below the size cap. `responder.rs` and pushes reserve it, and `handover.rs` frees it.
-    pub(crate) space: Space,
+    pub(crate) capacity: CapacityTracker,
     /// `service/members/membership.rs` locks it for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
     /// Whether this is the node of a CI job, which promises nothing.
     pub(crate) is_temporary: bool,
-    unlogged: Arc<Mutex<InFlight>>,
+    unlogged: Arc<Mutex<UnloggedChanges>>,
 }
 
 /// The promises, handovers and withdrawals that the log does not have yet. Only this file changes them.
 #[derive(Default)]
-struct InFlight {
+struct UnloggedChanges {
     /// Each promise, with the number of calls that still wait for the log to take it.
     promised: BTreeMap<(CacheId, VersionTag), usize>,
     /// Promises that are being handed over.
@@ -85,32 +87,32 @@ struct InFlight {
 }
 
 /// Resolves when the log has a record, or has refused it. Dropping it does not cancel the write.
-pub(crate) type Settled = BoxFuture<'static, Result<(), Unlogged>>;
+pub(crate) type LogWriteFuture = BoxFuture<'static, Result<(), CommitError>>;
 
 /// Counts the promised copies of paths in one cache, using a snapshot of the cache's members.
 pub(crate) struct CopyCounter<'a> {
     pub(crate) members: CacheMembers,
-    older: &'a OlderCopies,
+    older: &'a LegacyCopies,
     pub(crate) cache: CacheId,
     connected: Vec<NodeId>,
 }
 
 impl CopyCounter<'_> {
-    pub(crate) fn copies(&self, directory: &Directory, build: Build) -> PromisedCopies {
-        self.copies_within(directory, build, RECONFIRM_AFTER)
+    pub(crate) fn copies(&self, directory: &Directory, version: PathVersion) -> PromisedCopies {
+        self.copies_within(directory, version, RECONFIRM_AFTER)
     }
 
     /// Legacy members log no promises, so they are queried instead. A connected one's reply counts for `age_max`.
     fn copies_within(
         &self,
         directory: &Directory,
-        build: Build,
+        version: PathVersion,
         age_max: Duration,
     ) -> PromisedCopies {
-        let path = (self.cache, build.hash);
-        let older = self.older.confirmed(path, &self.connected, age_max);
+        let path = (self.cache, version.hash);
+        let legacy = self.older.confirmed(path, &self.connected, age_max);
         self.members
-            .copies(directory, &build.hash, build.nar, &older)
+            .copies(directory, &version.hash, version.nar, &legacy)
     }
 }
 
@@ -121,10 +123,10 @@ impl Promises {
         is_temporary: bool,
     ) -> Promises {
         Promises {
-            space: Space::new(context.local.store.clone()),
-            bucket_copies: Arc::new(BucketCopies::new(context.clone())),
-            older: OlderCopies::default(),
-            shortage: Shortage::default(),
+            capacity: CapacityTracker::new(context.local.store.clone()),
+            bucket_copies: Arc::new(BucketCopyChecker::new(context.clone())),
+            older: LegacyCopies::default(),
+            shortage: ShortageStats::default(),
             leaving: RwLock::default(),
             queue: PathQueue::default(),
             unlogged: Arc::default(),
@@ -139,7 +141,7 @@ impl Promises {
         let ClusterContext { local, view, .. } = &self.context;
         let peers = &self.context.network.status().peers;
         let bucket = view.bucket.get();
-        let viewpoint = LocalNodeState {
+        let local_state = LocalNodeState {
             me: self.context.me,
             connected: connected.clone(),
             tiers: peers.iter().map(|peer| (peer.node, peer.tier)).collect(),
@@ -148,7 +150,7 @@ impl Promises {
             has_bucket: bucket.is_some_and(|bucket| !bucket.losses.is_suspected()),
             now: now(),
         };
-        let members = CacheMembers::new(&view.directory(), cache, viewpoint);
+        let members = CacheMembers::new(&view.directory(), cache, local_state);
         CopyCounter {
             members,
             older: &self.older,
@@ -163,7 +165,7 @@ impl Promises {
     }
 
     /// The number of promises in this node's log. This scans all of them.
-    pub(crate) fn count(&self) -> usize {
+    pub(crate) fn count_promises(&self) -> usize {
         let directory = self.context.view.directory();
         let caches = directory.caches().into_iter();
         caches
@@ -174,41 +176,43 @@ impl Promises {
     /// Whether the log has this node's promise for a stored path.
     pub(crate) fn is_promised(&self, cache: CacheId, row: &PathRow) -> bool {
         let directory = self.context.view.directory();
-        directory.has_promised(self.context.me, cache, Build::of(&row.info).tag())
+        directory.has_promised(self.context.me, cache, PathVersion::of(&row.info).tag())
     }
 
     /// Like `is_promised`, but also true while the promise is on its way into the log.
-    pub(crate) fn has_given(&self, cache: CacheId, row: &PathRow) -> bool {
+    pub(crate) fn has_promised(&self, cache: CacheId, row: &PathRow) -> bool {
         // This set must be read before the directory, because a promise leaves it once the directory has it.
-        let key = (cache, Build::of(&row.info).tag());
+        let key = (cache, PathVersion::of(&row.info).tag());
         let is_unlogged = self.unlogged.lock().promised.contains_key(&key);
         is_unlogged || self.is_promised(cache, row)
     }
 
     /// How available the version in `record` is, which wins over the version stored here.
     pub(crate) fn rival(&self, record: &PathRecord) -> RivalAvailability {
-        let build = Build::of(&record.info);
+        let version = PathVersion::of(&record.info);
         let members = self.copy_counter(record.cache).members;
-        members.rival(&self.context.view.directory(), build.hash, build.nar)
+        members.rival(&self.context.view.directory(), version.hash, version.nar)
     }
 
     /// Whether this node has promised a stored path, or may have its last copy.
     pub(crate) fn must_keep(&self, cache: CacheId, row: &PathRow) -> bool {
-        if self.has_given(cache, row) {
+        if self.has_promised(cache, row) {
             return true;
         }
         let counter = self.copy_counter(cache);
         let directory = self.context.view.directory();
-        let copies = counter.copies_within(&directory, Build::of(&row.info), CONFIRMED_FOR);
+        let copies =
+            counter.copies_within(&directory, PathVersion::of(&row.info), CONFIRMATION_TTL);
         counter.members.must_keep(&directory, &copies)
     }
 
     /// The promise record to log with the announcement of paths. Until then, the outbox protects them from eviction.
-    pub(crate) fn for_own_paths(&self, cache: CacheId, builds: Vec<VersionTag>) -> Option<Record> {
-        (!self.is_temporary).then_some(Record::Promise(record::PromiseRecord {
-            cache,
-            versions: builds,
-        }))
+    pub(crate) fn for_own_paths(
+        &self,
+        cache: CacheId,
+        versions: Vec<VersionTag>,
+    ) -> Option<Record> {
+        (!self.is_temporary).then_some(Record::Promise(record::PromiseRecord { cache, versions }))
     }
 
     /// Promises those `versions` that are stored intact and are not being handed over or withdrawn. Returns them, and a
@@ -216,59 +220,59 @@ impl Promises {
     pub(crate) fn promise(
         &self,
         cache: &SharedCache,
-        builds: &[Build],
-    ) -> Result<(Vec<Build>, Settled), StoreError> {
+        versions: &[PathVersion],
+    ) -> Result<(Vec<PathVersion>, LogWriteFuture), StoreError> {
         // The logs are synced first. Otherwise a crash could lose the path's record, and the path would be deleted.
-        if builds.is_empty() || log_failure(self.context.view.sync_logs()).is_none() {
+        if versions.is_empty() || log_failure(self.context.view.sync_logs()).is_none() {
             return Ok((Vec::new(), Box::pin(async { Ok(()) })));
         }
         let store = &self.context.local.store;
-        let mut given = Vec::new();
+        let mut promised = Vec::new();
         // No path may be evicted between the check and the promise.
         store.with_eviction_blocked(|| {
-            for build in builds {
-                let row = store.path(&cache.name, &build.hash)?;
+            for version in versions {
+                let row = store.path(&cache.name, &version.hash)?;
                 let mut unlogged = self.unlogged.lock();
-                let handover = unlogged.handovers.get(&(cache.id, build.hash));
+                let handover = unlogged.handovers.get(&(cache.id, version.hash));
                 let mut handover = handover.copied().unwrap_or_default();
-                let key = (cache.id, build.tag());
-                if row.is_some_and(|row| Build::of(&row.info) == *build)
+                let key = (cache.id, version.tag());
+                if row.is_some_and(|row| PathVersion::of(&row.info) == *version)
                     && !self.is_leaving()
                     && handover.try_promise()
                     && !unlogged.withdrawn.contains(&key)
                 {
                     *unlogged.promised.entry(key).or_default() += 1;
-                    given.push(*build);
+                    promised.push(*version);
                 }
             }
             Ok::<_, StoreError>(())
         })?;
-        let tags: Vec<VersionTag> = given.iter().map(|build| build.tag()).collect();
+        let tags: Vec<VersionTag> = promised.iter().map(|version| version.tag()).collect();
         let mut new = tags.clone();
         let directory = self.context.view.directory();
         new.retain(|tag| !directory.has_promised(self.context.me, cache.id, *tag));
         drop(directory);
         let commit = self.append(cache, &new, Record::Promise);
         let id = cache.id;
-        let logged = self.once_settled(commit, move |unlogged| {
+        let logged = self.after_log_write(commit, move |unlogged| {
             for tag in tags {
                 if let Some(count @ 2..) = unlogged.promised.remove(&(id, tag)) {
                     unlogged.promised.insert((id, tag), count - 1);
                 }
             }
         });
-        Ok((given, logged))
+        Ok((promised, logged))
     }
 
     /// Moves the promise for a stored path, if there is one, to the version that has replaced it.
-    pub(crate) fn pass_on(
+    pub(crate) fn transfer_promise(
         &self,
         cache: &SharedCache,
         replaced: PathRow,
-        build: Build,
+        version: PathVersion,
     ) -> Result<(), StoreError> {
-        if self.has_given(cache.id, &replaced) {
-            drop(self.promise(cache, &[build])?);
+        if self.has_promised(cache.id, &replaced) {
+            drop(self.promise(cache, &[version])?);
         }
         // The sweep retracts this node's announcement that it has the replaced NAR.
         self.queue.request_sweep(SweepDepth::Store);
@@ -277,15 +281,19 @@ impl Promises {
 
     /// Marks paths as being handed over, so that this node confirms none of them to another member. Returns only the
     /// paths that were not marked yet, because the end of one handover must not clear the mark of another.
-    pub(crate) fn begin_handover(&self, cache: CacheId, mut builds: Vec<Build>) -> Vec<Build> {
+    pub(crate) fn begin_handover(
+        &self,
+        cache: CacheId,
+        mut versions: Vec<PathVersion>,
+    ) -> Vec<PathVersion> {
         let mut unlogged = self.unlogged.lock();
-        builds.retain(|build| !unlogged.handovers.contains_key(&(cache, build.hash)));
-        for build in &builds {
+        versions.retain(|version| !unlogged.handovers.contains_key(&(cache, version.hash)));
+        for version in &versions {
             let mut handover = PathHandover::restored(true);
             handover.begin_request();
-            unlogged.handovers.insert((cache, build.hash), handover);
+            unlogged.handovers.insert((cache, version.hash), handover);
         }
-        builds
+        versions
     }
 
     /// Cancels the handover of paths that are being pushed here.
@@ -302,24 +310,24 @@ impl Promises {
     pub(crate) fn end_handover(
         &self,
         cache: &SharedCache,
-        successors: &[(Build, Option<NodeId>)],
-    ) -> Settled {
+        successors: &[(PathVersion, Option<NodeId>)],
+    ) -> LogWriteFuture {
         let members = self.copy_counter(cache.id).members;
         let mut tags = Vec::new();
         let mut unlogged = self.unlogged.lock();
-        for (build, successor) in successors {
-            let Some(mut handover) = unlogged.handovers.remove(&(cache.id, build.hash)) else {
+        for (version, successor) in successors {
+            let Some(mut handover) = unlogged.handovers.remove(&(cache.id, version.hash)) else {
                 continue;
             };
             handover.record_reply(*successor);
             if !handover.must_keep(false, |node| members.is_counted(node))
-                && unlogged.withdraw(cache.id, build.tag())
+                && unlogged.withdraw(cache.id, version.tag())
             {
-                tags.push(build.tag());
+                tags.push(version.tag());
             }
         }
         drop(unlogged);
-        self.withdraw(cache, tags)
+        self.append_withdrawals(cache, tags)
     }
 
     /// Withdraws the promises for paths that were just deleted.
@@ -330,53 +338,53 @@ impl Promises {
     ) -> Result<(), StoreError> {
         let mut tags = Vec::new();
         for row in rows.iter().filter(|row| self.is_promised(cache.id, row)) {
-            let build = Build::of(&row.info);
-            let stored = self.context.local.store.path(&cache.name, &build.hash)?;
-            if stored.is_none_or(|row| Build::of(&row.info) != build)
-                && self.unlogged.lock().withdraw(cache.id, build.tag())
+            let version = PathVersion::of(&row.info);
+            let stored = self.context.local.store.path(&cache.name, &version.hash)?;
+            if stored.is_none_or(|row| PathVersion::of(&row.info) != version)
+                && self.unlogged.lock().withdraw(cache.id, version.tag())
             {
-                tags.push(build.tag());
+                tags.push(version.tag());
             }
         }
         if tags.len() < rows.len() {
             // A promise may be on its way into the log. The sweep withdraws it.
             self.queue.request_sweep(SweepDepth::Store);
         }
-        drop(self.withdraw(cache, tags));
+        drop(self.append_withdrawals(cache, tags));
         Ok(())
     }
 
     /// Withdraws all promises whose path is evicted, damaged or replaced. This scans all paths.
-    pub(crate) fn review(&self) -> Result<(), StoreError> {
+    pub(crate) fn withdraw_broken(&self) -> Result<(), StoreError> {
         let ClusterContext { local, view, .. } = &self.context;
         for cache in local.caches.shared() {
             // This is read before the scan, so that a path that arrives during the scan does not lose its promise.
             let mut broken = view.directory().promised_by(self.context.me, cache.id);
-            if broken.is_empty() || !self.writer.can_append_for(&cache) {
+            if broken.is_empty() || !self.writer.may_append_for(&cache) {
                 continue;
             }
-            let mut whole = Vec::new();
+            let mut intact = Vec::new();
             each_row(local, &cache, |row| {
                 if !local.store.is_damaged(&row.info.nar_hash) {
-                    whole.push(Build::of(&row.info).tag());
+                    intact.push(PathVersion::of(&row.info).tag());
                 }
                 Ok(())
             })?;
-            whole.sort_unstable();
-            broken.retain(|tag| whole.binary_search(tag).is_err());
+            intact.sort_unstable();
+            broken.retain(|tag| intact.binary_search(tag).is_err());
             let mut unlogged = self.unlogged.lock();
             broken.retain(|tag| unlogged.withdraw(cache.id, *tag));
             drop(unlogged);
-            drop(self.withdraw(&cache, broken));
+            drop(self.append_withdrawals(&cache, broken));
         }
         Ok(())
     }
 
     /// Appends the withdrawals that [`UnloggedChanges::withdraw`] has allowed.
-    fn withdraw(&self, cache: &SharedCache, tags: Vec<VersionTag>) -> Settled {
+    fn append_withdrawals(&self, cache: &SharedCache, tags: Vec<VersionTag>) -> LogWriteFuture {
         let commit = self.append(cache, &tags, Record::Withdraw);
         let id = cache.id;
-        self.once_settled(commit, move |unlogged| {
+        self.after_log_write(commit, move |unlogged| {
             for tag in tags {
                 unlogged.withdrawn.remove(&(id, tag));
             }
@@ -388,12 +396,12 @@ impl Promises {
         cache: &SharedCache,
         tags: &[VersionTag],
         record: fn(record::PromiseRecord) -> Record,
-    ) -> Commit {
-        let mut commit = Commit::default();
-        for builds in tags.chunks(BUILDS_MAX) {
+    ) -> PendingCommit {
+        let mut commit = PendingCommit::default();
+        for versions in tags.chunks(VERSIONS_MAX) {
             let promises = record::PromiseRecord {
                 cache: cache.id,
-                versions: builds.to_vec(),
+                versions: versions.to_vec(),
             };
             commit.add(self.writer.append_for(cache, vec![record(promises)]));
         }
@@ -401,33 +409,33 @@ impl Promises {
     }
 
     /// Runs `end` once the log has accepted or refused a commit, even if the returned future is dropped.
-    fn once_settled(
+    fn after_log_write(
         &self,
-        commit: Commit,
-        end: impl FnOnce(&mut InFlight) + Send + 'static,
-    ) -> Settled {
+        commit: PendingCommit,
+        end: impl FnOnce(&mut UnloggedChanges) + Send + 'static,
+    ) -> LogWriteFuture {
         let unlogged = Arc::clone(&self.unlogged);
         let task = spawn(async move {
-            let outcome = commit.settled().await;
+            let result = commit.wait_unbounded().await;
             end(&mut unlogged.lock());
-            outcome
+            result
         });
-        Box::pin(async move { task.await.unwrap_or(Err(Unlogged::Stopped)) })
+        Box::pin(async move { task.await.unwrap_or(Err(CommitError::Stopped)) })
     }
 }
 
-impl InFlight {
+impl UnloggedChanges {
     /// Registers a withdrawal. Returns false if a withdrawal or a new promise is already in flight for this version.
     fn withdraw(&mut self, cache: CacheId, tag: VersionTag) -> bool {
         !self.promised.contains_key(&(cache, tag)) && self.withdrawn.insert((cache, tag))
     }
 }
 
-impl Writes for Promises {
+impl HasLogWriter for Promises {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }
 }
 
 /// The most versions that one record names.
-const BUILDS_MAX: usize = 512;
+const VERSIONS_MAX: usize = 512;

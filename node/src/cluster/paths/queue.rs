@@ -46,10 +46,10 @@ impl PathQueue {
         }
         let due = match self.paths.first_due() {
             // The queue is running late, so a push goes ahead of the backlog.
-            Some(first) if cause == Cause::Pushed && first.elapsed() > GOSSIP_TAKES => {
+            Some(first) if cause == Cause::Pushed && first.elapsed() > GOSSIP_DELAY => {
                 first - Duration::from_nanos(1)
             }
-            Some(_) | None => Instant::now() + GOSSIP_TAKES,
+            Some(_) | None => Instant::now() + GOSSIP_DELAY,
         };
         self.paths.add_at(path, due);
     }
@@ -61,7 +61,7 @@ impl PathQueue {
     }
 
     /// Requests a failed sweep again, without waking the worker from its pause after the failure.
-    pub(crate) fn repeat_sweep(&self, depth: SweepDepth) {
+    pub(crate) fn requeue_sweep(&self, depth: SweepDepth) {
         self.sweeps.lock().insert(depth);
     }
 
@@ -75,7 +75,7 @@ const PATHS_MAX: usize = 200_000;
 const PUSHED_MAX: usize = if cfg!(test) { 8 } else { 4096 };
 const REPEATED_MAX: usize = PUSHED_MAX / 8;
 /// A request for a copy waits this long, so that the path's record reaches the members first.
-const GOSSIP_TAKES: Duration = Duration::from_millis(250);
+const GOSSIP_DELAY: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
 mod tests {
@@ -98,7 +98,7 @@ mod tests {
             queue.add_for_copies(path(number), Cause::Repeated);
         }
         assert!(queue.take_sweep(SweepDepth::Copies));
-        tokio::time::advance(3 * GOSSIP_TAKES).await;
+        tokio::time::advance(3 * GOSSIP_DELAY).await;
         queue.add_for_copies(path(0), Cause::Pushed);
         assert_eq!(queue.paths.take_due(2), [(path(0), 0), (path(1), 0)]);
     }

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::Local;
 
 pub(crate) mod pins;
@@ -26,15 +26,15 @@ pub(crate) struct Retention {
     writer: Arc<LogWriter>,
     announcer: Arc<PathAnnouncer>,
     /// This lock serializes expiry and pinning, so that a path cannot expire while it is being pinned.
-    lifetimes: Mutex<()>,
+    expiry_lock: Mutex<()>,
     /// The caches whose pins could not be copied to the store. The lock is held while copying, so that an older
     /// list does not replace a newer one.
     lagging_pins: Mutex<BTreeSet<CacheId>>,
-    unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
+    cached_path_sets: Mutex<BTreeMap<(CacheId, RetentionReason), CachedPathSet>>,
     /// The last unannounced use of each path that was evicted or never stored.
-    pub(crate) unstored: Mutex<BTreeMap<PathKey, u64>>,
+    pub(crate) unstored_uses: Mutex<BTreeMap<PathKey, u64>>,
     /// This is notified when a client has read a path that is not stored.
-    pub(crate) read: Notify,
+    pub(crate) unstored_read: Notify,
 }
 
 impl Retention {
@@ -48,16 +48,16 @@ impl Retention {
             local,
             view,
             announcer,
-            lifetimes: Mutex::new(()),
+            expiry_lock: Mutex::new(()),
             lagging_pins: Mutex::default(),
-            unused: Mutex::default(),
-            unstored: Mutex::default(),
-            read: Notify::new(),
+            cached_path_sets: Mutex::default(),
+            unstored_uses: Mutex::default(),
+            unstored_read: Notify::new(),
         }
     }
 }
 
-impl Writes for Retention {
+impl HasLogWriter for Retention {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }
@@ -65,13 +65,13 @@ impl Writes for Retention {
 
 /// A reason to keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Needed {
+pub(crate) enum RetentionReason {
     /// The path was recently used, is referenced by a recently used path, or is pinned.
-    ByUse,
+    Use,
     /// The path is in the closure of a pin.
-    ByPins,
+    Pin,
 }
 
 /// A cache's unused paths or, for [`RetentionReason::Pin`], its pinned paths. The set is cached briefly, because many
 /// paths expire at once.
-type Snapshot = (Instant, HashSet<StorePathHash>);
+type CachedPathSet = (Instant, HashSet<StorePathHash>);

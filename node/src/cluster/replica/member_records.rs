@@ -12,7 +12,7 @@ use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::{Members, now};
-use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::local::Local;
 use crate::sys::interfaces;
 
@@ -93,14 +93,14 @@ impl MemberRecords {
     }
 
     /// Publishes that this node has left the cluster.
-    pub(crate) fn announce_departure(&self) -> Commit {
+    pub(crate) fn announce_departure(&self) -> PendingCommit {
         self.has_left.store(true, Ordering::Relaxed);
         self.writer
             .append(vec![Record::Left(DepartureRecord { at: now() })])
     }
 
     /// Announces local token revocations that this node has not announced yet.
-    pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenStore) -> Commit {
+    pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenStore) -> PendingCommit {
         let is_announced = |mark: &TokenId, at: u64| {
             let mut revokers = self.view.token_revokers(mark).into_iter();
             revokers.any(|(node, since)| node == self.view.me && since.0 >= at)
@@ -113,7 +113,7 @@ impl MemberRecords {
                 mark: *mark.as_bytes(),
                 at: UnixTime(at),
             });
-        let mut commit = Commit::default();
+        let mut commit = PendingCommit::default();
         for tokens in unannounced.collect::<Vec<_>>().chunks(TOKENS_MAX) {
             commit.add(
                 self.writer
@@ -124,7 +124,7 @@ impl MemberRecords {
     }
 }
 
-impl Writes for MemberRecords {
+impl HasLogWriter for MemberRecords {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

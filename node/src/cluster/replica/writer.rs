@@ -12,8 +12,8 @@ use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::caches::SharedCache;
-use crate::cluster::membership::reader_keys::PrivateKeys;
-use crate::cluster::replica::runtime::{Batch, FoundSegments, UNWRITTEN_MAX};
+use crate::cluster::membership::reader_keys::PrivateCacheKeys;
+use crate::cluster::replica::driver::{BucketSegments, RecordBatch, UNWRITTEN_MAX};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -24,9 +24,9 @@ use crate::sys::task::blocking;
 /// async may block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct LogWriter {
     /// The keys with which the records of private caches are sealed.
-    pub(crate) keys: PrivateKeys,
-    records: mpsc::Sender<Batch>,
-    segments: mpsc::Sender<FoundSegments>,
+    pub(crate) keys: PrivateCacheKeys,
+    records: mpsc::Sender<RecordBatch>,
+    segments: mpsc::Sender<BucketSegments>,
     /// Each [`HasLogWriter::blocking`] call read-locks this, so that `drain` can wait for the work of cancelled tasks.
     working: Arc<RwLock<()>>,
 }
@@ -34,9 +34,9 @@ pub(crate) struct LogWriter {
 impl LogWriter {
     /// `records` and `segments` are the channels to the replica's task.
     pub(crate) fn new(
-        keys: PrivateKeys,
-        records: mpsc::Sender<Batch>,
-        segments: mpsc::Sender<FoundSegments>,
+        keys: PrivateCacheKeys,
+        records: mpsc::Sender<RecordBatch>,
+        segments: mpsc::Sender<BucketSegments>,
     ) -> LogWriter {
         LogWriter {
             keys,
@@ -47,15 +47,15 @@ impl LogWriter {
     }
 
     /// Publishes records to all members. Waits while the queue is full.
-    pub(crate) fn append(&self, records: Vec<Record>) -> Commit {
+    pub(crate) fn append(&self, records: Vec<Record>) -> PendingCommit {
         if records.is_empty() {
-            return Commit::default();
+            return PendingCommit::default();
         }
         self.send(records)
     }
 
     /// Publishes records to the readers of a cache.
-    pub(crate) fn append_for(&self, cache: &SharedCache, records: Vec<Record>) -> Commit {
+    pub(crate) fn append_for(&self, cache: &SharedCache, records: Vec<Record>) -> PendingCommit {
         if cache.settings.public {
             return self.append(records);
         }
@@ -66,7 +66,7 @@ impl LogWriter {
                     cause = chain(&error),
                     "cannot seal records of a private cache"
                 );
-                Commit::refused()
+                PendingCommit::refused()
             }
         }
     }
@@ -80,7 +80,7 @@ impl LogWriter {
     }
 
     /// Returns a commit that completes when the log has handled all records that were appended so far.
-    pub(crate) fn barrier(&self) -> Commit {
+    pub(crate) fn barrier(&self) -> PendingCommit {
         self.send(Vec::new())
     }
 
@@ -89,35 +89,40 @@ impl LogWriter {
         let (receipt, outcome) = oneshot::channel();
         let records = Vec::new();
         // The channels close only when the replica's task ends.
-        if self.records.send(Batch { records, receipt }).await.is_ok() {
+        if self
+            .records
+            .send(RecordBatch { records, receipt })
+            .await
+            .is_ok()
+        {
             let _ = outcome.await;
         }
     }
 
-    fn send(&self, records: Vec<Record>) -> Commit {
+    fn send(&self, records: Vec<Record>) -> PendingCommit {
         let (receipt, outcome) = oneshot::channel();
         // If the replica's task has ended, the receipt is dropped, and the commit reports that.
-        let _ = self.records.blocking_send(Batch { records, receipt });
-        Commit(vec![outcome])
+        let _ = self.records.blocking_send(RecordBatch { records, receipt });
+        PendingCommit(vec![outcome])
     }
 
     /// Passes log segments from the bucket to the replica, and waits until it has applied those that fit.
-    pub(crate) async fn fold(&self, segments: Vec<Bytes>) {
+    pub(crate) async fn apply_segments(&self, segments: Vec<Bytes>) {
         let (folded, done) = oneshot::channel();
-        let found = FoundSegments { segments, folded };
+        let found = BucketSegments { segments, folded };
         if self.segments.send(found).await.is_ok() {
             let _ = done.await;
         }
     }
 
     /// Returns whether records for a cache can be written. For a private cache, this node needs its key.
-    pub(crate) fn can_append_for(&self, cache: &SharedCache) -> bool {
-        cache.settings.public || self.keys.has(cache.id)
+    pub(crate) fn may_append_for(&self, cache: &SharedCache) -> bool {
+        cache.settings.public || self.keys.has_key_for(cache.id)
     }
 
     /// Returns whether this node has write access to the cache, without which peers reject its records. Returns true if
     /// the cache is unknown.
-    pub(crate) fn is_accepted(&self, cache: CacheId) -> bool {
+    pub(crate) fn may_write(&self, cache: CacheId) -> bool {
         let config = self.keys.view.cache(cache);
         config.is_none_or(|config| self.keys.members.may_write(&config.genesis.name))
     }
@@ -142,41 +147,41 @@ impl LogWriter {
 /// Records that are queued for the log. The caller either waits for them, or detaches.
 #[must_use = "a change is done only when the log has it"]
 #[derive(Default)]
-pub(crate) struct Commit(Vec<oneshot::Receiver<bool>>);
+pub(crate) struct PendingCommit(Vec<oneshot::Receiver<bool>>);
 
-impl Commit {
-    fn refused() -> Commit {
+impl PendingCommit {
+    fn refused() -> PendingCommit {
         let (receipt, outcome) = oneshot::channel();
         let _ = receipt.send(false);
-        Commit(vec![outcome])
+        PendingCommit(vec![outcome])
     }
 
     /// Makes this commit wait for `other` too.
-    pub(crate) fn add(&mut self, other: Commit) {
+    pub(crate) fn add(&mut self, other: PendingCommit) {
         self.0.extend(other.0);
     }
 
     /// Waits until the records are on disk and in the directory, however long that takes.
-    pub(crate) async fn settled(self) -> Result<(), Unlogged> {
+    pub(crate) async fn wait_unbounded(self) -> Result<(), CommitError> {
         let mut outcome = Ok(());
         for receipt in self.0 {
-            if !receipt.await.map_err(|_| Unlogged::Stopped)? {
-                outcome = Err(Unlogged::Refused);
+            if !receipt.await.map_err(|_| CommitError::Stopped)? {
+                outcome = Err(CommitError::Refused);
             }
         }
         outcome
     }
 
     /// Waits until the records are on disk and in the directory, for at most [`WAIT_MAX`].
-    pub(crate) async fn logged(self) -> Result<(), Unlogged> {
-        timeout(WAIT_MAX, self.settled())
+    pub(crate) async fn wait_async(self) -> Result<(), CommitError> {
+        timeout(WAIT_MAX, self.wait_unbounded())
             .await
-            .unwrap_or(Err(Unlogged::NotYet))
+            .unwrap_or(Err(CommitError::TimedOut))
     }
 
     /// Blocks on [`wait_async`](Self::wait_async). It must be called on a thread of the blocking pool.
-    pub(crate) fn wait(self) -> Result<(), Unlogged> {
-        Handle::current().block_on(self.logged())
+    pub(crate) fn wait(self) -> Result<(), CommitError> {
+        Handle::current().block_on(self.wait_async())
     }
 
     /// Drops the commit without waiting. Background jobs find out from the directory what is left to do.
@@ -185,7 +190,7 @@ impl Commit {
 
 /// The reason why appended records are not in the log.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub(crate) enum Unlogged {
+pub(crate) enum CommitError {
     #[error("the cluster's log has refused the change: see `attic-node status` and the node's log")]
     Refused,
     #[error("the node has stopped or left its cluster before its log had the change")]
@@ -194,11 +199,11 @@ pub(crate) enum Unlogged {
     #[error(
         "the cluster's log has not taken the change yet, so a restart would undo it: see `attic-node status`, and try again"
     )]
-    NotYet,
+    TimedOut,
 }
 
 /// A component that writes to the log. Its methods block, and this trait lets async code call them.
-pub(crate) trait Writes: Send + Sync + Sized + 'static {
+pub(crate) trait HasLogWriter: Send + Sync + Sized + 'static {
     fn writer(&self) -> &LogWriter;
 
     /// Runs `work` on the blocking pool. The work continues if the future is dropped.
@@ -206,17 +211,17 @@ pub(crate) trait Writes: Send + Sync + Sized + 'static {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
-        let part = Arc::clone(self);
+        let component = Arc::clone(self);
         let working = Arc::clone(&self.writer().working).read_owned().await;
         let done = blocking(move || {
             let _working = working;
-            work(&part)
+            work(&component)
         });
         done.await
     }
 }
 
-impl Writes for LogWriter {
+impl HasLogWriter for LogWriter {
     fn writer(&self) -> &LogWriter {
         self
     }

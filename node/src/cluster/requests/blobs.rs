@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::FetchBlob;
-use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::replica::change_error::log_failure;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
@@ -27,10 +27,10 @@ impl ClusterContext {
         }
         let view = self.view.clone();
         let peers = self.connected();
-        let wanted = key.clone();
+        let requested_key = key.clone();
         let looked_up = blocking(move || {
-            let records =
-                view.read(|directory, log| directory.attachments_by_key(log, cache, &wanted));
+            let records = view
+                .read(|directory, log| directory.attachments_by_key(log, cache, &requested_key));
             let records = log_failure(records).unwrap_or_default();
             let (writers, mut readers): (Vec<_>, Vec<_>) = peers
                 .into_iter()
@@ -39,9 +39,9 @@ impl ClusterContext {
             (records, writers, readers)
         });
         let (records, writers, readers) = looked_up.await;
-        let asked = [&writers[..], &readers].concat();
-        let first = async {
-            let mut replies = self.call_each(&asked, FetchBlob { cache, key });
+        let queried = [&writers[..], &readers].concat();
+        let first_reply = async {
+            let mut replies = self.call_each(&queried, FetchBlob { cache, key });
             while let Some((node, reply)) = replies.next().await {
                 if let Ok(Some(blob)) = reply
                     && (writers.contains(&node)
@@ -54,11 +54,11 @@ impl ClusterContext {
         };
         let deadline = self.local.config.cluster.deadline;
         if records.is_empty() {
-            return timeout(deadline, first).await.ok()?;
+            return timeout(deadline, first_reply).await.ok()?;
         }
         self.network
             .links()
-            .wait(&asked, deadline, first)
+            .wait(&queried, deadline, first_reply)
             .await
             .ok()?
     }

@@ -13,20 +13,20 @@ use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::FromBucket;
+use crate::cluster::network::query::BucketServeRequest;
 use crate::exchange::announced::AnnouncedNar;
 
 impl ClusterContext {
     /// Returns the first member that agrees. Nearer members are queried first, each with a head start. Cancel safe.
-    pub(crate) async fn bucket_delegate(&self, nar: &AnnouncedNar) -> Option<NodeId> {
-        let request = FromBucket {
+    pub(crate) async fn find_bucket_delegate(&self, nar: &AnnouncedNar) -> Option<NodeId> {
+        let request = BucketServeRequest {
             cache: nar.cache,
             nar: nar.nar,
             manifest: nar.manifest,
         };
         let mut calls = FuturesUnordered::new();
         for node in self.reachable_bucket_readers(nar.cache).await {
-            calls.push(self.ask_for_offer(node, request));
+            calls.push(self.request_offer(node, request));
             if let Ok(Some(Some(delegate))) = timeout(HEAD_START, calls.next()).await {
                 return Some(delegate);
             }
@@ -67,14 +67,14 @@ impl ClusterContext {
         tiers
             .into_iter()
             .enumerate()
-            .filter(|(place, (node, _))| *place < NEAREST_MAX || self.view.acts_as_keeper(*node))
+            .filter(|(index, (node, _))| *index < NEAREST_MAX || self.view.acts_as_keeper(*node))
             .map(|(_, (node, _))| node)
             .collect()
     }
 
-    async fn ask_for_offer(&self, node: NodeId, request: FromBucket) -> Option<NodeId> {
+    async fn request_offer(&self, node: NodeId, request: BucketServeRequest) -> Option<NodeId> {
         let link = self.network.link(node);
-        let Ok(reply) = link.wait(PATIENCE, self.call(node, request)).await else {
+        let Ok(reply) = link.wait(REPLY_TIMEOUT, self.call(node, request)).await else {
             // This marks the member as unresponsive, so that further lookups do not wait for it.
             link.record_client_failure();
             return None;
@@ -85,5 +85,5 @@ impl ClusterContext {
 
 const HEAD_START: Duration = Duration::from_millis(150);
 /// This is far longer than `mesh.deadline`, because the path is known to exist and Nix would build it after a miss.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const NEAREST_MAX: usize = 8;

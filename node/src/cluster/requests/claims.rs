@@ -13,26 +13,26 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use crate::cluster::clock::Clock;
+use crate::cluster::clock::ProtocolClock;
 use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// Connects the [`ClaimTable`] state machine to the network and the clock. The code in `builds` calls it. Only writers
 /// of a cache can claim its builds, and only its readers are told.
-pub(crate) struct ClaimExchange {
+pub(crate) struct BuildClaimExchange {
     context: ClusterContext,
-    clock: Clock,
+    clock: ProtocolClock,
     claims: Mutex<ClaimTable>,
     /// This wakes the [`BuildClaimSender`], because a report may be due.
     changed: Notify,
     replies: watch::Sender<()>,
 }
 
-impl ClaimExchange {
-    pub(crate) fn new(context: ClusterContext) -> ClaimExchange {
-        let clock = Clock::new();
-        ClaimExchange {
+impl BuildClaimExchange {
+    pub(crate) fn new(context: ClusterContext) -> BuildClaimExchange {
+        let clock = ProtocolClock::new();
+        BuildClaimExchange {
             claims: Mutex::new(ClaimTable::new(context.me, clock.now())),
             changed: Notify::new(),
             replies: watch::Sender::new(()),
@@ -46,9 +46,9 @@ impl ClaimExchange {
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClaimTable, UnixMillis) -> T) -> T {
-        let outcome = change(&mut self.claims.lock(), self.clock.now());
+        let result = change(&mut self.claims.lock(), self.clock.now());
         self.changed.notify_one();
-        outcome
+        result
     }
 
     /// Proposes to run a build, and waits for objections. The caller then confirms or releases the claim. If the future
@@ -110,21 +110,21 @@ impl ClaimExchange {
 }
 
 /// The worker that sends the reports that are due. It sleeps while this node builds nothing.
-pub(crate) struct ClaimSender {
-    exchange: Arc<ClaimExchange>,
+pub(crate) struct BuildClaimSender {
+    exchange: Arc<BuildClaimExchange>,
     requests: Tasks,
 }
 
-impl ClaimSender {
-    pub(crate) fn new(exchange: &Arc<ClaimExchange>) -> ClaimSender {
-        ClaimSender {
+impl BuildClaimSender {
+    pub(crate) fn new(exchange: &Arc<BuildClaimExchange>) -> BuildClaimSender {
+        BuildClaimSender {
             exchange: Arc::clone(exchange),
             requests: Tasks::default(),
         }
     }
 }
 
-impl Worker for ClaimSender {
+impl Worker for BuildClaimSender {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {

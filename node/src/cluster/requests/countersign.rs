@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::caches::Cache;
 use crate::caches::signatures::countersign;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::Reply;
+use crate::cluster::network::query::PeerReply;
 use crate::cluster::network::request::Countersign;
 use crate::sys::task::blocking;
 
@@ -37,8 +37,8 @@ pub(crate) async fn with_newest_signature(
     let accept = |reply: PathRecord| {
         let mut signed = info.clone();
         for signature in reply.info.signatures {
-            let alone = slice::from_ref(&signature);
-            if cache.own_keys.verify(&fingerprint, alone).is_some() {
+            let single = slice::from_ref(&signature);
+            if cache.own_keys.verify(&fingerprint, single).is_some() {
                 signed.add_signature(signature);
             }
         }
@@ -47,10 +47,10 @@ pub(crate) async fn with_newest_signature(
     let cache = record.cache;
     let hash = *info.path.hash();
     if context.network.is_dialing_on_demand() {
-        let _ = timeout(PATIENCE, reach_signer(context, cache)).await;
+        let _ = timeout(REPLY_TIMEOUT, reach_signer(context, cache)).await;
     }
-    let signers = signers(context, cache, hash).await;
-    let asked = async {
+    let signers = connected_signers(context, cache, hash).await;
+    let first_signed = async {
         let mut replies = context.call_each(&signers, Countersign { cache, hash });
         while let Some((_, reply)) = replies.next().await {
             if let Some(signed) = reply.ok().flatten().and_then(accept) {
@@ -59,14 +59,14 @@ pub(crate) async fn with_newest_signature(
         }
         None
     };
-    let answer = context
+    let signed_info = context
         .network
         .links()
-        .wait(&signers, PATIENCE, asked)
+        .wait(&signers, REPLY_TIMEOUT, first_signed)
         .await
         .ok()
         .flatten();
-    answer.unwrap_or(info)
+    signed_info.unwrap_or(info)
 }
 
 /// In a large cluster, connects to a member that may have the key of a cache.
@@ -83,7 +83,11 @@ pub(crate) async fn reach_signer(context: &ClusterContext, id: CacheId) {
 }
 
 /// The connected members that may have the key of a cache, and may be told about this path.
-async fn signers(context: &ClusterContext, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
+async fn connected_signers(
+    context: &ClusterContext,
+    id: CacheId,
+    hash: StorePathHash,
+) -> Vec<NodeId> {
     let mut writers = context.network.peer_ids();
     let context = context.clone();
     blocking(move || {
@@ -96,17 +100,17 @@ async fn signers(context: &ClusterContext, id: CacheId, hash: StorePathHash) -> 
 }
 
 /// Replies to a peer with the directory's records for these paths, signed with the local keys. This call blocks.
-pub(crate) fn countersign(
+pub(crate) fn sign_for_peer(
     context: &ClusterContext,
     from: NodeId,
     cache: CacheId,
     hashes: &[StorePathHash],
-) -> Reply {
+) -> PeerReply {
     let mut local = context.local.caches.find_shared(&cache);
     if !context.view.may_read(from, cache) {
         local = None;
     }
-    Reply::paths(hashes.iter().map(|hash| {
+    PeerReply::paths(hashes.iter().map(|hash| {
         let local = local.as_ref().filter(|local| local.secret.is_some())?;
         let record = context.view.path(cache, hash)?;
         let info = countersign(local, record.info.clone());
@@ -117,4 +121,4 @@ pub(crate) fn countersign(
 /// At most this many members are queried for one signature.
 const SIGNERS_MAX: usize = 3;
 /// If no member replies within this time, the path is served with its existing signatures.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

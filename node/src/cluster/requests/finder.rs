@@ -35,7 +35,7 @@ use crate::sys::task::{blocking, spawn};
 
 /// Looks up paths and their holders for the download sources in `source/`. It returns a peer's record only if a key of
 /// the cache has signed it, and hides paths that were just removed on this node.
-pub(crate) struct Finder {
+pub(crate) struct PathFinder {
     pub(crate) context: ClusterContext,
     /// No miss is reported until the startup sync is over.
     pub(crate) sync: StartupSync,
@@ -60,7 +60,7 @@ pub(crate) struct FinderState {
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
     /// The offline holders for which a client has waited in vain, and when. This uses the wall clock, which also counts
     /// the time that this machine sleeps, after which they may be reachable.
-    missed: BTreeMap<NodeId, u64>,
+    missed_holders: BTreeMap<NodeId, u64>,
 }
 
 /// A path record received from a peer.
@@ -70,13 +70,13 @@ struct QueryResult {
     at: Instant,
 }
 
-impl Finder {
+impl PathFinder {
     /// Finds a path that a connected peer has.
     ///
     /// Returns within the deadline, except just after startup, when it also waits for the first
     /// peer connections. Dropping the future does not stop the lookup.
     #[instrument(target = TRACED, level = "debug", name = "cluster lookup", skip_all)]
-    pub(crate) async fn path(
+    pub(crate) async fn find_path(
         &self,
         cache: CacheId,
         hash: StorePathHash,
@@ -93,7 +93,7 @@ impl Finder {
         // Most lookups are misses. Those read no log, and so need no blocking thread.
         if self.context.view.is_announced(cache, &hash) {
             let view = self.context.view.clone();
-            let builds = blocking(move || view.builds(cache, &hash)).await;
+            let builds = blocking(move || view.versions(cache, &hash)).await;
             announced.extend(builds.into_iter().map(Arc::new));
         }
         let mut known = announced
@@ -104,7 +104,7 @@ impl Finder {
             return Some(record);
         }
         if let Some(record) = announced.into_iter().next()
-            && self.serves_nar_of(&record).await
+            && self.has_local_nar(&record).await
         {
             return Some(record);
         }
@@ -115,7 +115,7 @@ impl Finder {
 
     /// Whether this node stores the NAR for another path of the same cache. It then counts as a
     /// holder, and may be the only one.
-    async fn serves_nar_of(&self, record: &PathRecord) -> bool {
+    async fn has_local_nar(&self, record: &PathRecord) -> bool {
         let local = Arc::clone(&self.context.local);
         let id = record.cache;
         let nar = record.info.nar_hash;
@@ -131,7 +131,7 @@ impl Finder {
     }
 
     /// Finds a path in the directory, whether or not a holder is connected.
-    pub(crate) async fn announced(
+    pub(crate) async fn find_announced(
         &self,
         cache: CacheId,
         hash: StorePathHash,
@@ -144,14 +144,14 @@ impl Finder {
     }
 
     /// Finds a path in the directory or, if gossip has not delivered it yet, on a connected peer.
-    pub(crate) async fn announced_or_found(
+    pub(crate) async fn find_announced_or_query(
         &self,
         cache: CacheId,
         hash: StorePathHash,
     ) -> Option<Arc<PathRecord>> {
-        match self.announced(cache, hash).await {
+        match self.find_announced(cache, hash).await {
             Some(record) => Some(record),
-            None => self.path(cache, hash).await,
+            None => self.find_path(cache, hash).await,
         }
     }
 
@@ -171,7 +171,7 @@ impl Finder {
     /// Finds a path of the cache with this NAR in the directory or in recent peer replies. If several paths have the
     /// NAR,
     /// it prefers `path`.
-    pub(crate) async fn nar(
+    pub(crate) async fn find_nar(
         &self,
         cache: CacheId,
         nar: NarHash,
@@ -183,7 +183,7 @@ impl Finder {
                 let named = path
                     .and_then(|hash| view.path(cache, &hash))
                     .filter(|record| record.info.nar_hash == nar);
-                named.or_else(|| view.nar(cache, &nar)).map(Arc::new)
+                named.or_else(|| view.nar_path(cache, &nar)).map(Arc::new)
             });
             let record = (announced.await).or_else(|| self.nar_found_by_query(cache, nar));
             record.filter(|record| !self.is_hidden(cache, record.info.path.hash()))
@@ -212,20 +212,20 @@ impl Finder {
             .view
             .holders(nar)
             .iter()
-            .any(|node| context.answers(node) && !context.is_connected(node))
+            .any(|node| context.is_open(node) && !context.is_connected(node))
     }
 
     /// Whether the NAR has a connected holder that has not recently failed a client.
     pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
-        !self.responsive(nar, self.holders(nar)).is_empty()
+        !self.filter_responsive(nar, self.holders(nar)).is_empty()
     }
 
     /// The holders that are worth a connection in a large cluster. Each node has its own order, so a
     /// closure needs few connections, and the nodes spread over the holders.
     pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;
-        let mut holders = self.responsive(nar, context.view.holders(nar));
-        holders.retain(|node| context.is_connected(node) || !context.answers(node));
+        let mut holders = self.filter_responsive(nar, context.view.holders(nar));
+        holders.retain(|node| context.is_connected(node) || !context.is_open(node));
         // A popular NAR has many holders. If two are connected, ranking all the others would be wasted work.
         if holders
             .iter()
@@ -245,13 +245,13 @@ impl Finder {
         holders
     }
 
-    fn responsive(&self, nar: &NarHash, mut holders: Vec<NodeId>) -> Vec<NodeId> {
+    fn filter_responsive(&self, nar: &NarHash, mut holders: Vec<NodeId>) -> Vec<NodeId> {
         holders.retain(|node| !self.context.network.link(*node).is_asleep());
         let undelivered = &self.state.lock().undelivered;
         holders.retain(|node| {
             undelivered
                 .get(&(*node, *nar))
-                .is_none_or(|at| at.elapsed() >= UNDELIVERED_FOR)
+                .is_none_or(|at| at.elapsed() >= UNDELIVERED_TTL)
         });
         holders
     }
@@ -263,12 +263,12 @@ impl Finder {
         let holders = self.holders(nar);
         if holders.is_empty() {
             let absent = self.context.view.holders(nar);
-            let missed = &mut self.state.lock().missed;
-            missed.retain(|_, at| is_lately(*at));
-            missed.extend(absent.into_iter().map(|node| (node, unix_now())));
+            let missed_holders = &mut self.state.lock().missed_holders;
+            missed_holders.retain(|_, at| is_recent(*at));
+            missed_holders.extend(absent.into_iter().map(|node| (node, unix_now())));
         }
         let undelivered = &mut self.state.lock().undelivered;
-        undelivered.retain(|_, at| at.elapsed() < UNDELIVERED_FOR);
+        undelivered.retain(|_, at| at.elapsed() < UNDELIVERED_TTL);
         for node in holders {
             undelivered.insert((node, *nar), Instant::now());
             let link = self.context.network.link(node);
@@ -281,16 +281,16 @@ impl Finder {
     /// Whether a client has recently waited in vain for each holder of a NAR to connect.
     pub(crate) fn has_missed_holders(&self, nar: &NarHash) -> bool {
         let holders = self.context.view.holders(nar);
-        let missed = &self.state.lock().missed;
+        let missed_holders = &self.state.lock().missed_holders;
         !holders.is_empty()
             && holders
                 .iter()
-                .all(|node| missed.get(node).is_some_and(|at| is_lately(*at)))
+                .all(|node| missed_holders.get(node).is_some_and(|at| is_recent(*at)))
     }
 
     /// Forgets earlier waits for this member, so that clients wait for it again the next time it is offline.
-    pub(crate) fn peer_connected(&self, node: &NodeId) {
-        self.state.lock().missed.remove(node);
+    pub(crate) fn on_peer_connected(&self, node: &NodeId) {
+        self.state.lock().missed_holders.remove(node);
     }
 
     /// Whether a peer recently returned this record. The directory may not have it yet.
@@ -312,7 +312,7 @@ impl Finder {
         let all: BTreeSet<PathKey> = keys.clone().collect();
         let hidden = keys.take(CACHED_MAX).map(|key| (key, Instant::now()));
         let mut state = self.state.lock();
-        state.removed.retain(|_, at| at.elapsed() < CACHED_FOR);
+        state.removed.retain(|_, at| at.elapsed() < CACHED_TTL);
         state.removed.extend(hidden);
         state
             .results
@@ -322,7 +322,7 @@ impl Finder {
     /// Whether a path was just removed here, and the directory may still have it.
     pub(crate) fn is_hidden(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let at = self.state.lock().removed.get(&(cache, *hash)).copied();
-        at.is_some_and(|at| at.elapsed() < CACHED_FOR)
+        at.is_some_and(|at| at.elapsed() < CACHED_TTL)
     }
 
     /// Finds a path in recent peer replies.
@@ -343,16 +343,16 @@ impl Finder {
         self.recent_result(|record| record.cache == cache && record.info.nar_hash == nar)
     }
 
-    fn recent_result(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
+    fn recent_result(&self, is_match: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
         let state = self.state.lock();
         let result = state
             .results
             .iter()
-            .rfind(|reply| reply.at.elapsed() < CACHED_FOR && wanted(&reply.record))?;
+            .rfind(|reply| reply.at.elapsed() < CACHED_TTL && is_match(&reply.record))?;
         let record = Arc::clone(&result.record);
         drop(state);
         // A removal may have arrived since.
-        self.context.view.accepts_answer(&record).then_some(record)
+        self.context.view.accepts_reply(&record).then_some(record)
     }
 
     /// Joins the running query for a path, or starts one. Returns `None` without peers, or with too many queries.
@@ -420,7 +420,7 @@ impl QuerySender {
 
     async fn send(self, cache: CacheId, batch: Vec<PathQuery>) {
         let context = self.context.clone();
-        let mut batch = blocking(move || with_peers(&context, batch)).await;
+        let mut batch = blocking(move || assign_peers(&context, batch)).await;
         let mut hashes = BTreeMap::<NodeId, Vec<StorePathHash>>::new();
         for query in &batch {
             for node in &query.open {
@@ -445,7 +445,7 @@ impl QuerySender {
         let mut timer = pin!(sleep(self.late_after));
         let mut is_late = false;
         loop {
-            let open = self.answer_misses(&mut batch, &quiet);
+            let open = self.resolve_misses(&mut batch, &quiet);
             if open.is_empty() {
                 return;
             }
@@ -467,13 +467,17 @@ impl QuerySender {
     }
 
     /// Reports a miss for the queries that have no peer worth waiting for. Returns all peers that have not replied yet.
-    fn answer_misses(&self, batch: &mut [PathQuery], quiet: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    fn resolve_misses(
+        &self,
+        batch: &mut [PathQuery],
+        quiet: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
         let mut open = BTreeSet::new();
         for query in batch {
             if query.open.iter().all(|node| {
                 (quiet.contains(node) && !query.is_announced) || self.is_too_late(*node)
             }) {
-                self.state.lock().answer(query, None);
+                self.state.lock().resolve_query(query, None);
             }
             open.extend(&query.open);
         }
@@ -481,7 +485,7 @@ impl QuerySender {
     }
 
     fn is_too_late(&self, node: NodeId) -> bool {
-        self.context.network.link(node).is_always_late() && !self.notices.is_awaited(node)
+        self.context.network.link(node).is_always_late() && !self.notices.should_await(node)
     }
 
     async fn take_reply(&self, batch: &mut [PathQuery], from: NodeId, records: Vec<PathRecord>) {
@@ -495,24 +499,24 @@ impl QuerySender {
                 continue;
             };
             let view = self.context.view.clone();
-            if let Some(record) = blocking(move || verified(&view, record)).await {
+            if let Some(record) = blocking(move || verify_record(&view, record)).await {
                 query.open.clear();
                 let mut state = self.state.lock();
                 state.remember(from, Arc::clone(&record));
-                state.answer(query, Some(record));
+                state.resolve_query(query, Some(record));
             }
         }
     }
 }
 
 /// Assigns to each query the nearest peers that may be told about its path. This call blocks.
-fn with_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
+fn assign_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
     let mut peers = context.network.peers();
     peers.retain(|peer| peer.supports_bulk);
     peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
     for query in &mut batch {
         query.open = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());
-        query.open.truncate(ASKED_MAX);
+        query.open.truncate(QUERIED_PEERS_MAX);
         query.is_announced = context.view.is_announced(query.key.0, &query.key.1);
     }
     batch
@@ -527,7 +531,7 @@ impl FinderState {
         Some((cache, of_cache.take(HASHES_MAX).collect()))
     }
 
-    fn answer(&mut self, query: &mut PathQuery, record: Option<Arc<PathRecord>>) {
+    fn resolve_query(&mut self, query: &mut PathQuery, record: Option<Arc<PathRecord>>) {
         if let Some(done) = query.done.take() {
             self.queries.remove(&query.key);
             done.send_replace(record);
@@ -545,26 +549,26 @@ impl FinderState {
 }
 
 /// Returns the record if a key of its cache signed it, and it was not removed since its push.
-fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>> {
+fn verify_record(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>> {
     let config = view.cache(record.cache)?;
     let fingerprint = record.info.fingerprint(&config.store_dir);
     let keys = config.trusted_keys();
     keys.verify(&fingerprint, &record.info.signatures)?;
-    view.accepts_answer(&record).then(|| Arc::new(record))
+    view.accepts_reply(&record).then(|| Arc::new(record))
 }
 
-fn is_lately(at: u64) -> bool {
-    unix_now().abs_diff(at) < MISSED_FOR.as_secs()
+fn is_recent(at: u64) -> bool {
+    unix_now().abs_diff(at) < MISSED_TTL.as_secs()
 }
 
 /// A query waits at most this long for the previous request. On a LAN the reply comes sooner.
 const GATHER_MAX: Duration = Duration::from_millis(1);
-const ASKED_MAX: usize = 8;
+const QUERIED_PEERS_MAX: usize = 8;
 /// At most this many lookups are in flight. Beyond that, a path missing from the directory is a miss.
 const QUERIES_MAX: usize = 1024;
 /// A cached reply must live longer than gossip takes to deliver the record.
-const CACHED_FOR: Duration = Duration::from_secs(30);
-const MISSED_FOR: Duration = Duration::from_secs(600);
-const UNDELIVERED_FOR: Duration = Duration::from_secs(60);
+const CACHED_TTL: Duration = Duration::from_secs(30);
+const MISSED_TTL: Duration = Duration::from_secs(600);
+const UNDELIVERED_TTL: Duration = Duration::from_secs(60);
 /// At most this many replies are cached.
 const CACHED_MAX: usize = 1024;

@@ -17,7 +17,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Pull, Pulled};
+use crate::cluster::network::query::{PullReply, PullRequest};
 use crate::exchange::Exchange;
 use crate::sys::pipe::Piece;
 
@@ -25,10 +25,10 @@ use crate::sys::pipe::Piece;
 pub(crate) struct NarPull<'a> {
     pub(crate) node: NodeId,
     /// The first request.
-    pub(crate) pull: Pull,
+    pub(crate) pull: PullRequest,
     pub(crate) nar_size: u64,
     /// This channel receives the compressed frames.
-    pub(crate) pieces: &'a Sender<Piece>,
+    pub(crate) frames: &'a Sender<Piece>,
     /// This counts the bytes of the frames received.
     pub(crate) received: &'a AtomicU64,
     pub(crate) time_limit: Option<TimeLimit>,
@@ -54,19 +54,19 @@ impl PullClient {
     pub(crate) async fn pull_nar(&self, nar: NarPull<'_>) -> Result<(), &'static str> {
         let mut pull = nar.pull;
         let nar_size = nar.nar_size;
-        let mut progress = PullPace::new(Instant::now(), pull.from, nar_size, nar.time_limit);
+        let mut progress = PullProgress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
         while pull.from < nar_size {
             let reply = tokio::select! {
                 biased;
-                () = progress.too_slow() => return Err("the transfer would take too long"),
+                () = progress.wait_until_too_slow() => return Err("the transfer would take too long"),
                 reply = self.context.call(nar.node, pull) => reply,
             };
             let pulled = reply.map_err(|_| "the peer does not answer")?;
             self.exchange.traffic().received(nar.node, pulled.bytes());
-            let (chunks, is_all) = match pulled {
-                Pulled::Nothing => return Err("the peer does not have it"),
-                Pulled::Chunks(chunks) => (chunks, false),
-                Pulled::AllSoFar(chunks) => (chunks, true),
+            let (chunks, is_peer_waiting) = match pulled {
+                PullReply::Unavailable => return Err("the peer does not have it"),
+                PullReply::Chunks(chunks) => (chunks, false),
+                PullReply::AllSoFar(chunks) => (chunks, true),
             };
             let is_empty = chunks.is_empty();
             for chunk in chunks {
@@ -77,12 +77,12 @@ impl PullClient {
                 }
                 let len = chunk.frame.len() as u64;
                 nar.received.fetch_add(len, Ordering::Relaxed);
-                let piece = Piece::Data(chunk.frame);
-                if nar.pieces.send(piece).await.is_err() {
+                let part = Piece::Data(chunk.frame);
+                if nar.frames.send(part).await.is_err() {
                     return Ok(());
                 }
             }
-            progress.answered(Instant::now(), pull.from, is_all);
+            progress.record_reply(Instant::now(), pull.from, is_peer_waiting);
             if progress.is_stalled(Instant::now()) {
                 return Err("the transfer stalled");
             }
@@ -90,53 +90,53 @@ impl PullClient {
                 sleep(PAUSE).await;
             }
         }
-        let _ = nar.pieces.send(Piece::End).await;
+        let _ = nar.frames.send(Piece::End).await;
         Ok(())
     }
 }
 
 /// Estimates whether a pull will finish in time. That depends on the peer's upstream as well as on its link.
-struct PullPace {
+struct PullProgress {
     size: u64,
     /// The number of NAR bytes received so far, including those before the pull's start.
-    at: u64,
+    offset: u64,
     /// When this node or the peer last received data.
-    moved: Instant,
+    last_progress_at: Instant,
     /// The time and offset at which this node last caught up with the peer. The progress since then
     /// measures the peer's speed.
     caught_up: (Instant, u64),
-    begun: Instant,
+    started_at: Instant,
     limit: Option<TimeLimit>,
 }
 
-impl PullPace {
-    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> PullPace {
-        PullPace {
+impl PullProgress {
+    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> PullProgress {
+        PullProgress {
             size,
-            at: from,
-            moved: now,
+            offset: from,
+            last_progress_at: now,
             caught_up: (now, from),
-            begun: now,
+            started_at: now,
             limit,
         }
     }
 
     /// Records a reply that ends at `offset`. `is_peer_waiting` means that the peer has no more data yet.
-    fn answered(&mut self, now: Instant, at: u64, is_all: bool) {
-        if is_all || at > self.at {
-            self.moved = now;
+    fn record_reply(&mut self, now: Instant, offset: u64, is_peer_waiting: bool) {
+        if is_peer_waiting || offset > self.offset {
+            self.last_progress_at = now;
         }
         let is_excused = self
             .limit
-            .is_none_or(|limit| now - self.begun < limit.peer_download);
-        if is_all && is_excused {
-            self.caught_up = (now, at);
+            .is_none_or(|limit| now - self.started_at < limit.peer_download);
+        if is_peer_waiting && is_excused {
+            self.caught_up = (now, offset);
         }
-        self.at = at;
+        self.offset = offset;
     }
 
     fn is_stalled(&self, now: Instant) -> bool {
-        now - self.moved > STALLED_MAX
+        now - self.last_progress_at > STALLED_MAX
     }
 
     /// Whether the bytes outstanding at the last catch-up would take longer than the limit.
@@ -146,16 +146,16 @@ impl PullPace {
             return false;
         };
         let mut grace = (limit.transfer / 2).min(STALLED_MAX);
-        if since > self.begun {
+        if since > self.started_at {
             grace = grace.max(CAUGHT_UP_GRACE);
         }
         let took = now - since;
-        let came = (self.at - from).max(1);
-        let needed = took.as_secs_f64() * (self.size - from) as f64 / came as f64;
-        took > grace && (self.at == from || needed > limit.transfer.as_secs_f64())
+        let received_len = (self.offset - from).max(1);
+        let needed = took.as_secs_f64() * (self.size - from) as f64 / received_len as f64;
+        took > grace && (self.offset == from || needed > limit.transfer.as_secs_f64())
     }
 
-    async fn too_slow(&self) {
+    async fn wait_until_too_slow(&self) {
         while !self.is_too_slow(Instant::now()) {
             sleep(PAUSE).await;
         }
@@ -183,11 +183,11 @@ mod tests {
     #[test]
     fn a_slow_transfer_is_detected_after_a_grace_period() {
         let mib = 1 << 20;
-        let begun = Instant::now();
-        let is_too_slow = |max, took, came, size| {
-            let mut progress = PullPace::new(begun, 0, size, limit(max, 0));
-            progress.answered(begun, came, false);
-            progress.is_too_slow(begun + Duration::from_secs(took))
+        let started_at = Instant::now();
+        let is_too_slow = |max, took, received_len, size| {
+            let mut progress = PullProgress::new(started_at, 0, size, limit(max, 0));
+            progress.record_reply(started_at, received_len, false);
+            progress.is_too_slow(started_at + Duration::from_secs(took))
         };
         assert!(!is_too_slow(150, 5, 0, mib), "it may yet come");
         assert!(is_too_slow(150, 21, 0, mib));
@@ -203,11 +203,11 @@ mod tests {
 
     #[test]
     fn a_peer_on_a_slower_line_is_abandoned_although_it_downloads_for_itself() {
-        let begun = Instant::now();
-        let mut progress = PullPace::new(begun, 0, 100_000, limit(2, 6));
+        let started_at = Instant::now();
+        let mut progress = PullProgress::new(started_at, 0, 100_000, limit(2, 6));
         let left_at = (1..100).find(|&second| {
-            let now = begun + Duration::from_secs(second);
-            progress.answered(now, second * 1000, true);
+            let now = started_at + Duration::from_secs(second);
+            progress.record_reply(now, second * 1000, true);
             progress.is_too_slow(now)
         });
         assert_eq!(left_at, Some(9));
@@ -217,31 +217,31 @@ mod tests {
     #[test]
     fn a_peer_is_not_abandoned_over_a_slow_upstream() {
         let size = 24_000_000;
-        let begun = Instant::now();
-        let after = |seconds| begun + Duration::from_secs(seconds);
-        let is_left = |progress: &PullPace, seconds| {
+        let started_at = Instant::now();
+        let after = |seconds| started_at + Duration::from_secs(seconds);
+        let is_left = |progress: &PullProgress, seconds| {
             let now = after(seconds);
             progress.is_stalled(now) || progress.is_too_slow(now)
         };
-        let slowly = |is_all| {
-            let mut progress = PullPace::new(begun, 0, size, limit(150, u64::MAX));
+        let slowly = |is_peer_waiting| {
+            let mut progress = PullProgress::new(started_at, 0, size, limit(150, u64::MAX));
             // The peer sends nothing until it has 2 MB.
-            let mut answers = (1..=200).map(|second: u64| {
-                let at = (second * 100_000).saturating_sub(2_000_000);
-                progress.answered(after(second), at, is_all);
+            let mut replies = (1..=200).map(|second: u64| {
+                let offset = (second * 100_000).saturating_sub(2_000_000);
+                progress.record_reply(after(second), offset, is_peer_waiting);
                 is_left(&progress, second)
             });
-            let left = answers.position(|is_left| is_left);
+            let left = replies.position(|is_left| is_left);
             (left, progress)
         };
         assert_eq!(slowly(false).0, Some(20), "it fetches it for nobody else");
         let (left, mut progress) = slowly(true);
         assert_eq!(left, None);
         // The peer now has the whole NAR, but the link to it is slow.
-        progress.answered(after(221), 18_010_000, false);
+        progress.record_reply(after(221), 18_010_000, false);
         assert!(is_left(&progress, 221));
         let (_, mut progress) = slowly(true);
-        progress.answered(after(221), 23_000_000, false);
+        progress.record_reply(after(221), 23_000_000, false);
         assert!(!is_left(&progress, 221));
         assert!(is_left(&progress, 242), "nothing comes any more");
     }

@@ -14,34 +14,34 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::request::{Pushing, WatchPushes};
+use crate::cluster::network::request::{NotifyPushing, WatchPushes};
 use crate::sys::task::spawn;
 
 /// Tracks both the peers that this node watches, for `PathFinder`, and the peers that watch it, for pushes.
 pub(crate) struct PushNotices {
     context: ClusterContext,
-    watches: Mutex<BTreeMap<NodeId, Watch>>,
-    own: Mutex<OwnPushes>,
+    watches: Mutex<BTreeMap<NodeId, PeerPushWatch>>,
+    own: Mutex<LocalPushState>,
 }
 
 /// What this node knows of a peer's pushes.
-struct Watch {
-    asked_at: Instant,
+struct PeerPushWatch {
+    requested_at: Instant,
     is_granted: bool,
     noticed_at: Option<Instant>,
 }
 
 /// The time of the latest push to this node, and the peers that must be notified of the next.
 #[derive(Default)]
-struct OwnPushes {
+struct LocalPushState {
     latest: Option<Instant>,
-    watchers: BTreeMap<NodeId, Watcher>,
+    watchers: BTreeMap<NodeId, PushWatcher>,
 }
 
 /// A peer that watches this node's pushes.
-struct Watcher {
+struct PushWatcher {
     since: Instant,
-    told_at: Option<Instant>,
+    notified_at: Option<Instant>,
 }
 
 impl PushNotices {
@@ -65,17 +65,17 @@ impl PushNotices {
             .lag(node)
             .is_some_and(|lag| lag.behind == 0);
         let mut watches = self.watches.lock();
-        watches.retain(|_, watch| watch.asked_at.elapsed() < WATCHED_FOR);
+        watches.retain(|_, watch| watch.requested_at.elapsed() < WATCH_TTL);
         // A peer that has restarted has forgotten its watchers.
         if let Some(watch) = watches.get(&node)
-            && watch.asked_at >= connected_at
+            && watch.requested_at >= connected_at
         {
             return has_log && watch.is_granted && !watch.has_notice();
         }
         watches.insert(
             node,
-            Watch {
-                asked_at: Instant::now(),
+            PeerPushWatch {
+                requested_at: Instant::now(),
                 is_granted: false,
                 noticed_at: None,
             },
@@ -85,12 +85,12 @@ impl PushNotices {
     }
 
     /// Whether a peer has recently sent a notice, and is near enough to reply to a lookup in time.
-    pub(super) fn is_awaited(&self, node: NodeId) -> bool {
+    pub(super) fn should_await(&self, node: NodeId) -> bool {
         if self.context.round_trip(&node) >= self.context.local.config.cluster.deadline {
             return false;
         }
         let watches = self.watches.lock();
-        watches.get(&node).is_some_and(Watch::has_notice)
+        watches.get(&node).is_some_and(PeerPushWatch::has_notice)
     }
 
     async fn watch(self: Arc<Self>, node: NodeId) {
@@ -105,7 +105,7 @@ impl PushNotices {
     }
 
     /// Records a peer's notice that it is receiving pushes.
-    pub(crate) fn receive(&self, node: NodeId) {
+    pub(crate) fn receive_notice(&self, node: NodeId) {
         if let Some(watch) = self.watches.lock().get_mut(&node) {
             watch.noticed_at = Some(Instant::now());
         }
@@ -117,21 +117,21 @@ impl PushNotices {
         own.drop_expired();
         own.watchers.insert(
             node,
-            Watcher {
+            PushWatcher {
                 since: Instant::now(),
-                told_at: None,
+                notified_at: None,
             },
         );
-        is_within(own.latest, NOTICE_FOR / 2)
+        is_within(own.latest, NOTICE_TTL / 2)
     }
 
     /// Call this before confirming a push. It waits for a watcher no longer than a lookup would, and is cancel safe.
-    pub(crate) async fn send(&self) {
+    pub(crate) async fn notify_watchers(&self) {
         let now = Instant::now();
-        let due = self.own.lock().note_push(now);
+        let due = self.own.lock().record_push(now);
         let notices = due.iter().map(|&node| {
             let context = self.context.clone();
-            spawn(async move { context.call(node, Pushing).await })
+            spawn(async move { context.call(node, NotifyPushing).await })
         });
         let _ = timeout(
             self.context.local.config.cluster.deadline,
@@ -142,32 +142,32 @@ impl PushNotices {
         for node in due {
             own.watchers
                 .entry(node)
-                .and_modify(|watcher| watcher.told_at = Some(now));
+                .and_modify(|watcher| watcher.notified_at = Some(now));
         }
     }
 }
 
-impl Watch {
+impl PeerPushWatch {
     fn has_notice(&self) -> bool {
-        is_within(self.noticed_at, NOTICE_FOR)
+        is_within(self.noticed_at, NOTICE_TTL)
     }
 }
 
-impl OwnPushes {
+impl LocalPushState {
     /// Returns the watchers that need a notice.
-    fn note_push(&mut self, now: Instant) -> Vec<NodeId> {
+    fn record_push(&mut self, now: Instant) -> Vec<NodeId> {
         self.latest = Some(now);
         self.drop_expired();
         self.watchers
             .iter()
-            .filter(|(_, watcher)| !is_within(watcher.told_at, NOTICE_FOR / 2))
+            .filter(|(_, watcher)| !is_within(watcher.notified_at, NOTICE_TTL / 2))
             .map(|(node, _)| *node)
             .collect()
     }
 
     fn drop_expired(&mut self) {
         self.watchers
-            .retain(|_, watcher| watcher.since.elapsed() < WATCHED_FOR);
+            .retain(|_, watcher| watcher.since.elapsed() < WATCH_TTL);
     }
 }
 
@@ -175,6 +175,6 @@ fn is_within(at: Option<Instant>, time: Duration) -> bool {
     at.is_some_and(|at| at.elapsed() < time)
 }
 
-const WATCHED_FOR: Duration = Duration::from_secs(600);
+const WATCH_TTL: Duration = Duration::from_secs(600);
 /// A notice is renewed after half of this time. The other half gives gossip time to deliver the record.
-const NOTICE_FOR: Duration = Duration::from_secs(20);
+const NOTICE_TTL: Duration = Duration::from_secs(20);

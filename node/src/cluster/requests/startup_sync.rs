@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::peer_exchange::meet_members;
+use crate::cluster::network::peer_exchange::wait_for_members;
 
 /// Tells lookups whether this node has contacted the promptly reachable members since startup.
 #[derive(Clone)]
@@ -29,20 +29,20 @@ impl StartupSync {
     /// Runs a lookup. If it misses during the sync, this waits for the end of the sync and runs it again.
     pub(crate) async fn look_up<T, F: Future<Output = Option<T>>>(
         &self,
-        look: impl Fn() -> F,
+        try_find: impl Fn() -> F,
     ) -> Option<T> {
         let was_over = self.is_over();
-        let found = look().await;
+        let found = try_find().await;
         if found.is_some() || was_over {
             return found;
         }
         self.wait().await;
-        look().await
+        try_find().await
     }
 }
 
 /// Waits until known members are connected and the logs have caught up, also from the bucket. Then it sets `done`.
-pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
+pub(crate) async fn run_startup_sync(context: ClusterContext, done: watch::Sender<bool>) {
     let ClusterContext { network, view, .. } = &context;
     let is_alone = view.is_only_member();
     // Members whose addresses changed are discovered, or dial in, a moment later.
@@ -53,26 +53,26 @@ pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
             })
             .await;
         while !network.peers().is_empty() && !view.has_caught_up() {
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
-        meet_members(&context).await;
-        while awaits_bucket(&context) {
-            sleep(PAUSE).await;
+        wait_for_members(&context).await;
+        while is_awaiting_bucket(&context) {
+            sleep(POLL_INTERVAL).await;
         }
     };
     // The timeout limits the wait for offline members.
     let _ = timeout(SYNC_MAX, synced).await;
-    end.send_replace(true);
+    done.send_replace(true);
 }
 
 /// Whether the bucket may have unread log segments from an offline *keeper*, a member that writes the bucket.
-fn awaits_bucket(context: &ClusterContext) -> bool {
+fn is_awaiting_bucket(context: &ClusterContext) -> bool {
     let bucket = context.view.bucket.get();
     let keepers = context.view.other_keepers_with_bucket();
     context.local.bucket.get().is_some()
         && !bucket.is_some_and(|bucket| bucket.has_read_journals.load(Ordering::Acquire))
-        && !keepers.iter().all(|keeper| context.answers(keeper))
+        && !keepers.iter().all(|keeper| context.is_open(keeper))
 }
 
 const SYNC_MAX: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);

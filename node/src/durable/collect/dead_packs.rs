@@ -43,7 +43,7 @@ pub(super) fn write_dead(
         };
         text.push_str(&line);
     }
-    files.write_list(DEAD, &text)
+    files.write_text(DEAD, &text)
 }
 
 const DEAD: &str = "bucket/dead";
@@ -59,7 +59,7 @@ mod tests {
     fn a_long_list_of_dead_packs_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
-        std::fs::create_dir_all(files.bucket()).unwrap();
+        std::fs::create_dir_all(files.bucket_dir()).unwrap();
         let since = 1_800_000_000;
         let is_allowed = false;
         let packs = (0..10_000_u128).map(|number| PackId::from_bytes(number.to_be_bytes()));

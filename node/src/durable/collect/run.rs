@@ -71,7 +71,7 @@ pub(super) async fn collect(
     gone: HashSet<RecordId>,
 ) -> Result<BucketGcReply, CollectError> {
     let shared = &writer.bucket;
-    let is_ready = writer.context.am_keeper() && (request.dry_run || writer.journal_logs().await?);
+    let is_ready = writer.context.is_keeper() && (request.dry_run || writer.journal_logs().await?);
     if !is_ready {
         return Err(CollectError::NotReady);
     }
@@ -279,7 +279,7 @@ impl Run<'_> {
     ) -> Result<impl Fn(&RecordId) -> Liveness, CollectError> {
         let view = &self.writer.context.view;
         let mut journaled = journals.journaled.iter();
-        if let Some((node, _)) = journaled.find(|(node, seq)| view.lacks(**node, **seq)) {
+        if let Some((node, _)) = journaled.find(|(node, seq)| view.is_missing(**node, **seq)) {
             return Err(CollectError::Behind(*node));
         }
         let live_records = self
@@ -357,7 +357,7 @@ impl Run<'_> {
                 Collector::Idle(_) if going.peek().is_none() => return Ok(()),
                 Collector::Idle(idle) => idle.condemn(&mut going),
                 Collector::Write(write) => {
-                    if !self.writer.context.am_keeper() {
+                    if !self.writer.context.is_keeper() {
                         return Err(CollectError::NotReady);
                     }
                     let key = write.key(&self.writer.context.me, u32::from_le_bytes(random()));
@@ -491,7 +491,7 @@ impl Run<'_> {
             let dots = dots
                 .iter()
                 .filter(|dot| liveness.contains(&view.liveness(**dot)));
-            let paths = dots.filter_map(|dot| view.path_of(*dot)).take(most);
+            let paths = dots.filter_map(|dot| view.path_at(*dot)).take(most);
             paths.map(|path| (key_of(&path), path.info.path)).collect()
         };
         self.writer.blocking(find).await

@@ -13,11 +13,13 @@ use attic_store::StorePathHash;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepRequest;
-use crate::cluster::network::request::{Hold, IsLeaving, ListStored, Promise};
+use crate::cluster::network::request::{
+    CheckIsLeaving, LegacyFetchPaths, LegacyPromisePaths, ListStoredPaths,
+};
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::task::blocking;
 
@@ -41,7 +43,7 @@ impl Asker {
     }
 
     /// Runs the search for each version to its end. `versions` must fit into one request (`HASHES_MAX`).
-    pub(crate) async fn search(&self, builds: &[Build]) -> Vec<PromiseSearch> {
+    pub(crate) async fn search(&self, builds: &[PathVersion]) -> Vec<PromiseSearch> {
         let promises = &self.promiser.promises;
         let (members, searches) =
             begin_searches(promises, self.cache, builds.to_vec(), self.goal).await;
@@ -55,7 +57,7 @@ impl Asker {
         &self,
         members: &CacheMembers,
         node: NodeId,
-        builds: Vec<Build>,
+        builds: Vec<PathVersion>,
     ) -> Vec<KeepReply> {
         let count = builds.len();
         if let Some((answer, at)) = self.refusing.lock().get(&node)
@@ -78,7 +80,7 @@ impl Asker {
         }
         let request = KeepRequest {
             cache,
-            builds,
+            versions: builds,
             is_handover,
             frontiers,
         };
@@ -112,20 +114,20 @@ impl Asker {
     ) -> Option<Vec<KeepReply>> {
         let Promises { context, older, .. } = &*self.promiser.promises;
         let cache = self.cache;
-        if request.is_handover && context.call(node, IsLeaving).await == Ok(true) {
+        if request.is_handover && context.call(node, CheckIsLeaving).await == Ok(true) {
             return None;
         }
-        let kept = self.kept_by_older(members, node, &request.builds).await?;
+        let kept = self.kept_by_older(members, node, &request.versions).await?;
         let mut answers = Vec::new();
         let mut to_fetch = Vec::new();
-        for (place, build) in request.builds.iter().enumerate() {
+        for (place, build) in request.versions.iter().enumerate() {
             let key = (cache, build.hash);
             if kept.contains(&build.hash) {
-                older.confirm(key, node);
+                older.record_confirmed(key, node);
                 answers.push(KeepReply::Promised);
                 continue;
             }
-            answers.push(match older.deny(key, node) {
+            answers.push(match older.record_missing(key, node) {
                 Some(ago) if ago < OLDER_FETCH_MAX => KeepReply::Working,
                 Some(_) => KeepReply::NoCapacity,
                 None => {
@@ -138,11 +140,11 @@ impl Asker {
             return Some(answers);
         }
         let hashes = to_fetch.iter().map(|(_, hash)| *hash).collect();
-        if let Ok(accepted @ 1..) = context.call(node, Hold { cache, hashes }).await {
+        if let Ok(accepted @ 1..) = context.call(node, LegacyFetchPaths { cache, hashes }).await {
             // The member accepts paths in order until it is busy. The next sweep requests the rest.
             for (count, (place, hash)) in to_fetch.into_iter().enumerate() {
                 if count < accepted as usize {
-                    older.asked((cache, hash), node);
+                    older.record_fetch_request((cache, hash), node);
                 }
                 answers[place] = KeepReply::Working;
             }
@@ -155,19 +157,22 @@ impl Asker {
         &self,
         members: &CacheMembers,
         node: NodeId,
-        builds: &[Build],
+        builds: &[PathVersion],
     ) -> Option<BTreeSet<StorePathHash>> {
         let cache = self.cache;
         let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
         let context = &self.promiser.context;
         if members.may_both_write(node) {
-            let given = context.call(node, Promise { cache, hashes }).await.ok()?;
+            let given = context
+                .call(node, LegacyPromisePaths { cache, hashes })
+                .await
+                .ok()?;
             let promised = builds.iter().zip(given).filter(|(_, is_given)| *is_given);
             return Some(promised.map(|(build, _)| build.hash).collect());
         }
-        let request = ListStored { cache, hashes };
+        let request = ListStoredPaths { cache, hashes };
         let records = context.call(node, request).await.ok()?;
-        let stored = records.iter().map(|record| Build::of(&record.info));
+        let stored = records.iter().map(|record| PathVersion::of(&record.info));
         let wanted = stored.filter(|build| builds.contains(build));
         Some(wanted.map(|build| build.hash).collect())
     }
@@ -176,7 +181,7 @@ impl Asker {
 pub(super) async fn begin_searches(
     promises: &Arc<Promises>,
     cache: CacheId,
-    builds: Vec<Build>,
+    builds: Vec<PathVersion>,
     goal: SearchGoal,
 ) -> (CacheMembers, Vec<PromiseSearch>) {
     let begun = promises.blocking(move |promises| {

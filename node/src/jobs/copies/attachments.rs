@@ -17,12 +17,12 @@ use tokio::sync::Semaphore;
 use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::AttachmentRequest;
 use crate::cluster::network::request::FetchBlob;
-use crate::cluster::paths::attachments::Attachments;
-use crate::cluster::replica::share_error::{ShareError, log_failure};
-use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
+use crate::cluster::paths::attachments::AttachmentTracker;
+use crate::cluster::replica::change_error::{ShareError, log_failure};
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::ask::{begin_searches, run_searches};
 use crate::sys::recent::{Recent, recent};
@@ -31,7 +31,7 @@ use crate::sys::recent::{Recent, recent};
 /// match an announced record.
 pub(crate) struct AttachmentCopier {
     context: ClusterContext,
-    pub(crate) attachments: Arc<Attachments>,
+    pub(crate) attachments: Arc<AttachmentTracker>,
     tasks: ClusterTasks,
     fetches: Semaphore,
     /// The paths for which `start_fetch` has a running task.
@@ -54,7 +54,10 @@ pub(crate) struct Untaken {
 }
 
 impl AttachmentCopier {
-    pub(crate) fn new(attachments: Arc<Attachments>, tasks: ClusterTasks) -> AttachmentCopier {
+    pub(crate) fn new(
+        attachments: Arc<AttachmentTracker>,
+        tasks: ClusterTasks,
+    ) -> AttachmentCopier {
         AttachmentCopier {
             context: attachments.context.clone(),
             attachments,
@@ -78,7 +81,7 @@ impl AttachmentCopier {
         };
         self.attachments
             .blocking(move |attachments| {
-                let mut commit = Commit::default();
+                let mut commit = PendingCommit::default();
                 let mut failed = Vec::new();
                 for hash in hashes {
                     match log_failure(attachments.announce(&cache, &hash)) {
@@ -226,13 +229,13 @@ impl AttachmentCopier {
     fn offer(&self, paths: &[PathKey]) -> Result<Offer, ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut live = Vec::new();
-        let mut commit = Commit::default();
+        let mut commit = PendingCommit::default();
         for (id, hash) in paths {
             if let Some(cache) = local.caches.find_shared(id)
                 && let Some(record) = view.unverified_path(*id, hash)
             {
                 commit.add(self.attachments.announce(&cache, hash)?);
-                live.push((cache, Build::of(&record.info)));
+                live.push((cache, PathVersion::of(&record.info)));
             }
         }
         log_failure(commit.wait());
@@ -288,7 +291,7 @@ impl AttachmentCopier {
         }
         let takes_any = request.is_parting && local.config.cluster.copies != CopyPolicy::Own;
         for (answer, (hash, key)) in answers.iter_mut().zip(request.attachments) {
-            if takes_any || self.attachments.keeps(&cache, &hash)? {
+            if takes_any || self.attachments.is_promised_here(&cache, &hash)? {
                 *answer = self.take(from, &cache, hash, key)?;
             }
         }
@@ -335,7 +338,7 @@ impl AttachmentCopier {
     }
 }
 
-impl Writes for AttachmentCopier {
+impl HasLogWriter for AttachmentCopier {
     fn writer(&self) -> &LogWriter {
         self.attachments.writer()
     }
@@ -344,7 +347,7 @@ impl Writes for AttachmentCopier {
 /// The attachments to offer to other members, each as its path and key.
 #[derive(Default)]
 struct Offer {
-    by_cache: BTreeMap<CacheId, Vec<(Build, String)>>,
+    by_cache: BTreeMap<CacheId, Vec<(PathVersion, String)>>,
     /// The attachments without a record, which no member could accept.
     untaken: Vec<Untaken>,
 }

@@ -12,9 +12,9 @@ use attic_p2p::ids::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::lost::count_lost;
 use crate::jobs::copies::repair::{Outcome, Repair};
@@ -27,8 +27,8 @@ pub(super) struct Census {
     promises: Arc<Promises>,
     repair: Repair,
     tasks: ClusterTasks,
-    peers_changed: Subscription,
-    copies_changed: Subscription,
+    peers_changed: EventSubscription,
+    copies_changed: EventSubscription,
     running_repair: Option<oneshot::Receiver<Outcome>>,
 }
 
@@ -91,10 +91,12 @@ impl Census {
         let promises = &self.promises;
         let begun = Instant::now();
         let found = promises.blocking(find_shortfalls).await;
-        promises.shortage.set_lacking(found.lacking, found.missed);
-        promises.shortage.set_sole(found.sole);
+        promises
+            .shortage
+            .set_under_replicated(found.lacking, found.missed);
+        promises.shortage.set_uncopied(found.sole);
         self.schedule.after_count(begun.elapsed());
-        let is_admin = promises.writer.keys.members.issues();
+        let is_admin = promises.writer.keys.members.is_admin();
         if is_admin && self.schedule.has_rested_for_losses() {
             let begun = Instant::now();
             promises.blocking(count_lost).await;

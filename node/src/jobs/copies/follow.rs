@@ -12,13 +12,13 @@ use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StorePathHash};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::planner::{PlanFailure, Planner, Remaining};
-use crate::cluster::replica::share_error::{ShareError, log_failure};
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::paths::planner::{PathPlanner, PlanFailure, Remaining};
+use crate::cluster::replica::change_error::{ShareError, log_failure};
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::handover::hand_over_batch;
@@ -27,10 +27,10 @@ use crate::sys::worker::{CpuShare, UNTIL_WOKEN, Worker};
 
 /// The worker that drains the path queue. A path that is not finished returns to the queue with a growing pause.
 pub(super) struct PathFollower {
-    planner: Arc<Planner>,
+    planner: Arc<PathPlanner>,
     promiser: Arc<Promiser>,
     copier: Arc<AttachmentCopier>,
-    peers_changed: Subscription,
+    peers_changed: EventSubscription,
     /// The shortest pause before a retry, so that many waiting paths take a small share of the time.
     rest: Duration,
     /// The paths whose last plan has failed. `status` shows `last_error` until none is left.
@@ -63,7 +63,7 @@ impl Worker for PathFollower {
             }
             let (remaining, failure) = self
                 .planner
-                .blocking(move |planner| planner.try_act(id, &hashes, PlanTrigger::Queue))
+                .blocking(move |planner| planner.try_plan_paths(id, &hashes, PlanTrigger::Queue))
                 .await;
             if let Some(PlanFailure { paths, error }) = failure {
                 self.failing
@@ -112,7 +112,7 @@ impl Worker for PathFollower {
 
 impl PathFollower {
     pub(super) fn new(
-        planner: &Arc<Planner>,
+        planner: &Arc<PathPlanner>,
         promiser: &Arc<Promiser>,
         copier: &Arc<AttachmentCopier>,
     ) -> PathFollower {
@@ -134,9 +134,11 @@ impl PathFollower {
         let mut retries = Retries::new();
         for (hash, action) in remaining {
             match action {
-                PathAction::RequestCopies(nar) => batch.lacking_copies.push(Build { hash, nar }),
-                PathAction::FetchRival(nar) => batch.rivals.push(Build { hash, nar }),
-                PathAction::HandOver(nar) => unwanted.push(Build { hash, nar }),
+                PathAction::RequestCopies(nar) => {
+                    batch.lacking_copies.push(PathVersion { hash, nar })
+                }
+                PathAction::FetchRival(nar) => batch.rivals.push(PathVersion { hash, nar }),
+                PathAction::HandOver(nar) => unwanted.push(PathVersion { hash, nar }),
                 PathAction::AnnounceAttachments => batch.with_attachments.push(hash),
                 PathAction::HandOverAttachments => batch.only_attachments.push(hash),
                 PathAction::FetchAttachments(records) => {
@@ -196,7 +198,7 @@ impl PathFollower {
     }
 
     /// Hands over and evicts versions that this node need not keep. All are planned again, as their attachments remain.
-    async fn hand_over(&self, id: CacheId, builds: Vec<Build>) -> Retries {
+    async fn hand_over(&self, id: CacheId, builds: Vec<PathVersion>) -> Retries {
         let mut retries: Retries = builds.iter().map(|build| (build.hash, &SOON)).collect();
         let mut taken = Vec::new();
         for (build, search) in hand_over_batch(&self.promiser, id, builds, SearchGoal::Yield).await
@@ -222,8 +224,8 @@ impl PathFollower {
 /// The paths of one cache, grouped by the action that they need.
 #[derive(Default)]
 struct Batch {
-    lacking_copies: Vec<Build>,
-    rivals: Vec<Build>,
+    lacking_copies: Vec<PathVersion>,
+    rivals: Vec<PathVersion>,
     with_attachments: Vec<StorePathHash>,
     only_attachments: Vec<StorePathHash>,
 }

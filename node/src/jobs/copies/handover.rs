@@ -13,14 +13,14 @@ use attic_p2p::ids::CacheId;
 use attic_store::{CapThreshold, CollectionOptions, Store, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::eviction::{is_alone, needs_handover};
-use crate::cluster::paths::planner::Planner;
+use crate::cluster::paths::eviction::{is_standalone, needs_handover};
+use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::promises::space::Round;
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::paths::promises::capacity::HandoverRound;
+use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::clock::until_next_second;
@@ -29,13 +29,13 @@ use crate::sys::worker::Worker;
 /// The worker that hands promises over when they take too much of the size cap, or a push needs their space. It runs
 /// only on a node that has a size cap.
 pub(super) struct HandoverJob {
-    planner: Arc<Planner>,
+    planner: Arc<PathPlanner>,
     promiser: Arc<Promiser>,
     pause: Duration,
 }
 
 impl HandoverJob {
-    pub(super) fn new(planner: &Arc<Planner>, promiser: &Arc<Promiser>) -> HandoverJob {
+    pub(super) fn new(planner: &Arc<PathPlanner>, promiser: &Arc<Promiser>) -> HandoverJob {
         HandoverJob {
             planner: Arc::clone(planner),
             promiser: Arc::clone(promiser),
@@ -44,8 +44,8 @@ impl HandoverJob {
     }
 
     /// Hands paths over in the given order, until `excess` bytes are freed or in transfer.
-    async fn hand_over(&self, paths: Vec<Kept>, excess: u64) -> Round {
-        let mut round = Round::default();
+    async fn hand_over(&self, paths: Vec<Kept>, excess: u64) -> HandoverRound {
+        let mut round = HandoverRound::default();
         let mut paths = paths.into_iter().peekable();
         while round.freed_bytes + round.moving_bytes < excess && paths.peek().is_some() {
             let mut batch: BTreeMap<CacheId, Vec<Kept>> = BTreeMap::new();
@@ -60,7 +60,7 @@ impl HandoverJob {
             for (id, mut paths) in batch {
                 round.freed_bytes += evict_durable(&self.planner, id, &mut paths).await;
                 paths.retain(|path| path.because == KeptBecause::Promised);
-                let lens: BTreeMap<Build, u64> =
+                let lens: BTreeMap<PathVersion, u64> =
                     paths.iter().map(|path| (path.build, path.len)).collect();
                 let builds = lens.keys().copied().collect();
                 let searched = hand_over_batch(&self.promiser, id, builds, SearchGoal::Evict).await;
@@ -71,11 +71,11 @@ impl HandoverJob {
                         round.moving_bytes += lens[&build];
                     }
                     // A read-only member cannot be the successor of a writer.
-                    round.lacks_writer |= search.is_missing_writer();
+                    round.is_missing_writer |= search.is_missing_writer();
                 }
             }
         }
-        round.lacks_writer &= round.freed_bytes < excess;
+        round.is_missing_writer &= round.freed_bytes < excess;
         round
     }
 }
@@ -90,19 +90,19 @@ impl Worker for HandoverJob {
     /// Runs one round. Pushes wait for its end, so it wakes them even after an error.
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let promises = &self.promiser.promises;
-        let space = &promises.space;
+        let space = &promises.capacity;
         let (excess, paths) = match promises.blocking(due_for_handover).await {
             Ok(Some(due)) => due,
             none_or_error => {
-                space.note_round(Round::default());
+                space.record_round(HandoverRound::default());
                 space.wake_pushes();
                 self.pause = until_next_second();
                 return none_or_error.map(|_| self.pause);
             }
         };
         let round = self.hand_over(paths, excess).await;
-        space.forget_protected();
-        space.note_round(round);
+        space.invalidate_protected();
+        space.record_round(round);
         let mut shrunk = Ok(());
         if round.freed_bytes > 0 {
             let shrinking = promises.blocking(|promises| shrink(&promises.context.local.store));
@@ -121,7 +121,7 @@ impl Worker for HandoverJob {
 
     async fn woken(&mut self) {
         let promises = &self.promiser.promises;
-        promises.space.until_push_needs_room().await;
+        promises.capacity.wait_for_push_demand().await;
     }
 }
 
@@ -129,7 +129,7 @@ impl Worker for HandoverJob {
 struct Kept {
     cache: CacheId,
     /// The path, and which of its NARs is stored.
-    build: Build,
+    build: PathVersion,
     len: u64,
     because: KeptBecause,
 }
@@ -143,14 +143,18 @@ enum KeptBecause {
 
 /// Returns the bytes to free and the paths to choose from, least recently used first, or `None` if nothing is due.
 fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, StoreError> {
-    let Promises { context, space, .. } = promises;
+    let Promises {
+        context,
+        capacity: space,
+        ..
+    } = promises;
     let store = &context.local.store;
     // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them.
-    let can_wait = promises.bucket_copies.is_bucket_away() && !space.is_push_waiting();
-    if can_wait || is_alone(context) || context.connected().is_empty() {
+    let can_wait = promises.bucket_copies.is_bucket_unreachable() && !space.is_push_waiting();
+    if can_wait || is_standalone(context) || context.connected().is_empty() {
         return Ok(None);
     }
-    let excess = space.excess()?;
+    let excess = space.excess_bytes()?;
     if excess == 0 {
         return Ok(None);
     }
@@ -164,7 +168,7 @@ fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, Sto
         {
             paths.push(Kept {
                 cache: cache.id,
-                build: Build::of(&row.info),
+                build: PathVersion::of(&row.info),
                 len: store.nar(&nar)?.map_or(0, |nar| nar.file_size),
                 because: if promises.is_promised(cache.id, &row) {
                     KeptBecause::Promised
@@ -179,7 +183,7 @@ fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, Sto
 
 /// Removes the paths that are in the bucket from `paths`, and returns their size. They are evicted at once,
 /// because a check of the bucket is valid only for seconds.
-async fn evict_durable(planner: &Arc<Planner>, id: CacheId, paths: &mut Vec<Kept>) -> u64 {
+async fn evict_durable(planner: &Arc<PathPlanner>, id: CacheId, paths: &mut Vec<Kept>) -> u64 {
     let hashes = paths.iter().map(|path| path.build.hash).collect();
     let confirmed = planner.promises.bucket_copies.confirm(id, hashes).await;
     if confirmed.is_empty() {
@@ -197,9 +201,9 @@ async fn evict_durable(planner: &Arc<Planner>, id: CacheId, paths: &mut Vec<Kept
 pub(super) async fn hand_over_batch(
     promiser: &Arc<Promiser>,
     id: CacheId,
-    builds: Vec<Build>,
+    builds: Vec<PathVersion>,
     goal: SearchGoal,
-) -> Vec<(Build, PromiseSearch)> {
+) -> Vec<(PathVersion, PromiseSearch)> {
     let promises = &promiser.promises;
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
@@ -208,7 +212,7 @@ pub(super) async fn hand_over_batch(
     let builds = promises.begin_handover(id, builds);
     let asker = Asker::new(Arc::clone(promiser), id, goal);
     let searches = asker.search(&builds).await;
-    let searched: Vec<(Build, PromiseSearch)> = builds.into_iter().zip(searches).collect();
+    let searched: Vec<(PathVersion, PromiseSearch)> = builds.into_iter().zip(searches).collect();
     let successors: Vec<_> = searched
         .iter()
         .map(|(build, search)| (*build, search.successor_of_handover()))

@@ -13,13 +13,13 @@ use attic_store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::sole::SoleCopies;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::paths::sole_copies::SoleCopyFinder;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::exchange::Exchange;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
@@ -38,7 +38,7 @@ pub(crate) struct HandOver {
 /// A path that needs a successor.
 #[derive(Clone, Copy)]
 struct Duty {
-    build: Build,
+    build: PathVersion,
     /// Whether no connected member has promised it so far.
     is_sole: bool,
 }
@@ -83,9 +83,9 @@ pub(crate) async fn hand_over_all(
                 // A successor is of no use until the cluster has the path's record.
                 let (unannounced, announced): (Vec<Duty>, Vec<Duty>) = batch
                     .iter()
-                    .partition(|duty| announcer.is_noted(*id, &duty.build.hash));
+                    .partition(|duty| announcer.is_pending(*id, &duty.build.hash));
                 waiting.extend(unannounced);
-                let builds: Vec<Build> = announced.iter().map(|duty| duty.build).collect();
+                let builds: Vec<PathVersion> = announced.iter().map(|duty| duty.build).collect();
                 let asked_at = Instant::now();
                 let searches = asker.search(&builds).await;
                 patience.has_timed_out |= asked_at.elapsed() >= REQUEST_DEADLINE;
@@ -108,7 +108,7 @@ pub(crate) async fn hand_over_all(
         }
     }
     outcome.left += duties.values().map(|paths| paths.len() as u64).sum::<u64>();
-    outcome.left += announcer.unannounceable_paths() + unrecorded;
+    outcome.left += announcer.count_unannounceable() + unrecorded;
     Ok(outcome)
 }
 
@@ -150,7 +150,7 @@ async fn drop_durable(promises: &Promises, announcer: &PathAnnouncer, duties: &m
         loop {
             let hashes = paths.iter().map(|duty| duty.build.hash);
             let announced = hashes
-                .filter(|hash| !announcer.is_noted(*id, hash))
+                .filter(|hash| !announcer.is_pending(*id, hash))
                 .collect();
             let confirmed = promises.bucket_copies.confirm(*id, announced).await;
             if confirmed.is_empty() {
@@ -171,18 +171,18 @@ fn only_in_bucket(promises: &Promises) -> Duties {
     }
     for cache in context.local.caches.shared() {
         let id = cache.id;
-        let copies = SoleCopies::new(promises, cache);
+        let copies = SoleCopyFinder::new(promises, cache);
         for hash in context.view.hashes(id) {
             if context.view.may_be_durable(id, hash)
                 && !context
                     .view
                     .with_directory(|directory| copies.members.is_kept_by_another(directory, hash))
-                && copies.stored(&hash).is_none()
+                && copies.stored_info(&hash).is_none()
                 && let Some(record) = context.view.path(id, &hash)
                 && !copies.is_upstream(&record.info)
             {
                 duties.entry(id).or_default().push(Duty {
-                    build: Build::of(&record.info),
+                    build: PathVersion::of(&record.info),
                     is_sole: true,
                 });
             }
@@ -202,13 +202,13 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
         let counter = promises.copy_counter(cache.id);
         let members = &counter.members;
         each_row(&context.local, &cache, |row| {
-            let mut build = Build::of(&row.info);
+            let mut build = PathVersion::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
                 || announcer.is_unannounceable(cache.id, &build.hash)
             {
                 return Ok(());
             }
-            let is_noted = announcer.is_noted(cache.id, &build.hash);
+            let is_noted = announcer.is_pending(cache.id, &build.hash);
             let (is_announced, promised_by) = context.view.read(|directory, log| {
                 if !is_noted {
                     build.nar = members.version_to_copy(directory, log, build.hash, build.nar);

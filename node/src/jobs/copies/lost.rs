@@ -10,23 +10,23 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::eviction::is_alone;
+use crate::cluster::paths::eviction::is_standalone;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::promises::shortage::Lost;
+use crate::cluster::paths::promises::shortage::LostPathList;
 
 /// Scans the directory, and stores the result for [`lost_paths`].
 pub(crate) fn count_lost(promises: &Promises) {
     let context = &promises.context;
-    let mut lost = Lost::default();
+    let mut lost = LostPathList::default();
     for cache in context.local.caches.shared() {
         for hash in context.view.hashes(cache.id) {
             if path_if_lost(context, &cache, hash).is_none() {
                 continue;
             }
-            if lost.named.len() < NAMED_MAX {
-                lost.named.push((cache.id, hash));
+            if lost.listed.len() < NAMED_MAX {
+                lost.listed.push((cache.id, hash));
             } else {
-                lost.unnamed += 1;
+                lost.unlisted += 1;
             }
         }
     }
@@ -36,9 +36,12 @@ pub(crate) fn count_lost(promises: &Promises) {
 /// The lost paths of the last count, without those that were pushed or removed since.
 pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
     let context = &promises.context;
-    let Lost { named, unnamed } = promises.shortage.lost();
+    let LostPathList {
+        listed: named,
+        unlisted: unnamed,
+    } = promises.shortage.lost();
     // While the logs are catching up, the next segment may show that a member keeps the path.
-    if named.is_empty() || context.view.knowledge() == LogSyncState::CatchingUp {
+    if named.is_empty() || context.view.sync_state() == LogSyncState::CatchingUp {
         return LostPaths::default();
     }
     let mut paths = Vec::new();
@@ -69,8 +72,8 @@ fn path_if_lost(
         return None;
     }
     // The only member of a cluster may evict its own pushes. That is not a loss, unless it relied on a bucket for them.
-    if is_alone(context)
-        && view.announced_here(cache.id, &hash).is_some()
+    if is_standalone(context)
+        && view.own_record(cache.id, &hash).is_some()
         && !view.was_made_durable(cache.id, hash)
     {
         return None;

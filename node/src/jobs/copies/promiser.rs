@@ -22,14 +22,14 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::caches::SharedCache;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepRequest;
 use crate::cluster::paths::eviction::is_safe_elsewhere;
-use crate::cluster::paths::promises::space::Need;
-use crate::cluster::paths::promises::{Promises, Settled};
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::replica::writer::{LogWriter, Writes};
-use crate::cluster::start::Owners;
+use crate::cluster::paths::promises::capacity::ReservationKind;
+use crate::cluster::paths::promises::{LogWriteFuture, Promises};
+use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
+use crate::cluster::start::LogComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::spec::Purpose;
 use crate::source::cluster_path::ClusterPaths;
@@ -47,9 +47,9 @@ pub(crate) struct Promiser {
 
 struct PromiserState {
     /// The paths that are being fetched or checked.
-    working: BTreeSet<(CacheId, Build)>,
+    working: BTreeSet<(CacheId, PathVersion)>,
     /// The versions whose fetch has failed. They are refused for a while, so that the requester tries another member.
-    failed: Recent<(CacheId, Build), FailedFetch>,
+    failed: Recent<(CacheId, PathVersion), FailedFetch>,
     checked: Recent<NarHash, ()>,
 }
 
@@ -74,20 +74,24 @@ enum Task {
 struct Work {
     promiser: Arc<Promiser>,
     id: CacheId,
-    build: Build,
+    build: PathVersion,
     len: u64,
 }
 
 impl Drop for Work {
     fn drop(&mut self) {
         let promiser = &self.promiser;
-        promiser.promises.space.settle(self.len);
+        promiser.promises.capacity.end_reservation(self.len);
         promiser.state.lock().working.remove(&(self.id, self.build));
     }
 }
 
 impl Promiser {
-    pub(crate) fn new(owners: &Owners, paths: Arc<ClusterPaths>, tasks: ClusterTasks) -> Promiser {
+    pub(crate) fn new(
+        owners: &LogComponents,
+        paths: Arc<ClusterPaths>,
+        tasks: ClusterTasks,
+    ) -> Promiser {
         let state = PromiserState {
             working: BTreeSet::new(),
             failed: recent(FAILED_FOR, REMEMBERED_MAX),
@@ -110,7 +114,7 @@ impl Promiser {
     ) -> Vec<KeepReply> {
         let deadline = Instant::now() + ANSWER_WITHIN;
         let id = request.cache;
-        let declined = vec![KeepReply::Declined; request.builds.len()];
+        let declined = vec![KeepReply::Declined; request.versions.len()];
         let Some(cache) = self.context.local.caches.find_shared(&id) else {
             return declined;
         };
@@ -159,11 +163,11 @@ impl Promiser {
     pub(crate) async fn fetch_copies(
         self: &Arc<Self>,
         cache: CacheId,
-        builds: Vec<Build>,
+        builds: Vec<PathVersion>,
     ) -> Vec<StorePathHash> {
         let request = KeepRequest {
             cache,
-            builds: builds.clone(),
+            versions: builds.clone(),
             is_handover: false,
             frontiers: Vec::new(),
         };
@@ -194,14 +198,14 @@ impl Promiser {
             if is_handover {
                 self.promises.older.forget((id, *hash));
             }
-            if let Some(record) = self.paths.finder.announced_or_found(id, *hash).await {
+            if let Some(record) = self.paths.finder.find_announced_or_query(id, *hash).await {
                 places.push(place);
-                builds.push(Build::of(&record.info));
+                builds.push(PathVersion::of(&record.info));
             }
         }
         let request = KeepRequest {
             cache: id,
-            builds,
+            versions: builds,
             is_handover,
             frontiers: Vec::new(),
         };
@@ -216,7 +220,7 @@ impl Promiser {
     /// Queries the peers for the requested paths whose records gossip has not delivered yet.
     async fn look_up_unannounced(self: &Arc<Self>, from: NodeId, request: &KeepRequest) {
         let id = request.cache;
-        let mut builds = request.builds.clone();
+        let mut builds = request.versions.clone();
         let unannounced = self.blocking(move |promiser| {
             let view = &promiser.context.view;
             let may_ask = view.may_write(from, id);
@@ -224,7 +228,7 @@ impl Promiser {
             builds
         });
         let unannounced = unannounced.await.into_iter();
-        join_all(unannounced.map(|build| self.paths.finder.path(id, build.hash))).await;
+        join_all(unannounced.map(|build| self.paths.finder.find_path(id, build.hash))).await;
     }
 
     /// Decides the task for each path, and promises those that are ready. Also returns the wait for those promises.
@@ -234,18 +238,18 @@ impl Promiser {
         cache: &SharedCache,
         request: &KeepRequest,
         deadline: Instant,
-    ) -> Result<(Vec<Task>, Settled), StoreError> {
+    ) -> Result<(Vec<Task>, LogWriteFuture), StoreError> {
         let counter = self.promises.copy_counter(cache.id);
         let members = &counter.members;
         let handover = request.is_handover.then_some(&request.frontiers[..]);
         let mut tasks = Vec::new();
         let mut ready = Vec::new();
-        for build in &request.builds {
+        for build in &request.versions {
             let row = self.context.local.store.path(&cache.name, &build.hash)?;
-            let stored = row.as_ref().map(|row| Build::of(&row.info));
+            let stored = row.as_ref().map(|row| PathVersion::of(&row.info));
             let request = self.context.view.read(|directory, log| {
                 let copies = counter.copies(directory, *build);
-                let stored = stored.map(Build::tag);
+                let stored = stored.map(PathVersion::tag);
                 members.evaluate_request(directory, log, &copies, from, handover, stored)
             });
             let task = match row {
@@ -261,7 +265,7 @@ impl Promiser {
             tasks.push(task);
         }
         let (given, logged) = self.promise(cache, &ready)?;
-        for (task, build) in tasks.iter_mut().zip(&request.builds) {
+        for (task, build) in tasks.iter_mut().zip(&request.versions) {
             if matches!(task, Task::Promise) && !given.contains(build) {
                 *task = Task::Answer(KeepReply::Declined);
             }
@@ -272,7 +276,7 @@ impl Promiser {
     /// Whether the requester, a holder or the bucket can send the version. A connected requester may be a holder that
     /// the
     /// directory does not show yet. A member of an older release can send requests through a relay, but no paths.
-    fn can_fetch(&self, members: &CacheMembers, asker: NodeId, build: Build) -> bool {
+    fn can_fetch(&self, members: &CacheMembers, asker: NodeId, build: PathVersion) -> bool {
         members.is_connected(asker)
             || members.is_in_reach(&self.context.view.directory(), build.hash, build.nar)
     }
@@ -285,7 +289,7 @@ impl Promiser {
         deadline: Instant,
     ) -> Result<Task, StoreError> {
         let nar = row.info.nar_hash;
-        let mut work = self.begin(cache.id, Build::of(&row.info));
+        let mut work = self.begin(cache.id, PathVersion::of(&row.info));
         let is_checked = self.state.lock().checked.find(&nar, now()).is_some();
         let holding = match work {
             None => LocalCopyState::Busy,
@@ -297,7 +301,7 @@ impl Promiser {
             is_safe_elsewhere(&self.promises, cache, &row.info)
                 || work
                     .as_mut()
-                    .is_some_and(|work| work.reserve(len, Need::Stored))
+                    .is_some_and(|work| work.reserve(len, ReservationKind::Stored))
         });
         let takes_long = row.info.nar_size > CHECKED_AT_ONCE_MAX
             || Instant::now() + ANSWER_WITHIN / 2 > deadline;
@@ -316,7 +320,7 @@ impl Promiser {
         self: &Arc<Self>,
         cache: &SharedCache,
         request: &EvaluatedKeepRequest,
-        build: Build,
+        build: PathVersion,
         other: Option<PathRow>,
     ) -> Result<Task, StoreError> {
         if request.should_keep
@@ -328,11 +332,11 @@ impl Promiser {
         let record = match other {
             Some(_) => view.path(cache.id, &build.hash).map(Arc::new),
             None => view
-                .build(cache.id, &build.hash, build.nar)
+                .version(cache.id, &build.hash, build.nar)
                 .map(Arc::new)
                 .or_else(|| self.paths.finder.found_by_query(cache.id, &build.hash)),
         };
-        let record = record.filter(|record| Build::of(&record.info) == build);
+        let record = record.filter(|record| PathVersion::of(&record.info) == build);
         let freed = match &other {
             Some(other) if self.promises.is_promised(cache.id, other) => self.file_size(other)?,
             Some(_) | None => 0,
@@ -348,9 +352,9 @@ impl Promiser {
                 return false;
             };
             let need = if is_safe_elsewhere(&self.promises, cache, &record.info) {
-                Need::Spare
+                ReservationKind::Evictable
             } else {
-                Need::Fetched
+                ReservationKind::Fetched
             };
             work.reserve(record.file_size.saturating_sub(freed), need)
         });
@@ -363,7 +367,7 @@ impl Promiser {
 
     /// The reply for a version whose fetch has just failed. A new holder makes this `None`, because it may be a CI job,
     /// which cannot wait for the failure to expire.
-    fn recent_refusal(&self, id: CacheId, build: Build) -> Option<KeepReply> {
+    fn recent_refusal(&self, id: CacheId, build: PathVersion) -> Option<KeepReply> {
         let failed = self.state.lock().failed.find(&(id, build), now())?.clone();
         let holders = self.paths.finder.holders(&failed.nar);
         let has_tried_all = holders.iter().all(|node| failed.holders.contains(node));
@@ -376,7 +380,7 @@ impl Promiser {
     }
 
     /// Returns `None` if this version, or too many others, are being worked on. The requester then tries again later.
-    fn begin(self: &Arc<Self>, id: CacheId, build: Build) -> Option<Work> {
+    fn begin(self: &Arc<Self>, id: CacheId, build: PathVersion) -> Option<Work> {
         let working = &mut self.state.lock().working;
         if working.len() >= WORKING_MAX || !working.insert((id, build)) {
             return None;
@@ -393,8 +397,8 @@ impl Promiser {
     fn promise(
         &self,
         cache: &SharedCache,
-        builds: &[Build],
-    ) -> Result<(Vec<Build>, Settled), StoreError> {
+        builds: &[PathVersion],
+    ) -> Result<(Vec<PathVersion>, LogWriteFuture), StoreError> {
         let (given, logged) = self.promises.promise(cache, builds)?;
         let view = &self.context.view;
         for build in &given {
@@ -417,8 +421,8 @@ impl Promiser {
 
 impl Work {
     /// Reserves space for the path until the work is over. Returns false if it does not fit.
-    fn reserve(&mut self, len: u64, need: Need) -> bool {
-        let space = &self.promiser.promises.space;
+    fn reserve(&mut self, len: u64, need: ReservationKind) -> bool {
+        let space = &self.promiser.promises.capacity;
         let fits = len == 0 || log_failure(space.reserve(len, need)) == Some(true);
         if fits {
             self.len = len;
@@ -483,7 +487,7 @@ impl Work {
     }
 }
 
-impl Writes for Promiser {
+impl HasLogWriter for Promiser {
     fn writer(&self) -> &LogWriter {
         &self.promises.writer
     }

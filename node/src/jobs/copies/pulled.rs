@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 
 use attic_store::CollectionOptions;
 
-use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::planner::Planner;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::local::rows::each_row;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// The worker that evicts those paths and then collects garbage. It runs only on the node of a CI job.
 pub(super) struct PulledPaths {
-    planner: Arc<Planner>,
+    planner: Arc<PathPlanner>,
     garbage: Garbage,
 }
 
 impl PulledPaths {
-    pub(super) fn new(planner: &Arc<Planner>) -> PulledPaths {
+    pub(super) fn new(planner: &Arc<PathPlanner>) -> PulledPaths {
         PulledPaths {
             planner: Arc::clone(planner),
             garbage: Garbage::default(),
@@ -78,7 +78,7 @@ impl Garbage {
 
 /// Evicts the paths that another cache has too, once a member that keeps all paths, or enough other members, have
 /// promised them. Returns their compressed size.
-pub(crate) fn evict_pulled(planner: &Planner) -> Result<u64, ShareError> {
+pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
     let context = &planner.promises.context;
     let store = &context.local.store;
     let caches = context.local.caches.shared();
@@ -90,7 +90,7 @@ pub(crate) fn evict_pulled(planner: &Planner) -> Result<u64, ShareError> {
         let counter = planner.promises.copy_counter(cache.id);
         let mut spare = Vec::new();
         each_row(&context.local, cache, |row| {
-            let build = Build::of(&row.info);
+            let build = PathVersion::of(&row.info);
             let is_spare = context.view.with_directory(|directory| {
                 let is_pulled = caches
                     .iter()

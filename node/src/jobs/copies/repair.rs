@@ -15,12 +15,12 @@ use tokio::time::{Instant, sleep};
 use crate::api::cluster::CopyShortageCause;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::flush::flush;
-use crate::cluster::paths::planner::Planner;
-use crate::cluster::paths::promises::shortage::Stuck;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::paths::promises::shortage::StuckRepairs;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::shortfalls::{ByCache, SOLE_MAX, sole_paths};
@@ -28,7 +28,7 @@ use crate::jobs::copies::shortfalls::{ByCache, SOLE_MAX, sole_paths};
 /// Runs repairs. The replication monitor starts one after a count, and the node runs a short one before it stops.
 #[derive(Clone)]
 pub(crate) struct Repair {
-    pub(super) planner: Arc<Planner>,
+    pub(super) planner: Arc<PathPlanner>,
     promiser: Arc<Promiser>,
 }
 
@@ -36,12 +36,12 @@ pub(crate) struct Repair {
 pub(super) struct Outcome {
     /// Whether a member is fetching any of the paths.
     pub(super) is_moving: bool,
-    pub(super) stuck: Stuck,
+    pub(super) stuck: StuckRepairs,
     pub(super) took: Duration,
 }
 
 impl Repair {
-    pub(crate) fn new(planner: &Arc<Planner>, promiser: &Arc<Promiser>) -> Repair {
+    pub(crate) fn new(planner: &Arc<PathPlanner>, promiser: &Arc<Promiser>) -> Repair {
         Repair {
             planner: Arc::clone(planner),
             promiser: Arc::clone(promiser),
@@ -88,7 +88,7 @@ impl Repair {
         id: CacheId,
         asker: &Asker,
         hashes: &[StorePathHash],
-        stuck: &mut Stuck,
+        stuck: &mut StuckRepairs,
     ) -> bool {
         let hashes = hashes.to_vec();
         let planned = self
@@ -97,7 +97,7 @@ impl Repair {
         let mut builds = Vec::new();
         for (hash, action) in planned.await {
             if let PathAction::RequestCopies(nar) = action {
-                builds.push(Build { hash, nar });
+                builds.push(PathVersion { hash, nar });
             }
         }
         let mut is_moving = false;
@@ -113,9 +113,9 @@ impl Repair {
     async fn count_stuck(
         &self,
         id: CacheId,
-        builds: &[Build],
+        builds: &[PathVersion],
         searches: &[PromiseSearch],
-        stuck: &mut Stuck,
+        stuck: &mut StuckRepairs,
     ) {
         let keeps_all = self.planner.context.local.config.cluster.copies == CopyPolicy::All;
         let mut single = Vec::new();
@@ -133,7 +133,7 @@ impl Repair {
             } else {
                 CopyShortageCause::NoMember
             };
-            stuck.because = stuck.because.max(Some(because));
+            stuck.reason = stuck.reason.max(Some(because));
             if search.count_promises() <= 1 {
                 single.push(build.hash);
             }
@@ -165,15 +165,15 @@ impl Repair {
         let (single, is_on_server, without_room) = counted.await;
         if single > 0 {
             stuck.is_single_on_server =
-                is_on_server && (stuck.single == 0 || stuck.is_single_on_server);
+                is_on_server && (stuck.single_copy == 0 || stuck.is_single_on_server);
         }
-        stuck.single += single as u64;
-        stuck.without_room += without_room as u64;
+        stuck.single_copy += single as u64;
+        stuck.without_capacity += without_room as u64;
     }
 
     /// Runs before the node stops. It sends pending announcements, and has members copy the paths that only it has.
     pub(crate) async fn hand_over_pushes(&self) {
-        let Planner {
+        let PathPlanner {
             context, promises, ..
         } = &*self.planner;
         flush(&promises.writer, context).await;
@@ -181,7 +181,7 @@ impl Repair {
             let mut is_moving = false;
             for (id, hashes) in promises.blocking(sole_paths).await {
                 is_moving |= self
-                    .ask(id, &self.asker(id), &hashes, &mut Stuck::default())
+                    .ask(id, &self.asker(id), &hashes, &mut StuckRepairs::default())
                     .await;
             }
             if !is_moving {
@@ -197,10 +197,10 @@ impl Repair {
         let sole = self.planner.promises.blocking(sole_paths).await;
         let mut paths = sole.values().flatten().count() as u64;
         if paths >= SOLE_MAX as u64 {
-            paths = paths.max(self.planner.promises.shortage.lacking().paths);
+            paths = paths.max(self.planner.promises.shortage.missing().paths);
         }
         if context.local.config.cluster.replicas > 1 && !context.view.is_only_member() {
-            paths = paths.max(self.planner.announcer.noted() as u64);
+            paths = paths.max(self.planner.announcer.count_pending() as u64);
         }
         if paths > 0 {
             tracing::warn!(

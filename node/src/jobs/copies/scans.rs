@@ -7,9 +7,9 @@ use std::time::Duration;
 use attic_p2p::copies::SweepDepth;
 
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::planner::Planner;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::census::Census;
 use crate::jobs::copies::schedule::Schedule;
 use crate::jobs::copies::sweep::Sweeper;
@@ -18,7 +18,7 @@ use crate::sys::worker::Worker;
 
 /// The worker that runs both scans in turn, so that only one runs at a time.
 pub(super) struct Scans {
-    planner: Arc<Planner>,
+    planner: Arc<PathPlanner>,
     sweeper: Sweeper,
     census: Census,
     /// This is false until the log is writable.
@@ -26,7 +26,7 @@ pub(super) struct Scans {
 }
 
 impl Scans {
-    pub(super) fn new(planner: &Arc<Planner>, census: Census) -> Scans {
+    pub(super) fn new(planner: &Arc<PathPlanner>, census: Census) -> Scans {
         Scans {
             planner: Arc::clone(planner),
             sweeper: Sweeper::new(planner),

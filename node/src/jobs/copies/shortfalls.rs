@@ -11,10 +11,10 @@ use attic_store::StorePathHash;
 
 use crate::caches::SharedCache;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::promises::shortage::SolePushes;
-use crate::cluster::paths::sole::SoleCopies;
+use crate::cluster::paths::promises::shortage::UncopiedPushes;
+use crate::cluster::paths::sole_copies::SoleCopyFinder;
 
 pub(super) type ByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
 
@@ -27,7 +27,7 @@ pub(crate) struct Shortfalls {
     /// The paths for which this node should request a copy from members.
     pub(super) due: ByCache,
     /// This node's pushes that are not yet safe without it, for each cache that needs more than one copy.
-    pub(super) sole: BTreeMap<CacheId, SolePushes>,
+    pub(super) sole: BTreeMap<CacheId, UncopiedPushes>,
 }
 
 /// Counts the shortfalls for `status`, and lists those to repair.
@@ -35,10 +35,10 @@ pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
     // This is read before the scan, because `status` itself checks the pushes that are logged after this position.
     let log_end = promises.context.view.log_end();
     let shared = promises.context.local.caches.shared();
-    let caches: Vec<SoleCopies<'_>> = shared
+    let caches: Vec<SoleCopyFinder<'_>> = shared
         .into_iter()
-        .map(|cache| SoleCopies::new(promises, cache))
-        .filter(SoleCopies::wants_copies)
+        .map(|cache| SoleCopyFinder::new(promises, cache))
+        .filter(SoleCopyFinder::is_replicated)
         .collect();
     let mut shortfalls = Shortfalls::default();
     let mut pushes = ByCache::new();
@@ -64,11 +64,11 @@ pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
 /// Samples the pushes that are only here or on no server, without those that the bucket or an upstream has.
 fn sole_pushes(
     context: &ClusterContext,
-    copies: &SoleCopies<'_>,
+    copies: &SoleCopyFinder<'_>,
     only_here: &[StorePathHash],
     log_end: u64,
-) -> SolePushes {
-    let only_here = copies.only_here(only_here);
+) -> UncopiedPushes {
+    let only_here = copies.sample_only_here(only_here);
     let servers = copies.members.servers().to_vec();
     // The scan skips a path that has enough copies, even if none is on a server (a member that keeps all paths).
     let mut pushes = Vec::new();
@@ -78,13 +78,13 @@ fn sole_pushes(
     }
     pushes.dedup();
     // Copies are made in the order of this list, so a sample of all pushes would mislead.
-    pushes.retain(|hash| copies.whereabouts(*hash) == CopyStatus::NotOnServer);
-    let not_on_server = copies.not_on_server(&pushes);
+    pushes.retain(|hash| copies.copy_status(*hash) == CopyStatus::NotOnServer);
+    let not_on_server = copies.sample_not_on_server(&pushes);
     let sampled = only_here.paths.iter().chain(&not_on_server.paths);
-    SolePushes {
-        named: sampled.map(|(build, _)| build.hash).collect(),
-        unnamed: only_here.more,
-        unnamed_not_on_server: not_on_server.more,
+    UncopiedPushes {
+        listed: sampled.map(|(build, _)| build.hash).collect(),
+        unlisted: only_here.omitted,
+        unlisted_not_on_server: not_on_server.omitted,
         servers,
         log_end,
     }
@@ -110,7 +110,7 @@ pub(super) fn sole_paths(promises: &Promises) -> ByCache {
 /// A path version with a shortfall.
 struct Found {
     cache: CacheId,
-    build: Build,
+    build: PathVersion,
     shortfall: CopyShortfall,
     /// Whether this node stores the version.
     is_stored: bool,
@@ -151,7 +151,7 @@ fn page(
     let mut page = Vec::new();
     let next = view.read(|directory, log| {
         directory.scan_paths(cache.id, after, SCAN_PAGE, |hash, nar| {
-            let build = Build { hash, nar };
+            let build = PathVersion { hash, nar };
             let copies = counter.copies(directory, build);
             let Some(shortfall) = counter.members.shortfall(directory, log, &copies) else {
                 return;
@@ -180,7 +180,7 @@ fn page(
     // A version may be stored without a promise. The disk is read only once the directory is unlocked.
     for found in page.iter_mut().filter(|found| !found.is_stored) {
         let row = local.store.path(&cache.name, &found.build.hash);
-        found.is_stored = matches!(row, Ok(Some(row)) if Build::of(&row.info) == found.build);
+        found.is_stored = matches!(row, Ok(Some(row)) if PathVersion::of(&row.info) == found.build);
     }
     (page, next)
 }

@@ -11,14 +11,14 @@ use attic_p2p::copies::SweepDepth;
 use tokio::time::Instant;
 
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::paths::planner::Planner;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::CpuShare;
 
 /// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.
 pub(super) struct Sweeper {
-    planner: Arc<Planner>,
+    planner: Arc<PathPlanner>,
     last_seen: Option<StoreState>,
     last_sweep: LastSweep,
 }
@@ -38,7 +38,7 @@ struct LastSweep {
 }
 
 impl Sweeper {
-    pub(super) fn new(planner: &Arc<Planner>) -> Sweeper {
+    pub(super) fn new(planner: &Arc<PathPlanner>) -> Sweeper {
         Sweeper {
             planner: Arc::clone(planner),
             last_seen: None,
@@ -67,7 +67,7 @@ impl Sweeper {
         let swept = planner.blocking(move |planner| sweep(planner, depth)).await;
         match swept {
             Ok(()) => self.last_sweep = LastSweep::ended(begun.elapsed()),
-            Err(_) => planner.promises.queue.repeat_sweep(depth),
+            Err(_) => planner.promises.queue.requeue_sweep(depth),
         }
         swept
     }
@@ -75,27 +75,27 @@ impl Sweeper {
 
 /// Plans the stored paths that differ from the directory. Promises and announcements of stored NARs
 /// do not name their path, so they are compared with the entire store.
-fn sweep(planner: &Planner, depth: SweepDepth) -> Result<(), ShareError> {
+fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), ShareError> {
     if depth == SweepDepth::Records {
         planner.announcer.review_removals();
     }
     let planned = planner.sweep(depth);
     planner.context.events.send(ClusterEvent::DirectoryApplied);
-    planner.promises.review()?;
+    planner.promises.withdraw_broken()?;
     // While a newly shared cache is announced page by page, the later pages will announce its NARs.
     if !StoreState::of(planner).is_being_announced {
-        planner.announcer.announce_holdings()?;
+        planner.announcer.announce_stored_nars()?;
     }
     planned
 }
 
 impl StoreState {
-    fn of(planner: &Planner) -> StoreState {
+    fn of(planner: &PathPlanner) -> StoreState {
         let store = &planner.context.local.store;
         StoreState {
             evicted_paths: store.evicted_paths(),
             damaged_nars: store.usage().damaged_nars,
-            is_being_announced: planner.announcer.paths_ahead_of_pages() > 0,
+            is_being_announced: planner.announcer.estimate_unpaged_paths() > 0,
         }
     }
 }

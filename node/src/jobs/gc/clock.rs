@@ -17,7 +17,7 @@ pub(crate) async fn clock_ahead(
     context: &ClusterContext,
     bucket: Option<&SharedBucket>,
 ) -> Option<Duration> {
-    let bucket = bucket.filter(|_| context.am_keeper());
+    let bucket = bucket.filter(|_| context.is_keeper());
     if let Some(shared) = bucket
         && let Ok(Ok(server)) = timeout(TIMEOUT, server_time(shared)).await
     {

@@ -13,7 +13,7 @@ use crate::api::report::gc_reply;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
-use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::replica::change_error::log_failure;
 use crate::jobs::attach::detach_evicted;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::gc::ended_ci_jobs::forget_ended_ci_jobs;

@@ -15,8 +15,8 @@ use attic_p2p::signed::Signed;
 
 use crate::cluster::deletion::may_delete;
 use crate::cluster::membership::members::now;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{Commit, Unlogged, Writes};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{CommitError, HasLogWriter, PendingCommit};
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::state::JobsCluster;
@@ -83,7 +83,7 @@ fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeI
 fn forget(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<(), ShareError> {
     let writer = &cluster.owners.writer;
     if writer.is_stuck() {
-        return Err(Unlogged::NotYet.into());
+        return Err(CommitError::TimedOut.into());
     }
     let (_, repeats) = review(cluster, jobs);
     repeat(cluster, repeats)?.wait()?;
@@ -116,10 +116,10 @@ fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepe
     (inherited, repeats)
 }
 
-fn repeat(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<Commit, ShareError> {
+fn repeat(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<PendingCommit, ShareError> {
     let writer = &cluster.owners.writer;
     let caches = &cluster.context.local.caches;
-    let mut commit = Commit::default();
+    let mut commit = PendingCommit::default();
     for (id, hash) in repeats.paths {
         let Some(path) = cluster
             .context
@@ -133,7 +133,7 @@ fn repeat(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<Commit, Sha
             continue;
         }
         // The repeat would replace the record of a push that is under way here.
-        if !cluster.owners.announcer.is_noted(id, &hash)
+        if !cluster.owners.announcer.is_pending(id, &hash)
             && let Some(cache) = caches.find_shared(&id)
             && let Ok(records) = path.into_records()
         {

@@ -29,7 +29,7 @@ use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, SuspendedExpir
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::deletion::{self, may_delete};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::retention::uses::{ExpireError, HOUR, announce_after};
+use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::{Local, period};
 use crate::sys::clock::unix_now;
@@ -135,7 +135,7 @@ fn announce_every(period: Duration) -> Duration {
 
 /// Returns the longest time for which a use can stay unpublished.
 fn announce_lag(period: Duration) -> Duration {
-    announce_after(period) + announce_every(period)
+    touch_interval(period) + announce_every(period)
 }
 
 /// Returns the time before which a path's last use makes it expire. It allows for unpublished uses.
@@ -237,7 +237,9 @@ fn expire_shared(
     ahead: Option<Duration>,
 ) -> Result<Outcome, ExpireError> {
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
-        return Ok(Outcome::held_back(deletion::HeldBack::NotCompared));
+        return Ok(Outcome::held_back(
+            deletion::DeletionBlocked::LogsNotCompared,
+        ));
     }
     let now = unix_now();
     if options.by_turn && !is_turn(context, cache.id, now) {

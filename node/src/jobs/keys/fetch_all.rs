@@ -38,7 +38,7 @@ async fn fetch(paths: &Arc<ClusterPaths>, cache: &SharedCache, hash: StorePathHa
     if stored.is_some() {
         return Some(());
     }
-    let record = paths.finder.announced_or_found(cache.id, hash).await?;
+    let record = paths.finder.find_announced_or_query(cache.id, hash).await?;
     let nar = paths.nar(cache, record);
     if !paths.downloads.can_keep(&nar.spec()).await {
         return None;

@@ -7,7 +7,7 @@ use attic_store::PathInfo;
 use crate::caches::SharedCache;
 use crate::caches::signatures::sign;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::replica::writer::{Commit, LogWriter};
+use crate::cluster::replica::writer::{LogWriter, PendingCommit};
 
 /// Signs live paths with all keys of the cache that this node has. The caller must have checked that they may be
 /// signed. A path has only one note, so all its versions must be in `paths`, next to each other. Blocks.
@@ -16,14 +16,14 @@ pub(crate) fn write_notes(
     view: &DirectoryView,
     cache: &SharedCache,
     paths: Vec<PathInfo>,
-) -> Commit {
+) -> PendingCommit {
     let mut notes: Vec<SignatureNote> = Vec::new();
     for mut info in paths {
         let hash = *info.path.hash();
         sign(cache, &mut info);
         // A note replaces this node's earlier one, so it may omit only the signatures that every record has.
         let dots = view.dots(cache.id, &hash).into_iter();
-        let records: Vec<PathRecord> = dots.filter_map(|dot| view.path_of(dot)).collect();
+        let records: Vec<PathRecord> = dots.filter_map(|dot| view.path_at(dot)).collect();
         let mut signatures = info.signatures;
         signatures.retain(|signature| {
             let mut own = cache.own_keys.keys().iter();
@@ -40,7 +40,7 @@ pub(crate) fn write_notes(
             notes.push(SignatureNote { hash, signatures });
         }
     }
-    let mut commit = Commit::default();
+    let mut commit = PendingCommit::default();
     for paths in notes.chunks(NOTES_MAX) {
         let notes = SignatureNotes {
             cache: cache.id,

@@ -16,8 +16,8 @@ use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
 use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{Commit, Writes};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
@@ -152,7 +152,7 @@ pub(crate) fn sign_page(
         } else if is_by(&held, cache, &row.info) {
             // The row's contents may differ from the version pushed here.
             let store_dir = &cache.settings.store_dir;
-            match cluster.context.view.announced_here(cache.id, &hash) {
+            match cluster.context.view.own_record(cache.id, &hash) {
                 Some(record)
                     if record.info.fingerprint(store_dir) == row.info.fingerprint(store_dir) =>
                 {
@@ -160,7 +160,12 @@ pub(crate) fn sign_page(
                     own.push(row.info);
                 }
                 Some(_) => {}
-                None => scan.again |= cluster.owners.announcer.is_noted_by_itself(cache.id, &hash),
+                None => {
+                    scan.again |= cluster
+                        .owners
+                        .announcer
+                        .has_own_outbox_entry(cache.id, &hash)
+                }
             }
         }
     }
@@ -186,11 +191,11 @@ fn note_page(
     let view = &cluster.context.view;
     let hashes = view.with_directory(|directory| directory.paths(cache.id, scan.after, SIGN_PAGE));
     scan.after = hashes.last().copied();
-    if scan.after.is_none() || !cluster.owners.writer.is_accepted(cache.id) {
+    if scan.after.is_none() || !cluster.owners.writer.may_write(cache.id) {
         scan.stage = Stage::Done;
         return Ok(());
     }
-    let is_owner = cluster.owners.configs.owns(&cache.id)?;
+    let is_owner = cluster.owners.configs.is_owner(&cache.id)?;
     let current = TrustedKeys::new([scan.key.clone()]);
     let held = held_keys(cache);
     let mut due = Vec::new();
@@ -200,11 +205,11 @@ fn note_page(
             continue;
         }
         let mut builds: Vec<PathInfo> = view
-            .builds(cache.id, &hash)
+            .versions(cache.id, &hash)
             .into_iter()
             .map(|record| record.info)
             .collect();
-        if let Some(own) = view.announced_here(cache.id, &hash)
+        if let Some(own) = view.own_record(cache.id, &hash)
             && builds.iter().all(|info| info.nar_hash != own.info.nar_hash)
             && is_by(&held, cache, &own.info)
         {
@@ -220,8 +225,8 @@ fn note_page(
     let writer = &cluster.owners.writer;
     write_notes(writer, view, cache, due).wait()?;
     // Older members read no notes, and got no record of these paths before the key ended.
-    if view.has_older_member() && !view.is_out_of_touch() {
-        let mut commit = Commit::default();
+    if view.has_legacy_member() && !view.may_have_missed_removals() {
+        let mut commit = PendingCommit::default();
         for hash in late {
             let renewal =
                 view.read(|directory, log| directory.renewal_record(log, cache.id, hash))?;

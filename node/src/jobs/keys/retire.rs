@@ -14,8 +14,8 @@ use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::without_signatures;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::notes::write_notes;
@@ -113,7 +113,7 @@ pub(crate) async fn retire(
             break;
         };
         after = Some(*last);
-        if ending.cluster.context.view.has_older_member() {
+        if ending.cluster.context.view.has_legacy_member() {
             lost += ending.renew_page(page).await?;
         }
     }
@@ -134,7 +134,7 @@ struct Ending {
 impl Ending {
     fn check(&self) -> Result<(), ShareError> {
         let owners = &self.cluster.owners;
-        if !owners.configs.owns(&self.cache.id)? || !owners.writer.is_accepted(self.cache.id) {
+        if !owners.configs.is_owner(&self.cache.id)? || !owners.writer.may_write(self.cache.id) {
             return Err(ShareError::NotOwner);
         }
         if self.cache.secret.as_ref().map(SecretKey::public) != self.cache.public_key() {
@@ -150,7 +150,7 @@ impl Ending {
         let deadline = Instant::now() + CATCH_UP_MAX;
         while Instant::now() < deadline
             && (!self.cluster.paths.finder.has_synced()
-                || (!context.connected().is_empty() && !context.view.has_all_of_a_peer()))
+                || (!context.connected().is_empty() && !context.view.is_in_sync_with_a_peer()))
         {
             let _ = timeout(CATCH_UP_MAX / 100, changes.next()).await;
         }
@@ -165,7 +165,7 @@ impl Ending {
             view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
         let mut due = Vec::new();
         for hash in &page {
-            let builds = view.builds(self.cache.id, hash);
+            let builds = view.versions(self.cache.id, hash);
             if !builds
                 .iter()
                 .all(|record| is_by(&self.lasting, &self.cache, &record.info))
@@ -193,12 +193,12 @@ impl Ending {
     fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
         let view = &self.cluster.context.view;
         let mut left = Vec::new();
-        let mut commit = Commit::default();
+        let mut commit = PendingCommit::default();
         for hash in hashes {
             let mut records = view
                 .dots(self.cache.id, &hash)
                 .into_iter()
-                .filter_map(|dot| view.path_of(dot));
+                .filter_map(|dot| view.path_at(dot));
             if records.any(|record| is_by(&self.lasting, &self.cache, &record.info)) {
                 continue;
             }
@@ -207,7 +207,7 @@ impl Ending {
             else {
                 continue;
             };
-            if view.is_out_of_touch() {
+            if view.may_have_missed_removals() {
                 return Err(ShareError::OutOfTouch);
             }
             // A record tells others that its author was entitled to the NAR, so that is checked first.
@@ -259,7 +259,7 @@ impl Ending {
     }
 }
 
-impl Writes for Ending {
+impl HasLogWriter for Ending {
     fn writer(&self) -> &LogWriter {
         &self.cluster.owners.writer
     }

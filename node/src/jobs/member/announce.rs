@@ -7,26 +7,26 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::paths::retention::uses::ExpireError;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Writes;
-use crate::cluster::start::Owners;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::start::LogComponents;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that announces the paths in the *outbox*, the persistent list of stored paths that may not be in the log
 /// yet. It also announces newly shared caches, page by page.
 pub(super) struct BacklogAnnouncer {
     announcer: Arc<PathAnnouncer>,
-    configs: Arc<CacheConfigs>,
+    configs: Arc<CacheConfigWriter>,
     /// When the outbox is next announced. It is `None` until the log is writable.
     retry_at: Option<Instant>,
 }
 
 impl BacklogAnnouncer {
-    pub(super) fn new(owners: &Owners) -> BacklogAnnouncer {
+    pub(super) fn new(owners: &LogComponents) -> BacklogAnnouncer {
         BacklogAnnouncer {
             announcer: Arc::clone(&owners.announcer),
             configs: Arc::clone(&owners.configs),
@@ -40,7 +40,7 @@ impl BacklogAnnouncer {
         // Records that are still on their way to the log must not be sent twice.
         let _ = timeout(WRITTEN_MAX, announcer.writer.written()).await;
         announcer
-            .blocking(move |announcer| announcer.announce_noted(&noted))
+            .blocking(move |announcer| announcer.announce_pending(&noted))
             .await
     }
 }
@@ -69,7 +69,7 @@ impl Worker for BacklogAnnouncer {
         let begun = Instant::now();
         if self
             .configs
-            .blocking(CacheConfigs::announce_next_pages)
+            .blocking(CacheConfigWriter::announce_next_pages)
             .await?
         {
             // The pause is about as long as the work, which leaves half of the time to clients.
@@ -105,7 +105,7 @@ impl Worker for ReadAnnouncer {
     }
 
     async fn woken(&mut self) {
-        self.0.read.notified().await;
+        self.0.unstored_read.notified().await;
     }
 }
 

@@ -10,13 +10,13 @@ use attic_p2p::membership::rights::{ClusterKeyAction, MemberRights};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::request::{FetchClusterKey, IsAdmin};
+use crate::cluster::network::request::{CheckIsAdmin, FetchClusterKey};
+use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
@@ -24,7 +24,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 pub(super) struct RightsFollower {
     records: Arc<MemberRecords>,
     context: ClusterContext,
-    changes: Subscription,
+    changes: EventSubscription,
 }
 
 impl RightsFollower {
@@ -97,7 +97,7 @@ fn claim(records: &MemberRecords) -> Result<(), ClusterFileError> {
                 .members
                 .sign_rights(&key, records.view.me, all, MemberRights::as_admin);
         records.writer.append(vec![Record::Rights(rights)]).detach();
-        records.members.renew_own()?;
+        records.members.renew_own_if_due()?;
     }
     Ok(())
 }
@@ -118,14 +118,14 @@ async fn fetch(
             && let Ok(key) = text.0.parse::<ClusterKey>()
             && log_failure(
                 records
-                    .blocking(|records| records.members.take_cluster_key(key))
+                    .blocking(|records| records.members.install_cluster_key(key))
                     .await,
             )
             .is_some()
         {
             tracing::info!(from = %node, "this node is an administrator now");
             records
-                .blocking(|records| records.members.renew_certificate())
+                .blocking(|records| records.members.force_own_renewal())
                 .await?;
             break;
         }
@@ -145,7 +145,7 @@ pub(crate) async fn has_other_holder(context: &ClusterContext) -> bool {
 
 /// Returns whether a connected member confirms that it is an administrator and has the key.
 pub(crate) async fn is_admin(context: &ClusterContext, node: NodeId) -> bool {
-    context.call(node, IsAdmin).await == Ok(true)
+    context.call(node, CheckIsAdmin).await == Ok(true)
 }
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);

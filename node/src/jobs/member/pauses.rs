@@ -8,10 +8,10 @@ use std::time::Duration;
 use attic_p2p::directory::Directory;
 use attic_p2p::ids::NodeId;
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
@@ -20,7 +20,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 pub(super) struct PauseAnnouncer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
-    changes: Subscription,
+    changes: EventSubscription,
     was_paused: bool,
 }
 
@@ -62,7 +62,7 @@ impl Worker for PauseAnnouncer {
 /// The worker that tells the network which members have requested to be spared as relays.
 pub(super) struct PauseFollower {
     context: ClusterContext,
-    changes: Subscription,
+    changes: EventSubscription,
     spared: BTreeSet<NodeId>,
 }
 

@@ -6,15 +6,15 @@ use std::time::Duration;
 use attic_p2p::Multiaddr;
 use tokio::time::sleep;
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::names::Names;
+use crate::cluster::network::names::NodeNames;
+use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Writes;
-use crate::cluster::start::Owners;
+use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::start::LogComponents;
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
@@ -29,7 +29,7 @@ pub(super) struct MemberSaver {
 }
 
 impl MemberSaver {
-    pub(super) fn new(owners: &Owners, addresses: &Arc<AddressBook>) -> MemberSaver {
+    pub(super) fn new(owners: &LogComponents, addresses: &Arc<AddressBook>) -> MemberSaver {
         MemberSaver {
             records: Arc::clone(&owners.member_records),
             addresses: Arc::clone(addresses),
@@ -43,7 +43,7 @@ impl MemberSaver {
         if addresses != self.saved {
             let text: String = addresses.iter().map(|peer| format!("{peer}\n")).collect();
             let save =
-                move |records: &MemberRecords| records.members.files.write_list(PEERS, &text);
+                move |records: &MemberRecords| records.members.files.write_text(PEERS, &text);
             self.records.blocking(save).await?;
             self.saved = addresses;
         }
@@ -81,10 +81,10 @@ impl Worker for MemberSaver {
 }
 
 fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
-    if records.view.is_out_of_touch() {
-        records.members.files.note_absence(unix_now())?;
+    if records.view.may_have_missed_removals() {
+        records.members.files.record_absence(unix_now())?;
     }
-    records.members.renew_own()?;
+    records.members.renew_own_if_due()?;
     records.introduce();
     records
         .writer
@@ -97,8 +97,8 @@ fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
 pub(super) struct NameSaver {
     records: Arc<MemberRecords>,
     context: ClusterContext,
-    names: Arc<Names>,
-    new_peers: Subscription,
+    names: Arc<NodeNames>,
+    new_peers: EventSubscription,
     /// The number of remaining polls. The name of a new peer arrives only shortly after its connection.
     tries_left: u32,
     unsaved: Option<String>,
@@ -108,7 +108,7 @@ impl NameSaver {
     pub(super) fn new(
         records: &Arc<MemberRecords>,
         context: &ClusterContext,
-        names: &Arc<Names>,
+        names: &Arc<NodeNames>,
     ) -> NameSaver {
         NameSaver {
             records: Arc::clone(records),
@@ -140,7 +140,7 @@ impl Worker for NameSaver {
         self.tries_left = self.tries_left.saturating_sub(1);
         sleep(NAME_PAUSE).await;
         let peers = self.context.network.peers();
-        self.names.note(&peers);
+        self.names.record_peers(&peers);
         let connected: Vec<_> = peers.iter().map(|peer| peer.node).collect();
         self.unsaved = self
             .names
@@ -148,7 +148,7 @@ impl Worker for NameSaver {
             .or(self.unsaved.take());
         if let Some(text) = self.unsaved.clone() {
             let save =
-                move |records: &MemberRecords| records.members.files.write_list(NAMES, &text);
+                move |records: &MemberRecords| records.members.files.write_text(NAMES, &text);
             self.records.blocking(save).await?;
             self.unsaved = None;
         }

@@ -12,12 +12,12 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
 
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::request::Renew;
+use crate::cluster::network::request::RenewCertificate;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
@@ -25,7 +25,7 @@ use crate::sys::worker::Worker;
 pub(super) struct Renewer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
-    changes: Subscription,
+    changes: EventSubscription,
     /// Whether there is a new certificate that is not in the log yet.
     is_renewed: bool,
 }
@@ -55,7 +55,7 @@ impl Worker for Renewer {
             self.context.network.redial_all().await;
         }
         let members = &self.records.members;
-        if let Some(certificate) = members.wants_renewal()
+        if let Some(certificate) = members.certificate_to_renew()
             && !request(members, &self.context, certificate.encode().into()).await
         {
             return Ok(ASK_AGAIN_AFTER);
@@ -74,7 +74,7 @@ impl Worker for Renewer {
 
 /// Returns the time until the next check. It is capped, because the clock may change.
 fn until_due(members: &Members) -> Duration {
-    let due = members.certificate().filter(|_| !members.issues());
+    let due = members.certificate().filter(|_| !members.is_admin());
     let view = members.view();
     let left = due.map(|certificate| match view.rights_of(&view.node) {
         Some(rights) if rights.exceeds(certificate.value()) => LOOK_SOON,
@@ -89,7 +89,9 @@ async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: 
     let mut others = context.network.peer_ids();
     others.retain(|node| !admins.contains(node));
     for peer in context.connected_first([admins, others].concat()) {
-        if let Ok(Some(bytes)) = context.call(peer, Renew(certificate.clone())).await
+        if let Ok(Some(bytes)) = context
+            .call(peer, RenewCertificate(certificate.clone()))
+            .await
             && let Ok(renewed) = Signed::decode(&bytes)
             && take(members, peer, renewed).await
         {
@@ -102,7 +104,7 @@ async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: 
 async fn take(members: &Arc<Members>, from: NodeId, renewed: Signed<Certificate>) -> bool {
     let members = Arc::clone(members);
     let not_after = renewed.value().not_after;
-    if let Err(refusal) = blocking(move || members.take_renewed(renewed)).await {
+    if let Err(refusal) = blocking(move || members.install_renewed(renewed)).await {
         tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
         return false;
     }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreReply, encode_paths, path_weight};
-use crate::cluster::requests::nix_store_request::offered_to;
+use crate::cluster::requests::nix_store_access::paths_offered_to;
 use crate::sys::recent::{Bounds, Recent, recent};
 use crate::sys::task::blocking;
 
@@ -79,7 +79,7 @@ impl Narinfos {
             self.sent.lock().keep(grant, (), 1, now);
         }
         let paths: Vec<&PathInfo> = paths.iter().map(Arc::as_ref).collect();
-        encode_paths(&paths).map_or(StoreReply::Nothing, StoreReply::Bytes)
+        encode_paths(&paths).map_or(StoreReply::Unavailable, StoreReply::Bytes)
     }
 
     /// Adds the references that Nix will request next, breadth first. Each is checked as if it had been requested, and
@@ -131,7 +131,7 @@ impl Narinfos {
                 None => unknown.push(*hash),
             }
         }
-        for info in offered_to(&self.context, member, cache, unknown) {
+        for info in paths_offered_to(&self.context, member, cache, unknown) {
             let grant = (member, cache, *info.path.hash());
             let info = Arc::new(info);
             self.grants

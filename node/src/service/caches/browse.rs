@@ -15,7 +15,7 @@ use crate::api::inspect::{PathDetails, PathReport, RecentPush, SearchResults, Si
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::cluster::requests::nix_store_request::is_removed;
+use crate::cluster::requests::nix_store_access::is_removed;
 use crate::service::Services;
 use crate::service::caches::lifetime;
 use crate::service::caches::listing::Listing;

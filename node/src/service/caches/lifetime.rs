@@ -130,7 +130,7 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
         let insert = |path: PathUsage| uses.insert(path.hash, path.used_at.0, path.references);
         cluster
             .view
-            .each_use(shared.id, insert)
+            .for_each_use(shared.id, insert)
             .map_err(Failure::internal)?;
     }
     Ok(uses)
@@ -201,7 +201,7 @@ impl<'a> Walk<'a> {
                 break;
             }
             if !self.read.contains(&dot)
-                && let Some(record) = view.path_of(dot)
+                && let Some(record) = view.path_at(dot)
                 && self.refers_to_frontier(&record.info)
             {
                 self.read.insert(dot);

@@ -142,7 +142,7 @@ impl<'a> Listing<'a> {
                 // In a large cluster, a disconnected member may be online, and merely not have been dialed.
                 let context = &cluster.context;
                 let may_be_on =
-                    context.answers(&node) || context.network.status().is_on_demand(&node);
+                    context.is_open(&node) || context.network.status().is_on_demand(&node);
                 (cluster.name_of(node), !may_be_on)
             });
             copies.holders.push(name.clone());

@@ -122,7 +122,7 @@ pub(crate) fn patch_cache(
             if is_for_all {
                 cluster.owners.applier.change_cache(id, None, change)?;
             }
-            cluster.owners.applier.between_adoptions(save)?
+            cluster.owners.applier.with_adoption_paused(save)?
         }
         None => save()?,
     };
@@ -191,8 +191,8 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.shared(&cache) {
-        Some((shared, cluster)) if !cluster.owners.configs.owns(&shared.id)? => {
-            let ended = cluster.owners.configs.end_cache(shared.id);
+        Some((shared, cluster)) if !cluster.owners.configs.is_owner(&shared.id)? => {
+            let ended = cluster.owners.configs.revoke_orphaned_cache(shared.id);
             ended.map_err(|error| with_admins(&cluster, error.into()))?;
         }
         Some((shared, cluster)) => {
@@ -347,7 +347,7 @@ fn own_or_alone(
     let Some((shared, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    if cluster.owners.configs.owns(&shared.id)? && cluster.owners.writer.is_accepted(shared.id) {
+    if cluster.owners.configs.is_owner(&shared.id)? && cluster.owners.writer.may_write(shared.id) {
         Ok(Some((shared.id, cluster)))
     } else {
         Err(with_admins(
@@ -375,8 +375,7 @@ pub(crate) fn shared_to_write(
     if let Some(why) = cluster.owners.announcer.exclusion_reason() {
         return Err(Failure::new(ErrorKind::Forbidden, why));
     }
-    if cluster.owners.writer.is_accepted(shared.id) && !cluster.view.is_revoked(cluster.context.me)
-    {
+    if cluster.owners.writer.may_write(shared.id) && !cluster.view.is_revoked(cluster.context.me) {
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );

@@ -10,9 +10,9 @@ use crate::api::failure::Failure;
 use crate::api::{ErrorKind, PinPut, PinView};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::cluster::paths::flush::log_reaches_all;
+use crate::cluster::paths::flush::deliver_log_to_all;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
-use crate::cluster::requests::nix_store_request::is_removed;
+use crate::cluster::requests::nix_store_access::is_removed;
 use crate::push_queue::is_about_to_be_pushed;
 use crate::service::Services;
 use crate::service::caches::manage::shared_to_write;
@@ -108,7 +108,7 @@ async fn set(
         };
         let members = members_needing_pin(&cluster.context, &shared, pin.path.hash());
         let members = members.map_err(|error| match error {
-            PinError::OutOfReach(_) | PinError::NoKeeper(_) => {
+            PinError::NoHolderConnected(_) | PinError::NoKeeper(_) => {
                 Failure::new(ErrorKind::Conflict, error)
             }
             PinError::Store(error) => error.into(),
@@ -122,7 +122,7 @@ async fn set(
     });
     let (pin, shared) = set.await?;
     if let Some((cluster, members)) = shared
-        && !log_reaches_all(&cluster.context, members).await
+        && !deliver_log_to_all(&cluster.context, members).await
     {
         let message = format!(
             "the pin is set, but nodes that have or keep the path do not know of it yet: {remedy}"

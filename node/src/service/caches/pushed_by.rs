@@ -19,8 +19,8 @@ use crate::auth::pushers::Pushed;
 use crate::caches::Cache;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{PushedBy, Reply};
-use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::network::query::{PeerReply, PushedByQuery};
+use crate::cluster::replica::change_error::log_failure;
 use crate::service::Services;
 use crate::service::caches::manage::shared_to_write;
 use crate::service::cluster::Cluster;
@@ -123,7 +123,7 @@ async fn pushed_to(
 ) -> Option<Pushed> {
     let context = &cluster.context;
     let pages = all_pages(context, node, cache, subject);
-    if context.answers(&node) || !context.network.is_dialing_on_demand() {
+    if context.is_open(&node) || !context.network.is_dialing_on_demand() {
         return pages.await;
     }
     let _turn = dials.acquire().await.ok()?;
@@ -140,13 +140,13 @@ async fn all_pages(
     let mut pushed = Pushed::default();
     let mut after = None;
     for _ in 0..PAGES_MAX {
-        let request = PushedBy {
+        let request = PushedByQuery {
             cache,
             subject: subject.to_owned(),
             after,
         };
         let page = context.call(node, request).await.ok()?;
-        pushed.is_cut |= page.is_cut;
+        pushed.is_cut |= page.is_truncated;
         let last = page.paths.iter().max().copied();
         pushed.paths.extend(page.paths);
         // Each page begins after the one before, or it is the last.
@@ -163,8 +163,8 @@ pub(crate) async fn answer_pushed_by(
     cluster: &Cluster,
     services: &Arc<Services>,
     from: NodeId,
-    question: PushedBy,
-) -> Option<Reply> {
+    question: PushedByQuery,
+) -> Option<PeerReply> {
     let cache = question.cache;
     let subject = question.subject;
     let after = question.after;
@@ -196,9 +196,9 @@ pub(crate) async fn answer_pushed_by(
         *last = Some((subject, cache.name.clone(), pushed));
     }
     Some(if is_cut {
-        Reply::PushedRecently(page)
+        PeerReply::PushedRecently(page)
     } else {
-        Reply::PushedBy(page)
+        PeerReply::PushedBy(page)
     })
 }
 

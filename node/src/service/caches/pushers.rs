@@ -14,7 +14,7 @@ use crate::api::pushers::{KnownNode, MemberPushes, PusherView};
 use crate::auth::Caller;
 use crate::caches::push::PushAttribution;
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::network::names::{NodeLabel, agent};
+use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
@@ -111,7 +111,7 @@ impl Services {
 
     fn name_of(&self, node: NodeId) -> Option<String> {
         if node == self.local.identity().node_id() {
-            NodeLabel::of(&agent(self.local.config.cluster.name.as_deref())).name
+            NodeLabel::from_agent(&agent_string(self.local.config.cluster.name.as_deref())).name
         } else {
             self.cluster.get()?.label_of(node).name
         }
@@ -127,7 +127,7 @@ pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<Know
     for hash in cluster.view.hashes(shared.id) {
         for dot in cluster.view.dots(shared.id, &hash) {
             nodes.insert(dot.node);
-            let record = cluster.view.path_of(dot);
+            let record = cluster.view.path_at(dot);
             for pusher in record.iter().flat_map(|record| record.pushers.iter()) {
                 let PusherView { node, name, .. } = services.pusher_view(pusher);
                 known.insert(KnownNode { node, name });

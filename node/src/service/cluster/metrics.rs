@@ -27,7 +27,7 @@ impl Cluster {
             gossip_received: counters.gossip_received,
             gossip_rejected: counters.gossip_rejected,
             gossip_lag_segments: lags.max().unwrap_or(0),
-            gossip_queue_paths: self.owners.announcer.noted() as u64,
+            gossip_queue_paths: self.owners.announcer.count_pending() as u64,
             copies_queue_paths: promises.queue.paths.untried() as u64,
             sync_sent_bytes: counters.sync_sent_bytes,
             sync_received_bytes: counters.sync_received_bytes,
@@ -37,7 +37,7 @@ impl Cluster {
             bans_protocol: self.exchange.bans(BanCause::Protocol),
             bans_records: self.exchange.bans(BanCause::Records),
             bans_flood: self.exchange.bans(BanCause::Flood),
-            banned: self.context.banned(),
+            banned: self.context.banned_count(),
             gossip_limited: status.counters.gossip_limited,
             gossip_dropped: status.counters.gossip_dropped,
             gossip_unsent: status.counters.gossip_unsent,
@@ -60,8 +60,8 @@ impl Cluster {
             addresses_confirmed: status.counters.confirmed,
             circuits_carried: status.counters.circuits_carried,
             holes_punched: status.counters.punched,
-            promised_paths: promises.count() as u64,
-            paths_lacking_copies: promises.shortage.lacking().paths,
+            promised_paths: promises.count_promises() as u64,
+            paths_lacking_copies: promises.shortage.missing().paths,
         }
     }
 }

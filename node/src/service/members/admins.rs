@@ -20,7 +20,7 @@ use crate::api::failure::Failure;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::query::SecretText;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::member::cluster_key::is_admin;
 use crate::service::cluster::Cluster;
 use crate::service::errors::with_admins;
@@ -65,7 +65,7 @@ pub(crate) async fn set_rights(
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
     cluster.context.network.reach(&[member.node]).await;
-    let waits = cluster.context.answers(&member.node) && !is_older;
+    let waits = cluster.context.is_open(&member.node) && !is_older;
     let pending = !if waits {
         until(cluster, has_arrived).await
     } else {
@@ -95,7 +95,7 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
     };
     cluster.context.network.reach(&[node]).await;
     let is_done = node == cluster.context.me
-        || (cluster.context.answers(&node) && until(cluster, has_key).await);
+        || (cluster.context.is_open(&node) && until(cluster, has_key).await);
     Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
 }
 
@@ -118,7 +118,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
     }
     announce(cluster, node, all(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
-    let pending = node != cluster.context.me && !cluster.context.answers(&node);
+    let pending = node != cluster.context.me && !cluster.context.is_open(&node);
     Ok(reply(Role::Keeper, &Scopes::all(), pending))
 }
 
@@ -141,7 +141,7 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
         Some(records.writer.append(vec![Record::Rights(rights)]))
     });
     if let Some(commit) = announced.await {
-        commit.logged().await?;
+        commit.wait_async().await?;
     }
     Ok(())
 }
@@ -165,7 +165,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
     }
     let not_after = ticket.terms().not_after;
     let (mut terms, is_due) = match ticket.kind() {
-        TicketKind::Counted(_) => members.count_use(invite, member)?,
+        TicketKind::Counted(_) => members.count_ticket_use(invite, member)?,
         TicketKind::Open(_) if now() > not_after => {
             return Err(Refusal::TicketExpired { not_after });
         }
@@ -220,7 +220,7 @@ pub(crate) async fn announce(
         .owners
         .writer
         .blocking(|writer| writer.append(vec![Record::Rights(rights)]));
-    Ok(commit.await.logged().await?)
+    Ok(commit.await.wait_async().await?)
 }
 
 /// Waits a few seconds for `condition`, and longer while other members' logs are arriving. Returns whether it is met.
@@ -309,7 +309,7 @@ fn find_changeable(cluster: &Cluster, node: &str) -> Result<Certificate, Failure
 }
 
 fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
-    cluster.label_of(node).is_of_first_version()
+    cluster.label_of(node).runs_first_version()
 }
 
 fn reply(role: Role, scopes: &Scopes, pending: bool) -> RightsReply {

@@ -14,8 +14,8 @@ use crate::api::ErrorKind;
 use crate::api::admins::{BackupText, RestoreReply};
 use crate::api::failure::Failure;
 use crate::cluster::membership::members::{now, open_ticket};
-use crate::cluster::network::addresses::addresses_of_all;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::network::addresses::ticket_addresses;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::{all, announce, require_admin, until};
@@ -24,7 +24,7 @@ use crate::service::members::joining::enter;
 use crate::service::status::overview::is_shut_out;
 
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
-    let mut known = addresses_of_all(&cluster.context, &cluster.addresses);
+    let mut known = ticket_addresses(&cluster.context, &cluster.addresses);
     known.extend(cluster.addresses.all());
     let mut addresses: Vec<NodeAddress> = Vec::new();
     for (node, address) in known {
@@ -64,7 +64,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     let backup: ClusterBackup = text.parse().map_err(|error| {
         Failure::bad_request(format!("this is no backup of a cluster: {error}"))
     })?;
-    let is_new = services.cluster.started().await.is_none();
+    let is_new = services.cluster.get_once_started().await.is_none();
     if is_new {
         join(services, &backup).await?;
     }
@@ -80,18 +80,18 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     cluster
         .owners
         .member_records
-        .blocking(|records| records.members.take_cluster_key(backup.key))
+        .blocking(|records| records.members.install_cluster_key(backup.key))
         .await?;
     announce(&cluster, cluster.context.me, all(), admin_with_backup).await?;
     cluster
         .owners
         .member_records
-        .blocking(|records| records.members.renew_certificate())
+        .blocking(|records| records.members.force_own_renewal())
         .await?;
     let has_keys = || async {
         let shared = cluster.context.local.caches.shared();
         !cluster.view.has_pending_rights(cluster.context.me)
-            && cluster.view.unopened_caches() == 0
+            && cluster.view.count_unopened_caches() == 0
             && shared.len() == cluster.view.caches().len()
             && shared.iter().all(|cache| cache.secret.is_some())
     };

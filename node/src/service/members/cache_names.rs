@@ -7,7 +7,7 @@ use attic_p2p::directory::{ViewChange, fallback_names};
 use crate::api::cluster::RenamedCache;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::cluster::caches::steps::Step;
+use crate::cluster::caches::steps::ApplyStep;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
@@ -24,8 +24,8 @@ pub(crate) async fn settle(
         let applier = &cluster.owners.applier;
         cluster.view.sync_logs().map_err(Failure::internal)?;
         let changes = make_room(services, &cluster)?;
-        applier.settle();
-        applier.follow(&[Step::Caches, Step::SigningKeys, Step::Rejoin])?;
+        applier.start_adopting();
+        applier.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys, ApplyStep::Rejoin])?;
         cluster.members.files.finish_joining()?;
         // The reactor has skipped the records of caches that were not adopted yet, so all are applied again.
         apply_changes(&cluster, vec![ViewChange::Everything]);
@@ -47,7 +47,7 @@ fn make_room(services: &Services, cluster: &Cluster) -> Result<NameChanges, Fail
         if is_taken_for_good || caches.find_shared(&id).is_some() {
             continue;
         }
-        let returning = applier.left_behind(id, &config)?;
+        let returning = applier.find_detached(id, &config)?;
         if let Some(returning) = &returning {
             // A cache from an earlier membership gets its name back only if a purely local cache had taken it.
             let was_displaced = fallback_names(&name, id).any(|other| other == returning.name);

@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::ErrorKind;
 use crate::api::cluster::JOIN_INCOMPLETE;
 use crate::api::failure::Failure;
-use crate::cluster::current::no_cluster;
-use crate::cluster::network::peer_exchange::meet_members;
+use crate::cluster::network::peer_exchange::wait_for_members;
 use crate::cluster::paths::flush::flush;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::slot::no_cluster_failure;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::cache_names::settle;
@@ -28,7 +28,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     poll(&cluster, has_logs).await;
     let _ = timeout(KEYS_WAIT_MAX, poll(&cluster, has_rest)).await;
     introduce(&cluster).await;
-    let _ = timeout(MEETING_MAX, meet_members(&cluster.context)).await;
+    let _ = timeout(MEETING_MAX, wait_for_members(&cluster.context)).await;
     let _ = timeout(MEETING_MAX, cluster.sources.nix_stores.fetch_offers()).await;
     cluster.join_state.send_replace(JoinState::Adopting);
     loop {
@@ -73,7 +73,7 @@ pub(crate) async fn wait(
             JoinState::Adopting => progressed_at = Instant::now(),
         }
         if services.cluster.get().is_none() {
-            return Err(no_cluster());
+            return Err(no_cluster_failure());
         }
         let view = cluster.view.clone();
         let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
@@ -133,7 +133,7 @@ fn has_logs(cluster: &Cluster) -> bool {
 }
 
 fn has_rest(cluster: &Cluster) -> bool {
-    cluster.view.is_writable() && cluster.view.has_all_of_a_peer() && has_all_keys(cluster)
+    cluster.view.is_writable() && cluster.view.is_in_sync_with_a_peer() && has_all_keys(cluster)
 }
 
 /// Writes and sends the start of this node's log. Members serve nothing to this node until they have it.
@@ -145,7 +145,7 @@ async fn introduce(cluster: &Cluster) {
 
 /// Whether this node has the keys of all private caches that it needs.
 fn has_all_keys(cluster: &Cluster) -> bool {
-    let Some(certificate) = cluster.members.in_force() else {
+    let Some(certificate) = cluster.members.effective_certificate() else {
         return true;
     };
     let directory = cluster.view.directory();

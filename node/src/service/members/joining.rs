@@ -15,11 +15,11 @@ use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache};
 use crate::api::failure::Failure;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::join::{
-    Admitted, JoinError, LISTEN_FOR, await_admission, request_admission,
+    AdmissionGrant, JoinError, LISTEN_FOR, await_admission, request_admission,
 };
-use crate::cluster::network::addresses::{looks_public, outside_address};
+use crate::cluster::network::addresses::{is_likely_public, outside_address};
 use crate::cluster::network::port;
-use crate::cluster::start::{Occasion, listen_addresses};
+use crate::cluster::start::{StartReason, listen_addresses};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
@@ -102,7 +102,7 @@ pub(crate) async fn enter_or_wait(
         return Err(nobody);
     }
     let local = Arc::clone(&services.local);
-    let listen = blocking(move || port::choose(&local)).await?;
+    let listen = blocking(move || port::choose_listen_address(&local)).await?;
     let Some(address) = outside_address(&services.local.config.cluster, listen) else {
         return Err(nobody);
     };
@@ -129,7 +129,7 @@ fn names_public_address(ticket: &Ticket) -> bool {
         address
             .multiaddr()
             .parse()
-            .is_ok_and(|address| looks_public(&address))
+            .is_ok_and(|address| is_likely_public(&address))
     })
 }
 
@@ -159,9 +159,9 @@ pub(crate) async fn enter(
         admitted = admission(services, &identity, ticket, wait).await;
     }
     let admitted = admitted.map_err(join_failure)?;
-    let Admitted {
+    let AdmissionGrant {
         credentials,
-        by,
+        admitted_by,
         addresses,
     } = admitted;
     let services = Arc::clone(services);
@@ -177,15 +177,15 @@ pub(crate) async fn enter(
             if is_temporary {
                 files.mark_temporary()?;
             }
-            files.take_back_owned(credentials.genesis.cluster_id())?;
-            Ok((credentials, Occasion::Joining(addresses)))
+            files.restore_owned_keys(credentials.genesis.cluster_id())?;
+            Ok((credentials, StartReason::Joining(addresses)))
         });
         let (credentials, occasion) = stored.await?;
         start(&services, credentials, occasion).await
     });
     Ok(Entered {
         cluster: joined(starting.await)?,
-        admitted_by: by,
+        admitted_by,
         new_identity: is_revoked,
     })
 }
@@ -195,7 +195,7 @@ async fn admission(
     identity: &Identity,
     ticket: &Ticket,
     wait: Option<&Wait>,
-) -> Result<Admitted, JoinError> {
+) -> Result<AdmissionGrant, JoinError> {
     let files = ClusterFiles::new(&services.local.data);
     let Some(wait) = wait else {
         return request_admission(identity, &files, ticket).await;
@@ -234,10 +234,10 @@ fn join_failure(error: JoinError) -> Failure {
             Failure::new(ErrorKind::TicketUsedUp, why)
         }
         JoinError::Refused(refusal @ Refusal::Revoked) => Failure::new(ErrorKind::Revoked, refusal),
-        JoinError::Refused(_) | JoinError::Unclear(_) | JoinError::DialedByOther => {
+        JoinError::Refused(_) | JoinError::UnknownRefusal(_) | JoinError::DialedByOther => {
             Failure::new(ErrorKind::NotAdmitted, error)
         }
-        JoinError::Nobody(_) | JoinError::NotDialed => {
+        JoinError::Unreachable(_) | JoinError::NotDialed => {
             Failure::new(ErrorKind::NobodyReached, error)
         }
         JoinError::Network(_) => Failure::new(ErrorKind::Internal, chain(&error)),

@@ -12,16 +12,16 @@ use crate::api::ErrorKind;
 use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest, RevokeReply};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::cluster::caches::steps::Step;
+use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::founder;
 use crate::cluster::network::names::host_name;
-use crate::cluster::paths::attachments::Attachments;
-use crate::cluster::paths::flush::depart;
-use crate::cluster::replica::share_error::{ShareError, log_failure};
-use crate::cluster::replica::writer::Writes;
-use crate::cluster::start::Occasion;
+use crate::cluster::paths::attachments::AttachmentTracker;
+use crate::cluster::paths::flush::announce_departure;
+use crate::cluster::replica::change_error::{ShareError, log_failure};
+use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::start::StartReason;
 use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies::leave::{hand_over_all, hand_over_attachments};
 use crate::jobs::copies::lost::{count_lost, lost_paths};
@@ -83,7 +83,7 @@ pub(crate) async fn leave(
     let attached = cluster
         .owners
         .attachments
-        .blocking(Attachments::stored)
+        .blocking(AttachmentTracker::paths_with_attachments)
         .await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
@@ -130,7 +130,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     }
     let shares_id = shares_id(&cluster).await;
     if !shares_id {
-        depart(&cluster.owners.member_records, &cluster.context).await;
+        announce_departure(&cluster.owners.member_records, &cluster.context).await;
     }
     services.set_cluster(None);
     cluster.stop().await;
@@ -139,7 +139,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     let done = try_blocking(move || {
         let files = ClusterFiles::new(&local.data);
         let caches = &local.caches;
-        files.keep_owned(cluster.id)?;
+        files.save_owned_keys(cluster.id)?;
         for cache in caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
                 continue;
@@ -165,7 +165,7 @@ async fn shares_id(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
     cluster.view.has_forked(cluster.context.me)
         || cluster.view.is_forgotten(cluster.context.me)
-        || blocking(move || clones.has_run()).await
+        || blocking(move || clones.has_clone_run()).await
 }
 
 /// Revokes a member, and withdraws the tickets that it used.
@@ -192,18 +192,18 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     let known = revocation.clone();
     // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = blocking(move || {
-        members.revoke_known(&known);
+        members.add_revocation(&known);
         members.withdraw_tickets_of_revoked()
     });
     let withdrawn = withdrawn.await;
     let announced = cluster.owners.applier.blocking(move |applier| {
         let commit = applier.writer().append(vec![Record::Revoke(revocation)]);
         // Seal future pushes under keys the revoked node does not receive.
-        applier.follow(&[Step::Grants]).map(|()| commit)
+        applier.run_steps(&[ApplyStep::Grants]).map(|()| commit)
     });
     let commit = announced.await?;
     cluster.context.ban_revoked(node).await;
-    commit.logged().await?;
+    commit.wait_async().await?;
     let local_name = |id, name| {
         services
             .local
@@ -211,7 +211,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .find_shared(&id)
             .map_or(name, |cache| cache.name.clone())
     };
-    let mut orphaned = cluster.view.made_by(node);
+    let mut orphaned = cluster.view.caches_created_by(node);
     orphaned.retain(|(id, _)| {
         cluster
             .view
@@ -257,8 +257,8 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
 /// **Errors**: [`ClusterError`]; the node should then not run, as it would act as a standalone node.
 pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
     let files = ClusterFiles::new(&services.local.data);
-    let (credentials, joining) = blocking(move || (files.load(), files.joining())).await;
-    let occasion = joining.map_or(Occasion::Resumed, Occasion::Joining);
+    let (credentials, joining) = blocking(move || (files.load(), files.joining_addresses())).await;
+    let occasion = joining.map_or(StartReason::Resumed, StartReason::Joining);
     let cluster = match credentials? {
         Some(credentials) => Some(launch(services, credentials, occasion).await?),
         None => None,
@@ -288,8 +288,9 @@ pub(crate) async fn found(
     let genesis = key.create_genesis(name, random());
     let credentials = founder(&services.local.identity(), genesis, key);
     let files = ClusterFiles::new(&services.local.data);
-    let credentials = blocking(move || files.found(&credentials).map(|()| credentials)).await?;
-    let cluster = start(services, credentials, Occasion::Founded).await?;
+    let credentials =
+        blocking(move || files.save_as_founder(&credentials).map(|()| credentials)).await?;
+    let cluster = start(services, credentials, StartReason::Founded).await?;
     let shared = Arc::clone(&cluster);
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
@@ -310,7 +311,7 @@ pub(crate) async fn found(
 pub(crate) async fn start(
     services: &Arc<Services>,
     credentials: Credentials,
-    occasion: Occasion,
+    occasion: StartReason,
 ) -> Result<Arc<Cluster>, Failure> {
     match launch(services, credentials, occasion).await {
         Ok(cluster) => {
@@ -339,7 +340,7 @@ pub(crate) async fn start(
 async fn launch(
     services: &Arc<Services>,
     credentials: Credentials,
-    occasion: Occasion,
+    occasion: StartReason,
 ) -> Result<Arc<Cluster>, ClusterError> {
     let Services {
         jobs,

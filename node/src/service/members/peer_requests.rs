@@ -10,9 +10,9 @@ use tokio::time::timeout;
 
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
-use crate::cluster::network::query::{Query, Reply};
-use crate::cluster::replica::share_error::log_failure;
-use crate::cluster::requests::countersign::countersign;
+use crate::cluster::network::query::{PeerQuery, PeerReply};
+use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::requests::countersign::sign_for_peer;
 use crate::service::Services;
 use crate::service::caches::pushed_by::answer_pushed_by;
 use crate::service::cluster::Cluster;
@@ -27,11 +27,11 @@ pub(crate) async fn respond(
     services: &Arc<Services>,
     cluster: Arc<Cluster>,
     from: NodeId,
-    query: Query,
-) -> Option<Reply> {
+    query: PeerQuery,
+) -> Option<PeerReply> {
     #[cfg(test)]
     cluster.queries.lock().push(query.encode());
-    if let Query::Paths { hashes, .. } = &query {
+    if let PeerQuery::Paths { hashes, .. } = &query {
         // A path that this node has just delivered may still wait in the spool.
         let stored = services
             .resolver
@@ -40,8 +40,8 @@ pub(crate) async fn respond(
         let _ = timeout(STORE_WAIT_MAX, stored).await;
     }
     Some(match query {
-        Query::Keep(request) => Reply::Keep(cluster.promiser.answer(from, request).await),
-        Query::Hold { cache, hashes } => {
+        PeerQuery::Keep(request) => PeerReply::Keep(cluster.promiser.answer(from, request).await),
+        PeerQuery::LegacyFetchPaths { cache, hashes } => {
             let answers = cluster
                 .promiser
                 .answer_older(from, (cache, hashes), false)
@@ -49,49 +49,57 @@ pub(crate) async fn respond(
             let accepted = answers
                 .iter()
                 .filter(|answer| matches!(answer, KeepReply::Promised | KeepReply::Working));
-            Reply::Hold {
+            PeerReply::LegacyFetchPaths {
                 accepted: accepted.count() as u32,
             }
         }
-        Query::Promise { cache, hashes } => {
+        PeerQuery::LegacyPromise { cache, hashes } => {
             let answers = cluster
                 .promiser
                 .answer_older(from, (cache, hashes), true)
                 .await;
-            Reply::Promise(
+            PeerReply::LegacyPromise(
                 answers
                     .iter()
                     .map(|answer| *answer == KeepReply::Promised)
                     .collect(),
             )
         }
-        Query::InBucket { cache, builds } => {
+        PeerQuery::InBucket {
+            cache,
+            versions: builds,
+        } => {
             let copies = &cluster.owners.promises.bucket_copies;
-            Reply::InBucket(copies.answer(from, cache, builds).await?)
+            PeerReply::InBucket(copies.reply_to_member(from, cache, builds).await?)
         }
-        Query::PushedBy(request) => answer_pushed_by(&cluster, services, from, request).await?,
-        Query::Store(query) => {
+        PeerQuery::PushedBy(request) => answer_pushed_by(&cluster, services, from, request).await?,
+        PeerQuery::Store(query) => {
             if query == StoreQuery::Changed {
                 cluster.sources.nix_stores.offer_changed(from);
             }
-            Reply::Store(cluster.providers.nix_store.respond(from, query).await)
+            PeerReply::Store(cluster.providers.nix_store.respond(from, query).await)
         }
-        Query::Pull(pull) => Reply::Pull(cluster.providers.upstream.respond(from, pull).await),
-        Query::FromBucket(request) => Reply::FromBucket(match &cluster.providers.bucket {
+        PeerQuery::Pull(pull) => {
+            PeerReply::Pull(cluster.providers.upstream.respond(from, pull).await)
+        }
+        PeerQuery::FromBucket(request) => PeerReply::FromBucket(match &cluster.providers.bucket {
             Some(bucket) => bucket.offer(from, request).await,
             None => false,
         }),
-        Query::Sign(request) => Reply::Sign(sign_for(&cluster, services, from, request).await),
-        Query::Verdict => verdicts::answer(services, &cluster, from).await?,
+        PeerQuery::Sign(request) => {
+            PeerReply::Sign(sign_for(&cluster, services, from, request).await)
+        }
+        PeerQuery::Health => verdicts::answer(services, &cluster, from).await?,
         query => blocking(move || respond_blocking(&cluster, from, query)).await?,
     })
 }
 
 /// Handles the queries that need no async work, on a blocking thread.
-fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Option<Reply> {
+fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> Option<PeerReply> {
     match query {
-        Query::Paths { cache, hashes } => {
-            let may_read = cluster.view.may_read(from, cache) && !cluster.view.is_out_of_touch();
+        PeerQuery::Paths { cache, hashes } => {
+            let may_read =
+                cluster.view.may_read(from, cache) && !cluster.view.may_have_missed_removals();
             let found = hashes.iter().map(|hash| {
                 if !may_read {
                     return None;
@@ -99,63 +107,73 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
                 let local = cluster.context.local.caches.find_shared(&cache)?;
                 cluster.owners.announcer.path_record(&local, hash).ok()?
             });
-            Some(Reply::paths(found))
+            Some(PeerReply::paths(found))
         }
-        Query::PathToSign(hash) => Some(Reply::Paths(vec![cluster.signings.long_path(&hash)])),
-        Query::Renew { certificate } => {
+        PeerQuery::PathToSign(hash) => {
+            Some(PeerReply::Paths(vec![cluster.signings.long_path(&hash)]))
+        }
+        PeerQuery::Renew { certificate } => {
             let shown = Signed::decode(&certificate).ok();
             let next = shown.and_then(|shown| cluster.members.renew(from, &shown));
-            Some(Reply::Renew(next.map(|next| next.encode().into())))
+            Some(PeerReply::Renew(next.map(|next| next.encode().into())))
         }
-        Query::Peers => {
+        PeerQuery::Peers => {
             let peers = peers_for(
                 from,
                 &cluster.context.network.peers(),
                 peer_exchange::random_index(),
             );
-            Some(Reply::Peers(peers))
+            Some(PeerReply::Peers(peers))
         }
-        Query::Blob { cache, key } => {
-            Some(Reply::Blob(cluster.context.blob_for(from, cache, &key)))
+        PeerQuery::Blob { cache, key } => {
+            Some(PeerReply::Blob(cluster.context.blob_for(from, cache, &key)))
         }
-        Query::KeepAttachments(request) => {
-            log_failure(cluster.copier.answer(from, request)).map(Reply::Keep)
+        PeerQuery::KeepAttachments(request) => {
+            log_failure(cluster.copier.answer(from, request)).map(PeerReply::Keep)
         }
-        Query::ClusterKey => Some(Reply::ClusterKey(admins::key_for(cluster, from))),
-        Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),
-        Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
-        Query::IsLeaving => Some(Reply::IsLeaving(cluster.owners.promises.is_leaving())),
-        Query::Claims(report) => Some(Reply::Claims(cluster.builds.exchange.respond(from, report))),
-        Query::Private(hashes) => Some(Reply::Private(
-            cluster.context.private_facts_for(from, &hashes),
+        PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(admins::key_for(cluster, from))),
+        PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),
+        PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_for(
+            cluster, from, &ticket.0,
+        ))),
+        PeerQuery::IsLeaving => Some(PeerReply::IsLeaving(cluster.owners.promises.is_leaving())),
+        PeerQuery::Claims(report) => Some(PeerReply::Claims(
+            cluster.builds.exchange.respond(from, report),
         )),
-        Query::WatchPushes => Some(Reply::WatchPushes(cluster.finder.notices.add_watcher(from))),
-        Query::Pushing => {
-            cluster.finder.notices.receive(from);
-            Some(Reply::Pushing)
+        PeerQuery::FindPrivate(hashes) => Some(PeerReply::FindPrivate(
+            cluster.context.private_paths_for(from, &hashes),
+        )),
+        PeerQuery::WatchPushes => Some(PeerReply::WatchPushes(
+            cluster.finder.notices.add_watcher(from),
+        )),
+        PeerQuery::Pushing => {
+            cluster.finder.notices.receive_notice(from);
+            Some(PeerReply::Pushing)
         }
-        Query::EnterCrowd => {
+        PeerQuery::EnterCrowd => {
             let place = cluster.exchange.crowd().enter(from, Instant::now());
-            Some(Reply::EnterCrowd(place))
+            Some(PeerReply::EnterCrowd(place))
         }
-        Query::Clock => Some(Reply::Clock(unix_now())),
-        Query::Vouch { cache, hashes } => Some(countersign(&cluster.context, from, cache, &hashes)),
-        Query::Damaged(packs) => {
+        PeerQuery::Clock => Some(PeerReply::Clock(unix_now())),
+        PeerQuery::Countersign { cache, hashes } => {
+            Some(sign_for_peer(&cluster.context, from, cache, &hashes))
+        }
+        PeerQuery::Damaged(packs) => {
             let shared = &cluster.keeper()?.writer.bucket;
-            shared.receive_suspects(packs).then_some(Reply::Damaged)
+            shared.receive_suspects(packs).then_some(PeerReply::Damaged)
         }
         // These are handled by `respond`, or by the replica.
-        Query::FromBucket(_)
-        | Query::Hold { .. }
-        | Query::InBucket { .. }
-        | Query::Keep(_)
-        | Query::Promise { .. }
-        | Query::PushedBy(_)
-        | Query::Pull(_)
-        | Query::Sign(_)
-        | Query::Store(_)
-        | Query::Sync(_)
-        | Query::Verdict => None,
+        PeerQuery::FromBucket(_)
+        | PeerQuery::LegacyFetchPaths { .. }
+        | PeerQuery::InBucket { .. }
+        | PeerQuery::Keep(_)
+        | PeerQuery::LegacyPromise { .. }
+        | PeerQuery::PushedBy(_)
+        | PeerQuery::Pull(_)
+        | PeerQuery::Sign(_)
+        | PeerQuery::Store(_)
+        | PeerQuery::Sync(_)
+        | PeerQuery::Health => None,
     }
 }
 

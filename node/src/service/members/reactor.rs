@@ -7,21 +7,21 @@ use std::sync::Arc;
 use attic_p2p::directory::ViewChange;
 use tokio::sync::mpsc;
 
-use crate::cluster::caches::apply::Applier;
-use crate::cluster::caches::steps::{Step, Steps, steps_at_start};
+use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_at_start};
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::replica::runtime::{News, RuntimeEvent};
-use crate::cluster::replica::writer::Writes;
-use crate::cluster::start::Owners;
+use crate::cluster::replica::driver::{ReactorEvent, ReactorQueues};
+use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::start::LogComponents;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::peer_requests::respond;
 use crate::sys::task::spawn;
 
 /// Handles runtime events until the channels close.
-pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, news: News) {
+pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, news: ReactorQueues) {
     // Update the privacy history first: the logs may be from an earlier version, or ahead of it after a crash.
-    follow(&cluster, Step::PrivateHistory).await;
+    follow(&cluster, ApplyStep::PrivateHistory).await;
     let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), news.reads);
     tokio::join!(reads, handle_queue(services, cluster, news.in_order));
 }
@@ -29,12 +29,12 @@ pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, news: 
 async fn handle_queue(
     services: Arc<Services>,
     cluster: Arc<Cluster>,
-    mut news: mpsc::Receiver<RuntimeEvent>,
+    mut news: mpsc::Receiver<ReactorEvent>,
 ) {
     let events = &cluster.context.events;
     while let Some(next) = news.recv().await {
         match next {
-            RuntimeEvent::Changed(changes) => {
+            ReactorEvent::DirectoryChanged(changes) => {
                 note_pushes(&services, &changes);
                 let cluster = Arc::clone(&cluster);
                 let writer = Arc::clone(&cluster.owners.writer);
@@ -42,23 +42,23 @@ async fn handle_queue(
                     .blocking(move |_| apply_changes(&cluster, changes))
                     .await;
             }
-            RuntimeEvent::PeerUp(node) => {
+            ReactorEvent::PeerUp(node) => {
                 tracing::debug!(%node, "connected");
-                cluster.finder.peer_connected(&node);
+                cluster.finder.on_peer_connected(&node);
                 events.send(ClusterEvent::PeerConnected);
                 events.send(ClusterEvent::PeersChanged);
-                follow(&cluster, Step::Grants).await;
+                follow(&cluster, ApplyStep::Grants).await;
             }
-            RuntimeEvent::PeerDown(node)
+            ReactorEvent::PeerDown(node)
                 if cluster.context.network.status().is_on_demand(&node) =>
             {
                 tracing::debug!(%node, "disconnected");
             }
-            RuntimeEvent::PeerDown(node) => {
+            ReactorEvent::PeerDown(node) => {
                 tracing::info!(%node, "a member disconnected");
             }
-            RuntimeEvent::Reached(node, address) => cluster.addresses.remember(node, address),
-            RuntimeEvent::Asked { from, query, reply } => {
+            ReactorEvent::PeerReached(node, address) => cluster.addresses.remember(node, address),
+            ReactorEvent::PeerQuery { from, query, reply } => {
                 let services = Arc::clone(&services);
                 let cluster = Arc::clone(&cluster);
                 // Bounded by the limit on peers' requests in flight.
@@ -68,7 +68,7 @@ async fn handle_queue(
                     reply.send(answer.encode()).ok()
                 });
             }
-            RuntimeEvent::Writable => {
+            ReactorEvent::LogWritable => {
                 let services = Arc::clone(&services);
                 let owners = cluster.owners.clone();
                 let writer = &cluster.owners.writer;
@@ -81,30 +81,30 @@ async fn handle_queue(
     }
 }
 
-async fn follow(cluster: &Cluster, step: Step) {
-    let follow = move |applier: &Applier| applier.follow_or_repeat(Steps::from([step]));
+async fn follow(cluster: &Cluster, step: ApplyStep) {
+    let follow = move |applier: &DirectoryApplier| applier.run_or_retry(ApplySteps::from([step]));
     cluster.owners.applier.blocking(follow).await;
 }
 
 /// Writes the records that have waited for this node's log to become writable.
-fn write_due_records(services: &Services, owners: &Owners) {
+fn write_due_records(services: &Services, owners: &LogComponents) {
     let records = &owners.member_records;
     records.introduce();
     records.announce_revoked_tokens(&services.tokens).detach();
-    owners.applier.follow_or_repeat(steps_at_start());
+    owners.applier.run_or_retry(steps_at_start());
 }
 
 /// Applies directory changes locally. Caches and pins come first because they determine which paths are needed.
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
-    let Owners {
+    let LogComponents {
         promises,
         planner,
         applier,
         ..
     } = &cluster.owners;
     let events = &cluster.context.events;
-    let done = applier.follow_changes(&changes);
-    if done.contains(&Step::Members) {
+    let done = applier.apply_changes(&changes);
+    if done.contains(&ApplyStep::Members) {
         ban_revoked(cluster);
     }
     let mut paths = BTreeMap::<_, Vec<_>>::new();
@@ -144,9 +144,9 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
         }
     }
     for (cache, hashes) in paths {
-        planner.records_changed(cache, &hashes);
+        planner.on_records_changed(cache, &hashes);
     }
-    if done.contains(&Step::AllPaths) {
+    if done.contains(&ApplyStep::AllPaths) {
         if let Some(backlog) = cluster.backlog() {
             backlog.queue.request_scan();
         }

@@ -18,7 +18,7 @@ use crate::bucket::{keys, read_journal_entry};
 use crate::cluster::directory::log::LogFiles;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::founder;
-use crate::cluster::start::Occasion;
+use crate::cluster::start::StartReason;
 use crate::durable::check::{no_bucket, unanswered};
 use crate::durable::journal::{GENESES, genesis_key};
 use crate::exchange::announced::AnnouncedNar;
@@ -55,20 +55,20 @@ pub(crate) async fn rebuild(
     let credentials = founder(&identity, genesis, key.clone());
     // The certificate comes last: until then the node is in no cluster, and this can be run again.
     let restored = try_blocking(move || {
-        files.forget_logs()?;
+        files.remove_logs()?;
         let me = identity.node_id();
         let escrowed = restore.escrowed_keys(&key);
-        let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
+        let mut log = LogFiles::open(&files.log_dir(), me).map_err(Failure::internal)?;
         let restored = restore.write(&mut log).map_err(Failure::internal)?;
         log.sync().map_err(Failure::internal)?;
         drop(log);
-        files.take_over(&escrowed)?;
-        files.found(&credentials)?;
-        files.take_back_owned(id)?;
+        files.save_escrowed_keys(&escrowed)?;
+        files.save_as_founder(&credentials)?;
+        files.restore_owned_keys(id)?;
         Ok((restored, credentials))
     });
     let (restored, credentials) = restored.await?;
-    let cluster = start(services, credentials, Occasion::Rebuilt).await?;
+    let cluster = start(services, credentials, StartReason::Rebuilt).await?;
     // Local caches yield their names, as on joining. The logs are already complete.
     let NameChanges { renamed, dropped } = settle(services, &cluster).await?;
     if let Some(shared) = cluster.bucket() {
@@ -89,7 +89,7 @@ pub(crate) async fn rebuild(
         logs: restored.logs as u64,
         refused: restored.refused as u64 + damaged,
         left_out: restored.after_gap as u64,
-        unopened: cluster.view.unopened_caches(),
+        unopened: cluster.view.count_unopened_caches(),
         renamed,
         dropped,
         caches,
@@ -169,11 +169,11 @@ fn trust_written(cluster: &Cluster, written: &[RecordId]) {
     let live_records = cluster.view.live_records();
     let is_unannounced = |dot: &&RecordId| live_records.get(*dot) == Some(&false);
     for dot in written.iter().filter(is_unannounced) {
-        if let Some(path) = cluster.view.path_of(*dot) {
+        if let Some(path) = cluster.view.path_at(*dot) {
             cluster
                 .paths()
                 .provenance
-                .note(AnnouncedNar::of(&path).object());
+                .mark_supplied(AnnouncedNar::of(&path).object());
         }
     }
 }

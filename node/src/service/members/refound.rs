@@ -9,8 +9,8 @@ use crate::api::ErrorKind;
 use crate::api::admins::{RefoundReply, RefoundRequest};
 use crate::api::failure::Failure;
 use crate::caches::CacheError;
-use crate::cluster::caches::steps::Step;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::caches::steps::ApplyStep;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::retire::retire_local;
 use crate::local::Local;
@@ -37,10 +37,13 @@ pub(crate) async fn refound(
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let shared = old.context.local.caches.shared();
-    let pins: Vec<Step> = shared.iter().map(|cache| Step::Pins(cache.id)).collect();
+    let pins: Vec<ApplyStep> = shared
+        .iter()
+        .map(|cache| ApplyStep::Pins(cache.id))
+        .collect();
     let applier = &old.owners.applier;
     applier
-        .blocking(move |applier| applier.follow(&pins))
+        .blocking(move |applier| applier.run_steps(&pins))
         .await?;
     drop(step);
     let _step = services.progress.begin("Signing all paths");

@@ -18,9 +18,9 @@ use crate::api::admins::RedeemReply;
 use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
 use crate::cluster::membership::members::now;
-use crate::cluster::network::addresses::{Reach, addresses_of_all, own_addresses};
+use crate::cluster::network::addresses::{AddressScope, own_addresses, ticket_addresses};
 use crate::cluster::network::query::SecretText;
-use crate::cluster::network::request::Redeem;
+use crate::cluster::network::request::RedeemTicket;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::{parse_scopes, require_admin, until};
@@ -66,7 +66,7 @@ pub(crate) async fn invite(
         Some(_) => own.map(|address| (cluster.context.me, address)).collect(),
         None => {
             wait_for_introductions(&cluster).await;
-            addresses_of_all(&cluster.context, &cluster.addresses)
+            ticket_addresses(&cluster.context, &cluster.addresses)
         }
     };
     if let Some(named) = public_address(services, &cluster) {
@@ -77,7 +77,7 @@ pub(crate) async fn invite(
         .iter()
         .filter_map(|(node, address)| NodeAddress::new(&address.to_string(), *node).ok())
         .collect();
-    let ticket = blocking(move || cluster.members.invite(terms, request.uses, addresses));
+    let ticket = blocking(move || cluster.members.issue_ticket(terms, request.uses, addresses));
     let ticket = ticket.await?.to_text();
     Ok(InviteReply { ticket })
 }
@@ -105,17 +105,17 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     let is_in_force = || {
         cluster
             .members
-            .in_force()
+            .effective_certificate()
             .is_some_and(|current| current.role == terms.role && current.scopes == terms.scopes)
     };
-    if cluster.members.issues() || is_in_force() {
+    if cluster.members.is_admin() || is_in_force() {
         return Ok(reply);
     }
     let context = &cluster.context;
     let mut why = None;
     for admin in context.connected_first(cluster.view.admins()) {
         match context
-            .call(admin, Redeem(SecretText(ticket.to_text())))
+            .call(admin, RedeemTicket(SecretText(ticket.to_text())))
             .await
         {
             Ok(Ok(true)) => reply.changed = true,
@@ -140,8 +140,9 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
 /// a ticket that is made too early names no address that another machine can reach.
 async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
     let listens_everywhere = listen.is_some_and(|address| address.ip().is_unspecified());
-    let is_enough =
-        |address: &Multiaddr| !listens_everywhere || Reach::of(address) == Reach::Routed;
+    let is_enough = |address: &Multiaddr| {
+        !listens_everywhere || AddressScope::of(address) == AddressScope::Routed
+    };
     let mut before = Vec::new();
     for _ in 0..ADDRESS_TRIES {
         let addresses = cluster.context.network.listen_addresses();

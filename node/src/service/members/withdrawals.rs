@@ -15,7 +15,7 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::tickets::{TicketRevoke, TicketRevokeReply, TicketView, UnawareMember};
 use crate::cluster::membership::members::now;
-use crate::cluster::paths::flush::not_reached;
+use crate::cluster::paths::flush::deliver_log;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::require_admin;
@@ -74,7 +74,7 @@ pub(crate) async fn withdraw(
     let (id, is_open) = find(&cluster, which).await?;
     let members = Arc::clone(&cluster.members);
     // Only the administrator that has printed a counted ticket redeems it.
-    if blocking(move || members.withdraw_counted(id)).await? {
+    if blocking(move || members.withdraw_counted_ticket(id)).await? {
         let unheeding = Vec::new();
         return Ok(TicketRevokeReply { id, unheeding });
     }
@@ -98,10 +98,10 @@ async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure
         Some(withdrawal) => withdrawal,
         None => cluster.members.sign_revocation(subject)?,
     };
-    cluster.members.revoke_known(&withdrawal);
+    cluster.members.add_revocation(&withdrawal);
     let writer = Arc::clone(&cluster.owners.writer);
     let commit = blocking(move || writer.append(vec![Record::Revoke(withdrawal)])).await;
-    commit.logged().await?;
+    commit.wait_async().await?;
     Ok(())
 }
 
@@ -111,17 +111,17 @@ async fn unheeding(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<Un
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
-        .partition(|node| cluster.context.answers(node));
+        .partition(|node| cluster.context.is_open(node));
     // A disconnected CI job's node never comes back, so it is left out.
     admitting.retain(|node| !(away.contains(node) && cluster.view.is_temporary(*node)));
-    away.extend(not_reached(&cluster.context, connected).await);
+    away.extend(deliver_log(&cluster.context, connected).await);
     let mut unheeding = Vec::new();
     for node in admitting {
         let too_old = cluster
             .view
             .with_directory(|directory| directory.presence(node).is_none());
         if too_old || away.contains(&node) {
-            let name = cluster.names.of(&node, None).name;
+            let name = cluster.names.label(&node, None).name;
             unheeding.push(UnawareMember {
                 node,
                 name,

@@ -16,8 +16,8 @@ use crate::api::failure::Failure;
 use crate::api::own_builds::OnlyHereReason;
 use crate::api::path_filter::{PathFilter, QueuePushTarget};
 use crate::caches::Cache;
-use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
+use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::paths::sole_copies::{SAMPLE_LEN, SoleCopyFinder};
 use crate::nix_conf::installed::{RECORD, is_push_off};
 use crate::nix_conf::system_conf_dir;
 use crate::nix_store::holds::local_builds;
@@ -41,8 +41,8 @@ pub(crate) fn all(
     let mut pushes = false;
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
-        let copies = SoleCopies::new(&cluster.owners.promises, cache);
-        if !copies.wants_copies() {
+        let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
+        if !copies.is_replicated() {
             continue;
         }
         let mut search = Search::new(services, &cluster, copies, &mut findings);
@@ -62,8 +62,8 @@ pub(crate) fn all(
 pub(crate) fn of_path(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<Findings> {
     let queue = queue(services);
     let (cache, cluster) = services.shared(cache)?;
-    let copies = SoleCopies::new(&cluster.owners.promises, cache);
-    if !copies.wants_copies() {
+    let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
+    if !copies.is_replicated() {
         return None;
     }
     let target = queue_target(services);
@@ -96,7 +96,7 @@ pub(crate) fn awaited(
     let (cache, cluster) = services
         .shared(cache)
         .ok_or_else(|| never(&format!("cache {name} is not shared with the cluster")))?;
-    let copies = SoleCopies::new(&cluster.owners.promises, cache);
+    let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
     if copies.members.copy_recipients().next().is_none() && !cluster.view.has_bucket() {
         return Err(never(&format!(
             "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \
@@ -134,13 +134,13 @@ pub(crate) fn not_with_team(
         return found;
     };
     let is_signed_here = cache.secret.is_some();
-    let copies = SoleCopies::new(&cluster.owners.promises, cache);
-    if !copies.wants_copies() {
+    let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
+    if !copies.is_replicated() {
         return found;
     }
     let has_server = !copies.members.servers().is_empty();
     for hash in hashes {
-        match copies.whereabouts(hash) {
+        match copies.copy_status(hash) {
             CopyStatus::OnlyHere if is_signed_here => found.only_here.push(hash),
             // The member that signs a path gets a copy of it first.
             CopyStatus::OnlyHere | CopyStatus::NotOnServer if has_server => {
@@ -182,7 +182,7 @@ pub(crate) fn queue_target(services: &Services) -> Option<QueuePushTarget> {
 struct Search<'a> {
     services: &'a Services,
     cluster: &'a Cluster,
-    copies: SoleCopies<'a>,
+    copies: SoleCopyFinder<'a>,
     findings: &'a mut Findings,
     /// The paths counted so far. A pushed path stays in the queue until its batch is done, and must not count twice.
     counted: BTreeSet<StorePathHash>,
@@ -192,7 +192,7 @@ impl<'a> Search<'a> {
     fn new(
         services: &'a Services,
         cluster: &'a Cluster,
-        copies: SoleCopies<'a>,
+        copies: SoleCopyFinder<'a>,
         findings: &'a mut Findings,
     ) -> Search<'a> {
         Search {
@@ -221,14 +221,16 @@ impl<'a> Search<'a> {
         let context = &self.cluster.context;
         let announcer = &self.cluster.owners.announcer;
         let mut hashes = Vec::new();
-        for (cache, hash) in announcer.noted_paths() {
+        for (cache, hash) in announcer.pending_paths() {
             if cache == id {
                 hashes.push(hash);
             }
         }
         let promises = &self.cluster.owners.promises;
-        let sole = promises.shortage.sole(id, self.copies.members.servers());
-        hashes.extend(sole.named);
+        let sole = promises
+            .shortage
+            .uncopied(id, self.copies.members.servers());
+        hashes.extend(sole.listed);
         context.view.with_directory(|directory| {
             if directory.seq(context.me) > sole.log_end {
                 hashes.extend(directory.published_since(id, context.me, sole.log_end));
@@ -238,10 +240,10 @@ impl<'a> Search<'a> {
         hashes.dedup();
         self.add_only_here(
             &hashes,
-            sole.unnamed + announcer.paths_ahead_of_pages_in(id),
+            sole.unlisted + announcer.estimate_unpaged_paths_in(id),
         );
-        let named = self.add_not_on_server(&hashes, sole.unnamed_not_on_server);
-        if sole.unnamed_not_on_server > 0 && named < SAMPLE_LEN {
+        let named = self.add_not_on_server(&hashes, sole.unlisted_not_on_server);
+        if sole.unlisted_not_on_server > 0 && named < SAMPLE_LEN {
             // A server is catching up. No repair will recount these paths, so request a sweep that does.
             promises.queue.request_sweep(SweepDepth::Copies);
         }
@@ -254,13 +256,13 @@ impl<'a> Search<'a> {
 
     /// Counts the `hashes` that no server has, plus an estimated `unnamed` others. Returns how many it found by name.
     fn add_not_on_server(&mut self, hashes: &[StorePathHash], unnamed: u64) -> usize {
-        let mut sample = self.copies.not_on_server(hashes);
+        let mut sample = self.copies.sample_not_on_server(hashes);
         // A path may have got its first copy since it was found to be only here.
         sample
             .paths
             .retain(|(build, _)| self.counted.insert(build.hash));
         let named = sample.paths.len();
-        let more = sample.more + unnamed;
+        let more = sample.omitted + unnamed;
         if named > 0 || more > 0 {
             self.findings.builds.not_on_server_paths += named as u64 + more;
             self.findings.builds.is_estimate |= more > 0;
@@ -273,11 +275,11 @@ impl<'a> Search<'a> {
     /// Counts the `hashes` that only this node has, plus an estimated `unnamed` others.
     fn add_only_here(&mut self, hashes: &[StorePathHash], unnamed: u64) {
         let announcer = &self.cluster.owners.announcer;
-        let sample = self.copies.only_here(hashes);
+        let sample = self.copies.sample_only_here(hashes);
         let reason = self.why_not_copied();
         let mut bytes = 0;
         let mut paths = 0;
-        for (Build { hash, .. }, size) in sample.paths {
+        for (PathVersion { hash, .. }, size) in sample.paths {
             self.counted.insert(hash);
             if announcer.is_unannounceable(self.copies.cache.id, &hash) {
                 self.findings
@@ -288,14 +290,14 @@ impl<'a> Search<'a> {
                 bytes += size;
             }
         }
-        self.add_sample(reason, (paths, bytes), sample.more + unnamed);
+        self.add_sample(reason, (paths, bytes), sample.omitted + unnamed);
     }
 
     fn add_absent(&mut self, hashes: &[StorePathHash]) {
         let copies = &self.copies;
         let absent = hashes
             .iter()
-            .filter(|hash| copies.is_only_here(**hash) && copies.stored(hash).is_none());
+            .filter(|hash| copies.is_only_here(**hash) && copies.stored_info(hash).is_none());
         self.findings
             .builds
             .add(OnlyHereReason::Absent, absent.count() as u64, 0);
@@ -358,13 +360,13 @@ impl<'a> Search<'a> {
     fn why_not_copied(&self) -> OnlyHereReason {
         let context = &self.cluster.context;
         let view = &context.view;
-        let writes_bucket = context.am_keeper()
+        let writes_bucket = context.is_keeper()
             && view
                 .bucket
                 .get()
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
-        let stuck = self.cluster.owners.promises.shortage.lacking().stuck;
+        let stuck = self.cluster.owners.promises.shortage.missing().stuck;
         // Other members may be full while the server has accepted every request.
         let has_server_room =
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();
@@ -372,7 +374,7 @@ impl<'a> Search<'a> {
             OnlyHereReason::Copying
         } else if !self.copies.members.has_available_recipient() {
             OnlyHereReason::NobodyOn
-        } else if stuck.because == Some(CopyShortageCause::NoRoom) && !has_server_room {
+        } else if stuck.reason == Some(CopyShortageCause::NoRoom) && !has_server_room {
             OnlyHereReason::NoRoom
         } else {
             OnlyHereReason::Copying

@@ -20,7 +20,7 @@ use crate::api::{ErrorKind, PlanPath, PushPlan, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::push::PushAttribution;
-use crate::cluster::requests::nix_store_request::is_removed;
+use crate::cluster::requests::nix_store_access::is_removed;
 use crate::local::Local;
 use crate::local::removals::Quarantines;
 use crate::service::Services;
@@ -96,7 +96,7 @@ pub(crate) fn plan(
         && let Some(cluster) = services.cluster.get()
     {
         for path in &paths.with_members {
-            cluster.owners.retention.note_read(cache, path.hash);
+            cluster.owners.retention.record_read(cache, path.hash);
         }
     }
     let mut unannounced = hashes(&paths.present);
@@ -152,7 +152,7 @@ pub(crate) fn plan(
         not_on_server: not_with_team.not_on_server,
         logs_stay_local: services
             .shared(cache)
-            .is_some_and(|(shared, cluster)| !cluster.owners.writer.is_accepted(shared.id)),
+            .is_some_and(|(shared, cluster)| !cluster.owners.writer.may_write(shared.id)),
     })
 }
 
@@ -491,12 +491,12 @@ pub(crate) fn flag_if_full(
 fn full_because(services: &Services, cache: &CacheName) -> Option<String> {
     let cluster = services.cluster.get()?;
     let promises = &cluster.owners.promises;
-    if promises.bucket_copies.is_bucket_away() {
+    if promises.bucket_copies.is_bucket_unreachable() {
         return Some(
             "the bucket does not answer, so the paths that it has cannot make room".to_owned(),
         );
     }
-    if !promises.space.lacks_writer() {
+    if !promises.capacity.is_missing_writer() {
         return None;
     }
     Some(format!(

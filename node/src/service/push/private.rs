@@ -16,7 +16,7 @@ use crate::caches::audience::{
     Audience, AudienceInputs, PrivateCache, UnknownCause, decide_audience,
 };
 use crate::caches::privacy::PrivacySnapshot;
-use crate::cluster::network::query::PrivateFacts;
+use crate::cluster::network::query::PrivateMatches;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
@@ -39,7 +39,7 @@ pub(crate) async fn find_private(
     query: PrivateQuery,
 ) -> PrivatePathsReport {
     // Until the cluster has started, the paths of other members are unknown.
-    services.cluster.started().await;
+    services.cluster.get_once_started().await;
     let query = Arc::new(query);
     let mut told = None;
     if let Some(cluster) = services.cluster.get() {
@@ -50,7 +50,7 @@ pub(crate) async fn find_private(
             .await;
         if !hashes.is_empty() {
             cluster.finder.sync.wait().await;
-            told = cluster.context.ask_private_facts(&hashes).await;
+            told = cluster.context.query_private_paths(&hashes).await;
         }
     }
     services
@@ -79,7 +79,7 @@ fn report(
     services: &Services,
     caller: &Caller,
     query: &PrivateQuery,
-    told: Option<&PrivateFacts>,
+    told: Option<&PrivateMatches>,
 ) -> PrivatePathsReport {
     let privacy = &services.local.privacy;
     let knowledge = match &query.trusted_keys {
@@ -132,7 +132,7 @@ fn report(
 fn complete(
     facts: &mut AudienceInputs,
     knowledge: &PrivacySnapshot,
-    told: &PrivateFacts,
+    told: &PrivateMatches,
     info: &PathInfo,
 ) {
     for (cache, key) in &told.keys {

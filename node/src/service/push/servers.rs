@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 use crate::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepRequest;
-use crate::cluster::paths::sole::SoleCopies;
+use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::service::cluster::Cluster;
 
 /// The paths that would be lost with this machine, and the queries to online servers that will explain why.
@@ -38,22 +38,22 @@ impl Findings {
     pub(super) fn add_servers(
         &mut self,
         cluster: &Cluster,
-        copies: &SoleCopies<'_>,
-        mut lacking: Vec<(Build, u64)>,
+        copies: &SoleCopyFinder<'_>,
+        mut lacking: Vec<(PathVersion, u64)>,
     ) {
         let members = &copies.members;
         // The smallest paths are queried: a server that refuses those has no space for the others either.
         lacking.sort_unstable_by_key(|(_, size)| *size);
         let mut builds = Vec::new();
-        for (Build { hash, nar }, _) in lacking.into_iter().take(ASKED_MAX) {
+        for (PathVersion { hash, nar }, _) in lacking.into_iter().take(ASKED_MAX) {
             let nar = cluster
                 .view
                 .read(|directory, log| members.version_to_copy(directory, log, hash, nar));
-            builds.push(Build { hash, nar });
+            builds.push(PathVersion { hash, nar });
         }
         let request = KeepRequest {
             cache: copies.cache.id,
-            builds,
+            versions: builds,
             is_handover: false,
             frontiers: Vec::new(),
         };

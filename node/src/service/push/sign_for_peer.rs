@@ -22,8 +22,8 @@ use crate::caches::Cache;
 use crate::caches::audience::{Audience, UnknownCause, decide_audience};
 use crate::caches::publish::Arrival;
 use crate::caches::signatures::check_required;
-use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::{Pull, Query, SignReply, SignRequest};
+use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::network::query::{PeerQuery, PullRequest, SignReply, SignRequest};
 use crate::cluster::network::request::FetchPathToSign;
 use crate::cluster::requests::pull::NarPull;
 use crate::service::Services;
@@ -50,7 +50,7 @@ pub(crate) async fn sign_for(
         _ => SignReply::Working,
     };
     if let SignReply::Signed(_) = reply {
-        cluster.finder.notices.send().await;
+        cluster.finder.notices.notify_watchers().await;
     }
     reply
 }
@@ -62,7 +62,7 @@ fn signing_task(
     from: NodeId,
     request: SignRequest,
 ) -> Option<watch::Receiver<SignReply>> {
-    let question = Query::Sign(request.clone()).encode();
+    let question = PeerQuery::Sign(request.clone()).encode();
     let key = (from, *blake3::hash(&question).as_bytes());
     let mut tasks = cluster.signings.tasks();
     if let Some(task) = tasks.get(&key) {
@@ -155,7 +155,7 @@ fn sign(
 
 /// Refuses a path if publishing it would lift a quarantine that the requester and its client did not know of.
 fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<(), SignReply> {
-    let Build { hash, nar } = Build::of(&record.info);
+    let PathVersion { hash, nar } = PathVersion::of(&record.info);
     let quarantine = cluster
         .view
         .directory()
@@ -230,7 +230,7 @@ fn take_nar(
     }
     local.store.check_fits(info.nar_size)?;
     let (pieces, body) = BodyReader::channel();
-    let pull = Pull {
+    let pull = PullRequest {
         cache,
         hash: *info.path.hash(),
         nar: info.nar_hash,
@@ -243,7 +243,7 @@ fn take_nar(
             node: from,
             pull,
             nar_size,
-            pieces: &pieces,
+            frames: &pieces,
             received: &AtomicU64::new(0),
             time_limit: None,
         };

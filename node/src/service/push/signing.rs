@@ -43,7 +43,7 @@ use crate::caches::push::PushAttribution;
 use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, SignReply, SignRequest};
+use crate::cluster::network::query::{PeerQuery, SignReply, SignRequest};
 use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
@@ -79,7 +79,7 @@ impl Services {
     ) -> Vec<Result<(), PublishError>> {
         let results = publishing.results().await;
         if let Some(cluster) = self.cluster.get() {
-            cluster.finder.notices.send().await;
+            cluster.finder.notices.notify_watchers().await;
         }
         results
     }
@@ -322,7 +322,7 @@ impl RemoteSigning {
             path,
             replaces: self.replaces,
         };
-        if Query::Sign(request.clone()).encode().len() <= REQUEST_LEN_MAX {
+        if PeerQuery::Sign(request.clone()).encode().len() <= REQUEST_LEN_MAX {
             return Ok((request, None));
         }
         let (hash, offered) = self.cluster.signings.offer_long_path(request.path);
@@ -404,10 +404,10 @@ impl RemoteSigning {
             cluster
                 .owners
                 .planner
-                .expected
+                .expected_records
                 .add((cache.id, *info.path.hash()));
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
-                cluster.owners.announcer.hold(&cache, &nar);
+                cluster.owners.announcer.announce_nar(&cache, &nar);
             }
             cluster.context.local.unattached.path_added();
             Ok(())

@@ -8,7 +8,7 @@ use crate::api::command_hints::{NodeLocation, ShellContext};
 use crate::api::failure::Failure;
 use crate::api::inspect::{NodeSummary, ReadableCache};
 use crate::auth::Caller;
-use crate::cluster::network::names::{NodeLabel, agent};
+use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::local::period;
 use crate::service::Services;
 use crate::service::state::probes::Freshness;
@@ -44,7 +44,7 @@ pub(crate) async fn about(
         rights: services.rights(caller, cache.name.as_str()),
     });
     let readable = caches.filter(|cache| cache.view.public || cache.rights.pull);
-    let cluster = services.cluster.started().await;
+    let cluster = services.cluster.get_once_started().await;
     let mut about = NodeSummary {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         now: unix_now(),
@@ -58,7 +58,8 @@ pub(crate) async fn about(
         problems,
     };
     if admin {
-        about.machine = NodeLabel::of(&agent(local.config.cluster.name.as_deref())).name;
+        about.machine =
+            NodeLabel::from_agent(&agent_string(local.config.cluster.name.as_deref())).name;
         about.cluster = cluster.map(|cluster| cluster.name.clone());
     }
     Ok(about)

@@ -261,7 +261,7 @@ fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
     if context.is_connected(&node) {
         return None;
     }
-    let reason = if context.answers(&node) {
+    let reason = if context.is_open(&node) {
         "needs an upgrade to carry paths through a relay".to_owned()
     } else {
         format!("seen by {}", cluster.name_of(context.seen_by(&node)?))

@@ -153,7 +153,7 @@ fn dropped_caches(services: &Services) -> Vec<Problem> {
 /// The cluster as this node sees it.
 pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Failure> {
     let cluster = services.require_cluster()?;
-    let certified = cluster.members.in_force().map(|own| own.role);
+    let certified = cluster.members.effective_certificate().map(|own| own.role);
     let (_, segments, bytes) = cluster.view.sizes();
     let known = cluster.view.caches();
     let snapshot = services.local.caches.snapshot();
@@ -174,11 +174,11 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         writable: cache.secret.is_some()
             || (no_key && cluster.members.may_write(&config.genesis.name)),
         no_key,
-        readers: cluster.view.readers(id).max(1),
+        readers: cluster.view.count_readers(id).max(1),
     });
     let addresses = own_addresses(&cluster.context);
     let local = Arc::clone(&services.local);
-    let taken_port = blocking(move || port::replaced(&local)).await;
+    let taken_port = blocking(move || port::replaced_default(&local)).await;
     Ok(ClusterView {
         cluster: cluster.id,
         name: cluster.name.clone(),
@@ -188,7 +188,7 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revoked(&cluster),
         forked: is_forked(&cluster),
-        issuer: cluster.members.issues(),
+        issuer: cluster.members.is_admin(),
         keeper: certified == Some(MemberRole::Keeper),
         members: members(&cluster),
         connected: cluster.context.network.peers().len() as u64,
@@ -207,7 +207,7 @@ pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
 }
 
 fn is_forked(cluster: &Cluster) -> bool {
-    cluster.view.has_forked(cluster.context.me) || cluster.members.clones.is_running()
+    cluster.view.has_forked(cluster.context.me) || cluster.members.clones.is_clone_running()
 }
 
 /// A cluster summary; `None` outside a cluster.
@@ -220,28 +220,28 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     if known.is_issuer {
         admins.insert(known.node);
     }
-    let lacking = cluster.owners.promises.shortage.lacking();
+    let lacking = cluster.owners.promises.shortage.missing();
     let stalled = (lacking.paths > 0).then(|| unix_now().saturating_sub(lacking.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
         members: members(&cluster),
         connected: status.peers.len() as u64,
-        banned: cluster.context.banned(),
+        banned: cluster.context.banned_count(),
         renamed: renamed(services),
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revoked(&cluster),
         forked: is_forked(&cluster),
-        untold_paths: cluster.owners.announcer.unannounceable_paths(),
-        paths_to_announce: cluster.owners.announcer.paths_ahead_of_pages(),
+        untold_paths: cluster.owners.announcer.count_unannounceable(),
+        paths_to_announce: cluster.owners.announcer.estimate_unpaged_paths(),
         paths_lacking_copies: lacking.paths,
-        paths_with_one_copy: lacking.stuck.single,
-        one_copy_is_on_server: lacking.stuck.single > 0 && lacking.stuck.is_single_on_server,
-        copies_lack_because: lacking.stuck.because,
+        paths_with_one_copy: lacking.stuck.single_copy,
+        one_copy_is_on_server: lacking.stuck.single_copy > 0 && lacking.stuck.is_single_on_server,
+        copies_lack_because: lacking.stuck.reason,
         paths_not_kept: lacking.missed,
-        paths_without_room: lacking.stuck.without_room,
-        unrecorded_paths: cluster.owners.planner.unrecorded_paths(),
+        paths_without_room: lacking.stuck.without_capacity,
+        unrecorded_paths: cluster.owners.planner.count_unrecorded_paths(),
         without_copy: lost_paths(&cluster.owners.promises),
-        handover_lacks_writer: cluster.owners.promises.space.lacks_writer(),
+        handover_lacks_writer: cluster.owners.promises.capacity.is_missing_writer(),
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster),
         admins: admins.len() as u64,
@@ -285,7 +285,7 @@ pub(crate) fn sharing_for_guest(mut status: SharingStatus) -> SharingStatus {
 fn is_lasting(cluster: &Cluster) -> bool {
     cluster
         .members
-        .in_force()
+        .effective_certificate()
         .is_some_and(|own| own.issuer == CertIssuer::Cluster)
 }
 
@@ -302,7 +302,7 @@ fn lapsing(cluster: &Cluster) -> Vec<String> {
     }
     let needs_renewal = |member: &Certificate| {
         let ends = member.issuer != CertIssuer::Cluster
-            || cluster.label_of(member.node).is_of_first_version();
+            || cluster.label_of(member.node).runs_first_version();
         ends && (member.renew_after()..=member.not_after).contains(&now())
     };
     let members = cluster.view.members().into_iter().filter(needs_renewal);
@@ -350,7 +350,7 @@ fn revoked(cluster: &Cluster) -> Option<RevocationEvidence> {
         .filter(|node| cluster.view.member(*node).is_some())
         .map(|node| RevocationReporter {
             node,
-            name: cluster.names.of(&node, None).name,
+            name: cluster.names.label(&node, None).name,
         })
         .collect();
     (proven_at.is_some() || !said_by.is_empty())
@@ -397,11 +397,11 @@ fn known(services: &Services) -> Option<BucketView> {
     ];
     let missing = shared.map_or(0, |shared| shared.losses.missing_paths());
     let cut_off = cluster.filter(|cluster| {
-        !cluster.context.am_keeper() && cluster.context.network.peers().is_empty()
+        !cluster.context.is_keeper() && cluster.context.network.peers().is_empty()
     });
     Some(BucketView {
         name: shared.map_or(name, |shared| shared.name.clone()),
-        writes: cluster.is_some_and(|cluster| cluster.context.am_keeper()),
+        writes: cluster.is_some_and(|cluster| cluster.context.is_keeper()),
         reachable: shared.is_none_or(|shared| shared.is_reachable()),
         // Outside a cluster no request is made that would reveal a missing access key, so its files are checked.
         last_error: health

@@ -14,7 +14,7 @@ use attic_p2p::record::CopyPolicy;
 use crate::api::cluster::{ConnectionDirection, PeerRoute, PeerState, PeerView, Role};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
-use crate::cluster::network::names::{NodeLabel, agent};
+use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
@@ -27,7 +27,7 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     let status = cluster.context.network.status();
     let mut nodes: BTreeMap<NodeId, Entries> = BTreeMap::new();
     // Members that left are listed until their certificates expire.
-    for (member, at) in cluster.view.members_left() {
+    for (member, at) in cluster.view.former_members() {
         if now() <= member.not_after {
             let entries = nodes.entry(member.node).or_default();
             entries.member = Some(member);
@@ -54,11 +54,11 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
 pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     let cluster = services.cluster.get()?;
     let entries = Entries {
-        member: cluster.members.in_force(),
+        member: cluster.members.effective_certificate(),
         ..Entries::default()
     };
     let NodeLabel { name, version, .. } =
-        NodeLabel::of(&agent(services.local.config.cluster.name.as_deref()));
+        NodeLabel::from_agent(&agent_string(services.local.config.cluster.name.as_deref()));
     Some(PeerView {
         name,
         version,
@@ -66,7 +66,7 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
             .first()
             .map(ToString::to_string),
         state: PeerState::Connected,
-        admin: cluster.members.issues(),
+        admin: cluster.members.is_admin(),
         is_self: true,
         shares_store: services.local.nix_store.is_on(),
         not_dialed: false,
@@ -86,7 +86,7 @@ struct Entries<'a> {
 fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> PeerView {
     let member = entries.member.as_ref();
     let peer = entries.peer;
-    let met = cluster.members.met(&node);
+    let met = cluster.members.presented_certificate(&node);
     let NodeLabel {
         name,
         version,
@@ -207,7 +207,7 @@ fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) ->
         Some((_, refusal)) => return Some(refusal.to_string()),
         None if cluster
             .members
-            .in_force()
+            .effective_certificate()
             .is_some_and(|own| has_lapsed(&own)) =>
         {
             own_end

@@ -96,7 +96,7 @@ fn reason(services: &Services, cache: &Cache, upstream: &UpstreamKeys, row: &Pat
         };
     };
     if row.pushers.is_empty()
-        && let Some(record) = cluster.view.announced_here(shared.id, row.info.path.hash())
+        && let Some(record) = cluster.view.own_record(shared.id, row.info.path.hash())
     {
         let is_from_nix_store = matches!(record.origin, PathOrigin::Repeat(at) if at.0 == 0);
         return if is_from_nix_store {

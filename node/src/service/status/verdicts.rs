@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use crate::api::cluster::{PeerState, PeerView};
 use crate::api::health::HealthReport;
 use crate::api::inspect::Severity;
-use crate::cluster::network::query::Reply;
-use crate::cluster::network::request::ReadVerdict;
+use crate::cluster::network::query::PeerReply;
+use crate::cluster::network::request::ReadHealth;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::state::probes::Freshness;
@@ -25,7 +25,7 @@ pub(crate) async fn add_to(services: &Arc<Services>, peers: &mut [PeerView]) {
     let Some(cluster) = services
         .cluster
         .get()
-        .filter(|cluster| cluster.members.issues())
+        .filter(|cluster| cluster.members.is_admin())
     else {
         return;
     };
@@ -41,7 +41,7 @@ pub(crate) async fn add_to(services: &Arc<Services>, peers: &mut [PeerView]) {
         let services = Arc::clone(services);
         let context = cluster.context.clone();
         let answer = spawn(async move {
-            let verdict = context.call(node, ReadVerdict).await.ok().flatten();
+            let verdict = context.call(node, ReadHealth).await.ok().flatten();
             services.verdicts.end_asking(node, verdict);
         });
         let round_trip = Duration::from_millis(peer.rtt_ms.unwrap_or(0.0) as u64);
@@ -62,12 +62,12 @@ pub(crate) async fn answer(
     services: &Arc<Services>,
     cluster: &Cluster,
     from: NodeId,
-) -> Option<Reply> {
+) -> Option<PeerReply> {
     if !cluster.view.admins().contains(&from) {
         return None;
     }
     let json = serde_json::to_string(&own(services).await).expect("plain data");
-    Some(Reply::Verdict(json))
+    Some(PeerReply::Health(json))
 }
 
 async fn own(services: &Arc<Services>) -> HealthReport {

@@ -12,11 +12,11 @@ use futures::future::BoxFuture;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BUCKET;
-use crate::cluster::directory::events::{ClusterEvent, Subscription};
-use crate::cluster::directory::provenance::Provenance;
+use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
+use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::requests::bases::{Candidate, candidates, choose};
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
+use crate::cluster::requests::finder::PathFinder;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
@@ -66,7 +66,7 @@ pub(crate) trait Holders: Send + Sync + 'static {
     }
 
     /// Returns a subscription that signals when the result of `holders_of` may have changed.
-    fn changes(&self) -> Subscription;
+    fn changes(&self) -> EventSubscription;
 }
 
 /// Looks up the holders of a NAR in the cluster's directory.
@@ -74,8 +74,8 @@ pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<Local>,
     pub(crate) context: ClusterContext,
     pub(crate) exchange: Exchange,
-    pub(crate) finder: Arc<Finder>,
-    pub(crate) provenance: Arc<Provenance>,
+    pub(crate) finder: Arc<PathFinder>,
+    pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 
@@ -112,7 +112,7 @@ impl ClusterHolders {
     fn path_of(&self, nar: &AnnouncedNar) -> Option<StorePath> {
         match self.finder.nar_found_by_query(nar.cache, nar.nar) {
             Some(record) => Some(record.info.path.clone()),
-            None => Some(self.context.view.nar(nar.cache, &nar.nar)?.info.path),
+            None => Some(self.context.view.nar_path(nar.cache, &nar.nar)?.info.path),
         }
     }
 
@@ -122,19 +122,19 @@ impl ClusterHolders {
         nar: &AnnouncedNar,
         map: &ChunkMap,
         peers: Vec<NodeId>,
-    ) -> Option<Candidate> {
-        let candidates = candidates(&self.context, nar.cache, &self.path_of(nar)?, peers);
+    ) -> Option<BaseCandidate> {
+        let candidates = find_candidates(&self.context, nar.cache, &self.path_of(nar)?, peers);
         let holds =
             |peer, info: &PathInfo| self.context.view.holders(&info.nar_hash).contains(&peer);
         let wanted: HashSet<ChunkId> = map.ids().into_iter().collect();
-        let shared_chunks = |candidate: &Candidate| {
+        let shared_chunks = |candidate: &BaseCandidate| {
             let Ok(Some(manifest)) = self.local.store.manifest(&candidate.info.nar_hash) else {
                 return 0;
             };
             let chunks = manifest.chunks().iter();
             chunks.filter(|entry| wanted.contains(&entry.id)).count()
         };
-        choose(candidates, nar.nar_size, holds, shared_chunks)
+        choose_base(candidates, nar.nar_size, holds, shared_chunks)
     }
 }
 
@@ -180,7 +180,7 @@ impl Holders for ClusterHolders {
             if self.reaches_bucket() {
                 return None;
             }
-            self.context.bucket_delegate(&nar).await
+            self.context.find_bucket_delegate(&nar).await
         })
     }
 
@@ -221,7 +221,7 @@ impl Holders for ClusterHolders {
         })
     }
 
-    fn changes(&self) -> Subscription {
+    fn changes(&self) -> EventSubscription {
         self.context.events.subscribe(ClusterEvent::HoldersChanged)
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::directory::events::Subscription;
+use crate::cluster::directory::events::EventSubscription;
 use crate::download::active::{Changes, Download};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
@@ -84,7 +84,7 @@ struct ChunkSession {
     download: Arc<Download>,
     listener: Listener,
     inbox: mpsc::Receiver<Response>,
-    holders_changed: Subscription,
+    holders_changed: EventSubscription,
     download_changed: Changes,
     peers: BTreeMap<NodeId, Peer>,
     /// The peers that download the same NAR, or did.

@@ -12,7 +12,7 @@ use attic_store::{FAMILY_NAR_LEN_MIN, PathInfo};
 use parking_lot::Mutex;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::requests::bases::{Candidate, candidates, choose};
+use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::recent::{Recent, recent};
@@ -22,7 +22,7 @@ use crate::sys::task::blocking;
 pub(super) struct PieceBases {
     context: ClusterContext,
     /// The fetched paths by cache and *family* (all versions of one output of a package), from new to old.
-    fetched: Mutex<Recent<(CacheId, u64), Vec<Candidate>>>,
+    fetched: Mutex<Recent<(CacheId, u64), Vec<BaseCandidate>>>,
 }
 
 impl PieceBases {
@@ -38,7 +38,7 @@ impl PieceBases {
         if info.nar_size < FAMILY_NAR_LEN_MIN {
             return;
         }
-        let fetched = Candidate {
+        let fetched = BaseCandidate {
             info: PathInfo {
                 references: Default::default(),
                 signatures: Vec::new(),
@@ -79,9 +79,9 @@ impl PieceBases {
         cache: CacheId,
         info: &PathInfo,
         members: &[Arc<MemberStore>],
-    ) -> Option<Candidate> {
+    ) -> Option<BaseCandidate> {
         let nodes = members.iter().map(|member| member.link.node).collect();
-        let mut candidates = candidates(&self.context, cache, &info.path, nodes);
+        let mut candidates = find_candidates(&self.context, cache, &info.path, nodes);
         let nix_store = &self.context.local.nix_store;
         let fetched = self.fetched_before(cache, info).into_iter();
         candidates.extend(fetched.filter(|fetched| nix_store.is_valid(&fetched.info.path)));
@@ -93,11 +93,11 @@ impl PieceBases {
                 || self.context.view.holders(&base.nar_hash).contains(&node)
         };
         // Pieces have no manifest to compare.
-        choose(candidates, info.nar_size, holds, |_| 0)
+        choose_base(candidates, info.nar_size, holds, |_| 0)
     }
 
     /// Returns the other paths of the same family that were fetched earlier.
-    fn fetched_before(&self, cache: CacheId, info: &PathInfo) -> Vec<Candidate> {
+    fn fetched_before(&self, cache: CacheId, info: &PathInfo) -> Vec<BaseCandidate> {
         let fetched = self.fetched.lock();
         let family = fetched.find(&(cache, info.path.family()), Instant::now());
         let others = family

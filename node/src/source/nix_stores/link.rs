@@ -152,7 +152,7 @@ impl StoreLink {
     ) -> Result<Option<StoreReply>, Later> {
         let request = || async {
             match self.send(query.clone()).await {
-                Some(StoreReply::Later) => Err(Later),
+                Some(StoreReply::RetryLater) => Err(Later),
                 reply => Ok(reply),
             }
         };
@@ -180,7 +180,7 @@ impl StoreLink {
         if let Some(bytes) = reply.frame() {
             let answer = TransferSample {
                 len: bytes.len() as u64,
-                is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::PlacedDelta(..)),
+                is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::RegionDelta(..)),
                 requested_at,
             };
             self.exchange.traffic().received(self.node, answer.len);
@@ -207,7 +207,7 @@ impl StoreLink {
         if reply.is_some() {
             expected.mark_arrived();
         }
-        if reply == Some(StoreReply::Later) {
+        if reply == Some(StoreReply::RetryLater) {
             sleep(LATER_PAUSE).await;
         }
         reply

@@ -257,7 +257,7 @@ impl PieceFetcher {
                 Some((peer, region, reply)) = answers.next() => {
                     let node = peer.link.node;
                     asked.retain(|asked| *asked != node);
-                    if reply == Some(StoreReply::Later) {
+                    if reply == Some(StoreReply::RetryLater) {
                         self.put_last(node);
                         if answers.is_empty() {
                             return Err(Later);
@@ -370,14 +370,14 @@ impl PieceFetcher {
         let is_unhashed = match reply {
             Some(StoreReply::Unhashed(_)) => true,
             // A delta does not say how its sender has checked the path.
-            Some(StoreReply::Delta(_) | StoreReply::PlacedDelta(..)) => check == Check::Size,
+            Some(StoreReply::Delta(_) | StoreReply::RegionDelta(..)) => check == Check::Size,
             Some(_) | None => false,
         };
         if is_unhashed && !self.unhashed.admit(&peer).await {
-            reply = Some(StoreReply::Nothing);
+            reply = Some(StoreReply::Unavailable);
         }
         match reply {
-            Some(StoreReply::PlacedDelta(region, delta)) if base.is_some() => {
+            Some(StoreReply::RegionDelta(region, delta)) if base.is_some() => {
                 (peer, Some(region), Some(StoreReply::Delta(delta)))
             }
             reply => (peer, base.map(|(_, region)| region), reply),

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::cluster::network::request::EnterCrowd;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::finder::PathFinder;
 use crate::download::remote::RemoteNar;
 use crate::exchange::crowd::CrowdPlace;
 use crate::source::RemotePath;
@@ -20,7 +20,7 @@ use crate::sys::task::spawn;
 
 /// Describes both sides of a race, with the speed meter that compares them. The `RaceFinder` creates it.
 pub(crate) struct Sides {
-    pub(super) finder: Arc<Finder>,
+    pub(super) finder: Arc<PathFinder>,
     pub(super) members: Arc<dyn RemoteNar>,
     /// Whether the members' side reads the bucket, and so depends on no particular holder.
     pub(super) is_in_bucket: bool,

@@ -22,9 +22,9 @@ use tokio::time::timeout;
 use crate::caches::Cache;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::Pull;
-use crate::cluster::paths::planner::Planner;
-use crate::cluster::requests::finder::Finder;
+use crate::cluster::network::query::PullRequest;
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::pull::{NarPull, PullClient, TimeLimit};
 use crate::download::publish::{Publication, PublicationKind};
 use crate::sys::clock::unix_now;
@@ -35,8 +35,8 @@ use crate::sys::recent::{Recent, recent};
 pub(crate) struct Delegates {
     context: ClusterContext,
     pulls: Arc<PullClient>,
-    planner: Arc<Planner>,
-    finder: Arc<Finder>,
+    planner: Arc<PathPlanner>,
+    finder: Arc<PathFinder>,
     /// The peers that are skipped for a cache, because they have no upstream for it or failed to deliver.
     skipped: Mutex<Recent<(NodeId, CacheId), ()>>,
 }
@@ -54,8 +54,8 @@ impl Delegates {
     pub(crate) fn new(
         context: ClusterContext,
         pulls: Arc<PullClient>,
-        planner: Arc<Planner>,
-        finder: Arc<Finder>,
+        planner: Arc<PathPlanner>,
+        finder: Arc<PathFinder>,
     ) -> Delegates {
         Delegates {
             context,
@@ -121,7 +121,7 @@ impl Delegates {
             .subscribe(ClusterEvent::DirectoryApplied);
         let find = async {
             loop {
-                if let Some(record) = self.finder.path(id, hash).await {
+                if let Some(record) = self.finder.find_path(id, hash).await {
                     return record;
                 }
                 changes.next().await;
@@ -155,7 +155,7 @@ impl Delegate {
         pieces: &Sender<Piece>,
         received: &AtomicU64,
     ) -> Result<(), &'static str> {
-        let pull = Pull {
+        let pull = PullRequest {
             cache: self.cache,
             hash: *info.path.hash(),
             nar: info.nar_hash,
@@ -165,7 +165,7 @@ impl Delegate {
             node: self.node,
             pull,
             nar_size: info.nar_size,
-            pieces,
+            frames: pieces,
             received,
             time_limit: Some(self.time_limit),
         };

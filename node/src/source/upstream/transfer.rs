@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::caches::Cache;
 use crate::caches::publish::{Arrival, Publisher};
-use crate::cluster::current::Current;
+use crate::cluster::slot::ClusterSlot;
 use crate::download::active::Download;
 use crate::download::block::{Block, Received};
 use crate::download::error::DownloadError;
@@ -33,7 +33,7 @@ use crate::sys::task::blocking;
 pub(super) struct UpstreamContext {
     pub(super) lookups: Arc<Lookups>,
     pub(super) publisher: Publisher,
-    pub(super) delegates: Current<Arc<Delegates>>,
+    pub(super) delegates: ClusterSlot<Arc<Delegates>>,
     /// Limits the NARs that are read from an upstream.
     pub(super) direct: Permits,
     /// Limits the NARs that are requested from peers first. A transfer with such a permit may wait for an upstream, or

@@ -5,7 +5,7 @@ use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 
-use crate::cluster::network::query::{FromBucket, Query};
+use crate::cluster::network::query::{BucketServeRequest, PeerQuery};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::status::overview::current;
 use crate::tests::bucket::{Keeper, fetch, find};
@@ -42,7 +42,7 @@ async fn is_offered(keeper: &Keeper, to: &Member, wanted: &AnnouncedNar) -> bool
         manifest,
         ..
     } = *wanted;
-    let request = FromBucket {
+    let request = BucketServeRequest {
         cache,
         nar,
         manifest,
@@ -135,7 +135,7 @@ async fn no_delegate_is_sought_for_a_plain_miss() {
     assert!(
         !queries
             .iter()
-            .any(|query| matches!(Query::decode(query), Some(Query::FromBucket(_))))
+            .any(|query| matches!(PeerQuery::decode(query), Some(PeerQuery::FromBucket(_))))
     );
 }
 

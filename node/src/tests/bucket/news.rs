@@ -45,11 +45,11 @@ async fn a_member_that_has_skipped_entries_gets_their_pushes_and_removals() {
 
     let view = laptop.member.cluster().view.clone();
     until("the reading is over", || {
-        view.knowledge() != LogSyncState::CatchingUp
+        view.sync_state() != LogSyncState::CatchingUp
     })
     .await;
     assert_eq!(
-        view.knowledge(),
+        view.sync_state(),
         LogSyncState::Unconfirmed,
         "it would delete paths without a record"
     );

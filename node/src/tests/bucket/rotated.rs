@@ -45,7 +45,7 @@ async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[
     until("all are signed again, and durable", || {
         let mut both = paths.iter().zip(before);
         both.all(|(path, before)| keeper.dots(path) != *before)
-            && cluster.view.not_durable(cache, None, 1).is_empty()
+            && cluster.view.not_durable_page(cache, None, 1).is_empty()
     })
     .await;
 }
@@ -90,7 +90,7 @@ async fn nothing_is_deleted_while_paths_are_signed_again() {
         .member
         .cluster()
         .view
-        .not_durable(author.cache(), None, paths.len());
+        .not_durable_page(author.cache(), None, paths.len());
     assert_eq!(waiting.len(), paths.len());
 }
 

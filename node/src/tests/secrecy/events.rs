@@ -188,7 +188,7 @@ impl Office {
         let end = admin.cluster().view.log_end();
         for member in [&self.server, &self.laptop, &self.outsider.0] {
             until("the log has spread", || {
-                !member.cluster().view.lacks(admin.id(), end)
+                !member.cluster().view.is_missing(admin.id(), end)
             })
             .await;
         }

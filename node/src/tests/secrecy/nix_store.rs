@@ -8,7 +8,7 @@ use serde_json::json;
 use super::builder::{Builder, PATIENT};
 use super::{Caller, Secret, VAULT, calls, check_names_nothing, comparable, queries};
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths};
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::tests::member::Member;
 use crate::tests::world::until;
 
@@ -29,7 +29,7 @@ async fn answers(builder: &Member, reader: &Member, secret: &Secret) -> BTreeMap
     }
     for query in queries(builder.cache_id("main"), secret, "") {
         // The offer changes with every public build. `events` checks its filters.
-        if matches!(&query, Query::Store(query) if !matches!(query, StoreQuery::Offer)) {
+        if matches!(&query, PeerQuery::Store(query) if !matches!(query, StoreQuery::Offer)) {
             answers.insert(
                 format!("{query:?}"),
                 format!("{:?}", reader.ask(builder, query).await),
@@ -145,14 +145,16 @@ async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference(
     secret.add_to(founder).await;
     builder.await_offer_at(&reader, 2).await;
 
-    let query = Query::Store(StoreQuery::Paths {
+    let query = PeerQuery::Store(StoreQuery::Paths {
         cache: founder.cache_id("main"),
         hashes: vec![root],
     });
     let paths = loop {
-        match Reply::decode(&reader.ask(founder, query.clone()).await) {
-            Some(Reply::Store(StoreReply::Later)) => {}
-            Some(Reply::Store(StoreReply::Bytes(frame))) => break decode_paths(&frame).unwrap(),
+        match PeerReply::decode(&reader.ask(founder, query.clone()).await) {
+            Some(PeerReply::Store(StoreReply::RetryLater)) => {}
+            Some(PeerReply::Store(StoreReply::Bytes(frame))) => {
+                break decode_paths(&frame).unwrap();
+            }
             other => panic!("{other:?}"),
         }
     };

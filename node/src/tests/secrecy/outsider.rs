@@ -12,7 +12,7 @@ use tokio::time::{interval, timeout_at};
 use super::VAULT;
 use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::tests::member::Member;
 use crate::tests::world::soon;
@@ -117,14 +117,14 @@ impl Outsider {
     }
 
     async fn ask_store(&self, member: &Member, query: StoreQuery) -> Option<StoreReply> {
-        match self.send(member, Query::Store(query)).await? {
-            Reply::Store(reply) => Some(reply),
+        match self.send(member, PeerQuery::Store(query)).await? {
+            PeerReply::Store(reply) => Some(reply),
             _ => None,
         }
     }
 
-    async fn send(&self, member: &Member, query: Query) -> Option<Reply> {
-        Reply::decode(&self.0.try_ask(member, &query).await?)
+    async fn send(&self, member: &Member, query: PeerQuery) -> Option<PeerReply> {
+        PeerReply::decode(&self.0.try_ask(member, &query).await?)
     }
 
     /// Fails if `member` answers a question about a private path otherwise than one about a path
@@ -134,10 +134,10 @@ impl Outsider {
         let queries = |hash| {
             let hashes = vec![hash];
             [
-                Query::Store(StoreQuery::Path { cache, hash }),
-                Query::Store(StoreQuery::Explain { cache, hash }),
-                Query::Private(hashes.clone()),
-                Query::Paths { cache, hashes },
+                PeerQuery::Store(StoreQuery::Path { cache, hash }),
+                PeerQuery::Store(StoreQuery::Explain { cache, hash }),
+                PeerQuery::FindPrivate(hashes.clone()),
+                PeerQuery::Paths { cache, hashes },
             ]
         };
         let mut expected = Vec::new();

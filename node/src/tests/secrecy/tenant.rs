@@ -127,7 +127,7 @@ impl Team {
         let end = cluster.view.log_end();
         for member in [&self.laptop, &self.reader] {
             until("the log has spread", || {
-                !member.cluster().view.lacks(self.server.id(), end)
+                !member.cluster().view.is_missing(self.server.id(), end)
                     && caches(member) == caches(&self.server)
             })
             .await;

@@ -11,11 +11,11 @@ use attic_store::{CacheName, SecretKey};
 
 use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::caches::apply::Applier;
+use crate::cluster::caches::apply::DirectoryApplier;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::change_error::ShareError;
 
-impl Applier {
+impl DirectoryApplier {
     /// Updates the local caches to match the directory.
     ///
     /// A cache whose name is taken locally gets a permanent distinct name ([`fallback_names`]). A cache
@@ -30,7 +30,7 @@ impl Applier {
             outcome = outcome.and(self.destroy_if_gone(&cache));
         }
         for (id, name, _) in self.readable_caches() {
-            outcome = outcome.and(self.follow_cache(id, &name));
+            outcome = outcome.and(self.apply_cache(id, &name));
         }
         let saved = self.local.caches.save_adopted();
         // The next call reads all stored paths, so it runs without the lock.
@@ -43,7 +43,7 @@ impl Applier {
 
     /// Runs a `change` of the local settings under the adoption lock, so that an update from an older state of the
     /// directory cannot undo it.
-    pub(crate) fn between_adoptions<T>(&self, change: impl FnOnce() -> T) -> T {
+    pub(crate) fn with_adoption_paused<T>(&self, change: impl FnOnce() -> T) -> T {
         let _adopting = self.adopting.lock();
         change()
     }
@@ -61,7 +61,7 @@ impl Applier {
     }
 
     /// Applies the directory's settings to one local cache, unless the local settings are newer.
-    fn follow_cache(&self, id: CacheId, name: &CacheName) -> Result<(), ShareError> {
+    fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), ShareError> {
         let is_changing = self.configs.is_changing(id);
         // The configuration is read after `is_changing`, so that it includes this node's last change.
         let Some(mut config) = self.view.cache(id) else {
@@ -70,28 +70,28 @@ impl Applier {
         config.required = self.view.directory().required_keys(id).cloned();
         config.tenant = self.view.directory().tenant_mark(id);
         let known = self.local.caches.find_shared(&id);
-        let is_left_alone = match &known {
+        let is_skipped = match &known {
             Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
-            None => !self.is_settled.load(Ordering::Relaxed),
+            None => !self.may_adopt.load(Ordering::Relaxed),
         };
-        if is_left_alone {
+        if is_skipped {
             return Ok(());
         }
-        match (known, self.left_behind(id, &config)?) {
+        match (known, self.find_detached(id, &config)?) {
             (None, Some(left)) => {
-                let config = self.follow_key_ends(&left, &config);
+                let config = self.record_ended_keys(&left, &config);
                 self.local
                     .caches
                     .ended_keys
                     .save()
                     .map_err(CacheError::from)?;
-                let now = self.reattach(&left, &config)?;
-                self.note_retired_keys(id, &left, &now);
+                let updated = self.reattach(&left, &config)?;
+                self.record_retired_keys(id, &left, &updated);
             }
             (Some(known), _) => {
-                let config = self.follow_key_ends(&known, &config);
-                if let Some(now) = self.adopt(id, name, &config)? {
-                    self.note_retired_keys(id, &known, &now);
+                let config = self.record_ended_keys(&known, &config);
+                if let Some(updated) = self.adopt(id, name, &config)? {
+                    self.record_retired_keys(id, &known, &updated);
                 }
             }
             (None, None) => drop(self.adopt(id, name, &config)?),
@@ -101,7 +101,7 @@ impl Applier {
 
     /// Records which keys of a cache have ended in the cluster. Returns the configuration without
     /// any key that has ended.
-    fn follow_key_ends(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
+    fn record_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut ended = cache.own_keys.keys().to_vec();
         if config.has_history() {
             // A key can also be missing while concurrent rotations are not merged yet, so only dropped keys count.
@@ -117,7 +117,7 @@ impl Applier {
 
     /// Returns the live caches that this node may read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
-        let Some(me) = self.members.in_force() else {
+        let Some(me) = self.members.effective_certificate() else {
             return Vec::new();
         };
         let mut caches = self.view.caches();
@@ -126,8 +126,8 @@ impl Applier {
     }
 
     /// Allows local caches to be created for the cluster's caches from now on.
-    pub(crate) fn settle(&self) {
-        self.is_settled.store(true, Ordering::Relaxed);
+    pub(crate) fn start_adopting(&self) {
+        self.may_adopt.store(true, Ordering::Relaxed);
     }
 
     /// Creates or updates the local cache for `id`. Returns `None` if every candidate name is taken locally.
@@ -139,7 +139,7 @@ impl Applier {
     ) -> Result<Option<Arc<Cache>>, ShareError> {
         let is_new = self.local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
-        let others = fallback_names(founded, id);
+        let fallbacks = fallback_names(founded, id);
         let is_own_change = !is_new
             && self
                 .view
@@ -153,7 +153,7 @@ impl Applier {
             settings.retention_period.take_if(|_| has_default_period);
             settings.founded_as = (here != founded).then(|| founded.clone());
         };
-        match self.local.caches.adopt(id, (name, others), follow) {
+        match self.local.caches.adopt(id, (name, fallbacks), follow) {
             Ok(cache) => {
                 if is_new && let Some(founded) = &cache.settings.founded_as {
                     let here = &cache.name;
@@ -172,7 +172,7 @@ impl Applier {
     /// Finds the local cache that was detached from `id` when this node left, if it can be
     /// reattached. Visibility, store directory and key must be unchanged, except for a key change
     /// that this node can announce as the owner.
-    pub(crate) fn left_behind(
+    pub(crate) fn find_detached(
         &self,
         id: CacheId,
         config: &CacheConfig,
@@ -183,7 +183,7 @@ impl Applier {
         }
         let leads = self.configs.leads(config, true)?;
         let current = config.public_keys.first();
-        let fits = |cache: &Arc<Cache>| {
+        let can_reattach = |cache: &Arc<Cache>| {
             let settings = &cache.settings;
             let key_fits = if leads {
                 // The secret key may be in another local cache that could not be reattached.
@@ -197,7 +197,7 @@ impl Applier {
             };
             key_fits && settings.public == config.public && settings.store_dir == config.store_dir
         };
-        Ok(left.into_iter().find(fits))
+        Ok(left.into_iter().find(can_reattach))
     }
 
     /// Reattaches a detached cache. [`DirectoryApplier::finish_rejoining`] reconciles its paths later.

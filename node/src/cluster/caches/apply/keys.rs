@@ -7,30 +7,30 @@ use attic_p2p::signed::StatementSigner;
 use attic_store::SecretKey;
 
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::caches::apply::Applier;
+use crate::cluster::caches::apply::DirectoryApplier;
 use crate::cluster::caches::configs::grants::secret_context;
-use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::change_error::ShareError;
 
-impl Applier {
+impl DirectoryApplier {
     /// Installs the signing keys granted to this node, and deletes those that it may no longer use.
     /// The [`resign`](crate::jobs::keys::resign) job signs the existing paths soon after.
     ///
     /// **Errors**: returns the first error, after it has tried all caches.
-    pub(super) fn take_keys(&self) -> Result<(), ShareError> {
+    pub(super) fn install_signing_keys(&self) -> Result<(), ShareError> {
         let _adopting = self.adopting.lock();
         let mut outcome = Ok(());
         for cache in self.local.caches.shared() {
-            outcome = outcome.and(self.take_key(&cache));
+            outcome = outcome.and(self.install_signing_key(&cache));
         }
         Ok(outcome?)
     }
 
-    fn take_key(&self, cache: &SharedCache) -> Result<(), CacheError> {
+    fn install_signing_key(&self, cache: &SharedCache) -> Result<(), CacheError> {
         let Some(CacheConfig { genesis, .. }) = self.view.cache(cache.id) else {
             return Ok(());
         };
-        let known = self.members.view();
-        let is_withdrawn = known
+        let gate_view = self.members.view();
+        let is_withdrawn = gate_view
             .rights_of(&self.view.me)
             .is_some_and(|rights| !rights.scopes.may_sign(&genesis.name));
         if is_withdrawn && cache.secret.is_some() && cache.settings.public_key.is_some() {
@@ -38,14 +38,14 @@ impl Applier {
             tracing::info!(cache = %cache.name, "this node may no longer sign for a cache");
         }
         // Clients trust only the key named in the cache's configuration.
-        let fits = |secret: &SecretKey| Some(secret.public()) == cache.public_key();
+        let is_current_key = |secret: &SecretKey| Some(secret.public()) == cache.public_key();
         // The grant may date from an earlier membership with other rights.
         if self.members.may_write(&genesis.name)
             && !self
                 .members
                 .is_keyless(&self.view.directory(), self.view.me)
-            && !cache.secret.as_ref().is_some_and(fits)
-            && let Some(secret) = self.keys_given(cache.id).find(fits)
+            && !cache.secret.as_ref().is_some_and(is_current_key)
+            && let Some(secret) = self.granted_keys(cache.id).find(is_current_key)
         {
             self.local.caches.install_key(&cache.name, secret)?;
             tracing::debug!(cache = %cache.name, "received a cache's signing key");
@@ -54,16 +54,16 @@ impl Applier {
     }
 
     /// Returns the cache's signing keys that were sealed to this node or, on an administrator, to the cluster key.
-    fn keys_given(&self, cache: CacheId) -> impl Iterator<Item = SecretKey> {
-        let own = (self.view.me, self.writer.keys.opening_key.clone());
-        let of_cluster = self
+    fn granted_keys(&self, cache: CacheId) -> impl Iterator<Item = SecretKey> {
+        let own_recipient = (self.view.me, self.writer.keys.opening_key.clone());
+        let cluster_recipient = self
             .members
             .admin_key()
             .map(|key| (key.public(), OpeningKey::of_cluster(&key)));
-        std::iter::once(own)
-            .chain(of_cluster)
+        std::iter::once(own_recipient)
+            .chain(cluster_recipient)
             .flat_map(move |(recipient, opening_key)| {
-                let sealed_keys = self.view.keys_for(cache, recipient);
+                let sealed_keys = self.view.sealed_keys_for(cache, recipient);
                 sealed_keys.into_iter().filter_map(move |sealed: Vec<u8>| {
                     let context = secret_context(&self.members, cache, recipient);
                     let text = opening_key.open(&context, &sealed);
@@ -73,9 +73,9 @@ impl Applier {
     }
 
     /// Remembers the keys that `before` has and `after` does not, for [`Self::drop_retired_keys`].
-    pub(super) fn note_retired_keys(&self, id: CacheId, before: &Cache, now: &Cache) {
+    pub(super) fn record_retired_keys(&self, id: CacheId, before: &Cache, after: &Cache) {
         for key in before.own_keys.keys() {
-            if !now.own_keys.keys().contains(key) {
+            if !after.own_keys.keys().contains(key) {
                 self.retired.lock().entry(id).or_default().push(key.clone());
             }
         }

@@ -11,9 +11,9 @@ use attic_store::StorePathHash;
 use crate::caches::CacheError;
 use crate::caches::audience::PrivateCache;
 use crate::caches::private_history::HistoryUpdate;
-use crate::cluster::caches::apply::Applier;
+use crate::cluster::caches::apply::DirectoryApplier;
 
-impl Applier {
+impl DirectoryApplier {
     pub(super) fn remember_private_caches(&self) -> Result<(), CacheError> {
         self.remember_private(|id| self.view.directory().all_known_paths(id))
     }

@@ -14,12 +14,12 @@ use attic_store::SecretKey;
 
 use crate::caches::settings::KEYS_MAX;
 use crate::caches::{Cache, CacheError};
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Commit;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::PendingCommit;
 
-impl CacheConfigs {
+impl CacheConfigWriter {
     /// Merges concurrent changes, removes ended keys that an older program version has brought back, and adds a key
     /// history to caches that such a version created here. It does not wait for the log.
     pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), ShareError> {
@@ -38,8 +38,8 @@ impl CacheConfigs {
             };
             if is_due
                 && self.view.is_writable()
-                && self.writer.is_accepted(cache.id)
-                && self.owns(&cache.id)?
+                && self.writer.may_write(cache.id)
+                && self.is_owner(&cache.id)?
             {
                 self.announce_change(cache.id, None, |_| {})?.detach();
             }
@@ -86,9 +86,9 @@ impl CacheConfigs {
         id: CacheId,
         secret: Option<&SecretKey>,
         change: impl FnOnce(&mut CacheConfig),
-    ) -> Result<Commit, ShareError> {
+    ) -> Result<PendingCommit, ShareError> {
         let seed = self.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
-        if !self.writer.is_accepted(id) {
+        if !self.writer.may_write(id) {
             return Err(ShareError::NotOwner);
         }
         let cache = self

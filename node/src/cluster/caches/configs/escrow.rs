@@ -12,11 +12,11 @@ use attic_p2p::private::{open_escrow, put_into_escrow};
 use attic_p2p::record::{CacheGenesis, Record, Right};
 use attic_p2p::signed::{Signed, StatementSigner};
 
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::files::ClusterFileError;
 use crate::sys::random::random;
 
-impl CacheConfigs {
+impl CacheConfigWriter {
     /// Returns the seed of a cache's owner key, if this node has created the cache or is an administrator.
     pub(crate) fn owner_seed(&self, id: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
         let from_escrow = || {
@@ -58,6 +58,6 @@ impl CacheConfigs {
         let epoch = self.writer.keys.epoch(cache);
         let directory = self.view.directory();
         let mut escrows = directory.escrows(cache).into_iter();
-        escrows.any(|(dot, up_to)| up_to >= epoch && directory.is_durable(dot))
+        escrows.any(|(dot, escrow_epoch)| escrow_epoch >= epoch && directory.is_durable(dot))
     }
 }

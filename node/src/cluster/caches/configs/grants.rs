@@ -9,31 +9,31 @@ use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
 use crate::caches::Cache;
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::membership::members::Members;
-use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::change_error::ShareError;
 use crate::sys::random::random;
 
-impl CacheConfigs {
+impl CacheConfigWriter {
     /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
     /// readers, and both to the cluster key (see [`escrow`](super::escrow)).
-    pub(in crate::cluster::caches) fn grant_to_all(&self) -> Result<(), ShareError> {
+    pub(in crate::cluster::caches) fn grant_missing_keys(&self) -> Result<(), ShareError> {
         for cache in self.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
             if let Some(seed) = self.owner_seed(&cache.id)?
                 && let Some(config) = self.view.cache(cache.id)
-                && self.writer.is_accepted(cache.id)
+                && self.writer.may_write(cache.id)
             {
-                self.give_keys(&cache, &config, &seed)?;
+                self.grant_keys(&cache, &config, &seed)?;
             }
         }
-        self.grant_destroyed()?;
+        self.grant_destroyed_caches()?;
         Ok(self.writer.keys.save()?)
     }
 
     /// Grants the read keys of destroyed private caches. Without them, a new member would mistake their paths for
     /// public ones, and wait for keys that never come.
-    fn grant_destroyed(&self) -> Result<(), ShareError> {
+    fn grant_destroyed_caches(&self) -> Result<(), ShareError> {
         let destroyed: Vec<CacheGenesis> = self
             .view
             .directory()
@@ -44,9 +44,9 @@ impl CacheConfigs {
         for genesis in destroyed {
             let id = genesis.cache_id();
             if let Some(seed) = self.owner_seed(&id)?
-                && self.writer.is_accepted(id)
+                && self.writer.may_write(id)
             {
-                let grants = self.writer.keys.grants(&genesis, &seed)?;
+                let grants = self.writer.keys.create_grants(&genesis, &seed)?;
                 self.writer.append(grants).detach();
             }
         }
@@ -54,7 +54,7 @@ impl CacheConfigs {
     }
 
     /// Grants the keys of an owned cache to the nodes entitled to them.
-    pub(super) fn give_keys(
+    pub(super) fn grant_keys(
         &self,
         cache: &Cache,
         config: &CacheConfig,
@@ -64,17 +64,17 @@ impl CacheConfigs {
         let grants = if cache.settings.public {
             Vec::new()
         } else {
-            self.writer.keys.grants(&config.genesis, seed)?
+            self.writer.keys.create_grants(&config.genesis, seed)?
         };
         // Escrow comes first, so that a keeper with an epoch's key has also seen its escrow record.
         self.put_into_escrow(&config.genesis, seed);
         self.writer.append(grants).detach();
         // The version serves as the epoch because each key change raises it. Other changes only repeat the grant.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
-        let lacks_it = |node| !self.view.has_grant(id, node, Right::Sign, epoch);
+        let needs_grant = |node| !self.view.has_grant(id, node, Right::Sign, epoch);
         if let Some(secret) = &cache.secret {
             self.writer
-                .append(self.signing_grants(config, secret, seed, lacks_it))
+                .append(self.signing_grants(config, secret, seed, needs_grant))
                 .detach();
         }
         Ok(())
@@ -87,7 +87,7 @@ impl CacheConfigs {
         config: &CacheConfig,
         secret: &SecretKey,
         seed: &[u8; 32],
-        is_due: impl Fn(NodeId) -> bool,
+        needs_grant: impl Fn(NodeId) -> bool,
     ) -> Vec<Record> {
         let id = config.genesis.cache_id();
         let mut grants = Vec::new();
@@ -105,7 +105,7 @@ impl CacheConfigs {
         let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
         let heir = self.members.view().genesis.cluster_key;
         for (node, sealing_key) in writers.chain([(heir, SealingKey::of_cluster(&heir))]) {
-            if !is_due(node) {
+            if !needs_grant(node) {
                 continue;
             }
             let context = secret_context(&self.members, id, node);

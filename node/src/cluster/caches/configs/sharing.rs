@@ -8,30 +8,30 @@ use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Commit;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::PendingCommit;
 use crate::sys::random::random;
 
-impl CacheConfigs {
+impl CacheConfigWriter {
     /// Shares a local cache with the cluster (a private one only with its readers) and begins to
     /// announce its paths. After an error a second attempt finishes the work.
     pub(crate) fn share(&self, cache: &Cache) -> Result<CacheId, ShareError> {
         let seed = random();
-        let genesis = genesis_of(&cache.name, &seed);
+        let genesis = derive_genesis(&cache.name, &seed);
         let id = genesis.cache_id();
-        if self.first_config(cache, genesis.clone()).is_too_long() {
+        if self.initial_config(cache, genesis.clone()).is_too_long() {
             return Err(CacheError::TooLong(cache.name.clone()).into());
         }
         self.members.files.write_owner_seed(&id, &seed)?;
         if !cache.settings.public {
             self.writer.keys.found(id, &seed)?;
         }
-        let pages = self.announcer.pages();
-        pages.note_all(id)?;
+        let pages = self.announcer.lock_paging();
+        pages.mark_all_pending(id)?;
         let shared = self.local.caches.share_as(&cache.name, id)?;
-        let commit = self.announce_cache(&shared, self.first_config(&shared, genesis), &seed)?;
+        let commit = self.announce_cache(&shared, self.initial_config(&shared, genesis), &seed)?;
         pages.announce_page(&shared, None, &|cache| self.retention.announce_pins(cache))?;
         drop(pages);
         // After a restart, the log takes no records for some seconds. `reannounce_caches` repairs a crash in that time.
@@ -44,7 +44,7 @@ impl CacheConfigs {
     /// Announces the next page of paths of each cache that is being announced. Returns whether pages remain.
     pub(crate) fn announce_next_pages(&self) -> Result<bool, ShareError> {
         self.announcer
-            .pages()
+            .lock_paging()
             .announce_next(&|cache| self.retention.announce_pins(cache))
     }
 
@@ -54,11 +54,11 @@ impl CacheConfigs {
         cache: &SharedCache,
         config: CacheConfig,
         seed: &[u8; 32],
-    ) -> Result<Commit, ShareError> {
+    ) -> Result<PendingCommit, ShareError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
         self.versions.lock().insert(cache.id, config.version);
         let mut commit = self.writer.append_for(cache, vec![Record::Cache(signed)]);
-        self.give_keys(cache, &config, seed)?;
+        self.grant_keys(cache, &config, seed)?;
         commit.add(self.announcer.announce_quarantines(cache)?);
         Ok(commit)
     }
@@ -71,9 +71,9 @@ impl CacheConfigs {
                 continue;
             };
             let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
-            let genesis = genesis_of(founded, &seed);
+            let genesis = derive_genesis(founded, &seed);
             // `share` holds this lock, and its record may still be on its way to the log.
-            let pages = self.announcer.pages();
+            let pages = self.announcer.lock_paging();
             if self.is_changing(cache.id)
                 || self.view.cache(cache.id).is_some()
                 || genesis.cache_id() != cache.id
@@ -81,15 +81,15 @@ impl CacheConfigs {
                 continue;
             }
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
-            pages.note_all(cache.id)?;
-            self.announce_cache(&cache, self.first_config(&cache, genesis), &seed)?
+            pages.mark_all_pending(cache.id)?;
+            self.announce_cache(&cache, self.initial_config(&cache, genesis), &seed)?
                 .detach();
         }
         Ok(())
     }
 
     /// Returns whether this node may change the cache, because it has created it or is an administrator.
-    pub(crate) fn owns(&self, id: &CacheId) -> Result<bool, ClusterFileError> {
+    pub(crate) fn is_owner(&self, id: &CacheId) -> Result<bool, ClusterFileError> {
         Ok(self.owner_seed(id)?.is_some())
     }
 
@@ -98,7 +98,7 @@ impl CacheConfigs {
     ///
     /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, and [`ShareError::Orphaned`] if
     /// this node does not have the cluster key.
-    pub(crate) fn end_cache(&self, id: CacheId) -> Result<(), ShareError> {
+    pub(crate) fn revoke_orphaned_cache(&self, id: CacheId) -> Result<(), ShareError> {
         if !self.is_orphaned(id) {
             return Err(ShareError::NotOwner);
         }
@@ -114,14 +114,14 @@ impl CacheConfigs {
 
     /// Returns whether no member can change the cache.
     fn is_orphaned(&self, id: CacheId) -> bool {
-        let makers = self.view.directory().config_authors(id);
+        let creators = self.view.directory().config_authors(id);
         // Local revocations may not be in the log yet.
         let revocations = &self.members.view().revocations;
         let is_excluded = |node: &NodeId| {
             revocations.get(RevokeTarget::Node(*node)).is_some() || self.view.is_revoked(*node)
         };
-        !makers.is_empty()
-            && makers.iter().all(is_excluded)
+        !creators.is_empty()
+            && creators.iter().all(is_excluded)
             && self.view.directory().escrows(id).is_empty()
     }
 
@@ -134,7 +134,7 @@ impl CacheConfigs {
         }
     }
 
-    fn first_config(&self, cache: &Cache, genesis: CacheGenesis) -> CacheConfig {
+    fn initial_config(&self, cache: &Cache, genesis: CacheGenesis) -> CacheConfig {
         let mut config = CacheConfig::new(genesis);
         config.public = cache.settings.public;
         if !cache.settings.require_signed_by.is_empty() {
@@ -146,7 +146,7 @@ impl CacheConfigs {
 }
 
 /// Derives a cache's genesis deterministically from its name and seed.
-fn genesis_of(name: &CacheName, seed: &[u8; 32]) -> CacheGenesis {
+fn derive_genesis(name: &CacheName, seed: &[u8; 32]) -> CacheGenesis {
     let nonce = blake3::derive_key("attic-node nonce of a cache 1", seed);
     CacheGenesis {
         name: name.clone(),

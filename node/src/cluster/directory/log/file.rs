@@ -50,7 +50,7 @@ pub(super) struct SegmentSpan {
 
 impl SegmentSpan {
     /// The length of the entry, including its header.
-    pub(super) fn whole_len(&self) -> u64 {
+    pub(super) fn entry_len(&self) -> u64 {
         HEAD_LEN as u64 + u64::from(self.len)
     }
 
@@ -107,20 +107,20 @@ impl LogFile {
         let end = self.file()?.metadata()?.len();
         while self.len < end {
             let at = self.len;
-            if let Some((seq, entry, _)) = self.whole_at(at, end)? {
+            if let Some((seq, entry, _)) = self.read_intact(at, end)? {
                 self.len = entry.end();
                 self.entries.insert(seq, entry);
                 continue;
             }
-            match self.find_whole(at + 1, end)? {
-                Some((next, seq)) => self.note_corrupt(at, next, seq)?,
+            match self.find_intact_entry(at + 1, end)? {
+                Some((next, seq)) => self.index_corrupt_range(at, next, seq)?,
                 None if self.is_torn(at, end)? => {
                     let lost = end - at;
                     tracing::warn!(file = %self.path.display(), lost, "cut off the torn end of a log");
                     self.file()?.set_len(at)?;
                     return Ok(());
                 }
-                None => self.note_corrupt_end(at, end)?,
+                None => self.index_corrupt_tail(at, end)?,
             }
             let lost = self.len - at;
             tracing::warn!(file = %self.path.display(), at, lost, "a part of a log is corrupt");
@@ -129,15 +129,15 @@ impl LogFile {
     }
 
     /// Reads the entry at `offset`, if it is intact and its number is higher than all indexed ones.
-    fn whole_at(&self, offset: u64, end: u64) -> io::Result<Option<(u64, SegmentSpan, Bytes)>> {
-        let Some(head) = self.head_at(offset, end)? else {
+    fn read_intact(&self, offset: u64, end: u64) -> io::Result<Option<(u64, SegmentSpan, Bytes)>> {
+        let Some(head) = self.read_head(offset, end)? else {
             return Ok(None);
         };
-        let (len, seq, _) = split(&head);
+        let (len, seq, _) = parse_head(&head);
         let offset = offset + HEAD_LEN as u64;
         let entry = SegmentSpan { offset, len };
-        let follows = len <= SEGMENT_LEN_MAX && entry.end() <= end && self.last() < seq;
-        if !follows {
+        let is_in_sequence = len <= SEGMENT_LEN_MAX && entry.end() <= end && self.last_seq() < seq;
+        if !is_in_sequence {
             return Ok(None);
         }
         let segment = read_entry(&*self.file()?, seq, entry)?;
@@ -145,17 +145,18 @@ impl LogFile {
     }
 
     /// Returns the offset and number of the first intact, signed entry at or after `from`.
-    fn find_whole(&self, mut from: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
+    fn find_intact_entry(&self, mut from: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
         let mut window = vec![0; SEARCH_LEN];
         while from + HEAD_LEN as u64 <= end {
             let len = window.len().min((end - from) as usize);
             self.file()?.read_exact_at(&mut window[..len], from)?;
             for (at, head) in (from..).zip(window[..len].windows(HEAD_LEN)) {
-                let (len, seq, _) = split(head.first_chunk().expect("that long"));
+                let (len, seq, _) = parse_head(head.first_chunk().expect("that long"));
                 // This cheap filter passes only about one offset in 10^9.
-                let may_be = len <= SEGMENT_LEN_MAX && self.last() < seq && seq <= SEQ_MAX;
-                if may_be
-                    && let Some((_, _, segment)) = self.whole_at(at, end)?
+                let is_plausible =
+                    len <= SEGMENT_LEN_MAX && self.last_seq() < seq && seq <= SEQ_MAX;
+                if is_plausible
+                    && let Some((_, _, segment)) = self.read_intact(at, end)?
                     && self.is_signed(seq, segment)
                 {
                     return Ok(Some((at, seq)));
@@ -176,70 +177,70 @@ impl LogFile {
 
     /// Whether the bytes from `at` to the end of the file are a partially written entry.
     fn is_torn(&self, at: u64, end: u64) -> io::Result<bool> {
-        let Some(head) = self.head_at(at, end)? else {
+        let Some(head) = self.read_head(at, end)? else {
             return Ok(true);
         };
-        let (len, seq, written_check) = split(&head);
-        let left = end - at - HEAD_LEN as u64;
-        let reaches_end = len <= SEGMENT_LEN_MAX && u64::from(len) >= left;
+        let (len, seq, written_checksum) = parse_head(&head);
+        let remaining_len = end - at - HEAD_LEN as u64;
+        let reaches_end = len <= SEGMENT_LEN_MAX && u64::from(len) >= remaining_len;
         if reaches_end || head == [0; HEAD_LEN] {
             // A last page of zeros was allocated but never written.
             let page = at.max((end - 1) / PAGE_LEN * PAGE_LEN);
-            let mut last = vec![0; (end - page) as usize];
-            self.file()?.read_exact_at(&mut last, page)?;
-            if last.iter().all(|byte| *byte == 0) {
+            let mut last_page = vec![0; (end - page) as usize];
+            self.file()?.read_exact_at(&mut last_page, page)?;
+            if last_page.iter().all(|byte| *byte == 0) {
                 return Ok(true);
             }
         }
-        if !reaches_end || u64::from(len) == left {
+        if !reaches_end || u64::from(len) == remaining_len {
             return Ok(false);
         }
-        let mut rest = vec![0; left as usize];
+        let mut rest = vec![0; remaining_len as usize];
         self.file()?
             .read_exact_at(&mut rest, at + HEAD_LEN as u64)?;
         // A complete segment with a corrupt length ends exactly at the end of the file.
-        Ok(check(seq, &rest) != written_check)
+        Ok(checksum(seq, &rest) != written_checksum)
     }
 
     /// Records the unreadable entries between `at` and the intact entry `seq` at `next`, assuming
     /// consecutive numbers.
-    fn note_corrupt(&mut self, at: u64, next: u64, seq: u64) -> io::Result<()> {
-        let room = (next - at) / HEAD_LEN as u64;
+    fn index_corrupt_range(&mut self, at: u64, next: u64, seq: u64) -> io::Result<()> {
+        let entries_max = (next - at) / HEAD_LEN as u64;
         let first = if self.entries.is_empty() {
             // The first header gives the log's first number, unless it is corrupt.
 
-            let head = self.head_at(at, next)?.map(|head| split(&head).1);
-            let first = head.filter(|first| *first < seq && seq - first <= room);
+            let head = self.read_head(at, next)?.map(|head| parse_head(&head).1);
+            let first = head.filter(|first| *first < seq && seq - first <= entries_max);
             first.unwrap_or(seq.saturating_sub(1)).max(1)
         } else {
-            self.last() + 1
+            self.last_seq() + 1
         };
         self.len = next;
-        self.note_lost(at, next, first.max(seq.saturating_sub(room))..seq)
+        self.index_unreadable(at, next, first.max(seq.saturating_sub(entries_max))..seq)
     }
 
     /// Like [`LogFile::index_corrupt_range`] when no intact entry follows. It records at least one entry.
-    fn note_corrupt_end(&mut self, at: u64, end: u64) -> io::Result<()> {
-        let first = self.last() + 1;
+    fn index_corrupt_tail(&mut self, at: u64, end: u64) -> io::Result<()> {
+        let first = self.last_seq() + 1;
         let mut after = first + 1;
         let mut offset = at;
-        while let Some(head) = self.head_at(offset, end)? {
-            offset += HEAD_LEN as u64 + u64::from(split(&head).0);
-            match self.head_at(offset, end)? {
-                Some(next) if split(&next).1 == after => after += 1,
+        while let Some(head) = self.read_head(offset, end)? {
+            offset += HEAD_LEN as u64 + u64::from(parse_head(&head).0);
+            match self.read_head(offset, end)? {
+                Some(next) if parse_head(&next).1 == after => after += 1,
                 _ => break,
             }
         }
         self.len = end;
-        self.note_lost(at, end, first..after)
+        self.index_unreadable(at, end, first..after)
     }
 
     /// Records `seqs` as unreadable. Repairs a single entry in which only the length is corrupt.
-    fn note_lost(&mut self, at: u64, next: u64, seqs: Range<u64>) -> io::Result<()> {
+    fn index_unreadable(&mut self, at: u64, next: u64, seqs: Range<u64>) -> io::Result<()> {
         let offset = at + HEAD_LEN as u64;
         // The boundaries between several entries are unknown.
-        let alone = (seqs.end - seqs.start == 1).then_some(seqs.start);
-        let len = if alone.is_some() {
+        let single_seq = (seqs.end - seqs.start == 1).then_some(seqs.start);
+        let len = if single_seq.is_some() {
             next.checked_sub(offset)
                 .and_then(|len| u32::try_from(len).ok())
                 .filter(|len| *len <= SEGMENT_LEN_MAX)
@@ -249,7 +250,7 @@ impl LogFile {
         };
         self.entries
             .extend(seqs.map(|seq| (seq, SegmentSpan { offset, len })));
-        if let Some(seq) = alone
+        if let Some(seq) = single_seq
             && let Some(segment) = self.read(seq)?
         {
             self.overwrite(seq, &segment)?;
@@ -257,7 +258,7 @@ impl LogFile {
         Ok(())
     }
 
-    fn head_at(&self, offset: u64, end: u64) -> io::Result<Option<[u8; HEAD_LEN]>> {
+    fn read_head(&self, offset: u64, end: u64) -> io::Result<Option<[u8; HEAD_LEN]>> {
         if offset + HEAD_LEN as u64 > end {
             return Ok(None);
         }
@@ -267,7 +268,7 @@ impl LogFile {
     }
 
     /// The highest sequence number, or 0 if the log is empty.
-    fn last(&self) -> u64 {
+    fn last_seq(&self) -> u64 {
         self.entries.keys().next_back().copied().unwrap_or(0)
     }
 
@@ -293,7 +294,7 @@ impl LogFile {
             };
             match segment {
                 Some(segment) => log.append(seq, &segment)?,
-                None => log.append_with(seq, &[], NO_CHECK)?,
+                None => log.append_with(seq, &[], NO_CHECKSUM)?,
             }
         }
         next.commit_unsynced()?;
@@ -305,7 +306,7 @@ impl LogFile {
     }
 
     /// Replaces the original file with the rewritten copy. The caller must have synced the copy.
-    pub(super) fn put_in_place(&mut self) -> io::Result<()> {
+    pub(super) fn replace_original(&mut self) -> io::Result<()> {
         let path = self.path.with_extension("log");
         fs::rename(&self.path, &path)?;
         self.path = path;
@@ -318,7 +319,7 @@ impl LogFile {
         let Some(entry) = entry.filter(|entry| entry.len as usize == segment.len()) else {
             return Ok(false);
         };
-        let bytes = entry_bytes(seq, segment, check(seq, segment));
+        let bytes = encode_entry(seq, segment, checksum(seq, segment));
         self.file()?
             .write_all_at(&bytes, entry.offset - HEAD_LEN as u64)?;
         Ok(true)
@@ -331,12 +332,12 @@ impl LogFile {
     }
 
     pub(super) fn append(&mut self, seq: u64, segment: &[u8]) -> io::Result<()> {
-        self.append_with(seq, segment, check(seq, segment))
+        self.append_with(seq, segment, checksum(seq, segment))
     }
 
-    fn append_with(&mut self, seq: u64, segment: &[u8], check: [u8; 8]) -> io::Result<()> {
+    fn append_with(&mut self, seq: u64, segment: &[u8], checksum: [u8; 8]) -> io::Result<()> {
         if self.ahead.take_if(|ahead| **ahead == *segment).is_none() {
-            self.write_at_end(seq, segment, check)?;
+            self.write_at_end(seq, segment, checksum)?;
         }
         let entry = SegmentSpan {
             offset: self.len + HEAD_LEN as u64,
@@ -349,7 +350,7 @@ impl LogFile {
 
     /// Writes a segment without indexing it, which a later `append` does. Returns the file, for the caller to sync.
     pub(super) fn write_ahead(&mut self, seq: u64, segment: &Bytes) -> io::Result<File> {
-        self.write_at_end(seq, segment, check(seq, segment))?;
+        self.write_at_end(seq, segment, checksum(seq, segment))?;
         self.ahead = Some(segment.clone());
         self.file()?.try_clone()
     }
@@ -362,13 +363,13 @@ impl LogFile {
         Ok(())
     }
 
-    fn write_at_end(&mut self, seq: u64, segment: &[u8], check: [u8; 8]) -> io::Result<()> {
-        let ascends = self.entries.is_empty() || self.last() < seq;
+    fn write_at_end(&mut self, seq: u64, segment: &[u8], checksum: [u8; 8]) -> io::Result<()> {
+        let ascends = self.entries.is_empty() || self.last_seq() < seq;
         if !ascends || segment.len() > SEGMENT_LEN_MAX as usize {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         self.discard_ahead()?;
-        let bytes = entry_bytes(seq, segment, check);
+        let bytes = encode_entry(seq, segment, checksum);
         let file = self.file()?;
         if let Err(error) = file.write_all_at(&bytes, self.len) {
             // If this fails, the next start truncates the partial entry.
@@ -379,7 +380,7 @@ impl LogFile {
     }
 
     /// Forgets the segments above `seq`.
-    pub(super) fn cut_after(&mut self, seq: u64) -> io::Result<()> {
+    pub(super) fn truncate_after(&mut self, seq: u64) -> io::Result<()> {
         let Some(from) = seq.checked_add(1) else {
             return Ok(());
         };
@@ -394,9 +395,9 @@ impl LogFile {
 }
 
 /// Encodes an entry. `segment` must be within the length limit.
-pub(super) fn entry_bytes(seq: u64, segment: &[u8], check: [u8; 8]) -> Vec<u8> {
+pub(super) fn encode_entry(seq: u64, segment: &[u8], checksum: [u8; 8]) -> Vec<u8> {
     let len = (segment.len() as u32).to_be_bytes();
-    [&len[..], &seq.to_be_bytes(), &check, segment].concat()
+    [&len[..], &seq.to_be_bytes(), &checksum, segment].concat()
 }
 
 /// Reads a segment, if it is intact.
@@ -407,29 +408,29 @@ fn read_entry(file: &File, seq: u64, entry: SegmentSpan) -> io::Result<Option<By
         read => read?,
     }
     let (head, _) = bytes.split_first_chunk().expect("it is that long");
-    let (_, written_seq, written_check) = split(head);
+    let (_, written_seq, written_checksum) = parse_head(head);
     let segment = Bytes::from(bytes).split_off(HEAD_LEN);
-    let intact = written_seq == seq && written_check == check(seq, &segment);
+    let intact = written_seq == seq && written_checksum == checksum(seq, &segment);
     Ok(intact.then_some(segment))
 }
 
 /// Returns the length, sequence number and checksum in an entry's header.
-fn split(head: &[u8; HEAD_LEN]) -> (u32, u64, [u8; 8]) {
+fn parse_head(head: &[u8; HEAD_LEN]) -> (u32, u64, [u8; 8]) {
     let [a, b, c, d, rest @ ..] = head;
-    let (seq, check) = rest.split_at(8);
+    let (seq, checksum) = rest.split_at(8);
     (
         u32::from_be_bytes([*a, *b, *c, *d]),
         u64::from_be_bytes(seq.try_into().expect("8 bytes")),
-        check.try_into().expect("8 bytes"),
+        checksum.try_into().expect("8 bytes"),
     )
 }
 
-pub(super) fn check(seq: u64, segment: &[u8]) -> [u8; 8] {
+pub(super) fn checksum(seq: u64, segment: &[u8]) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&seq.to_be_bytes()).update(segment);
-    let mut check = [0; 8];
-    hasher.finalize_xof().fill(&mut check);
-    check
+    let mut checksum = [0; 8];
+    hasher.finalize_xof().fill(&mut checksum);
+    checksum
 }
 
 pub(super) const COPY_EXTENSION: &str = "next";
@@ -443,4 +444,4 @@ const PAGE_LEN: u64 = 4096;
 /// The number of bytes read at a time while searching for an entry.
 const SEARCH_LEN: usize = 64 << 10;
 /// The checksum of the placeholder for an unreadable entry in a rewritten file. It matches no segment.
-const NO_CHECK: [u8; 8] = [0; 8];
+const NO_CHECKSUM: [u8; 8] = [0; 8];

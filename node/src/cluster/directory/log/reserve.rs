@@ -6,19 +6,19 @@ use attic_store::Store;
 
 /// The free space that other members' logs and this node's checkpoints must not use. The default reserves nothing.
 #[derive(Clone, Default)]
-pub(crate) struct Reserve {
+pub(crate) struct DiskReserve {
     store: Option<Store>,
     /// This many bytes stay free for this node's own records, for removals, and for compaction.
     pub(crate) free_min: u64,
 }
 
-impl Reserve {
+impl DiskReserve {
     /// Sizes the reserve for the store's disk. The store refuses pushes long before the reserve is reached.
-    pub(crate) fn beside(store: &Store) -> Reserve {
+    pub(crate) fn for_store(store: &Store) -> DiskReserve {
         let disk = store.disk_space().map_or(0, |(disk, _)| disk);
-        Reserve {
+        DiskReserve {
             store: Some(store.clone()),
-            free_min: FREE_MAX.min(disk / 32),
+            free_min: RESERVE_MAX_BYTES.min(disk / 32),
         }
     }
 
@@ -34,7 +34,7 @@ impl Reserve {
     }
 
     /// Runs `write`. If other programs have filled the disk, the store releases space that it has set aside.
-    pub(super) fn take<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    pub(super) fn run_write<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match &self.store {
             Some(store) => store.with_emergency_space(write),
             None => write(),
@@ -42,4 +42,4 @@ impl Reserve {
     }
 }
 
-const FREE_MAX: u64 = 8 << 20;
+const RESERVE_MAX_BYTES: u64 = 8 << 20;

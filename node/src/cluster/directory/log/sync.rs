@@ -20,8 +20,8 @@ impl LogFiles {
         lock: &impl Fn() -> G,
     ) -> Result<(), LogError> {
         write_staged(lock);
-        let wants_sync = take(&mut lock().wants_sync);
-        if wants_sync {
+        let is_sync_requested = take(&mut lock().is_sync_requested);
+        if is_sync_requested {
             LogFiles::sync_all(lock)?;
         }
         Ok(())
@@ -39,19 +39,19 @@ impl LogFiles {
 
 fn write_staged<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) {
     let (seq, bytes, relies_on_others) = match &lock().staged {
-        Some(staged) if staged.outcome.is_none() => {
+        Some(staged) if staged.result.is_none() => {
             (staged.seq, staged.bytes.clone(), staged.relies_on_others)
         }
         Some(_) | None => return,
     };
-    let others = if relies_on_others {
+    let others_synced = if relies_on_others {
         LogFiles::sync_all(lock)
     } else {
         Ok(())
     };
-    let outcome = others.and_then(|()| write_own(lock, seq, &bytes));
+    let result = others_synced.and_then(|()| write_own(lock, seq, &bytes));
     let logs = &mut *lock();
-    if outcome.is_err()
+    if result.is_err()
         && let Some(log) = logs.logs.get_mut(&logs.own)
     {
         // The next write tries again.
@@ -60,7 +60,7 @@ fn write_staged<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) {
     if let Some(staged) = &mut logs.staged
         && staged.bytes == bytes
     {
-        staged.outcome = Some(outcome);
+        staged.result = Some(result);
     }
 }
 
@@ -72,7 +72,7 @@ fn write_own<G: DerefMut<Target = LogFiles>>(
     let mut logs = lock();
     let own = logs.own;
     let reserve = logs.reserve.clone();
-    let file = reserve.take(|| logs.of(own)?.write_ahead(seq, bytes));
+    let file = reserve.run_write(|| logs.open_log(own)?.write_ahead(seq, bytes));
     // A new or rewritten file needs its name synced too.
     let has_other_changes = logs.unsynced.contains_key(&own);
     drop(logs);
@@ -96,8 +96,8 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
         .map(|node| (*node, logs.logs[node].path.clone()))
         .collect();
     let rewritten = logs.rewritten.clone();
-    let dropped = logs.dropped.clone();
-    let changes = logs.changes;
+    let files_to_delete = logs.files_to_delete.clone();
+    let change_count = logs.change_count;
     let own = logs.own;
     let dir = File::open(&logs.dir).map_err(at(own, 0))?;
     drop(logs);
@@ -120,21 +120,21 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
             return Ok(false);
         }
         for node in rewritten.into_keys() {
-            logs.of(node)
-                .and_then(|log| log.put_in_place())
+            logs.open_log(node)
+                .and_then(|log| log.replace_original())
                 .map_err(at(node, 0))?;
             logs.rewritten.remove(&node);
         }
         drop(logs);
         dir.sync_all().map_err(at(own, 0))?;
     }
-    for path in &dropped {
+    for path in &files_to_delete {
         // If this fails, the next start drops the log again.
         let _ = fs::remove_file(path);
     }
     let mut logs = lock();
     logs.close_other();
-    logs.dropped.drain(..dropped.len());
-    logs.unsynced.retain(|_, change| *change > changes);
+    logs.files_to_delete.drain(..files_to_delete.len());
+    logs.unsynced.retain(|_, change| *change > change_count);
     Ok(true)
 }

@@ -6,7 +6,7 @@ use attic_p2p::record::Record;
 use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 
 use super::*;
-use crate::cluster::directory::log::file::{HEAD_LEN, check, entry_bytes};
+use crate::cluster::directory::log::file::{HEAD_LEN, checksum, encode_entry};
 
 fn node(n: u8) -> NodeId {
     Identity::from_seed([n; 32]).node_id()
@@ -15,7 +15,7 @@ fn node(n: u8) -> NodeId {
 /// A segment containing `text`.
 fn segment(author: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
     let cluster = ClusterId::from_bytes([1; 16]);
-    let place = SegmentPosition {
+    let position = SegmentPosition {
         cluster,
         seq,
         prev: SegmentId::before_first(&cluster),
@@ -24,7 +24,7 @@ fn segment(author: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
     let body = text.as_ref().into();
     let record = Record::Unknown { kind: 200, body };
     let identity = Identity::from_seed([author; 32]);
-    let segment = Segment::append(&identity, place, &record.encode().unwrap());
+    let segment = Segment::append(&identity, position, &record.encode().unwrap());
     segment.unwrap().bytes().clone()
 }
 
@@ -73,7 +73,7 @@ fn appended_segments_survive_a_restart() {
     assert_eq!(get(&log, 1, 2).unwrap(), "one 2");
     assert_eq!(get(&log, 2, 1), None);
     assert_eq!(log.nodes().len(), 2);
-    assert_eq!(log.count(), 4);
+    assert_eq!(log.count_segments(), 4);
 }
 
 #[test]
@@ -90,10 +90,12 @@ fn numbers_ascend() {
 
 #[test]
 fn a_torn_end_is_cut_off_and_can_be_written_again() {
-    let whole = HEAD_LEN + segment(1, 2, "second segment").len();
-    for left in 0..whole {
+    let entry_len = HEAD_LEN + segment(1, 2, "second segment").len();
+    for left in 0..entry_len {
         let (dir, log) = filled(1, &["first segment", "second segment"]);
-        damage(&log, 1, |bytes| bytes.truncate(bytes.len() - whole + left));
+        damage(&log, 1, |bytes| {
+            bytes.truncate(bytes.len() - entry_len + left)
+        });
         let mut log = open(dir.path());
         assert_eq!(log.range(node(1)), Some((1, 1)), "{left} bytes left");
         put(&mut log, 1, 2, "again");
@@ -137,7 +139,7 @@ fn entries_embedded_in_a_segment_are_ignored() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let mut log = open(dir.path());
-        let text = entry_bytes(1, &inner, check(1, &inner));
+        let text = encode_entry(1, &inner, checksum(1, &inner));
         log.append(node(2), 1, segment(2, 1, &text)).unwrap();
         put(&mut log, 2, 2, "second");
         // Corrupt the length and the checksum.
@@ -244,7 +246,7 @@ fn a_segment_corrupted_after_opening_is_not_served() {
 }
 
 #[test]
-fn a_crash_before_a_rewrite_is_synced_leaves_the_whole_log() {
+fn a_crash_before_a_rewrite_is_synced_leaves_the_log_intact() {
     let (dir, mut log) = filled(2, &["x"; 9]);
     log.forget_before(node(2), 7).unwrap();
     assert_eq!(log.range(node(2)), Some((7, 9)));
@@ -300,7 +302,7 @@ fn an_abandoned_segment_gives_way_to_another_with_its_number() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_logs_of_other_nodes_hold_no_open_files() {
+fn the_logs_of_other_nodes_keep_no_files_open() {
     let (dir, mut log) = filled(1, &["own"]);
     let open_files = || {
         let files = fs::read_dir("/proc/self/fd").unwrap().flatten();

@@ -10,7 +10,7 @@ use attic_p2p::log::LogStore;
 use attic_p2p::record::{Abilities, Record};
 use attic_store::StorePathHash;
 
-use crate::cluster::directory::view::{DirectoryView, PAGE, PathKey, logged};
+use crate::cluster::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
 
 impl DirectoryView {
     /// The keepers that have not left, possibly including this node.
@@ -75,10 +75,11 @@ impl DirectoryView {
     /// If the path has several versions (different NARs), only the one that is served counts.
     pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
-        let has_several_builds = dots.len() > 1 && self.directory().versions(cache, hash).len() > 1;
-        if has_several_builds && let Some(served) = self.path(cache, &hash) {
+        let has_several_versions =
+            dots.len() > 1 && self.directory().versions(cache, hash).len() > 1;
+        if has_several_versions && let Some(served) = self.path(cache, &hash) {
             dots.retain(|dot| {
-                self.path_of(*dot)
+                self.path_at(*dot)
                     .is_some_and(|path| path.manifest == served.manifest)
             });
         }
@@ -98,14 +99,14 @@ impl DirectoryView {
     }
 
     /// Finds a live record that a keeper declared durable in these segments of its log, searching the latest first.
-    pub(crate) fn made_durable_in(
+    pub(crate) fn find_durable_record(
         &self,
         keeper: NodeId,
         segments: RangeInclusive<u64>,
     ) -> Option<RecordId> {
         segments
             .rev()
-            .filter_map(|seq| logged(self.replica().log().segment(keeper, seq)))
+            .filter_map(|seq| ok_or_log(self.replica().log().segment(keeper, seq)))
             .flat_map(|segment| {
                 segment
                     .entries()
@@ -116,7 +117,7 @@ impl DirectoryView {
                 Record::Durable(dots) => dots,
                 _ => Vec::new(),
             })
-            .find(|dot| self.liveness(*dot) == Liveness::Durable && self.path_of(*dot).is_some())
+            .find(|dot| self.liveness(*dot) == Liveness::Durable && self.path_at(*dot).is_some())
     }
 
     /// The paths that a keeper has made durable. This scans all paths.
@@ -134,7 +135,7 @@ impl DirectoryView {
     }
 
     /// Lists up to `limit` paths of a cache that have a non-durable record, ordered by hash part.
-    pub(crate) fn not_durable(
+    pub(crate) fn not_durable_page(
         &self,
         cache: CacheId,
         after: Option<StorePathHash>,
@@ -144,14 +145,14 @@ impl DirectoryView {
     }
 
     /// Visits all paths that have non-durable records, with those records. This scans the entire directory.
-    pub(crate) fn each_not_durable(&self, mut look: impl FnMut(PathKey, &[RecordId])) {
+    pub(crate) fn for_each_not_durable(&self, mut visit: impl FnMut(PathKey, &[RecordId])) {
         for (cache, ..) in self.caches() {
-            let mut page = self.not_durable(cache, None, PAGE);
+            let mut page = self.not_durable_page(cache, None, PAGE_LEN);
             while let Some(&(last, _)) = page.last() {
                 for (hash, dots) in page {
-                    look((cache, hash), &dots);
+                    visit((cache, hash), &dots);
                 }
-                page = self.not_durable(cache, Some(last), PAGE);
+                page = self.not_durable_page(cache, Some(last), PAGE_LEN);
             }
         }
     }
@@ -167,7 +168,7 @@ impl DirectoryView {
     /// Counts the paths of all nodes that have no durable record. This scans the entire directory.
     pub(crate) fn count_not_durable(&self) -> u64 {
         let mut count = 0;
-        self.each_not_durable(|(cache, hash), not_durable| {
+        self.for_each_not_durable(|(cache, hash), not_durable| {
             count += u64::from(self.dots(cache, &hash).len() == not_durable.len());
         });
         count
@@ -176,7 +177,7 @@ impl DirectoryView {
     /// The number of this node's own pushes that are not durable.
     pub(crate) fn count_own_not_durable(&self) -> u64 {
         let mut count = 0;
-        self.each_not_durable(|(cache, hash), not_durable| {
+        self.for_each_not_durable(|(cache, hash), not_durable| {
             let is_own = not_durable.iter().any(|dot| dot.node == self.me);
             count += u64::from(is_own && self.dots(cache, &hash).len() == not_durable.len());
         });
@@ -186,20 +187,20 @@ impl DirectoryView {
     /// Whether a record with the same content that is not yet durable supersedes this one, as after
     /// re-signing.
     pub(crate) fn is_reannounced(&self, dot: RecordId) -> bool {
-        let Some(path) = self.path_of(dot) else {
+        let Some(path) = self.path_at(dot) else {
             return false;
         };
         let mut others = self
             .dots_not_durable(path.cache, *path.info.path.hash())
             .into_iter()
-            .filter_map(|other| self.path_of(other));
+            .filter_map(|other| self.path_at(other));
         others.any(|other| other.manifest == path.manifest)
     }
 
     /// The liveness of a path record, or `Unknown` if its log cannot be read.
     pub(crate) fn liveness(&self, dot: RecordId) -> Liveness {
-        let life = self.read(|directory, log| directory.liveness(log, dot));
-        logged(life.map(Some)).unwrap_or(Liveness::Unknown)
+        let liveness = self.read(|directory, log| directory.liveness(log, dot));
+        ok_or_log(liveness.map(Some)).unwrap_or(Liveness::Unknown)
     }
 
     /// All live path records and whether each is durable.

@@ -27,15 +27,15 @@ impl DirectoryView {
     }
 
     /// The caches that a node has created and that still exist.
-    pub(crate) fn made_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
+    pub(crate) fn caches_created_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();
-        let made = caches.filter(|view| directory.config_authors(view.id).contains(&node));
-        made.map(|view| (view.id, view.name)).collect()
+        let created = caches.filter(|view| directory.config_authors(view.id).contains(&node));
+        created.map(|view| (view.id, view.name)).collect()
     }
 
     /// Counts the private caches whose read key this node does not have, or not yet.
-    pub(crate) fn unopened_caches(&self) -> u64 {
+    pub(crate) fn count_unopened_caches(&self) -> u64 {
         self.directory().undecrypted_caches().len() as u64
     }
 
@@ -47,7 +47,7 @@ impl DirectoryView {
     }
 
     /// The signing keys of a cache that were sealed to `node`, the latest first.
-    pub(crate) fn keys_for(&self, cache: CacheId, node: NodeId) -> Vec<Vec<u8>> {
+    pub(crate) fn sealed_keys_for(&self, cache: CacheId, node: NodeId) -> Vec<Vec<u8>> {
         let directory = self.directory();
         let grants = directory.grants(cache, node, Right::Sign).into_iter();
         grants.map(|grant| grant.value().sealed.clone()).collect()

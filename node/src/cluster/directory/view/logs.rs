@@ -8,11 +8,11 @@ use attic_p2p::log::LogStore;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::replica::PeerLag;
 
-use crate::cluster::directory::view::{DirectoryView, logged};
+use crate::cluster::directory::view::{DirectoryView, ok_or_log};
 use crate::sys::clock::unix_now;
 
 impl DirectoryView {
-    pub(crate) fn knowledge(&self) -> LogSyncState {
+    pub(crate) fn sync_state(&self) -> LogSyncState {
         if self.replica().is_catching_up() {
             return LogSyncState::CatchingUp;
         }
@@ -30,13 +30,13 @@ impl DirectoryView {
     }
 
     /// Whether this node has caught up with a connected peer as of their last comparison.
-    pub(crate) fn has_all_of_a_peer(&self) -> bool {
+    pub(crate) fn is_in_sync_with_a_peer(&self) -> bool {
         self.replica().is_in_sync_with_any()
     }
 
     /// Whether this node may be missing removals that the cluster has forgotten by now. It then announces only new
     /// pushes, so that it cannot bring removed paths back.
-    pub(crate) fn is_out_of_touch(&self) -> bool {
+    pub(crate) fn may_have_missed_removals(&self) -> bool {
         let replica = self.replica();
         !replica.is_in_sync_with_any()
             && replica
@@ -55,7 +55,7 @@ impl DirectoryView {
     }
 
     /// Whether the local copy of a log ends before `seq`. This is false for excluded and forgotten nodes.
-    pub(crate) fn lacks(&self, node: NodeId, seq: u64) -> bool {
+    pub(crate) fn is_missing(&self, node: NodeId, seq: u64) -> bool {
         let end = self.directory().seq(node);
         end < seq && !self.is_excluded(node) && !self.is_forgotten(node)
     }
@@ -71,19 +71,19 @@ impl DirectoryView {
     }
 
     /// Reads the segments after the positions in `journaled`, up to about `len_max` bytes.
-    pub(crate) fn segments_beyond(
+    pub(crate) fn unjournaled_segments(
         &self,
         journaled: &BTreeMap<NodeId, u64>,
         len_max: usize,
-    ) -> NewSegments {
+    ) -> UnjournaledSegments {
         let replica = self.replica();
         let log = replica.log();
-        let mut beyond = NewSegments {
+        let mut unjournaled = UnjournaledSegments {
             segments: Vec::new(),
             journaled: journaled.clone(),
-            is_all: true,
+            is_complete: true,
         };
-        beyond
+        unjournaled
             .journaled
             .retain(|node, _| !replica.directory().is_forgotten(*node));
         let mut len = 0;
@@ -94,19 +94,19 @@ impl DirectoryView {
             let next = journaled.get(&node).map_or(first, |seq| first.max(seq + 1));
             for seq in next..=last {
                 if len >= len_max {
-                    beyond.is_all = false;
-                    return beyond;
+                    unjournaled.is_complete = false;
+                    return unjournaled;
                 }
                 // A corrupt segment is journaled once it has been repaired.
-                let Some(bytes) = logged(log.read(node, seq)) else {
+                let Some(bytes) = ok_or_log(log.read(node, seq)) else {
                     break;
                 };
                 len += bytes.len();
-                beyond.segments.push(bytes.to_vec());
-                beyond.journaled.insert(node, seq);
+                unjournaled.segments.push(bytes.to_vec());
+                unjournaled.journaled.insert(node, seq);
             }
         }
-        beyond
+        unjournaled
     }
 
     /// Returns the directory's statistics, the number of segments in all logs, and their size in bytes.
@@ -114,7 +114,7 @@ impl DirectoryView {
         self.read(|directory, log| {
             (
                 directory.stats(),
-                log.disk.count(),
+                log.disk.count_segments(),
                 log.disk.total_len_bytes(),
             )
         })
@@ -122,10 +122,10 @@ impl DirectoryView {
 }
 
 /// Log segments that are not yet in the *journal*, the copy of the logs that keepers write to the bucket.
-pub(crate) struct NewSegments {
+pub(crate) struct UnjournaledSegments {
     pub(crate) segments: Vec<Vec<u8>>,
     /// The position of each log after these segments.
     pub(crate) journaled: BTreeMap<NodeId, u64>,
     /// Whether no further segments remain.
-    pub(crate) is_all: bool,
+    pub(crate) is_complete: bool,
 }

@@ -49,14 +49,14 @@ impl DirectoryView {
     }
 
     /// Whether a member runs an older release that reads neither notes nor tombstones.
-    pub(crate) fn has_older_member(&self) -> bool {
+    pub(crate) fn has_legacy_member(&self) -> bool {
         let directory = self.directory();
         let mut members = directory.current_members().map(|member| member.node);
         members.any(|node| node != self.me && directory.presence(node).is_none())
     }
 
     /// Former members and their self-reported departure times.
-    pub(crate) fn members_left(&self) -> Vec<(Certificate, UnixTime)> {
+    pub(crate) fn former_members(&self) -> Vec<(Certificate, UnixTime)> {
         let now = UnixTime(unix_now());
         let directory = self.directory();
         let left = directory.members().filter_map(|member| {

@@ -11,28 +11,28 @@ use attic_p2p::wire::NarObject;
 use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, StorePathHash};
 
-use crate::cluster::directory::view::{DirectoryView, PAGE, PathKey, logged};
+use crate::cluster::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
 
 impl DirectoryView {
     /// Looks up a path by hash part. An unreadable log yields `None`.
     pub(crate) fn path(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let found = self.read(|directory, log| directory.path(log, cache, *hash));
-        logged(found).map(|(_, record)| record)
+        ok_or_log(found).map(|(_, record)| record)
     }
 
     /// Like `path`, but for one particular version.
-    pub(crate) fn build(
+    pub(crate) fn version(
         &self,
         cache: CacheId,
         hash: &StorePathHash,
         nar: NarTag,
     ) -> Option<PathRecord> {
         let found = self.read(|directory, log| directory.version(log, cache, *hash, nar));
-        logged(found).map(|(_, record)| record)
+        ok_or_log(found).map(|(_, record)| record)
     }
 
     /// One record for each version of a path, starting with the winning version that all members converge on.
-    pub(crate) fn builds(&self, cache: CacheId, hash: &StorePathHash) -> Vec<PathRecord> {
+    pub(crate) fn versions(&self, cache: CacheId, hash: &StorePathHash) -> Vec<PathRecord> {
         let Some(winner) = self.path(cache, hash) else {
             return Vec::new();
         };
@@ -40,7 +40,7 @@ impl DirectoryView {
         nars.retain(|nar| *nar != NarTag::of(&winner.info.nar_hash));
         let others = nars
             .into_iter()
-            .filter_map(|nar| self.build(cache, hash, nar));
+            .filter_map(|nar| self.version(cache, hash, nar));
         std::iter::once(winner).chain(others).collect()
     }
 
@@ -57,18 +57,18 @@ impl DirectoryView {
             .filter(|dot| directory.records_count(dot.node, name))
             .min()?;
         drop(directory);
-        self.path_of(dot)
+        self.path_at(dot)
     }
 
     /// Looks up a path of the cache by its NAR hash.
-    pub(crate) fn nar(&self, cache: CacheId, nar: &NarHash) -> Option<PathRecord> {
-        let found = self.read(|directory, log| directory.path_by_nar(log, cache, nar));
-        logged(found).map(|(_, record)| record)
+    pub(crate) fn nar_path(&self, cache: CacheId, nar_path: &NarHash) -> Option<PathRecord> {
+        let found = self.read(|directory, log| directory.path_by_nar(log, cache, nar_path));
+        ok_or_log(found).map(|(_, record)| record)
     }
 
     /// The path record at `dot`, even if removed.
-    pub(crate) fn path_of(&self, dot: RecordId) -> Option<PathRecord> {
-        match logged(self.read(|directory, log| directory.record(log, dot)))? {
+    pub(crate) fn path_at(&self, dot: RecordId) -> Option<PathRecord> {
+        match ok_or_log(self.read(|directory, log| directory.record(log, dot)))? {
             Record::Path(path) => Some(path),
             _ => None,
         }
@@ -80,13 +80,13 @@ impl DirectoryView {
     }
 
     /// The records that announce exactly this object for the path found by [`DirectoryView::path_with_nar`].
-    pub(crate) fn dots_of(&self, cache: CacheId, object: &NarObject) -> Vec<RecordId> {
-        let Some(path) = self.nar(cache, &object.nar) else {
+    pub(crate) fn dots_of_object(&self, cache: CacheId, object: &NarObject) -> Vec<RecordId> {
+        let Some(path) = self.nar_path(cache, &object.nar) else {
             return Vec::new();
         };
         let mut dots = self.dots(cache, path.info.path.hash());
         dots.retain(|dot| {
-            self.path_of(*dot).is_some_and(|path| {
+            self.path_at(*dot).is_some_and(|path| {
                 path.info.nar_hash == object.nar && path.manifest == object.manifest
             })
         });
@@ -99,10 +99,10 @@ impl DirectoryView {
     }
 
     /// This node's live record for a path. An unreadable log yields `None`.
-    pub(crate) fn announced_here(&self, id: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
+    pub(crate) fn own_record(&self, id: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let record = self.read(|directory, log| {
             let mut dots = directory.live_dots(id, *hash).into_iter();
-            logged(directory.record(log, dots.find(|dot| dot.node == self.me)?))
+            ok_or_log(directory.record(log, dots.find(|dot| dot.node == self.me)?))
         });
         match record? {
             Record::Path(path) => Some(path),
@@ -116,15 +116,15 @@ impl DirectoryView {
     }
 
     /// Compares a stored path with the records and removals. An unreadable log yields `Unverified`, so the path stays.
-    pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> PathStatus {
-        let standing = self.read(|directory, log| directory.status(log, key, nar, pushed_at));
-        logged(standing.map(Some)).unwrap_or(PathStatus::Unverified)
+    pub(crate) fn status(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> PathStatus {
+        let status = self.read(|directory, log| directory.status(log, key, nar, pushed_at));
+        ok_or_log(status.map(Some)).unwrap_or(PathStatus::Unverified)
     }
 
     /// The members that first pushed one version of a path.
     pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> FirstPushers {
         let pushers = self.read(|directory, log| directory.pushers(log, key, nar));
-        logged(pushers.map(Some)).unwrap_or_default()
+        ok_or_log(pushers.map(Some)).unwrap_or_default()
     }
 
     /// What a member had to do with pushing a path, and the latest time at which it may have pushed it.
@@ -139,7 +139,7 @@ impl DirectoryView {
     /// The time of the latest push among a path's records, including removed ones.
     pub(crate) fn last_push(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
         let last = self.read(|directory, log| directory.last_push(log, cache, *hash));
-        logged(last.map(Some)).unwrap_or(UnixTime(0))
+        ok_or_log(last.map(Some)).unwrap_or(UnixTime(0))
     }
 
     /// The timestamp for a push made at `now`. It is later than every known removal of the path.
@@ -153,7 +153,7 @@ impl DirectoryView {
     }
 
     /// Whether a record from a peer's reply may be served before the directory has it.
-    pub(crate) fn accepts_answer(&self, record: &PathRecord) -> bool {
+    pub(crate) fn accepts_reply(&self, record: &PathRecord) -> bool {
         self.directory().may_serve_peer_record(record)
     }
 
@@ -164,18 +164,18 @@ impl DirectoryView {
         holders
     }
 
-    pub(crate) fn each_path(&self, cache: CacheId, mut look: impl FnMut(&PathRecord)) {
+    pub(crate) fn each_path(&self, cache: CacheId, mut visit: impl FnMut(&PathRecord)) {
         let records = self
             .hashes(cache)
             .filter_map(|hash| self.path(cache, &hash));
         for record in records {
-            look(&record);
+            visit(&record);
         }
     }
 
     /// Scans the paths of a cache, paged to keep the directory lock short.
     pub(crate) fn hashes(&self, cache: CacheId) -> impl Iterator<Item = StorePathHash> {
-        let page = move |after| Some(self.directory().paths(cache, after, PAGE));
+        let page = move |after| Some(self.directory().paths(cache, after, PAGE_LEN));
         std::iter::successors(page(None), move |before| page(Some(*before.last()?))).flatten()
     }
 

@@ -10,7 +10,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Pin, RemovalReason, TombstoneRecord};
 use attic_store::StorePathHash;
 
-use crate::cluster::directory::view::{DirectoryView, PathKey, logged};
+use crate::cluster::directory::view::{DirectoryView, PathKey, ok_or_log};
 use crate::sys::log::chain;
 
 impl DirectoryView {
@@ -29,11 +29,11 @@ impl DirectoryView {
         cache: CacheId,
         hash: &StorePathHash,
     ) -> Option<TombstoneRecord> {
-        logged(self.read(|directory, log| directory.missing_tombstone(log, cache, *hash)))
+        ok_or_log(self.read(|directory, log| directory.missing_tombstone(log, cache, *hash)))
     }
 
     /// The records that a removal at `now` must name, and the timestamp for its tombstone.
-    pub(crate) fn to_remove(
+    pub(crate) fn records_to_remove(
         &self,
         key: PathKey,
         now: UnixTime,
@@ -61,10 +61,10 @@ impl DirectoryView {
     }
 
     /// Visits each announced path of a cache with its last use.
-    pub(crate) fn each_use(
+    pub(crate) fn for_each_use(
         &self,
         cache: CacheId,
-        mut look: impl FnMut(PathUsage),
+        mut visit: impl FnMut(PathUsage),
     ) -> Result<(), LogError> {
         let mut after = None;
         loop {
@@ -75,7 +75,7 @@ impl DirectoryView {
             };
             after = Some(last.hash);
             for path_use in page {
-                look(path_use);
+                visit(path_use);
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::cluster::directory::view::DirectoryView;
 
 impl DirectoryView {
     pub(crate) fn may_read(&self, node: NodeId, cache: CacheId) -> bool {
-        self.may(node, cache, Scopes::may_decrypt)
+        self.has_right(node, cache, Scopes::may_decrypt)
     }
 
     /// Keeps only the nodes that may read the cache. It locks the directory once for all of them.
@@ -24,7 +24,7 @@ impl DirectoryView {
         });
     }
 
-    pub(crate) fn readers(&self, cache: CacheId) -> u64 {
+    pub(crate) fn count_readers(&self, cache: CacheId) -> u64 {
         let may_read = |member: &&Certificate| self.may_read(member.node, cache);
         self.members().iter().filter(may_read).count() as u64
     }
@@ -39,11 +39,11 @@ impl DirectoryView {
     }
 
     pub(crate) fn may_write(&self, node: NodeId, cache: CacheId) -> bool {
-        self.may(node, cache, Scopes::may_write)
+        self.has_right(node, cache, Scopes::may_write)
     }
 
     /// Whether a member may write a cache with this name, existing or not.
-    pub(crate) fn may_write_name(&self, node: NodeId, name: &CacheName) -> bool {
+    pub(crate) fn may_write_cache_named(&self, node: NodeId, name: &CacheName) -> bool {
         let directory = self.directory();
         directory
             .scopes(node)
@@ -85,7 +85,7 @@ impl DirectoryView {
         self.directory().token_revokers(mark.as_bytes())
     }
 
-    fn may(
+    fn has_right(
         &self,
         node: NodeId,
         cache: CacheId,

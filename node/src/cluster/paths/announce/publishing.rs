@@ -15,11 +15,11 @@ use crate::cluster::paths::announce::PathAnnouncer;
 
 impl ClusterLink for PathAnnouncer {
     fn is_accepted(&self, id: CacheId) -> bool {
-        self.writer.is_accepted(id)
+        self.writer.may_write(id)
     }
 
     fn has_lost_right(&self, id: CacheId) -> bool {
-        !self.writer.is_accepted(id)
+        !self.writer.may_write(id)
             && self.view.cache(id).is_some_and(|config| {
                 self.view
                     .directory()
@@ -28,16 +28,16 @@ impl ClusterLink for PathAnnouncer {
     }
 
     fn exclusion_reason(&self) -> Option<&'static str> {
-        if self.members.clones.is_running() {
-            return Some(CLONED);
+        if self.members.clones.is_clone_running() {
+            return Some(CLONED_MESSAGE);
         }
         if self.view.is_forgotten(self.view.me) {
-            return Some(FORGOTTEN);
+            return Some(FORGOTTEN_MESSAGE);
         }
         if self.view.has_forked(self.view.me) {
-            return Some(FORKED);
+            return Some(FORKED_MESSAGE);
         }
-        self.members.own_revocation().map(|_| REVOKED)
+        self.members.own_revocation().map(|_| REVOKED_MESSAGE)
     }
 
     fn is_stored_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool {
@@ -51,7 +51,7 @@ impl ClusterLink for PathAnnouncer {
 
     fn has_version(&self, id: CacheId, info: &PathInfo) -> bool {
         self.view
-            .build(id, info.path.hash(), NarTag::of(&info.nar_hash))
+            .version(id, info.path.hash(), NarTag::of(&info.nar_hash))
             .is_some_and(|record| record.info.nar_hash == info.nar_hash)
     }
 
@@ -63,10 +63,10 @@ impl ClusterLink for PathAnnouncer {
         let directory = self.view.directory();
         let nar = NarTag::of(nar);
         let at = directory.quarantine_of_version(id, *hash, nar)?;
-        let builds = directory.quarantined_versions(id, *hash);
+        let versions = directory.quarantined_versions(id, *hash);
         Some(Quarantine {
             at: Some(at.0),
-            is_of_these_contents: has_quarantined_contents(&builds, nar),
+            is_of_these_contents: has_quarantined_contents(&versions, nar),
         })
     }
 
@@ -88,10 +88,10 @@ impl ClusterLink for PathAnnouncer {
     }
 
     fn is_awaiting_read_key(&self) -> bool {
-        if self.view.unopened_caches() == 0 || self.members.issues() {
+        if self.view.count_unopened_caches() == 0 || self.members.is_admin() {
             return false;
         }
-        let Some(certificate) = self.members.in_force() else {
+        let Some(certificate) = self.members.effective_certificate() else {
             return false;
         };
         let directory = self.view.directory();
@@ -115,7 +115,7 @@ impl ClusterLink for PathAnnouncer {
         hashes: &[StorePathHash],
         cause: Cause,
     ) -> io::Result<Vec<StorePathHash>> {
-        PathAnnouncer::note(self, id, hashes, cause)
+        PathAnnouncer::add_to_outbox(self, id, hashes, cause)
     }
 
     fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: Cause) {
@@ -125,11 +125,11 @@ impl ClusterLink for PathAnnouncer {
     }
 }
 
-const CLONED: &str = "a copy of this node's data directory runs too, as on a cloned machine: on the \
+const CLONED_MESSAGE: &str = "a copy of this node's data directory runs too, as on a cloned machine: on the \
                       copy, leave, and join with a new ticket";
-const FORKED: &str = "the cluster ignores this node because its log has forked (running a copy \
+const FORKED_MESSAGE: &str = "the cluster ignores this node because its log has forked (running a copy \
                       of its data directory causes this): leave, and join with a new ticket";
-const FORGOTTEN: &str = "the cluster has forgotten this node as a CI job that has ended: leave, \
+const FORGOTTEN_MESSAGE: &str = "the cluster has forgotten this node as a CI job that has ended: leave, \
     and join with a new ticket";
-const REVOKED: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \
+const REVOKED_MESSAGE: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \
                        new ticket";

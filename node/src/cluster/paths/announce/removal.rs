@@ -15,11 +15,11 @@ use attic_store::{StoreError, StorePathHash};
 use crate::caches::{CacheError, SharedCache};
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::{Commit, Unlogged};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::{CommitError, PendingCommit};
 use crate::local::removals::{QuarantinedBuilds, Quarantines};
 
-type Builds = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
+type VersionsByPath = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 
 impl PathAnnouncer {
     /// Removes paths from the cluster, and returns once the log has the removal. `rows` are this node's stored entries
@@ -35,7 +35,7 @@ impl PathAnnouncer {
             return Ok(());
         }
         if self.writer.is_stuck() {
-            return Err(Unlogged::NotYet.into());
+            return Err(CommitError::TimedOut.into());
         }
         // Pending announcements must not be sent later. Those in flight must reach the log first, because they would
         // survive a removal that does not name them.
@@ -44,33 +44,36 @@ impl PathAnnouncer {
         let now = now();
         let mut dots = Vec::new();
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
-        let mut builds = Builds::new();
+        let mut versions = VersionsByPath::new();
         if reason == RemovalReason::Quarantine {
             for hash in hashes {
                 let nars = self
                     .view
                     .read(|directory, log| directory.versions_to_quarantine(log, cache.id, *hash));
-                builds.insert(*hash, nars?);
+                versions.insert(*hash, nars?);
             }
             for PathRow { info, .. } in rows {
-                let nars = builds.entry(*info.path.hash()).or_default();
+                let nars = versions.entry(*info.path.hash()).or_default();
                 nars.insert(NarTag::of(&info.nar_hash));
             }
         }
         for hash in hashes {
-            let (records, at) = self.view.to_remove((cache.id, *hash), now)?;
+            let (records, at) = self.view.records_to_remove((cache.id, *hash), now)?;
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
         }
         // The tombstones come first, so that no member sees a removal without one.
-        let mut commit = self.write_tombstones(cache, reason, by_time, &builds);
+        let mut commit = self.write_tombstones(cache, reason, by_time, &versions);
         commit.add(self.remove_records(&dots, reason));
         Ok(commit.wait()?)
     }
 
     /// Announces the quarantines that were set before a cache was shared. It skips paths that were pushed again since,
     /// because a tombstone would remove them.
-    pub(crate) fn announce_quarantines(&self, cache: &SharedCache) -> Result<Commit, ShareError> {
+    pub(crate) fn announce_quarantines(
+        &self,
+        cache: &SharedCache,
+    ) -> Result<PendingCommit, ShareError> {
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         let quarantines = self.local.removals.quarantines(&cache.name);
         for (hash, at) in quarantines.map_err(CacheError::from)? {
@@ -79,11 +82,11 @@ impl PathAnnouncer {
             }
         }
         let known = self.local.removals.quarantined_builds(&cache.name);
-        let mut builds = Builds::new();
+        let mut versions = VersionsByPath::new();
         for (hash, known) in known.map_err(CacheError::from)? {
-            builds.insert(hash, known.into_iter().map(|(_, nar)| nar).collect());
+            versions.insert(hash, known.into_iter().map(|(_, nar)| nar).collect());
         }
-        Ok(self.write_tombstones(cache, RemovalReason::Quarantine, by_time, &builds))
+        Ok(self.write_tombstones(cache, RemovalReason::Quarantine, by_time, &versions))
     }
 
     /// Saves the cluster's quarantines locally, so that they still apply after this node has left the cluster.
@@ -91,19 +94,19 @@ impl PathAnnouncer {
         for cache in self.local.caches.shared() {
             let directory = self.view.directory();
             let mut quarantines = Quarantines::new();
-            let mut builds = QuarantinedBuilds::new();
+            let mut versions = QuarantinedBuilds::new();
             for hash in directory.all_known_paths(cache.id) {
                 if let Some(at) = directory.quarantined_at(cache.id, hash) {
                     quarantines.insert(hash, at.0);
                     let known = directory.quarantined_versions(cache.id, hash);
-                    builds.insert(hash, known.iter().map(|(at, nar)| (at.0, *nar)).collect());
+                    versions.insert(hash, known.iter().map(|(at, nar)| (at.0, *nar)).collect());
                 }
             }
             drop(directory);
             self.local.write_with_ballast(|| {
                 self.local
                     .removals
-                    .add_quarantines(&cache.name, &quarantines, &builds)
+                    .add_quarantines(&cache.name, &quarantines, &versions)
             })?;
         }
         Ok(())
@@ -114,22 +117,22 @@ impl PathAnnouncer {
         cache: &SharedCache,
         reason: RemovalReason,
         by_time: BTreeMap<UnixTime, Vec<StorePathHash>>,
-        builds: &Builds,
-    ) -> Commit {
-        let mut commit = Commit::default();
+        versions: &VersionsByPath,
+    ) -> PendingCommit {
+        let mut commit = PendingCommit::default();
         for (at, paths) in by_time {
             for paths in paths.chunks(TOMBSTONES_MAX) {
-                let mut of_paths = Vec::new();
+                let mut path_versions = Vec::new();
                 for hash in paths {
-                    let nars = builds.get(hash).into_iter().flatten().take(BUILDS_MAX);
-                    of_paths.extend(nars.map(|nar| (*hash, *nar)));
+                    let nars = versions.get(hash).into_iter().flatten().take(VERSIONS_MAX);
+                    path_versions.extend(nars.map(|nar| (*hash, *nar)));
                 }
                 let tombstones = TombstoneRecord {
                     cache: cache.id,
                     reason,
                     at,
                     paths: paths.to_vec(),
-                    versions: of_paths,
+                    versions: path_versions,
                 };
                 commit.add(
                     self.writer
@@ -140,8 +143,8 @@ impl PathAnnouncer {
         commit
     }
 
-    pub(crate) fn remove_records(&self, dots: &[RecordId], reason: RemovalReason) -> Commit {
-        let mut commit = Commit::default();
+    pub(crate) fn remove_records(&self, dots: &[RecordId], reason: RemovalReason) -> PendingCommit {
+        let mut commit = PendingCommit::default();
         for dots in dots.chunks(DOTS_MAX) {
             let dots = dots.to_vec();
             commit.add(
@@ -157,14 +160,14 @@ impl PathAnnouncer {
         for cache in self.local.caches.shared() {
             let paths = self.view.directory().removals_to_review(cache.id);
             for hash in paths {
-                self.follow_removal(cache.id, &hash);
+                self.complete_legacy_removal(cache.id, &hash);
             }
         }
     }
 
     /// Completes a removal in a cluster with older releases. It deletes the records that those have brought back or
     /// would still serve, and writes the tombstone that they omit.
-    pub(crate) fn follow_removal(&self, id: CacheId, hash: &StorePathHash) {
+    pub(crate) fn complete_legacy_removal(&self, id: CacheId, hash: &StorePathHash) {
         let stale = self.view.stale_renewals(id, hash);
         let tombstones = self.view.missing_tombstone(id, hash);
         if stale.is_empty() && tombstones.is_none() {
@@ -191,7 +194,7 @@ impl PathAnnouncer {
         &self,
         cache: &SharedCache,
         row: &PathRow,
-        standing: &PathStatus,
+        status: &PathStatus,
     ) -> Result<bool, StoreError> {
         let hash = row.info.path.hash();
         // Re-signing reads the row and writes it back under this lock, so it cannot restore the deleted row.
@@ -203,12 +206,12 @@ impl PathAnnouncer {
         let outbox = self.outbox.lock();
         if outbox.read().contains(cache.id, hash)
             || stored.info.nar_hash != row.info.nar_hash
-            || self.standing(cache.id, &stored) != *standing
+            || self.status(cache.id, &stored) != *status
         {
             return Ok(false);
         }
         let removed = self.local.store.remove(&cache.name, &[*hash]);
-        if removed.is_err() && *standing == PathStatus::Removed {
+        if removed.is_err() && *status == PathStatus::Removed {
             self.local.store.withhold(&stored);
         }
         self.local.narinfos.invalidate(&(cache.serial, *hash));
@@ -224,4 +227,4 @@ impl PathAnnouncer {
 const DOTS_MAX: usize = 64;
 /// This many paths, with `VERSIONS_MAX` versions each, still fit into one record.
 const TOMBSTONES_MAX: usize = 128;
-const BUILDS_MAX: usize = 12;
+const VERSIONS_MAX: usize = 12;

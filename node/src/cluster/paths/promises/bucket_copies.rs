@@ -18,37 +18,37 @@ use crate::bucket::ReadError;
 use crate::bucket::confirm::NarsToConfirm;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::FindInBucket;
 use crate::sys::task::blocking;
 
 /// Runs these checks for eviction, handover and leaving, and caches the results. Only a recent result can clear a path
 /// for eviction. A record that calls the path durable is never enough.
-pub(crate) struct BucketCopies {
+pub(crate) struct BucketCopyChecker {
     context: ClusterContext,
     runtime: Handle,
     /// Whether each path was found, and when. An entry is valid for [`RESULT_TTL`].
-    outcomes: Mutex<BTreeMap<PathKey, (bool, Instant)>>,
+    results: Mutex<BTreeMap<PathKey, (bool, Instant)>>,
     /// The last time that a request to this node's bucket failed or timed out.
     failed_at: Mutex<Option<Instant>>,
 }
 
-impl BucketCopies {
-    pub(super) fn new(context: ClusterContext) -> BucketCopies {
-        BucketCopies {
+impl BucketCopyChecker {
+    pub(super) fn new(context: ClusterContext) -> BucketCopyChecker {
+        BucketCopyChecker {
             context,
             runtime: Handle::current(),
-            outcomes: Mutex::default(),
+            results: Mutex::default(),
             failed_at: Mutex::default(),
         }
     }
 
     /// Whether the bucket's copy lets this node evict a path. After `Unconfirmed`, call `confirm`. This call blocks.
     pub(crate) fn clearance(&self, path: PathKey) -> EvictPermit {
-        let clearance = match self.outcome(&path) {
+        let clearance = match self.cached_result(&path) {
             Some(true) => EvictPermit::Granted,
-            None if self.reaches_bucket() => EvictPermit::Unconfirmed,
+            None if self.is_bucket_reachable() => EvictPermit::Unconfirmed,
             Some(false) | None => return EvictPermit::Refused,
         };
         if self.context.view.may_be_durable(path.0, path.1) {
@@ -59,8 +59,8 @@ impl BucketCopies {
     }
 
     /// Whether this node has a bucket, but cannot reach it.
-    pub(crate) fn is_bucket_away(&self) -> bool {
-        self.context.view.bucket.get().is_some() && !self.reaches_bucket()
+    pub(crate) fn is_bucket_unreachable(&self) -> bool {
+        self.context.view.bucket.get().is_some() && !self.is_bucket_reachable()
     }
 
     /// Returns the paths among `hashes` that this node or a keeper has just found in the bucket. It starts no further
@@ -70,10 +70,10 @@ impl BucketCopies {
         cache: CacheId,
         mut hashes: Vec<StorePathHash>,
     ) -> BTreeSet<StorePathHash> {
-        let begun = Instant::now();
-        self.outcomes
+        let started_at = Instant::now();
+        self.results
             .lock()
-            .retain(|_, (_, at)| at.elapsed() < VALID_FOR);
+            .retain(|_, (_, at)| at.elapsed() < RESULT_TTL);
         let view = self.context.view.clone();
         let durable = blocking(move || {
             hashes.retain(|hash| view.may_be_durable(cache, *hash));
@@ -81,25 +81,25 @@ impl BucketCopies {
         });
         let mut paths: Vec<PathKey> = durable.await;
         let mut unknown = paths.clone();
-        unknown.retain(|path| self.outcome(path).is_none());
-        let mut seen = BTreeSet::new();
+        unknown.retain(|path| self.cached_result(path).is_none());
+        let mut found_packs = BTreeSet::new();
         for page in unknown.chunks(HASHES_MAX) {
-            if begun.elapsed() >= CONFIRM_FOR {
+            if started_at.elapsed() >= CONFIRM_TIME_MAX {
                 break;
             }
-            let found = match self.look_here(page, &mut seen).await {
+            let found = match self.check_own_bucket(page, &mut found_packs).await {
                 Some(found) => Some(found),
-                None => self.ask_keepers(cache, page).await,
+                None => self.query_keepers(cache, page).await,
             };
             let Some(found) = found else {
                 break;
             };
-            let mut outcomes = self.outcomes.lock();
+            let mut results = self.results.lock();
             for path in page {
-                outcomes.insert(*path, (found.contains(path), Instant::now()));
+                results.insert(*path, (found.contains(path), Instant::now()));
             }
         }
-        paths.retain(|path| self.outcome(path) == Some(true));
+        paths.retain(|path| self.cached_result(path) == Some(true));
         paths.into_iter().map(|(_, hash)| hash).collect()
     }
 
@@ -114,63 +114,65 @@ impl BucketCopies {
     }
 
     /// Tells a member which of these versions the bucket has. Returns `None` if this node cannot or may not tell.
-    pub(crate) async fn answer(
+    pub(crate) async fn reply_to_member(
         &self,
         from: NodeId,
         cache: CacheId,
-        builds: Vec<Build>,
+        versions: Vec<PathVersion>,
     ) -> Option<Vec<StorePathHash>> {
         let context = self.context.clone();
         let durable = blocking(move || {
             let view = &context.view;
-            if !context.am_keeper() || !view.may_read(from, cache) {
+            if !context.is_keeper() || !view.may_read(from, cache) {
                 return None;
             }
             let mut durable = Vec::new();
-            for build in builds {
-                let served = view.path(cache, &build.hash);
-                if served.is_some_and(|record| Build::of(&record.info) == build)
-                    && view.may_be_durable(cache, build.hash)
+            for version in versions {
+                let served = view.path(cache, &version.hash);
+                if served.is_some_and(|record| PathVersion::of(&record.info) == version)
+                    && view.may_be_durable(cache, version.hash)
                 {
-                    durable.push((cache, build.hash));
+                    durable.push((cache, version.hash));
                 }
             }
             Some(durable)
         });
         let found = self
-            .look_here(&durable.await?, &mut BTreeSet::new())
+            .check_own_bucket(&durable.await?, &mut BTreeSet::new())
             .await?;
         Some(found.into_iter().map(|(_, hash)| hash).collect())
     }
 
-    async fn look_here(
+    async fn check_own_bucket(
         &self,
         paths: &[PathKey],
-        seen: &mut BTreeSet<PackId>,
+        found_packs: &mut BTreeSet<PackId>,
     ) -> Option<BTreeSet<PathKey>> {
-        if !self.reaches_bucket() {
+        if !self.is_bucket_reachable() {
             return None;
         }
-        let finding = find_in_bucket(&self.context, paths.to_vec(), seen);
-        if let Ok(Ok(found)) = timeout(ANSWER_MAX, finding).await {
+        let finding = find_in_bucket(&self.context, paths.to_vec(), found_packs);
+        if let Ok(Ok(found)) = timeout(BUCKET_TIMEOUT, finding).await {
             return Some(found);
         }
         *self.failed_at.lock() = Some(Instant::now());
         None
     }
 
-    async fn ask_keepers(&self, cache: CacheId, paths: &[PathKey]) -> Option<BTreeSet<PathKey>> {
+    async fn query_keepers(&self, cache: CacheId, paths: &[PathKey]) -> Option<BTreeSet<PathKey>> {
         let view = self.context.view.clone();
         let hashes: Vec<StorePathHash> = paths.iter().map(|(_, hash)| *hash).collect();
         let listed = blocking(move || {
             let mut keepers = view.other_keepers_with_bucket();
             view.retain_readers(&mut keepers, cache);
             let records = hashes.iter().filter_map(|hash| view.path(cache, hash));
-            let builds = records.map(|record| Build::of(&record.info)).collect();
-            (keepers, builds)
+            let versions = records
+                .map(|record| PathVersion::of(&record.info))
+                .collect();
+            (keepers, versions)
         });
-        let (keepers, builds) = listed.await;
-        let request = FindInBucket { cache, builds };
+        let (keepers, versions) = listed.await;
+        let request = FindInBucket { cache, versions };
         for keeper in self.context.connected_first(keepers) {
             if let Ok(found) = self.context.call(keeper, request.clone()).await {
                 return Some(found.into_iter().map(|hash| (cache, hash)).collect());
@@ -179,16 +181,16 @@ impl BucketCopies {
         None
     }
 
-    fn outcome(&self, path: &PathKey) -> Option<bool> {
-        let (is_found, at) = *self.outcomes.lock().get(path)?;
-        (at.elapsed() < VALID_FOR).then_some(is_found)
+    fn cached_result(&self, path: &PathKey) -> Option<bool> {
+        let (is_found, at) = *self.results.lock().get(path)?;
+        (at.elapsed() < RESULT_TTL).then_some(is_found)
     }
 
-    fn reaches_bucket(&self) -> bool {
+    fn is_bucket_reachable(&self) -> bool {
         let bucket = self.context.view.bucket.get();
         let failed_at = *self.failed_at.lock();
         bucket.is_some_and(|bucket| bucket.is_reachable())
-            && failed_at.is_none_or(|at| at.elapsed() >= FAILED_PAUSE)
+            && failed_at.is_none_or(|at| at.elapsed() >= PAUSE_AFTER_FAILURE)
     }
 }
 
@@ -197,19 +199,19 @@ impl BucketCopies {
 pub(crate) async fn find_in_bucket(
     context: &ClusterContext,
     paths: Vec<PathKey>,
-    seen: &mut BTreeSet<PackId>,
+    found_packs: &mut BTreeSet<PackId>,
 ) -> Result<BTreeSet<PathKey>, ReadError> {
     let Some(bucket) = context.view.bucket.get() else {
         return Ok(BTreeSet::new());
     };
     let context = context.clone();
-    let (mut ids, nars) = blocking(move || wanted_nars(&context, paths)).await;
-    let whole = bucket.confirm_nars(nars, seen).await?;
-    ids.retain(|_, id| whole.contains(id));
+    let (mut ids, nars) = blocking(move || nars_to_confirm(&context, paths)).await;
+    let complete = bucket.confirm_nars(nars, found_packs).await?;
+    ids.retain(|_, id| complete.contains(id));
     Ok(ids.into_keys().collect())
 }
 
-fn wanted_nars(
+fn nars_to_confirm(
     context: &ClusterContext,
     paths: Vec<PathKey>,
 ) -> (BTreeMap<PathKey, ManifestId>, NarsToConfirm) {
@@ -232,8 +234,8 @@ fn wanted_nars(
 }
 
 /// This is long enough for the store to plan the eviction again.
-const VALID_FOR: Duration = Duration::from_secs(30);
+const RESULT_TTL: Duration = Duration::from_secs(30);
 /// This is short, because a push may be waiting for the space.
-const CONFIRM_FOR: Duration = Duration::from_secs(5);
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-const FAILED_PAUSE: Duration = Duration::from_secs(10);
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(10);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);

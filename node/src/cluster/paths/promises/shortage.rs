@@ -12,21 +12,21 @@ use crate::sys::clock::unix_now;
 
 /// The results of the last scans in `jobs/copies`. They are only reported, and never decide a copy or a deletion.
 #[derive(Default)]
-pub(crate) struct Shortage {
-    lacking: Mutex<Lacking>,
-    lost: Mutex<Lost>,
-    sole: Mutex<BTreeMap<CacheId, SolePushes>>,
+pub(crate) struct ShortageStats {
+    missing: Mutex<UnderReplicatedCounts>,
+    lost: Mutex<LostPathList>,
+    uncopied: Mutex<BTreeMap<CacheId, UncopiedPushes>>,
 }
 
 /// The paths pushed to this node that were not safe without it at the last count. `status` has to check only these
 /// and later pushes. A *server* is a member that keeps every path.
 #[derive(Clone, Default)]
-pub(crate) struct SolePushes {
-    pub(crate) named: Vec<StorePathHash>,
+pub(crate) struct UncopiedPushes {
+    pub(crate) listed: Vec<StorePathHash>,
     /// An estimate of how many further paths were only on this node.
-    pub(crate) unnamed: u64,
+    pub(crate) unlisted: u64,
     /// An estimate of how many further paths were on other members, but on no server.
-    pub(crate) unnamed_not_on_server: u64,
+    pub(crate) unlisted_not_on_server: u64,
     /// The servers at the time of the count.
     pub(crate) servers: Vec<NodeId>,
     /// The end of this node's log before the count.
@@ -35,76 +35,76 @@ pub(crate) struct SolePushes {
 
 /// The paths that had no copy at all, at the last count.
 #[derive(Clone, Default)]
-pub(crate) struct Lost {
-    pub(crate) named: Vec<PathKey>,
+pub(crate) struct LostPathList {
+    pub(crate) listed: Vec<PathKey>,
     /// The number of further lost paths.
-    pub(crate) unnamed: u64,
+    pub(crate) unlisted: u64,
 }
 
 /// The paths stored here that have too few copies, at the last count.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Lacking {
+pub(crate) struct UnderReplicatedCounts {
     pub(crate) paths: u64,
     /// The Unix time at which their number last fell, or rose from zero.
     pub(crate) since: u64,
     /// The paths that this node has not promised although it has `copies = "all"`.
     pub(crate) missed: u64,
-    pub(crate) stuck: Stuck,
+    pub(crate) stuck: StuckRepairs,
 }
 
 /// The paths for which the last repair could not get enough copies.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Stuck {
+pub(crate) struct StuckRepairs {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
-    pub(crate) single: u64,
+    pub(crate) single_copy: u64,
     /// Whether there are such paths, and all of them are on a member with `copies = "all"`.
     pub(crate) is_single_on_server: bool,
     /// Why paths are left without their copies.
-    pub(crate) because: Option<CopyShortageCause>,
+    pub(crate) reason: Option<CopyShortageCause>,
     /// The paths that this node should keep but has no capacity for, and that no upstream has.
-    pub(crate) without_room: u64,
+    pub(crate) without_capacity: u64,
 }
 
-impl Shortage {
-    pub(crate) fn lacking(&self) -> Lacking {
-        *self.lacking.lock()
+impl ShortageStats {
+    pub(crate) fn missing(&self) -> UnderReplicatedCounts {
+        *self.missing.lock()
     }
 
-    pub(crate) fn set_lacking(&self, paths: u64, missed: u64) {
-        let mut lacking = self.lacking.lock();
-        if paths < lacking.paths || lacking.paths == 0 {
-            lacking.since = unix_now();
+    pub(crate) fn set_under_replicated(&self, paths: u64, missed: u64) {
+        let mut missing = self.missing.lock();
+        if paths < missing.paths || missing.paths == 0 {
+            missing.since = unix_now();
         }
-        lacking.paths = paths;
-        lacking.missed = missed;
-        lacking.stuck.single = lacking.stuck.single.min(paths);
-        lacking.stuck.without_room = lacking.stuck.without_room.min(missed);
+        missing.paths = paths;
+        missing.missed = missed;
+        missing.stuck.single_copy = missing.stuck.single_copy.min(paths);
+        missing.stuck.without_capacity = missing.stuck.without_capacity.min(missed);
         if paths == 0 {
-            lacking.stuck.because = None;
+            missing.stuck.reason = None;
         }
     }
 
-    pub(crate) fn lost(&self) -> Lost {
+    pub(crate) fn lost(&self) -> LostPathList {
         self.lost.lock().clone()
     }
 
-    pub(crate) fn set_lost(&self, lost: Lost) {
+    pub(crate) fn set_lost(&self, lost: LostPathList) {
         *self.lost.lock() = lost;
     }
 
     /// If no count has used these servers yet, `log_end` is 0, so that `status` checks every push in the log.
-    pub(crate) fn sole(&self, cache: CacheId, servers: &[NodeId]) -> SolePushes {
-        match self.sole.lock().get(&cache) {
-            Some(sole) if sole.servers == servers => sole.clone(),
-            Some(_) | None => SolePushes::default(),
+    pub(crate) fn uncopied(&self, cache: CacheId, servers: &[NodeId]) -> UncopiedPushes {
+        match self.uncopied.lock().get(&cache) {
+            Some(uncopied) if uncopied.servers == servers => uncopied.clone(),
+            Some(_) | None => UncopiedPushes::default(),
         }
     }
 
-    pub(crate) fn set_sole(&self, sole: BTreeMap<CacheId, SolePushes>) {
-        *self.sole.lock() = sole;
+    pub(crate) fn set_uncopied(&self, uncopied: BTreeMap<CacheId, UncopiedPushes>) {
+        *self.uncopied.lock() = uncopied;
     }
 
-    pub(crate) fn set_stuck(&self, stuck: Stuck) {
-        self.lacking.lock().stuck = stuck;
+    pub(crate) fn set_stuck(&self, stuck: StuckRepairs) {
+        self.missing.lock().stuck = stuck;
     }
 }

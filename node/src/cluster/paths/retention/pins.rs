@@ -21,8 +21,8 @@ use tokio::runtime::Handle;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::Retention;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Commit;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::PendingCommit;
 
 impl Retention {
     /// Sets a pin cluster-wide. It withdraws the generations beyond `pin.keep`, and the one for the path `dropped`.
@@ -33,10 +33,10 @@ impl Retention {
         pin: &record::Pin,
         dropped: Option<&StorePath>,
     ) -> Result<(), ShareError> {
-        let _alone = self.lifetimes.lock();
+        let _guard = self.expiry_lock.lock();
         let mut older = self.view.pins_named(cache.id, &pin.name);
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
-        let mut pin = to_log(cache.id, pin);
+        let mut pin = to_log_pin(cache.id, pin);
         // Make this the newest generation regardless of other nodes' clocks.
         if let Some((_, newest)) = older.first() {
             pin.created_at.0 = pin.created_at.0.max(newest.created_at.0.saturating_add(1));
@@ -50,32 +50,32 @@ impl Retention {
             .append_for(cache, vec![Record::Pin(pin)])
             .wait()?;
         self.withdraw(&gone).wait()?;
-        Ok(self.follow_pins(cache.id)?)
+        Ok(self.copy_pins_to_store(cache.id)?)
     }
 
     /// Withdraws all generations of a pin cluster-wide and returns their number.
     /// If the store then fails, the pin is still withdrawn.
     pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, ShareError> {
-        let _alone = self.lifetimes.lock();
+        let _guard = self.expiry_lock.lock();
         let mut pins = self.view.pins_named(id, name);
         // The newest generation goes last, so that no member briefly takes an older one for the current release.
         pins.sort_by_key(|(_, pin)| pin.created_at);
         let dots: Vec<RecordId> = pins.iter().map(|(dot, _)| *dot).collect();
         self.withdraw(&dots).wait()?;
-        self.follow_pins(id)?;
+        self.copy_pins_to_store(id)?;
         Ok(dots.len())
     }
 
-    fn withdraw(&self, dots: &[RecordId]) -> Commit {
-        let mut commit = Commit::default();
-        for dots in dots.chunks(PINS_AT_ONCE) {
+    fn withdraw(&self, dots: &[RecordId]) -> PendingCommit {
+        let mut commit = PendingCommit::default();
+        for dots in dots.chunks(PINS_PER_RECORD) {
             commit.add(self.writer.append(vec![Record::Unpin(dots.to_vec())]));
         }
         commit
     }
 
     /// Copies a cache's pins from the logs to the store.
-    pub(crate) fn follow_pins(&self, id: CacheId) -> Result<(), StoreError> {
+    pub(crate) fn copy_pins_to_store(&self, id: CacheId) -> Result<(), StoreError> {
         let Some(local) = self.local.caches.find_shared(&id) else {
             return Ok(());
         };
@@ -83,7 +83,7 @@ impl Retention {
         if let Some(pins) = self.logged_pins(&local, None) {
             lagging.insert(id);
             self.local.store.set_pins(&local.name, &pins)?;
-            self.forget_unused();
+            self.invalidate_path_sets();
         }
         lagging.remove(&id);
         Ok(())
@@ -97,7 +97,7 @@ impl Retention {
     ) -> Option<Vec<record::Pin>> {
         let id = local.settings.shared_as?;
         if local.settings.left.is_some()
-            || self.announcer.are_pins_noted(id)
+            || self.announcer.has_pending_pins(id)
             || self.view.cache(id).is_none()
         {
             return None;
@@ -108,7 +108,7 @@ impl Retention {
             None => self.view.pins(id),
         };
         for (_, pin) in logged {
-            let pin = to_store(&local.name, pin);
+            let pin = to_store_pin(&local.name, pin);
             // Keep the newer of two concurrent pins.
             let newest: &mut record::Pin = pins
                 .entry((pin.name.clone(), pin.path.clone()))
@@ -135,14 +135,14 @@ impl Retention {
                     .directory()
                     .was_unpinned(cache.id, &pin.name, pin.path.hash())
         });
-        if unannounced.is_empty() || !self.writer.is_accepted(cache.id) {
+        if unannounced.is_empty() || !self.writer.may_write(cache.id) {
             return Ok(());
         }
-        let mut commit = Commit::default();
+        let mut commit = PendingCommit::default();
         for pin in &unannounced {
             commit.add(
                 self.writer
-                    .append_for(cache, vec![Record::Pin(to_log(cache.id, pin))]),
+                    .append_for(cache, vec![Record::Pin(to_log_pin(cache.id, pin))]),
             );
         }
         Ok(commit.wait()?)
@@ -161,10 +161,10 @@ pub(crate) fn members_needing_pin(
         nodes.retain(|node| context.is_connected(node));
         nodes
     };
-    let mut todo = vec![*root];
+    let mut to_visit = vec![*root];
     let mut seen = BTreeSet::from([*root]);
     let mut recipients = BTreeSet::new();
-    while let Some(hash) = todo.pop() {
+    while let Some(hash) = to_visit.pop() {
         let info = match context.local.store.path(&cache.name, &hash)? {
             Some(row) => row.info,
             None => {
@@ -175,10 +175,10 @@ pub(crate) fn members_needing_pin(
                 let holders = connected_among(context.view.holders(&record.info.nar_hash));
                 if holders.is_empty() {
                     if !context.view.is_durable(cache.id, hash) {
-                        return Err(PinError::OutOfReach(record.info.path));
+                        return Err(PinError::NoHolderConnected(record.info.path));
                     }
                     let keepers = connected_among(context.view.keepers());
-                    if keepers.is_empty() && !context.am_keeper() {
+                    if keepers.is_empty() && !context.is_keeper() {
                         return Err(PinError::NoKeeper(record.info.path));
                     }
                     recipients.extend(&keepers);
@@ -188,7 +188,7 @@ pub(crate) fn members_needing_pin(
             }
         };
         let references = info.references.iter().map(|path| *path.hash());
-        todo.extend(references.filter(|hash| seen.insert(*hash)));
+        to_visit.extend(references.filter(|hash| seen.insert(*hash)));
     }
     Ok(recipients)
 }
@@ -198,7 +198,7 @@ pub(crate) fn members_needing_pin(
 pub(crate) enum PinError {
     /// The path's holders may already have deleted it.
     #[error("{0} is not here, and no node is connected that has it")]
-    OutOfReach(StorePath),
+    NoHolderConnected(StorePath),
     /// The keepers could delete the path without seeing the pin.
     #[error("only the bucket has {0}, and no keeper is connected that could receive the pin")]
     NoKeeper(StorePath),
@@ -206,7 +206,7 @@ pub(crate) enum PinError {
     Store(#[from] StoreError),
 }
 
-fn to_log(cache: CacheId, pin: &record::Pin) -> Pin {
+fn to_log_pin(cache: CacheId, pin: &record::Pin) -> Pin {
     Pin {
         cache,
         name: pin.name.clone(),
@@ -217,7 +217,7 @@ fn to_log(cache: CacheId, pin: &record::Pin) -> Pin {
     }
 }
 
-fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
+fn to_store_pin(cache: &CacheName, pin: Pin) -> record::Pin {
     record::Pin {
         cache: cache.clone(),
         name: pin.name,
@@ -228,4 +228,4 @@ fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
     }
 }
 
-const PINS_AT_ONCE: usize = 64;
+const PINS_PER_RECORD: usize = 64;

@@ -12,9 +12,9 @@ use thiserror::Error;
 
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::paths::retention::{Needed, Retention};
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Commit;
+use crate::cluster::paths::retention::{Retention, RetentionReason};
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::PendingCommit;
 use crate::local::period;
 use crate::local::rows::{each_page, each_row};
 use crate::sys::clock::unix_now;
@@ -28,9 +28,9 @@ impl Retention {
         dry_run: bool,
     ) -> Result<UnusedPaths, ExpireError> {
         // The lock blocks local pinning. Another node that pins concurrently re-announces the removed paths.
-        let _alone = self.lifetimes.lock();
+        let _guard = self.expiry_lock.lock();
         let mut uses = PathUseGraph::default();
-        self.view.each_use(cache.id, |path| {
+        self.view.for_each_use(cache.id, |path| {
             uses.insert(path.hash, path.used_at.0, path.references);
         })?;
         each_row(&self.local, cache, |row| {
@@ -48,15 +48,15 @@ impl Retention {
             return Ok(unused);
         }
         let mut expired = Vec::new();
-        let mut commit = Commit::default();
-        for hashes in unused.paths.chunks(EXPIRED_AT_ONCE) {
+        let mut commit = PendingCommit::default();
+        for hashes in unused.paths.chunks(EXPIRED_PER_RECORD) {
             let mut dots = Vec::new();
             for hash in hashes {
                 // Spare paths pushed since the scan.
                 let path = self.view.path_use(cache.id, hash)?;
                 if let Some(path) = path
                     && path.used_at.0 < before
-                    && !self.announcer.is_noted(cache.id, hash)
+                    && !self.announcer.is_pending(cache.id, hash)
                 {
                     expired.push(*hash);
                     dots.extend(path.dots);
@@ -90,7 +90,8 @@ impl Retention {
                     for row in page {
                         uses.push((*row.info.path.hash(), self.local.store.accessed_at(row)?));
                     }
-                    self.announce_uses(&cache, period, uses).map(Commit::detach)
+                    self.announce_uses(&cache, period, uses)
+                        .map(PendingCommit::detach)
                 })?;
             }
         }
@@ -100,11 +101,11 @@ impl Retention {
     /// Announces the uses of paths that are not stored. It waits for the log, because the log is the only source from
     /// which an expiry on this node learns of them.
     pub(crate) fn announce_unstored_uses(&self) -> Result<(), ExpireError> {
-        let noted = self.unstored.lock().clone();
-        let mut commit = Commit::default();
+        let pending = self.unstored_uses.lock().clone();
+        let mut commit = PendingCommit::default();
         for cache in self.local.caches.shared() {
             if let Some(period) = period(&self.local, &cache) {
-                let of_cache = noted.iter().filter(|((id, _), _)| *id == cache.id);
+                let of_cache = pending.iter().filter(|((id, _), _)| *id == cache.id);
                 let uses = of_cache.map(|((_, hash), at)| (*hash, *at)).collect();
                 commit.add(self.announce_uses(&cache, period, uses)?);
             }
@@ -113,9 +114,9 @@ impl Retention {
         if let Err(error) = commit.wait() {
             tracing::warn!(%error, "reads cannot be announced");
         }
-        self.unstored
+        self.unstored_uses
             .lock()
-            .retain(|path, at| noted.get(path) != Some(at));
+            .retain(|path, at| pending.get(path) != Some(at));
         Ok(())
     }
 
@@ -125,8 +126,8 @@ impl Retention {
         cache: &SharedCache,
         period: Duration,
         uses: Vec<(StorePathHash, u64)>,
-    ) -> Result<Commit, ExpireError> {
-        let gap = announce_after(period).as_secs();
+    ) -> Result<PendingCommit, ExpireError> {
+        let gap = touch_interval(period).as_secs();
         let now = unix_now();
         let mut hours = BTreeMap::<u32, Vec<PathTag>>::new();
         for (hash, used_at) in uses {
@@ -140,9 +141,9 @@ impl Retention {
                 hours.entry(hour).or_default().push(PathTag::of(&hash));
             }
         }
-        let mut commit = Commit::default();
+        let mut commit = PendingCommit::default();
         for (hour, paths) in hours {
-            for paths in paths.chunks(TOUCHED_AT_ONCE) {
+            for paths in paths.chunks(TOUCHED_PER_RECORD) {
                 let touch = PathReads {
                     cache: cache.id,
                     hour,
@@ -155,12 +156,12 @@ impl Retention {
     }
 
     /// Records that a client has read a path that is not stored. This never blocks.
-    pub(crate) fn note_read(&self, cache: &Cache, hash: StorePathHash) {
+    pub(crate) fn record_read(&self, cache: &Cache, hash: StorePathHash) {
         if let Some(id) = cache.settings.shared_as
             && period(&self.local, cache).is_some()
         {
-            self.note_unstored((id, hash), unix_now());
-            self.read.notify_one();
+            self.record_unstored_use((id, hash), unix_now());
+            self.unstored_read.notify_one();
         }
     }
 
@@ -174,14 +175,14 @@ impl Retention {
             && let Ok(used_at) = local.store.accessed_at(&row)
         {
             let known = self.view.touched_at(id, hash).0;
-            if used_at >= known.saturating_add(announce_after(period).as_secs()) {
-                self.note_unstored((id, *hash), used_at);
+            if used_at >= known.saturating_add(touch_interval(period).as_secs()) {
+                self.record_unstored_use((id, *hash), used_at);
             }
         }
     }
 
-    fn note_unstored(&self, path: PathKey, used_at: u64) {
-        let mut unstored = self.unstored.lock();
+    fn record_unstored_use(&self, path: PathKey, used_at: u64) {
+        let mut unstored = self.unstored_uses.lock();
         if unstored.len() < UNSTORED_MAX {
             unstored.insert(path, used_at);
         }
@@ -199,32 +200,33 @@ impl Retention {
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
-        needed: Needed,
+        reason: RetentionReason,
     ) -> Result<bool, StoreError> {
         let are_pins_lagging = self.lagging_pins.lock().contains(&cache.id);
         if are_pins_lagging {
-            self.follow_pins(cache.id)?;
+            self.copy_pins_to_store(cache.id)?;
         }
-        if needed == Needed::ByPins && self.local.store.pins(&cache.name)?.is_empty() {
+        if reason == RetentionReason::Pin && self.local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }
         // A path that is newer than the cached set counts as used, but not as pinned.
-        let is_needed = |paths: &HashSet<_>| paths.contains(hash) == (needed == Needed::ByPins);
-        let mut snapshots = self.unused.lock();
-        snapshots.retain(|_, (at, _)| at.elapsed() < UNUSED_FRESH);
-        if let Some((_, paths)) = snapshots.get(&(cache.id, needed)) {
+        let is_needed =
+            |paths: &HashSet<_>| paths.contains(hash) == (reason == RetentionReason::Pin);
+        let mut path_sets = self.cached_path_sets.lock();
+        path_sets.retain(|_, (at, _)| at.elapsed() < PATH_SET_TTL);
+        if let Some((_, paths)) = path_sets.get(&(cache.id, reason)) {
             return Ok(is_needed(paths));
         }
-        let before = match (needed, period(&self.local, cache)) {
+        let before = match (reason, period(&self.local, cache)) {
             // Unpublished uses need no margin here, because re-announcing the path publishes its use.
-            (Needed::ByUse, Some(period)) => unix_now().saturating_sub(period.as_secs()),
-            (Needed::ByUse, None) => 0,
-            (Needed::ByPins, _) => u64::MAX,
+            (RetentionReason::Use, Some(period)) => unix_now().saturating_sub(period.as_secs()),
+            (RetentionReason::Use, None) => 0,
+            (RetentionReason::Pin, _) => u64::MAX,
         };
         let reach = cache.settings.reach();
         let unused = self.local.store.unused_since(&cache.name, before, reach)?;
         let mut paths: HashSet<StorePathHash> = unused.paths.into_iter().collect();
-        if needed == Needed::ByPins {
+        if reason == RetentionReason::Pin {
             let unpinned = std::mem::take(&mut paths);
             each_row(&self.local, cache, |row| {
                 let hash = row.info.path.hash();
@@ -235,19 +237,19 @@ impl Retention {
             })?;
         }
         let is_needed = is_needed(&paths);
-        snapshots.insert((cache.id, needed), (Instant::now(), paths));
+        path_sets.insert((cache.id, reason), (Instant::now(), paths));
         Ok(is_needed)
     }
 
     /// Invalidates the cached sets of needed paths after pins or periods change.
-    pub(crate) fn forget_unused(&self) {
-        self.unused.lock().clear();
+    pub(crate) fn invalidate_path_sets(&self) {
+        self.cached_path_sets.lock().clear();
     }
 }
 
 /// The minimum gap between published uses of a path. It is between an hour and a day, to limit log growth, but at most
 /// half the period.
-pub(crate) fn announce_after(period: Duration) -> Duration {
+pub(crate) fn touch_interval(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
 }
 
@@ -263,8 +265,8 @@ pub(crate) enum ExpireError {
 }
 
 pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
-const UNUSED_FRESH: Duration = Duration::from_secs(5);
-const EXPIRED_AT_ONCE: usize = 64;
-const TOUCHED_AT_ONCE: usize = 512;
+const PATH_SET_TTL: Duration = Duration::from_secs(5);
+const EXPIRED_PER_RECORD: usize = 64;
+const TOUCHED_PER_RECORD: usize = 512;
 /// At most this many unpublished uses of paths that are not stored are kept in memory.
 const UNSTORED_MAX: usize = 1 << 18;

@@ -22,7 +22,7 @@ fn no_path_expires_before_its_period_is_over() {
         let last_announced = now - period.as_secs() - margin.as_secs();
         assert_eq!(expires_before(now, period), last_announced);
         // Worst case: a read just too early to be published.
-        let read = last_announced + announce_after(period).as_secs();
+        let read = last_announced + touch_interval(period).as_secs();
         let announced = read + announce_every(period).as_secs();
         assert!(announced <= now - period.as_secs(), "{hours}");
     }

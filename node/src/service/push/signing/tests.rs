@@ -5,7 +5,7 @@ use super::*;
 use crate::api::CachePatch;
 use crate::api::token::TokenId;
 use crate::caches::CacheRegistry;
-use crate::cluster::requests::signings::Signings;
+use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::data_dir::DataDir;
 
 fn node(number: u8) -> NodeId {
@@ -38,7 +38,7 @@ fn token(issuer: Issuer, caches: &str) -> Token {
 
 #[test]
 fn a_nar_is_lent_to_one_node_for_as_long_as_any_path_needs_it() {
-    let signings = Signings::default();
+    let signings = RemoteSigningState::default();
     let one = node(1);
     let two = node(2);
     let nar = NarHash::from_bytes([3; 32]);
@@ -57,7 +57,7 @@ fn a_nar_is_lent_to_one_node_for_as_long_as_any_path_needs_it() {
 /// Regression: the job's entry stayed and reported `Working` forever.
 #[tokio::test]
 async fn work_that_panics_has_failed_and_can_be_asked_for_again() {
-    let signings = Signings::default();
+    let signings = RemoteSigningState::default();
     let key = (node(1), [2; 32]);
     let (done, job) = watch::channel(SignReply::Working);
     signings.tasks().insert(key, job.clone());

@@ -9,21 +9,21 @@ use parking_lot::MutexGuard;
 
 use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::change_error::ShareError;
 
 /// A callback that announces the pins of a cache. It is called with the first page.
-pub(crate) type AnnouncePins<'a> = &'a dyn Fn(&SharedCache) -> Result<(), ShareError>;
+pub(crate) type AnnouncePinsFn<'a> = &'a dyn Fn(&SharedCache) -> Result<(), ShareError>;
 
 /// A guard with exclusive access to the page cursors. `cluster/caches/configs/sharing.rs` announces pages through it.
-pub(crate) struct Pages<'a> {
+pub(crate) struct PagedAnnouncer<'a> {
     announcer: &'a PathAnnouncer,
     _paging: MutexGuard<'a, ()>,
 }
 
-impl Pages<'_> {
+impl PagedAnnouncer<'_> {
     /// Durably marks all paths of a cache as pending.
-    pub(crate) fn note_all(&self, id: CacheId) -> Result<(), ShareError> {
-        self.announcer.outbox.lock().note_all(id)?;
+    pub(crate) fn mark_all_pending(&self, id: CacheId) -> Result<(), ShareError> {
+        self.announcer.outbox.lock().mark_all_pending(id)?;
         self.announcer.pages_due.notify_one();
         Ok(())
     }
@@ -33,11 +33,11 @@ impl Pages<'_> {
     /// any pages remain.
     pub(crate) fn announce_next(
         &self,
-        announce_pins: AnnouncePins<'_>,
+        announce_pins: AnnouncePinsFn<'_>,
     ) -> Result<bool, ShareError> {
         let announcer = self.announcer;
         let caches = announcer.pending.read().caches().clone();
-        let mut is_left = false;
+        let mut has_more = false;
         for (id, after) in caches {
             let Some(cache) = announcer.local.caches.find_shared(&id) else {
                 continue;
@@ -46,22 +46,22 @@ impl Pages<'_> {
             if waiting < PAGE_LEN + announcer.oversized.lock().len() {
                 self.announce_page(&cache, after, announce_pins)?;
             }
-            is_left |= announcer.pending.read().caches().contains_key(&id);
+            has_more |= announcer.pending.read().caches().contains_key(&id);
         }
-        Ok(is_left)
+        Ok(has_more)
     }
 
     pub(crate) fn announce_page(
         &self,
         cache: &SharedCache,
         after: Option<StorePathHash>,
-        announce_pins: AnnouncePins<'_>,
+        announce_pins: AnnouncePinsFn<'_>,
     ) -> Result<(), ShareError> {
         let announcer = self.announcer;
         let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
         let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
         // An older release also marked all paths as pending when a key was retired, even on read-only members.
-        if announcer.writer.is_accepted(cache.id) {
+        if announcer.writer.may_write(cache.id) {
             announcer.repeat(cache, &page)?;
         }
         if after.is_none() {
@@ -69,7 +69,7 @@ impl Pages<'_> {
         }
         let mut outbox = announcer.outbox.lock();
         match page.last() {
-            Some(last) if page.len() == PAGE_LEN => outbox.advance(cache.id, *last)?,
+            Some(last) if page.len() == PAGE_LEN => outbox.advance_cursor(cache.id, *last)?,
             Some(_) | None => outbox.clear_cache(cache.id)?,
         }
         Ok(())
@@ -77,28 +77,28 @@ impl Pages<'_> {
 }
 
 impl PathAnnouncer {
-    pub(crate) fn pages(&self) -> Pages<'_> {
-        Pages {
+    pub(crate) fn lock_paging(&self) -> PagedAnnouncer<'_> {
+        PagedAnnouncer {
             announcer: self,
-            _paging: self.paging.lock(),
+            _paging: self.paging_lock.lock(),
         }
     }
 
     /// Whether the pins of a cache still have to be announced, which happens with the first page.
-    pub(crate) fn are_pins_noted(&self, cache: CacheId) -> bool {
+    pub(crate) fn has_pending_pins(&self, cache: CacheId) -> bool {
         self.pending.read().caches().get(&cache) == Some(&None)
     }
 
     /// Estimates how many paths no page has reached yet, from the fact that hash parts are evenly distributed.
-    pub(crate) fn paths_ahead_of_pages(&self) -> u64 {
+    pub(crate) fn estimate_unpaged_paths(&self) -> u64 {
         let caches = self.pending.read().caches().clone();
         caches
             .keys()
-            .map(|id| self.paths_ahead_of_pages_in(*id))
+            .map(|id| self.estimate_unpaged_paths_in(*id))
             .sum()
     }
 
-    pub(crate) fn paths_ahead_of_pages_in(&self, id: CacheId) -> u64 {
+    pub(crate) fn estimate_unpaged_paths_in(&self, id: CacheId) -> u64 {
         let after = self.pending.read().caches().get(&id).copied();
         let (Some(after), Some(cache)) = (after, self.local.caches.find_shared(&id)) else {
             return 0;

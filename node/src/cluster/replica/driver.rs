@@ -22,10 +22,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use crate::cluster::clock::Clock;
+use crate::cluster::clock::ProtocolClock;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::SyncLogs;
 use crate::exchange::{BanCause, Exchange};
 
@@ -34,34 +34,34 @@ use crate::sys::task::{blocking, joined};
 
 /// An event for the reactor, the task that applies the cluster's changes to this node.
 #[derive(Debug)]
-pub(crate) enum RuntimeEvent {
+pub(crate) enum ReactorEvent {
     /// The directory changed.
-    Changed(Vec<ViewChange>),
+    DirectoryChanged(Vec<ViewChange>),
     PeerUp(NodeId),
     PeerDown(NodeId),
     /// A node was reached at this address.
-    Reached(NodeId, attic_p2p::Multiaddr),
+    PeerReached(NodeId, attic_p2p::Multiaddr),
     /// A peer has sent a request that is not for the replica.
-    Asked {
+    PeerQuery {
         from: NodeId,
-        query: Query,
+        query: PeerQuery,
         reply: oneshot::Sender<Bytes>,
     },
     /// The log now accepts records.
-    Writable,
+    LogWritable,
 }
 
 /// The receiving ends of the reactor's two event queues.
-pub(crate) struct News {
+pub(crate) struct ReactorQueues {
     /// The events that are handled in order, and may have to wait for the disk.
-    pub(crate) in_order: mpsc::Receiver<RuntimeEvent>,
+    pub(crate) in_order: mpsc::Receiver<ReactorEvent>,
     /// The peers' queries that only read, and so may overtake the other events.
-    pub(crate) reads: mpsc::Receiver<RuntimeEvent>,
+    pub(crate) reads: mpsc::Receiver<ReactorEvent>,
 }
 
 /// Records that a [`LogWriter`](super::writer::LogWriter) sends to the replica, for this node's log.
 #[derive(Debug)]
-pub(crate) struct Batch {
+pub(crate) struct RecordBatch {
     pub(crate) records: Vec<Record>,
     /// The driver sends true once the log has all the records, and false if it has refused any.
     pub(crate) receipt: oneshot::Sender<bool>,
@@ -69,7 +69,7 @@ pub(crate) struct Batch {
 
 /// Log segments that are in the bucket but missing locally.
 #[derive(Debug)]
-pub(crate) struct FoundSegments {
+pub(crate) struct BucketSegments {
     pub(crate) segments: Vec<Bytes>,
     /// The driver signals this once the replica has applied the segments that fit its logs.
     pub(crate) folded: oneshot::Sender<()>,
@@ -79,12 +79,12 @@ pub(crate) struct FoundSegments {
 ///
 /// `cluster::start` spawns one for each membership. It never waits for the reactor, which may itself be waiting to
 /// append records.
-pub(crate) struct Runtime {
+pub(crate) struct ReplicaDriver {
     context: ClusterContext,
     exchange: Exchange,
     topic: GossipTopic,
-    pending: Pending,
-    reads: mpsc::Sender<RuntimeEvent>,
+    pending: PendingEvents,
+    reads: mpsc::Sender<ReactorEvent>,
     /// The reply channels of the peers' requests that the replica has not replied to yet.
     responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
     /// The receipts of the batches that are not in the log yet.
@@ -99,19 +99,19 @@ pub(crate) struct Runtime {
     /// The bytes of the records that are queued in the replica.
     unwritten: usize,
     repairs: RepairStats,
-    clock: Clock,
-    counters: watch::Sender<Counters>,
+    clock: ProtocolClock,
+    counters: watch::Sender<ReplicationCounters>,
 }
 
 /// The events that are not yet delivered to the reactor. Consecutive changes of the directory are merged.
 #[derive(Default)]
-struct Pending(VecDeque<RuntimeEvent>);
+struct PendingEvents(VecDeque<ReactorEvent>);
 
-impl Pending {
-    fn push(&mut self, news: RuntimeEvent) {
+impl PendingEvents {
+    fn push(&mut self, event: ReactorEvent) {
         let is_full = self.0.len() >= PENDING_MAX;
-        match (self.0.back_mut(), news) {
-            (Some(RuntimeEvent::Changed(last)), RuntimeEvent::Changed(next)) => {
+        match (self.0.back_mut(), event) {
+            (Some(ReactorEvent::DirectoryChanged(last)), ReactorEvent::DirectoryChanged(next)) => {
                 if last.len() + next.len() > CHANGES_MAX {
                     *last = vec![ViewChange::Everything];
                 } else if *last != [ViewChange::Everything] {
@@ -119,17 +119,17 @@ impl Pending {
                 }
             }
             // The peer sees its request fail.
-            (_, RuntimeEvent::Asked { .. }) if is_full => {
+            (_, ReactorEvent::PeerQuery { .. }) if is_full => {
                 tracing::debug!("dropped a request: the queue is full");
             }
-            (_, news) => self.0.push_back(news),
+            (_, event) => self.0.push_back(event),
         }
     }
 }
 
 /// The totals of log replication traffic and errors, which are exported as metrics.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counters {
+pub(crate) struct ReplicationCounters {
     pub(crate) gossip_sent: u64,
     pub(crate) gossip_received: u64,
     pub(crate) gossip_rejected: u64,
@@ -139,19 +139,19 @@ pub(crate) struct Counters {
     pub(crate) rejected_records: u64,
 }
 
-impl Runtime {
+impl ReplicaDriver {
     pub(crate) fn new(
         context: &ClusterContext,
         exchange: Exchange,
         topic: GossipTopic,
-        counters: watch::Sender<Counters>,
-        reads: mpsc::Sender<RuntimeEvent>,
-    ) -> Runtime {
-        Runtime {
+        counters: watch::Sender<ReplicationCounters>,
+        reads: mpsc::Sender<ReactorEvent>,
+    ) -> ReplicaDriver {
+        ReplicaDriver {
             context: context.clone(),
             exchange,
             topic,
-            pending: Pending::default(),
+            pending: PendingEvents::default(),
             reads,
             responders: BTreeMap::new(),
             receipts: BTreeMap::new(),
@@ -162,7 +162,7 @@ impl Runtime {
             was_starting: true,
             unwritten: 0,
             repairs: RepairStats::default(),
-            clock: Clock::new(),
+            clock: ProtocolClock::new(),
             counters,
         }
     }
@@ -171,23 +171,23 @@ impl Runtime {
     pub(crate) async fn run(
         mut self,
         mut events: mpsc::Receiver<NetworkEvent>,
-        mut records: mpsc::Receiver<Batch>,
-        mut found: mpsc::Receiver<FoundSegments>,
-        news: mpsc::Sender<RuntimeEvent>,
+        mut records: mpsc::Receiver<RecordBatch>,
+        mut found: mpsc::Receiver<BucketSegments>,
+        reactor: mpsc::Sender<ReactorEvent>,
     ) {
         self.handle(ReplicaEvent::Tick).await;
         loop {
-            let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE);
+            let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE_TICK);
             tokio::select! {
                 event = events.recv() => match event {
-                    Some(event) => self.network_event(event).await,
+                    Some(event) => self.handle_network_event(event).await,
                     None => return,
                 },
-                batch = records.recv(), if self.takes_records() => match batch {
+                batch = records.recv(), if self.may_take_records() => match batch {
                     Some(batch) => self.commit(batch, &mut records).await,
                     None => return,
                 },
-                Some(FoundSegments { segments, folded }) = found.recv() => {
+                Some(BucketSegments { segments, folded }) = found.recv() => {
                     self.handle(ReplicaEvent::FromBucket(segments)).await;
                     // The caller may be gone.
                     let _ = folded.send(());
@@ -197,8 +197,8 @@ impl Runtime {
                     joined(synced);
                     self.handle(ReplicaEvent::Tick).await;
                 }
-                room = news.reserve(), if !self.pending.0.is_empty() => match room {
-                    Ok(room) => room.send(self.pending.0.pop_front().expect("it is not empty")),
+                permit = reactor.reserve(), if !self.pending.0.is_empty() => match permit {
+                    Ok(permit) => permit.send(self.pending.0.pop_front().expect("it is not empty")),
                     // The reactor is gone, so the cluster is stopping.
                     Err(_) => return,
                 },
@@ -212,7 +212,7 @@ impl Runtime {
 
     /// Returns whether to accept more records. Producers are slowed to the pace of the disk, so that records pile up
     /// only while writes to the log fail.
-    fn takes_records(&self) -> bool {
+    fn may_take_records(&self) -> bool {
         let max = if self.syncing.is_empty() {
             UNWRITTEN_MAX
         } else {
@@ -222,11 +222,11 @@ impl Runtime {
     }
 
     /// Hands a batch to the replica, together with those that have queued up behind it.
-    async fn commit(&mut self, first: Batch, queue: &mut mpsc::Receiver<Batch>) {
+    async fn commit(&mut self, first: RecordBatch, queue: &mut mpsc::Receiver<RecordBatch>) {
         let mut commits = Vec::new();
         let mut len = 0;
         let mut next = Some(first);
-        while let Some(Batch { records, receipt }) = next.take() {
+        while let Some(RecordBatch { records, receipt }) = next.take() {
             self.next_id += 1;
             let id = self.next_id;
             self.receipts.insert(id, receipt);
@@ -239,59 +239,61 @@ impl Runtime {
         self.handle_all(commits, None).await;
     }
 
-    async fn network_event(&mut self, event: NetworkEvent) {
+    async fn handle_network_event(&mut self, event: NetworkEvent) {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
                 self.handle(ReplicaEvent::PeerUp(node)).await;
                 self.context.events.send(ClusterEvent::HoldersChanged);
                 self.context.events.send(ClusterEvent::OfferChanged);
-                self.pending.push(RuntimeEvent::PeerUp(node));
+                self.pending.push(ReactorEvent::PeerUp(node));
             }
             NetworkEvent::PeerDown { node } => {
                 self.handle(ReplicaEvent::PeerDown(node)).await;
                 self.context.events.send(ClusterEvent::HoldersChanged);
-                self.pending.push(RuntimeEvent::PeerDown(node));
+                self.pending.push(ReactorEvent::PeerDown(node));
             }
             NetworkEvent::AddressLearned { node, address } => {
-                self.pending.push(RuntimeEvent::Reached(node, address))
+                self.pending.push(ReactorEvent::PeerReached(node, address))
             }
             NetworkEvent::Gossip {
                 from, bytes, token, ..
             } => {
-                self.count(|counters| counters.gossip_received += 1);
+                self.update_counters(|counters| counters.gossip_received += 1);
                 let gossip = ReplicaEvent::Gossip { from, bytes };
                 self.handle_all(vec![gossip], Some(token)).await;
             }
             NetworkEvent::GossipUnsent { node } => {
                 self.handle(ReplicaEvent::GossipDropped(node)).await
             }
-            NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
+            NetworkEvent::Request { from, bytes, reply } => {
+                self.handle_request(from, bytes, reply).await
+            }
             NetworkEvent::Misbehaved { node, what } => {
-                self.count(|counters| counters.misbehaved += 1);
+                self.update_counters(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Flood, &what.to_string());
             }
             NetworkEvent::Listening(address) => tracing::debug!(%address, "listening for nodes"),
         }
     }
 
-    async fn request(&mut self, from: NodeId, bytes: Bytes, reply: oneshot::Sender<Bytes>) {
-        match Query::decode(&bytes) {
-            Some(Query::Sync(bytes)) => {
+    async fn handle_request(&mut self, from: NodeId, bytes: Bytes, reply: oneshot::Sender<Bytes>) {
+        match PeerQuery::decode(&bytes) {
+            Some(PeerQuery::Sync(bytes)) => {
                 self.responders.retain(|_, waiting| !waiting.is_closed());
                 self.next_id += 1;
                 let id = self.next_id;
                 self.responders.insert(id, reply);
                 self.handle(ReplicaEvent::Request { from, id, bytes }).await;
             }
-            Some(query) if !follows_changes(&query) => {
-                let asked = RuntimeEvent::Asked { from, query, reply };
-                if self.reads.try_send(asked).is_err() {
+            Some(query) if !must_wait_for_changes(&query) => {
+                let event = ReactorEvent::PeerQuery { from, query, reply };
+                if self.reads.try_send(event).is_err() {
                     tracing::debug!("dropped a request: the queue is full");
                 }
             }
             Some(query) => self
                 .pending
-                .push(RuntimeEvent::Asked { from, query, reply }),
+                .push(ReactorEvent::PeerQuery { from, query, reply }),
             // Dropping `reply` fails the request.
             None => tracing::debug!(%from, "unknown request"),
         }
@@ -335,7 +337,7 @@ impl Runtime {
         }
         if self.was_starting && !is_starting {
             self.was_starting = false;
-            self.pending.push(RuntimeEvent::Writable);
+            self.pending.push(ReactorEvent::LogWritable);
         }
     }
 
@@ -360,7 +362,7 @@ impl Runtime {
         match action {
             ReplicaAction::Publish(bytes) => {
                 match self.context.network.publish(&self.topic, bytes).await {
-                    Ok(()) => self.count(|counters| counters.gossip_sent += 1),
+                    Ok(()) => self.update_counters(|counters| counters.gossip_sent += 1),
                     // Peers that connect later fetch the segment when they compare logs.
                     Err(GossipPublishError::NoPeers | GossipPublishError::Duplicate) => {}
                     Err(error) => tracing::debug!(%error, "gossip not sent"),
@@ -368,18 +370,18 @@ impl Runtime {
             }
             ReplicaAction::Report(verdict) => {
                 if verdict == GossipDecision::Reject {
-                    self.count(|counters| counters.gossip_rejected += 1);
+                    self.update_counters(|counters| counters.gossip_rejected += 1);
                 }
                 if let Some(token) = token.take() {
                     self.context.network.report_validation(token, verdict).await;
                 }
             }
-            ReplicaAction::Request { to, id, bytes } => self.send(to, id, bytes),
+            ReplicaAction::Request { to, id, bytes } => self.send_request(to, id, bytes),
             ReplicaAction::Respond { id, bytes } => {
                 if let Some(reply) = self.responders.remove(&id) {
-                    self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
+                    self.update_counters(|counters| counters.sync_sent_bytes += bytes.len() as u64);
                     // The requester may be gone.
-                    let _ = reply.send(Reply::Sync(bytes).encode());
+                    let _ = reply.send(PeerReply::Sync(bytes).encode());
                 }
             }
             ReplicaAction::Changed(changes) => {
@@ -390,15 +392,15 @@ impl Runtime {
                 {
                     self.context.events.send(ClusterEvent::HoldersChanged);
                 }
-                self.pending.push(RuntimeEvent::Changed(changes));
+                self.pending.push(ReactorEvent::DirectoryChanged(changes));
             }
             ReplicaAction::Misbehaved { node, why } => {
-                self.count(|counters| counters.misbehaved += 1);
+                self.update_counters(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Records, &why);
             }
             ReplicaAction::Rejected(records) => {
                 let count = records.len();
-                self.count(|counters| counters.rejected_records += count as u64);
+                self.update_counters(|counters| counters.rejected_records += count as u64);
                 tracing::error!(
                     count,
                     "records were not written: this node's log is as long as mesh.log-max lets it be, \
@@ -414,13 +416,13 @@ impl Runtime {
             ReplicaAction::LogFailed(error) => {
                 tracing::error!(cause = chain(&error), "the log cannot be used");
             }
-            ReplicaAction::Wake(at) => self.wake = Some(self.clock.instant(at)),
+            ReplicaAction::Wake(at) => self.wake = Some(self.clock.to_instant(at)),
         }
     }
 
     /// Sends a request of the replica. The reply comes back as an event.
-    fn send(&mut self, to: NodeId, id: u64, bytes: Bytes) {
-        self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
+    fn send_request(&mut self, to: NodeId, id: u64, bytes: Bytes) {
+        self.update_counters(|counters| counters.sync_sent_bytes += bytes.len() as u64);
         let context = self.context.clone();
         let counters = self.counters.clone();
         self.requests.spawn(async move {
@@ -432,25 +434,25 @@ impl Runtime {
         });
     }
 
-    fn count(&self, change: impl FnOnce(&mut Counters)) {
+    fn update_counters(&self, change: impl FnOnce(&mut ReplicationCounters)) {
         self.counters.send_modify(change);
     }
 }
 
 /// Returns whether a query must wait until earlier changes of the directory are applied. Such a query makes this node
 /// store, sign or administer something, with caches, keys and rights that may have just arrived.
-fn follows_changes(query: &Query) -> bool {
+fn must_wait_for_changes(query: &PeerQuery) -> bool {
     matches!(
         query,
-        Query::Keep(_)
-            | Query::KeepAttachments(_)
-            | Query::Hold { .. }
-            | Query::Promise { .. }
-            | Query::Sign(_)
-            | Query::Renew { .. }
-            | Query::Redeem(_)
-            | Query::ClusterKey
-            | Query::IsAdmin
+        PeerQuery::Keep(_)
+            | PeerQuery::KeepAttachments(_)
+            | PeerQuery::LegacyFetchPaths { .. }
+            | PeerQuery::LegacyPromise { .. }
+            | PeerQuery::Sign(_)
+            | PeerQuery::Renew { .. }
+            | PeerQuery::Redeem(_)
+            | PeerQuery::ClusterKey
+            | PeerQuery::IsAdmin
     )
 }
 
@@ -465,7 +467,7 @@ const BATCH_LEN: usize = 32;
 /// New requests are dropped when a queue has this many events.
 pub(crate) const PENDING_MAX: usize = 1024;
 /// The replica gets a tick at this interval if it has requested no wake-up.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TICK: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
@@ -481,18 +483,18 @@ mod tests {
             hash: StorePathHash::from_bytes([number; 20]),
         };
         let node = NodeId::from_bytes([7; 32]);
-        let mut pending = Pending::default();
-        pending.push(RuntimeEvent::Changed(vec![change(1)]));
-        pending.push(RuntimeEvent::Changed(vec![change(2)]));
-        pending.push(RuntimeEvent::PeerUp(node));
+        let mut pending = PendingEvents::default();
+        pending.push(ReactorEvent::DirectoryChanged(vec![change(1)]));
+        pending.push(ReactorEvent::DirectoryChanged(vec![change(2)]));
+        pending.push(ReactorEvent::PeerUp(node));
         for _ in 0..2 * CHANGES_MAX {
-            pending.push(RuntimeEvent::Changed(vec![change(3)]));
+            pending.push(ReactorEvent::DirectoryChanged(vec![change(3)]));
         }
         let queued = Vec::from(pending.0);
         let [
-            RuntimeEvent::Changed(first),
-            RuntimeEvent::PeerUp(_),
-            RuntimeEvent::Changed(last),
+            ReactorEvent::DirectoryChanged(first),
+            ReactorEvent::PeerUp(_),
+            ReactorEvent::DirectoryChanged(last),
         ] = &queued[..]
         else {
             panic!("{queued:?}");

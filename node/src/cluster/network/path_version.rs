@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 /// A store path together with one of its NARs. A path that is not reproducible can have several versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct Build {
+pub(crate) struct PathVersion {
     pub(crate) hash: StorePathHash,
     pub(crate) nar: NarTag,
 }
 
-impl Build {
-    pub(crate) fn of(info: &PathInfo) -> Build {
-        Build {
+impl PathVersion {
+    pub(crate) fn of(info: &PathInfo) -> PathVersion {
+        PathVersion {
             hash: *info.path.hash(),
             nar: NarTag::of(&info.nar_hash),
         }

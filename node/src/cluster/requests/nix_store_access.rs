@@ -8,7 +8,7 @@ use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::network::context::ClusterContext;
 
 /// The narinfos of those paths that this machine's Nix store offers to a member. This call blocks.
-pub(crate) fn offered_to(
+pub(crate) fn paths_offered_to(
     context: &ClusterContext,
     member: NodeId,
     id: CacheId,

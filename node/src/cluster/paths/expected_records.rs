@@ -14,7 +14,7 @@ pub(crate) struct ExpectedRecords(Mutex<Recent<PathKey, ()>>);
 
 impl Default for ExpectedRecords {
     fn default() -> ExpectedRecords {
-        ExpectedRecords(Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)))
+        ExpectedRecords(Mutex::new(recent(EXPECTED_TTL, EXPECTED_MAX)))
     }
 }
 
@@ -33,9 +33,9 @@ impl ExpectedRecords {
     }
 
     pub(crate) fn clear(&self) {
-        *self.0.lock() = recent(EXPECTED_FOR, EXPECTED_MAX);
+        *self.0.lock() = recent(EXPECTED_TTL, EXPECTED_MAX);
     }
 }
 
-const EXPECTED_FOR: Duration = Duration::from_secs(10 * 60);
+const EXPECTED_TTL: Duration = Duration::from_secs(10 * 60);
 const EXPECTED_MAX: usize = 16_384;

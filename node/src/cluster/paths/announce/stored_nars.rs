@@ -10,7 +10,7 @@ use crate::local::rows::each_row;
 
 impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.
-    pub(crate) fn hold(&self, cache: &SharedCache, nar: &NarHash) {
+    pub(crate) fn announce_nar(&self, cache: &SharedCache, nar: &NarHash) {
         self.writer
             .append_for(cache, vec![Record::Have(vec![NarTag::of(nar)])])
             .detach();
@@ -19,7 +19,7 @@ impl PathAnnouncer {
     /// Compares the store with this node's earlier announcements, and announces the NARs that were added or lost.
     ///
     /// **Errors**: the store cannot be read. Records that were already appended remain.
-    pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
+    pub(crate) fn announce_stored_nars(&self) -> Result<(), StoreError> {
         let shared = self.local.caches.shared().into_iter();
         let (public, private): (Vec<_>, Vec<_>) = shared.partition(|cache| cache.settings.public);
         // NARs of public caches are announced once, to all members.
@@ -29,7 +29,7 @@ impl PathAnnouncer {
         }
         for cache in private
             .iter()
-            .filter(|cache| self.writer.keys.has(cache.id))
+            .filter(|cache| self.writer.keys.has_key_for(cache.id))
         {
             let announced = || self.view.directory().stored_under(cache.id, self.view.me);
             for record in self.corrections([cache], announced)? {
@@ -47,28 +47,28 @@ impl PathAnnouncer {
     ) -> Result<Vec<Record>, StoreError> {
         // This is read before the scan, so that a NAR that arrives during the scan is not taken for lost.
         let mut gone = announced();
-        let mut held = Vec::new();
+        let mut stored = Vec::new();
         for cache in caches {
             each_row(&self.local, cache, |row| {
                 let nar = &row.info.nar_hash;
                 if !self.local.store.is_damaged(nar) {
-                    held.push(NarTag::of(nar));
+                    stored.push(NarTag::of(nar));
                 }
                 Ok(())
             })?;
         }
-        held.sort_unstable();
-        held.dedup();
-        gone.retain(|tag| held.binary_search(tag).is_err());
+        stored.sort_unstable();
+        stored.dedup();
+        gone.retain(|tag| stored.binary_search(tag).is_err());
         let announced = announced();
-        held.retain(|tag| announced.binary_search(tag).is_err());
-        let holds = held
+        stored.retain(|tag| announced.binary_search(tag).is_err());
+        let haves = stored
             .chunks(TAGS_MAX)
             .map(|tags| Record::Have(tags.to_vec()));
         let releases = gone
             .chunks(TAGS_MAX)
             .map(|tags| Record::Release(tags.to_vec()));
-        Ok(holds.chain(releases).collect())
+        Ok(haves.chain(releases).collect())
     }
 }
 

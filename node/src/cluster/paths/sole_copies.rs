@@ -8,42 +8,42 @@ use attic_store::{PathInfo, StorePathHash};
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::Promises;
 
 /// Checks how well the paths of one cache are replicated, for `status`, pushes and leaving. The methods block.
-pub(crate) struct SoleCopies<'a> {
+pub(crate) struct SoleCopyFinder<'a> {
     promises: &'a Promises,
     pub(crate) cache: SharedCache,
     pub(crate) members: CacheMembers,
-    upstream: UpstreamKeys,
+    upstream_keys: UpstreamKeys,
 }
 
 /// The first matching paths of a list, with the sizes of their NARs.
 #[derive(Default)]
-pub(crate) struct Sample {
-    pub(crate) paths: Vec<(Build, u64)>,
+pub(crate) struct PathSample {
+    pub(crate) paths: Vec<(PathVersion, u64)>,
     /// An estimate of how many further paths match.
-    pub(crate) more: u64,
+    pub(crate) omitted: u64,
 }
 
-impl SoleCopies<'_> {
-    pub(crate) fn new(promises: &Promises, cache: SharedCache) -> SoleCopies<'_> {
-        SoleCopies {
+impl SoleCopyFinder<'_> {
+    pub(crate) fn new(promises: &Promises, cache: SharedCache) -> SoleCopyFinder<'_> {
+        SoleCopyFinder {
             promises,
             members: promises.copy_counter(cache.id).members,
-            upstream: UpstreamKeys::all_for_cache(&cache.view()),
+            upstream_keys: UpstreamKeys::all_for_cache(&cache.view()),
             cache,
         }
     }
 
     /// Whether the paths should have a copy on another member.
-    pub(crate) fn wants_copies(&self) -> bool {
+    pub(crate) fn is_replicated(&self) -> bool {
         self.members.target_copies() > 1
     }
 
     /// Where the other copies of a path are. A path in the bucket counts as safe without this node.
-    pub(crate) fn whereabouts(&self, hash: StorePathHash) -> CopyStatus {
+    pub(crate) fn copy_status(&self, hash: StorePathHash) -> CopyStatus {
         let view = &self.promises.context.view;
         let promised = view.with_directory(|directory| self.members.copy_status(directory, hash));
         if promised != CopyStatus::WithTeam && view.is_durable(self.cache.id, hash) {
@@ -54,72 +54,72 @@ impl SoleCopies<'_> {
 
     /// Whether neither another member nor the bucket keeps a path.
     pub(crate) fn is_only_here(&self, hash: StorePathHash) -> bool {
-        self.whereabouts(hash) == CopyStatus::OnlyHere
+        self.copy_status(hash) == CopyStatus::OnlyHere
     }
 
     pub(crate) fn is_upstream(&self, info: &PathInfo) -> bool {
         let store_dir = &self.cache.settings.store_dir;
         is_upstream(&self.promises.context.local, &self.cache, info)
-            || self.upstream.key_name(info, store_dir).is_some()
+            || self.upstream_keys.key_name(info, store_dir).is_some()
     }
 
-    pub(crate) fn stored(&self, hash: &StorePathHash) -> Option<PathInfo> {
+    pub(crate) fn stored_info(&self, hash: &StorePathHash) -> Option<PathInfo> {
         let store = &self.promises.context.local.store;
         Some(store.path(&self.cache.name, hash).ok()??.info)
     }
 
     /// Looks up a path of the cache in the local store, and then in the directory.
-    fn known(&self, hash: &StorePathHash) -> Option<PathInfo> {
+    fn known_info(&self, hash: &StorePathHash) -> Option<PathInfo> {
         let view = &self.promises.context.view;
-        self.stored(hash)
+        self.stored_info(hash)
             .or_else(|| Some(view.unverified_path(self.cache.id, hash)?.info))
     }
 
     /// The sorted closure of `roots`, as far as the cache knows their references.
     pub(crate) fn closure(&self, roots: &[StorePathHash]) -> Vec<StorePathHash> {
         let mut closure = BTreeSet::new();
-        let mut todo = roots.to_vec();
-        while let Some(hash) = todo.pop() {
+        let mut to_visit = roots.to_vec();
+        while let Some(hash) = to_visit.pop() {
             if closure.insert(hash)
-                && let Some(info) = self.known(&hash)
+                && let Some(info) = self.known_info(&hash)
             {
-                todo.extend(info.references.iter().map(|path| *path.hash()));
+                to_visit.extend(info.references.iter().map(|path| *path.hash()));
             }
         }
         closure.into_iter().collect()
     }
 
     /// The stored paths among these that are only here.
-    pub(crate) fn only_here(&self, hashes: &[StorePathHash]) -> Sample {
-        self.sample(hashes, CopyStatus::OnlyHere, Self::stored)
+    pub(crate) fn sample_only_here(&self, hashes: &[StorePathHash]) -> PathSample {
+        self.sample(hashes, CopyStatus::OnlyHere, Self::stored_info)
     }
 
     /// The paths among these that other members keep, but no server.
-    pub(crate) fn not_on_server(&self, hashes: &[StorePathHash]) -> Sample {
+    pub(crate) fn sample_not_on_server(&self, hashes: &[StorePathHash]) -> PathSample {
         if self.members.servers().is_empty() {
-            return Sample::default();
+            return PathSample::default();
         }
-        self.sample(hashes, CopyStatus::NotOnServer, Self::known)
+        self.sample(hashes, CopyStatus::NotOnServer, Self::known_info)
     }
 
     /// Samples the paths with this `status`. It skips paths that an upstream has, and those that `find` does not find.
     fn sample(
         &self,
         hashes: &[StorePathHash],
-        wanted: CopyStatus,
+        status: CopyStatus,
         find: impl Fn(&Self, &StorePathHash) -> Option<PathInfo>,
-    ) -> Sample {
-        let mut sample = Sample::default();
+    ) -> PathSample {
+        let mut sample = PathSample::default();
         for (seen, hash) in hashes.iter().enumerate() {
             if sample.paths.len() == SAMPLE_LEN {
-                sample.more = ((hashes.len() - seen) * SAMPLE_LEN).div_ceil(seen) as u64;
+                sample.omitted = ((hashes.len() - seen) * SAMPLE_LEN).div_ceil(seen) as u64;
                 break;
             }
-            if self.whereabouts(*hash) == wanted
+            if self.copy_status(*hash) == status
                 && let Some(info) = find(self, hash)
                 && !self.is_upstream(&info)
             {
-                sample.paths.push((Build::of(&info), info.nar_size));
+                sample.paths.push((PathVersion::of(&info), info.nar_size));
             }
         }
         sample

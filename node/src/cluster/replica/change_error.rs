@@ -8,8 +8,8 @@ use thiserror::Error;
 
 use crate::caches::CacheError;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::membership::reader_keys::PrivateKeyError;
-use crate::cluster::replica::writer::Unlogged;
+use crate::cluster::membership::reader_keys::ReaderKeyError;
+use crate::cluster::replica::writer::CommitError;
 use crate::sys::log::chain;
 
 /// Logs an error and discards it, for background work that has no caller to report to.
@@ -34,7 +34,7 @@ pub(crate) enum ShareError {
     )]
     Orphaned,
     #[error(transparent)]
-    Unlogged(#[from] Unlogged),
+    Commit(#[from] CommitError),
     #[error(
         "this node has not heard of another member for a year: start one, or revoke those that are gone"
     )]
@@ -48,7 +48,7 @@ pub(crate) enum ShareError {
     #[error(transparent)]
     File(#[from] ClusterFileError),
     #[error(transparent)]
-    Keys(#[from] PrivateKeyError),
+    Keys(#[from] ReaderKeyError),
     #[error(transparent)]
     Cache(#[from] CacheError),
     #[error(transparent)]

@@ -11,29 +11,32 @@ use attic_store::StorePathHash;
 use futures::future::join_all;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{PRIVATE_MAX, PrivateFacts};
+use crate::cluster::network::query::{PRIVATE_MAX, PrivateMatches};
 use crate::cluster::network::request::FindPrivate;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
     /// Merges what a few members know about these paths. Returns `None` if no member that can tell is online.
-    pub(crate) async fn ask_private_facts(&self, hashes: &[StorePathHash]) -> Option<PrivateFacts> {
+    pub(crate) async fn query_private_paths(
+        &self,
+        hashes: &[StorePathHash],
+    ) -> Option<PrivateMatches> {
         let context = self.clone();
-        let mut members = blocking(move || context.members_that_may_tell()).await;
+        let mut members = blocking(move || context.members_to_query()).await;
         self.network.reach(&members).await;
-        members.retain(|node| self.answers(node));
+        members.retain(|node| self.is_open(node));
         // A member that joined late is missing older history, so several members are queried.
-        for group in members.chunks(ASKED_AT_ONCE) {
-            let answers = join_all(group.iter().map(|node| self.ask_member(*node, hashes))).await;
-            if let Some(facts) = answers.into_iter().flatten().reduce(merged) {
-                return Some(facts);
+        for group in members.chunks(QUERIED_AT_ONCE) {
+            let replies = join_all(group.iter().map(|node| self.query_member(*node, hashes))).await;
+            if let Some(matches) = replies.into_iter().flatten().reduce(merge_replies) {
+                return Some(matches);
             }
         }
         None
     }
 
     /// The trusted members that support this query, with administrators first and CI jobs last. This call blocks.
-    fn members_that_may_tell(&self) -> Vec<NodeId> {
+    fn members_to_query(&self) -> Vec<NodeId> {
         let view = &self.view;
         let mut nodes: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
         nodes.retain(|node| *node != self.me && view.has_ability(*node, Abilities::TELLS_PRIVATE));
@@ -43,55 +46,57 @@ impl ClusterContext {
         nodes
     }
 
-    async fn ask_member(&self, node: NodeId, hashes: &[StorePathHash]) -> Option<PrivateFacts> {
-        let mut facts = PrivateFacts::default();
+    async fn query_member(&self, node: NodeId, hashes: &[StorePathHash]) -> Option<PrivateMatches> {
+        let mut matches = PrivateMatches::default();
         for part in hashes.chunks(PRIVATE_MAX) {
             let more = self.call(node, FindPrivate(part.to_vec())).await.ok()??;
-            facts = merged(facts, more);
+            matches = merge_replies(matches, more);
         }
-        Some(facts)
+        Some(matches)
     }
 
     /// Builds the reply to a member's query. Returns `None` if this node cannot tell either. This call blocks.
-    pub(crate) fn private_facts_for(
+    pub(crate) fn private_paths_for(
         &self,
         member: NodeId,
         hashes: &[StorePathHash],
-    ) -> Option<PrivateFacts> {
+    ) -> Option<PrivateMatches> {
         // A member whose Nix uses a tenant's cache reads that cache's log itself.
-        let knowledge = self.local.privacy.for_client(&[]);
+        let snapshot = self.local.privacy.for_client(&[]);
         // Without the member's certificate, the reply would wrongly say that nothing is private.
-        let knows_rights = self.view.member(member).is_some();
-        if !knows_rights || self.view.knowledge() == LogSyncState::CatchingUp {
+        let are_rights_known = self.view.member(member).is_some();
+        if !are_rights_known || self.view.sync_state() == LogSyncState::CatchingUp {
             return None;
         }
-        let mut facts = PrivateFacts::default();
+        let mut matches = PrivateMatches::default();
         for hash in hashes {
-            let known = knowledge.unsigned_inputs(hash);
+            let known = snapshot.unsigned_inputs(hash);
             if known.unknown_cause.is_some() {
                 return None;
             }
-            facts
+            matches
                 .paths
                 .extend(known.stored_in.into_iter().map(|cache| (*hash, cache)));
         }
-        facts.keys = knowledge.keys;
-        facts
+        matches.keys = snapshot.keys;
+        matches
             .paths
             .retain(|(_, cache)| self.may_read(member, cache));
-        facts.keys.retain(|(cache, _)| self.may_read(member, cache));
-        Some(facts)
+        matches
+            .keys
+            .retain(|(cache, _)| self.may_read(member, cache));
+        Some(matches)
     }
 }
 
-fn merged(mut facts: PrivateFacts, more: PrivateFacts) -> PrivateFacts {
-    facts.paths.extend(more.paths);
+fn merge_replies(mut matches: PrivateMatches, more: PrivateMatches) -> PrivateMatches {
+    matches.paths.extend(more.paths);
     for key in more.keys {
-        if !facts.keys.contains(&key) {
-            facts.keys.push(key);
+        if !matches.keys.contains(&key) {
+            matches.keys.push(key);
         }
     }
-    facts
+    matches
 }
 
-const ASKED_AT_ONCE: usize = 3;
+const QUERIED_AT_ONCE: usize = 3;

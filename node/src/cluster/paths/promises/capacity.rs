@@ -13,57 +13,61 @@ use crate::sys::worker::CpuShare;
 
 /// Accounts for this node's storage. The promise responder reserves space here, pushes wait here for space, and the
 /// handover job reports its rounds. Each successful `reserve` needs one `end_reservation`. Non-async methods block.
-pub(crate) struct Space {
+pub(crate) struct CapacityTracker {
     store: Store,
-    state: Mutex<SpaceState>,
+    state: Mutex<CapacityState>,
     /// This wakes the job that hands paths over.
-    needed: Notify,
+    handover_needed: Notify,
     round_ended: Condvar,
 }
 
 #[derive(Default)]
-struct SpaceState {
-    protected: Option<Protected>,
+struct CapacityState {
+    protected: Option<ProtectedBytes>,
     /// The size of the copies that are being fetched.
     reserved: u64,
     /// The size of a push that is about to arrive, and until when that space is kept free.
     incoming: Option<(u64, Instant)>,
     /// The number of handover rounds that have ended.
     rounds: u64,
-    last_round: Round,
+    last_round: HandoverRound,
 }
 
 /// The result of one round of handing over.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Round {
+pub(crate) struct HandoverRound {
     pub(crate) freed_bytes: u64,
     /// The size of the paths that other members are still fetching.
     pub(crate) moving_bytes: u64,
     /// Whether the round freed too little because only read-only members have capacity.
-    pub(crate) lacks_writer: bool,
+    pub(crate) is_missing_writer: bool,
 }
 
-impl Space {
-    pub(super) fn new(store: Store) -> Space {
-        Space {
+impl CapacityTracker {
+    pub(super) fn new(store: Store) -> CapacityTracker {
+        CapacityTracker {
             store,
             state: Mutex::default(),
-            needed: Notify::new(),
+            handover_needed: Notify::new(),
             round_ended: Condvar::new(),
         }
     }
 
     /// Reserves `len` bytes for a promise. Returns false if they do not fit.
-    pub(crate) fn reserve(&self, len: u64, need: Need) -> Result<bool, StoreError> {
-        let mut room = self.room(len)?;
+    pub(crate) fn reserve(&self, len: u64, kind: ReservationKind) -> Result<bool, StoreError> {
+        let mut capacity = self.measure(len)?;
         let mut state = self.state.lock();
         let taken = state.reserved + state.incoming();
-        room.protected += taken;
-        room.used += taken;
-        let fits = match need {
-            Need::Stored => room.fits_promise(len),
-            Need::Fetched => room.fits_promise(len) && room.fits_on_disk(state.reserved + len),
-            Need::Spare => room.fits_evictable_copy(len) && room.fits_on_disk(state.reserved + len),
+        capacity.protected += taken;
+        capacity.used += taken;
+        let fits = match kind {
+            ReservationKind::Stored => capacity.fits_promise(len),
+            ReservationKind::Fetched => {
+                capacity.fits_promise(len) && capacity.fits_on_disk(state.reserved + len)
+            }
+            ReservationKind::Evictable => {
+                capacity.fits_evictable_copy(len) && capacity.fits_on_disk(state.reserved + len)
+            }
         };
         if fits {
             state.reserved += len;
@@ -72,7 +76,7 @@ impl Space {
     }
 
     /// Ends a reservation. Its bytes count as protected until the next scan.
-    pub(crate) fn settle(&self, len: u64) {
+    pub(crate) fn end_reservation(&self, len: u64) {
         let mut state = self.state.lock();
         state.reserved -= len;
         if let Some(protected) = &mut state.protected {
@@ -81,9 +85,9 @@ impl Space {
     }
 
     /// The bytes to hand over now.
-    pub(crate) fn excess(&self) -> Result<u64, StoreError> {
+    pub(crate) fn excess_bytes(&self) -> Result<u64, StoreError> {
         let incoming = self.state.lock().incoming();
-        Ok(self.room(incoming)?.excess_bytes(incoming))
+        Ok(self.measure(incoming)?.excess_bytes(incoming))
     }
 
     /// Whether a push has recently requested space.
@@ -92,7 +96,7 @@ impl Space {
     }
 
     /// Triggers handovers if a push of `len` bytes may not fit beside the protected bytes, and waits a few seconds.
-    pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
+    pub(crate) fn make_space(&self, len: u64) -> Result<(), StoreError> {
         let Some(cap) = self.store.usage().size_cap else {
             return Ok(());
         };
@@ -104,7 +108,7 @@ impl Space {
         // If a round leaves no copy in transfer and the protected bytes are unchanged, further waiting is useless.
         let mut stalled_at = None;
         loop {
-            let protected = self.room(len)?.protected;
+            let protected = self.measure(len)?.protected;
             if protected + len <= CapThreshold::PushFits.bytes_of(Some(cap))
                 || stalled_at == Some(protected)
             {
@@ -112,9 +116,9 @@ impl Space {
             }
             let mut state = self.state.lock();
             let incoming = state.incoming().max(len);
-            state.incoming = Some((incoming, Instant::now() + INCOMING_FOR));
+            state.incoming = Some((incoming, Instant::now() + INCOMING_TTL));
             let rounds = state.rounds;
-            self.needed.notify_one();
+            self.handover_needed.notify_one();
             let waited = self.round_ended.wait_while_until(
                 &mut state,
                 |state| state.rounds == rounds,
@@ -127,11 +131,11 @@ impl Space {
         }
     }
 
-    pub(crate) async fn until_push_needs_room(&self) {
-        self.needed.notified().await;
+    pub(crate) async fn wait_for_push_demand(&self) {
+        self.handover_needed.notified().await;
     }
 
-    pub(crate) fn note_round(&self, round: Round) {
+    pub(crate) fn record_round(&self, round: HandoverRound) {
         self.state.lock().last_round = round;
     }
 
@@ -142,21 +146,21 @@ impl Space {
     }
 
     /// Whether paths cannot be handed over because only read-only members have capacity.
-    pub(crate) fn lacks_writer(&self) -> bool {
-        self.state.lock().last_round.lacks_writer
+    pub(crate) fn is_missing_writer(&self) -> bool {
+        self.state.lock().last_round.is_missing_writer
     }
 
     /// Discards the cached count of protected bytes, so that the next measurement scans the store.
-    pub(crate) fn forget_protected(&self) {
+    pub(crate) fn invalidate_protected(&self) {
         self.state.lock().protected = None;
     }
 
     /// Measures the capacity. If `len` more bytes fit even when all used bytes count as protected, it skips the scan.
-    fn room(&self, len: u64) -> Result<StorageCapacity, StoreError> {
+    fn measure(&self, len: u64) -> Result<StorageCapacity, StoreError> {
         let usage = self.store.usage();
         let used = usage.pack_bytes + usage.derived_bytes;
         let (disk, free) = self.store.disk_space()?;
-        let mut room = StorageCapacity {
+        let mut capacity = StorageCapacity {
             cap: usage.size_cap,
             used,
             protected: used,
@@ -164,33 +168,33 @@ impl Space {
             free,
         };
         let state = self.state.lock();
-        if room.fits_promise(len + state.reserved + state.incoming()) {
-            return Ok(room);
+        if capacity.fits_promise(len + state.reserved + state.incoming()) {
+            return Ok(capacity);
         }
-        let known = state.protected;
+        let cached = state.protected;
         drop(state);
-        let bytes = match known {
-            Some(known) if known.is_fresh(usage.pack_bytes) => known.bytes,
+        let bytes = match cached {
+            Some(cached) if cached.is_fresh(usage.pack_bytes) => cached.bytes,
             Some(_) | None => {
-                let begun = Instant::now();
+                let started_at = Instant::now();
                 let bytes = self.store.protected_bytes()? + usage.derived_bytes;
-                self.state.lock().protected = Some(Protected {
+                self.state.lock().protected = Some(ProtectedBytes {
                     bytes,
                     pack_bytes: usage.pack_bytes,
                     counted_at: Instant::now(),
-                    took: begun.elapsed(),
+                    took: started_at.elapsed(),
                 });
                 bytes
             }
         };
-        room.protected = bytes.min(used);
-        Ok(room)
+        capacity.protected = bytes.min(used);
+        Ok(capacity)
     }
 }
 
 /// A cached count of the bytes that may not be evicted. Counting them requires a scan of the store.
 #[derive(Clone, Copy)]
-struct Protected {
+struct ProtectedBytes {
     bytes: u64,
     /// The size of the pack files at the time of the count.
     pack_bytes: u64,
@@ -198,15 +202,15 @@ struct Protected {
     took: Duration,
 }
 
-impl Protected {
+impl ProtectedBytes {
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();
         age < CpuShare::Unhurried.rest(self.took)
-            || (pack_bytes == self.pack_bytes && age < UNCHANGED_FOR)
+            || (pack_bytes == self.pack_bytes && age < UNCHANGED_TTL)
     }
 }
 
-impl SpaceState {
+impl CapacityState {
     fn incoming(&self) -> u64 {
         match self.incoming {
             Some((len, until)) if Instant::now() < until => len,
@@ -217,16 +221,16 @@ impl SpaceState {
 
 /// What a promise needs space for, which decides the limits that apply.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum ReservationKind {
     /// The path is already stored, but the promise will prevent its eviction.
     Stored,
     /// The path has to be fetched too.
     Fetched,
     /// The path has to be fetched, but the bucket or an upstream has it, so it can be evicted.
-    Spare,
+    Evictable,
 }
 
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Without writes, only the promises of others and the bucket change what is protected.
-const UNCHANGED_FOR: Duration = Duration::from_secs(30);
-const INCOMING_FOR: Duration = Duration::from_secs(10);
+const UNCHANGED_TTL: Duration = Duration::from_secs(30);
+const INCOMING_TTL: Duration = Duration::from_secs(10);

@@ -13,37 +13,37 @@ use crate::caches::signatures::is_signed;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::path_build::Build;
+use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::attachments::Attachments;
-use crate::cluster::paths::expected::ExpectedRecords;
+use crate::cluster::paths::attachments::AttachmentTracker;
+use crate::cluster::paths::expected_records::ExpectedRecords;
 use crate::cluster::paths::promises::CopyCounter;
-use crate::cluster::paths::retention::{Needed, Retention};
-use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::paths::retention::{Retention, RetentionReason};
+use crate::cluster::replica::change_error::ShareError;
 
 /// Builds a [`PathState`] for paths of one cache. The planner makes one for each batch. It blocks and changes nothing.
-pub(crate) struct Survey<'a> {
+pub(crate) struct PathInspector<'a> {
     pub(crate) announcer: &'a PathAnnouncer,
-    pub(crate) attachments: &'a Attachments,
+    pub(crate) attachments: &'a AttachmentTracker,
     pub(crate) retention: &'a Retention,
-    pub(crate) expected: &'a ExpectedRecords,
+    pub(crate) expected_records: &'a ExpectedRecords,
     pub(crate) cache: &'a SharedCache,
     pub(crate) counter: CopyCounter<'a>,
-    pub(crate) knows_cache: bool,
+    pub(crate) is_cache_known: bool,
     pub(crate) may_write: bool,
     pub(crate) trigger: PlanTrigger,
 }
 
-impl Survey<'_> {
+impl PathInspector<'_> {
     /// `row` is the path's entry in the store, whether or not its NAR is damaged.
-    pub(crate) fn state(
+    pub(crate) fn inspect(
         &self,
         hash: StorePathHash,
         row: Option<&PathRow>,
     ) -> Result<PathState, ShareError> {
         let ClusterContext { local, view, .. } = self.context();
         let id = self.cache.id;
-        let stored = row.map(|row| self.stored(row)).transpose()?;
+        let stored = row.map(|row| self.inspect_stored(row)).transpose()?;
         let attached = local.store.attachments(&self.cache.name, &hash)?;
         let mut missing_attachments = Vec::new();
         if stored.is_some() {
@@ -51,17 +51,17 @@ impl Survey<'_> {
             missing_attachments.retain(|record| attached.iter().all(|blob| blob.key != record.key));
         }
         let shortfalls = view.read(|directory, log| {
-            let builds = directory.versions(id, hash).into_iter();
-            builds
-                .map(|nar| self.counter.copies(directory, Build { hash, nar }))
+            let versions = directory.versions(id, hash).into_iter();
+            versions
+                .map(|nar| self.counter.copies(directory, PathVersion { hash, nar }))
                 .filter_map(|copies| self.counter.members.shortfall(directory, log, &copies))
                 .collect()
         });
         let dots = view.dots(id, &hash);
         Ok(PathState {
-            is_cache_known: self.knows_cache,
+            is_cache_known: self.is_cache_known,
             may_write: self.may_write,
-            sync_state: view.knowledge(),
+            sync_state: view.sync_state(),
             trigger: self.trigger,
             is_announced: !dots.is_empty(),
             has_own_record: dots.iter().any(|dot| dot.node == view.me),
@@ -72,53 +72,56 @@ impl Survey<'_> {
         })
     }
 
-    fn stored(&self, row: &PathRow) -> Result<StoredPath, ShareError> {
+    fn inspect_stored(&self, row: &PathRow) -> Result<StoredPath, ShareError> {
         let ClusterContext { local, view, .. } = self.context();
         let members = &self.counter.members;
-        let Build { hash, nar } = Build::of(&row.info);
+        let PathVersion { hash, nar } = PathVersion::of(&row.info);
         let push = (&row.info, UnixTime(row.pushed_at));
-        let difference = view
+        let mismatch = view
             .read(|directory, log| members.compare(directory, log, push, self.trigger.depth()))?
-            .map(|standing| self.difference(row, standing))
+            .map(|status| self.mismatch(row, status))
             .transpose()?;
-        let copies = self.counter.copies(&view.directory(), Build { hash, nar });
+        let copies = self
+            .counter
+            .copies(&view.directory(), PathVersion { hash, nar });
         Ok(StoredPath {
             has_successors: members.has_successors(&copies),
             is_intact: !local.store.is_damaged(&row.info.nar_hash),
-            is_promised: self.announcer.promises.has_given(self.cache.id, row),
+            is_promised: self.announcer.promises.has_promised(self.cache.id, row),
             is_unwanted: view.read(|directory, log| members.is_unwanted(directory, log, hash)),
             nar,
-            mismatch: difference,
+            mismatch,
         })
     }
 
-    fn difference(&self, row: &PathRow, standing: PathStatus) -> Result<IndexMismatch, StoreError> {
+    fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<IndexMismatch, StoreError> {
         let cache = self.cache;
-        let Build { hash, nar } = Build::of(&row.info);
-        let is_needed = |needed| self.retention.is_needed_here(cache, &hash, needed);
-        let awaits_record = awaits_record(self.announcer, self.expected, (cache.id, hash));
-        Ok(match (standing, self.rejoined(row)) {
+        let PathVersion { hash, nar } = PathVersion::of(&row.info);
+        let is_needed = |reason| self.retention.is_needed_here(cache, &hash, reason);
+        let is_awaiting_record =
+            is_awaiting_record(self.announcer, self.expected_records, (cache.id, hash));
+        Ok(match (status, self.rejoin_origin(row)) {
             (PathStatus::Alive(record), _) => IndexMismatch::Signatures(Box::new(record.info)),
             (PathStatus::Unverified, _) => IndexMismatch::Unverified,
-            (PathStatus::Unrecorded, Some(arrival)) => IndexMismatch::Rejoined {
-                origin: arrival,
+            (PathStatus::Unrecorded, Some(origin)) => IndexMismatch::Rejoined {
+                origin,
                 is_signed: is_signed(cache, &row.info),
             },
-            _ if awaits_record => IndexMismatch::AwaitsRecord,
+            _ if is_awaiting_record => IndexMismatch::AwaitsRecord,
             (PathStatus::Removed, _) => IndexMismatch::Removed,
             // A pin counts as a use here.
             (PathStatus::Expired, _) => IndexMismatch::Expired {
-                is_needed: is_needed(Needed::ByUse)?,
+                is_needed: is_needed(RetentionReason::Use)?,
             },
             (PathStatus::Unrecorded, None) => IndexMismatch::Unrecorded {
                 is_used: self.retention.is_read_elsewhere(cache, &hash)
-                    || is_needed(Needed::ByUse)?,
-                is_pinned: is_needed(Needed::ByPins)?,
+                    || is_needed(RetentionReason::Use)?,
+                is_pinned: is_needed(RetentionReason::Pin)?,
                 is_doubtful: self.announcer.was_absent_since(row.pushed_at),
             },
             (PathStatus::Replaced(dot, record), _) => IndexMismatch::Replaced(ReplacedVersion {
                 rival: self.announcer.promises.rival(&record),
-                is_announced: self.context().view.build(cache.id, &hash, nar).is_some(),
+                is_announced: self.context().view.version(cache.id, &hash, nar).is_some(),
                 is_signed: is_signed(cache, &row.info),
                 dot,
                 record,
@@ -126,7 +129,7 @@ impl Survey<'_> {
         })
     }
 
-    fn rejoined(&self, row: &PathRow) -> Option<RejoinOrigin> {
+    fn rejoin_origin(&self, row: &PathRow) -> Option<RejoinOrigin> {
         if self.trigger != PlanTrigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
             None
         } else if left_at(self.cache) <= Some(row.pushed_at) {
@@ -152,10 +155,10 @@ fn left_at(cache: &SharedCache) -> Option<u64> {
 
 /// Whether a record of a stored path is on its way: from the outbox, or from the member that sent or
 /// signed the path.
-pub(super) fn awaits_record(
+pub(super) fn is_awaiting_record(
     announcer: &PathAnnouncer,
-    expected: &ExpectedRecords,
+    expected_records: &ExpectedRecords,
     path: PathKey,
 ) -> bool {
-    announcer.is_noted(path.0, &path.1) || expected.contains(path)
+    announcer.is_pending(path.0, &path.1) || expected_records.contains(path)
 }

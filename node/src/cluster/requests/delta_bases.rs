@@ -16,18 +16,18 @@ use attic_store::{PathInfo, StorePath};
 use tokio::time::sleep;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::requests::nix_store_request::{offered_to, store_audience};
+use crate::cluster::requests::nix_store_access::{paths_offered_to, store_audience};
 use crate::local::Local;
 use crate::local::base::{Base, NoBase};
 use crate::sys::task::blocking;
 
 /// Opens the base that a member names in a delta request, if the member may read it. `provider/deltas.rs` calls it.
-pub(crate) trait BaseSource: Send + Sync + 'static {
+pub(crate) trait DeltaBaseSource: Send + Sync + 'static {
     /// This call blocks.
     fn open(&self, member: NodeId, cache: CacheId, name: DeltaBaseId) -> Result<Base, NoBase>;
 }
 
-impl BaseSource for ClusterContext {
+impl DeltaBaseSource for ClusterContext {
     fn open(&self, member: NodeId, id: CacheId, name: DeltaBaseId) -> Result<Base, NoBase> {
         let local = &self.local;
         let cache = local.caches.find_shared(&id).ok_or(NoBase::Unusable)?;
@@ -39,7 +39,7 @@ impl BaseSource for ClusterContext {
         {
             return Base::in_store(&local.store, &row.info);
         }
-        match offered_to(self, member, id, vec![name.path]).pop() {
+        match paths_offered_to(self, member, id, vec![name.path]).pop() {
             Some(info) if info.nar_hash == name.nar => Base::in_nix_store(&local.nix_store, &info),
             Some(_) | None => Err(NoBase::Unusable),
         }
@@ -48,14 +48,14 @@ impl BaseSource for ClusterContext {
 
 /// An older version of a package that this node has, and could use as a base.
 #[derive(Clone)]
-pub(crate) struct Candidate {
+pub(crate) struct BaseCandidate {
     pub(crate) info: PathInfo,
     pub(crate) is_in_nix_store: bool,
     /// The members that may be told about this path.
     pub(crate) members: Vec<NodeId>,
 }
 
-impl Candidate {
+impl BaseCandidate {
     /// Opens the base. It retries briefly while the store is busy, because a closure has many paths hashed at once.
     pub(crate) async fn open(&self, local: &Arc<Local>) -> Option<Base> {
         let started = Instant::now();
@@ -80,12 +80,12 @@ impl Candidate {
 
 /// The older versions of `path` that at least one of `members` may be told about. Those in the cache come first,
 /// then those in the Nix store, each from new to old. This call blocks.
-pub(crate) fn candidates(
+pub(crate) fn find_candidates(
     context: &ClusterContext,
     id: CacheId,
     path: &StorePath,
     mut members: Vec<NodeId>,
-) -> Vec<Candidate> {
+) -> Vec<BaseCandidate> {
     let local = &context.local;
     let Some(cache) = local.caches.find_shared(&id) else {
         return Vec::new();
@@ -93,14 +93,14 @@ pub(crate) fn candidates(
     context.view.retain_readers(&mut members, id);
     let mut candidates = Vec::new();
     for row in local.store.family(&cache.name, path).unwrap_or_default() {
-        candidates.push(Candidate {
+        candidates.push(BaseCandidate {
             info: row.info,
             is_in_nix_store: false,
             members: members.clone(),
         });
     }
     for info in local.nix_store.offered_family(&local.caches, &cache, path) {
-        candidates.push(Candidate {
+        candidates.push(BaseCandidate {
             members: store_audience(context, (id, *info.path.hash()), members.clone()),
             is_in_nix_store: true,
             info,
@@ -113,16 +113,16 @@ pub(crate) fn candidates(
 
 /// Compares the first few candidates that some member has, and returns the one with the most `shared_chunks`, or on a
 /// tie the nearest in size. Its `members` are reduced to those that have it.
-pub(crate) fn choose(
-    mut candidates: Vec<Candidate>,
+pub(crate) fn choose_base(
+    mut candidates: Vec<BaseCandidate>,
     nar_size: u64,
-    holds: impl Fn(NodeId, &PathInfo) -> bool,
-    shared_chunks: impl Fn(&Candidate) -> usize,
-) -> Option<Candidate> {
+    has_path: impl Fn(NodeId, &PathInfo) -> bool,
+    shared_chunks: impl Fn(&BaseCandidate) -> usize,
+) -> Option<BaseCandidate> {
     candidates.retain_mut(|candidate| {
         candidate
             .members
-            .retain(|member| holds(*member, &candidate.info));
+            .retain(|member| has_path(*member, &candidate.info));
         !candidate.members.is_empty()
     });
     candidates.truncate(COMPARED_MAX);

@@ -7,43 +7,43 @@ use attic_p2p::copies::SweepDepth;
 use attic_p2p::directory::ViewChange;
 use thiserror::Error;
 
-use crate::cluster::caches::apply::Applier;
-use crate::cluster::caches::steps::{Step, Steps, steps_for};
+use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_for};
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::replica::share_error::ShareError;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The background worker that retries the steps that have failed or had to wait.
-pub(crate) struct StepRepeater(pub(crate) Arc<Applier>);
+pub(crate) struct StepRetrier(pub(crate) Arc<DirectoryApplier>);
 
 #[derive(Debug, Error)]
 #[error("{step}")]
-pub(crate) struct StepError {
-    step: Step,
+pub(crate) struct ApplyStepError {
+    step: ApplyStep,
     source: Box<ShareError>,
 }
 
 /// The state of one pass over a set of steps. A step can add further steps to the pass.
 #[derive(Default)]
-struct Pass {
-    ahead: Steps,
+struct StepPass {
+    remaining: ApplySteps,
     /// The steps that have run, with or without success.
-    done: Steps,
+    done: ApplySteps,
     /// The steps that have run and failed, or have to wait.
-    left: Steps,
-    errors: Vec<StepError>,
+    still_due: ApplySteps,
+    errors: Vec<ApplyStepError>,
 }
 
-impl Worker for StepRepeater {
-    type Error = StepError;
+impl Worker for StepRetrier {
+    type Error = ApplyStepError;
 
     fn name(&self) -> &'static str {
         "follower of the logs"
     }
 
-    async fn step(&mut self) -> Result<Duration, StepError> {
-        self.0.blocking(Applier::follow_due).await
+    async fn step(&mut self) -> Result<Duration, ApplyStepError> {
+        self.0.blocking(DirectoryApplier::retry_due_steps).await
     }
 
     async fn woken(&mut self) {
@@ -51,13 +51,13 @@ impl Worker for StepRepeater {
     }
 }
 
-impl Applier {
+impl DirectoryApplier {
     /// Runs `steps` for a command that needs to know the result.
     ///
     /// **Errors**: returns the error of the first of `steps` that failed. That step stays due, and the others have run.
-    pub(crate) fn follow(&self, steps: &[Step]) -> Result<(), ShareError> {
+    pub(crate) fn run_steps(&self, steps: &[ApplyStep]) -> Result<(), ShareError> {
         let pass = self.run_pass(steps.iter().copied().collect());
-        self.keep_due(pass.left);
+        self.mark_due(pass.still_due);
         let mut errors = pass.errors.into_iter();
         match errors.find(|error| steps.contains(&error.step)) {
             Some(error) => Err(*error.source),
@@ -66,42 +66,42 @@ impl Applier {
     }
 
     /// Runs `steps`, and leaves the failed ones to the [`StepRetrier`]. Returns all steps that have run.
-    pub(crate) fn follow_or_repeat(&self, steps: Steps) -> Steps {
+    pub(crate) fn run_or_retry(&self, steps: ApplySteps) -> ApplySteps {
         let pass = self.run_pass(steps);
-        self.keep_due(pass.left);
+        self.mark_due(pass.still_due);
         pass.done
     }
 
     /// Runs the steps that `changes` make due, in the same way as [`run_or_retry`](Self::run_or_retry).
-    pub(crate) fn follow_changes(&self, changes: &[ViewChange]) -> Steps {
-        let done = self.follow_or_repeat(changes.iter().flat_map(steps_for).collect());
+    pub(crate) fn apply_changes(&self, changes: &[ViewChange]) -> ApplySteps {
+        let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
         if self.view.replica().log().has_unwritten() {
-            self.keep_due(Steps::from([Step::SyncLogs]));
+            self.mark_due(ApplySteps::from([ApplyStep::SyncLogs]));
         }
         if self.remember_private_paths(changes).is_err() {
-            self.keep_due(Steps::from([Step::PrivateHistory]));
+            self.mark_due(ApplySteps::from([ApplyStep::PrivateHistory]));
         }
         done
     }
 
     /// Retries the due steps. Returns the time until the next attempt.
-    fn follow_due(&self) -> Result<Duration, StepError> {
-        let due = std::mem::take(&mut *self.due.lock());
+    fn retry_due_steps(&self) -> Result<Duration, ApplyStepError> {
+        let due = std::mem::take(&mut *self.due_steps.lock());
         let pass = self.run_pass(due);
-        let rest = if pass.left.is_empty() {
+        let pause = if pass.still_due.is_empty() {
             UNTIL_WOKEN
         } else {
-            LOOK_EVERY
+            POLL_INTERVAL
         };
-        self.due.lock().extend(pass.left);
+        self.due_steps.lock().extend(pass.still_due);
         match pass.errors.into_iter().next() {
             Some(error) => Err(error),
-            None => Ok(rest),
+            None => Ok(pause),
         }
     }
 
-    fn keep_due(&self, steps: Steps) {
-        let mut due = self.due.lock();
+    fn mark_due(&self, steps: ApplySteps) {
+        let mut due = self.due_steps.lock();
         for step in steps {
             if due.insert(step) {
                 self.became_due.notify_one();
@@ -109,69 +109,73 @@ impl Applier {
         }
     }
 
-    fn run_pass(&self, steps: Steps) -> Pass {
-        let mut pass = Pass {
-            ahead: steps,
-            ..Pass::default()
+    fn run_pass(&self, steps: ApplySteps) -> StepPass {
+        let mut pass = StepPass {
+            remaining: steps,
+            ..StepPass::default()
         };
-        while let Some(step) = pass.ahead.pop_first() {
+        while let Some(step) = pass.remaining.pop_first() {
             pass.done.insert(step);
-            if let Err(error) = self.run(step, &mut pass) {
+            if let Err(error) = self.run_step(step, &mut pass) {
                 let source = Box::new(error);
-                pass.left.insert(step);
-                pass.errors.push(StepError { step, source });
+                pass.still_due.insert(step);
+                pass.errors.push(ApplyStepError { step, source });
             }
         }
         pass
     }
 
     /// Runs one step. Even a step that fails may have changed state in memory, so it still adds its follow-up steps.
-    fn run(&self, step: Step, pass: &mut Pass) -> Result<(), ShareError> {
+    fn run_step(&self, step: ApplyStep, pass: &mut StepPass) -> Result<(), ShareError> {
         let events = &self.planner.context.events;
         let retention = &self.configs.retention;
         match step {
-            Step::SyncLogs => self.view.sync_logs()?,
-            Step::Members => {
-                self.members.follow(&self.view.directory());
+            ApplyStep::SyncLogs => self.view.sync_logs()?,
+            ApplyStep::Members => {
+                self.members.apply_directory(&self.view.directory());
                 events.send(ClusterEvent::PeersChanged);
             }
-            Step::ReaderKeys => {
-                if self.writer.keys.take_granted()? {
-                    pass.ahead
-                        .extend(steps_for(&ViewChange::Everything).range(Step::Caches..));
+            ApplyStep::ReaderKeys => {
+                if self.writer.keys.install_granted()? {
+                    pass.remaining
+                        .extend(steps_for(&ViewChange::Everything).range(ApplyStep::Caches..));
                 }
                 self.writer.keys.save()?;
             }
-            Step::AnnounceCaches => self.configs.reannounce_caches()?,
-            Step::Caches => {
+            ApplyStep::AnnounceCaches => self.configs.reannounce_caches()?,
+            ApplyStep::Caches => {
                 let generation = self.local.caches.generation();
                 let adopted = self.adopt_caches();
                 if self.local.caches.generation() != generation {
-                    pass.ahead
-                        .extend([Step::SigningKeys, Step::AllPins, Step::Rejoin]);
+                    pass.remaining.extend([
+                        ApplyStep::SigningKeys,
+                        ApplyStep::AllPins,
+                        ApplyStep::Rejoin,
+                    ]);
                 }
-                retention.forget_unused();
+                retention.invalidate_path_sets();
                 self.local.period_changed.notify_one();
                 adopted?;
             }
-            Step::SigningKeys => {
+            ApplyStep::SigningKeys => {
                 let generation = self.local.caches.generation();
-                let taken = self.take_keys();
+                let installed = self.install_signing_keys();
                 if self.local.caches.generation() != generation {
-                    pass.ahead.extend([Step::MergeConfigs, Step::Grants]);
+                    pass.remaining
+                        .extend([ApplyStep::MergeConfigs, ApplyStep::Grants]);
                 }
-                taken?;
+                installed?;
             }
-            Step::MergeConfigs => self.configs.merge_configs()?,
-            Step::Grants => self.configs.grant_to_all()?,
-            Step::PrivateHistory => self.remember_private_caches()?,
-            Step::AllPins => {
+            ApplyStep::MergeConfigs => self.configs.merge_configs()?,
+            ApplyStep::Grants => self.configs.grant_missing_keys()?,
+            ApplyStep::PrivateHistory => self.remember_private_caches()?,
+            ApplyStep::AllPins => {
                 let caches = self.local.caches.shared();
-                pass.ahead
-                    .extend(caches.iter().map(|cache| Step::Pins(cache.id)));
+                pass.remaining
+                    .extend(caches.iter().map(|cache| ApplyStep::Pins(cache.id)));
             }
-            Step::Pins(cache) => retention.follow_pins(cache)?,
-            Step::AllPaths => {
+            ApplyStep::Pins(cache) => retention.copy_pins_to_store(cache)?,
+            ApplyStep::AllPaths => {
                 events.send(ClusterEvent::HoldersChanged);
                 self.planner
                     .promises
@@ -181,9 +185,9 @@ impl Applier {
                     self.planner.announcer.retry_due.notify_one();
                 }
             }
-            Step::Rejoin => {
+            ApplyStep::Rejoin => {
                 if !self.finish_rejoining()? {
-                    pass.left.insert(Step::Rejoin);
+                    pass.still_due.insert(ApplyStep::Rejoin);
                 }
             }
         }
@@ -192,4 +196,4 @@ impl Applier {
 }
 
 /// How often a waiting step is retried. It waits for this node to catch up with the logs, which no event reports.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);

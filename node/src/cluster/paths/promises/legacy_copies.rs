@@ -15,16 +15,16 @@ use crate::sys::clock::unix_now;
 
 /// The last reply of each legacy member, by path. `jobs/copies/requester.rs` fills it, and `CopyCounter` reads it.
 #[derive(Default)]
-pub(crate) struct OlderCopies(Mutex<BTreeMap<PathKey, Vec<OlderCopy>>>);
+pub(crate) struct LegacyCopies(Mutex<BTreeMap<PathKey, Vec<LegacyCopy>>>);
 
-struct OlderCopy {
+struct LegacyCopy {
     node: NodeId,
     is_confirmed: bool,
     /// The Unix time at which the copy was confirmed or requested.
     at: u64,
 }
 
-impl OlderCopies {
+impl LegacyCopies {
     /// The members that have confirmed a copy. The reply of a connected member counts only for
     /// `age_max`, since it may hand the path over without telling this node.
     pub(super) fn confirmed(
@@ -52,7 +52,7 @@ impl OlderCopies {
         nodes
     }
 
-    pub(crate) fn confirm(&self, key: PathKey, node: NodeId) {
+    pub(crate) fn record_confirmed(&self, key: PathKey, node: NodeId) {
         self.set(key, node, true);
     }
 
@@ -60,17 +60,17 @@ impl OlderCopies {
     ///
     /// A full member fetches every path that is requested, and then evicts it again. So each path is requested from it
     /// only once a day.
-    pub(crate) fn deny(&self, key: PathKey, node: NodeId) -> Option<Duration> {
+    pub(crate) fn record_missing(&self, key: PathKey, node: NodeId) -> Option<Duration> {
         let mut all = self.0.lock();
         let copies = all.get_mut(&key)?;
         let copy = copies.iter_mut().find(|copy| copy.node == node)?;
         copy.is_confirmed = false;
         let ago = Duration::from_secs(unix_now().abs_diff(copy.at));
-        (ago < ASK_AGAIN_AFTER).then_some(ago)
+        (ago < REQUEST_AGAIN_AFTER).then_some(ago)
     }
 
     /// Records that a member has started to fetch a path.
-    pub(crate) fn asked(&self, key: PathKey, node: NodeId) {
+    pub(crate) fn record_fetch_request(&self, key: PathKey, node: NodeId) {
         self.set(key, node, false);
     }
 
@@ -78,7 +78,7 @@ impl OlderCopies {
         let mut all = self.0.lock();
         let copies = all.entry(key).or_default();
         copies.retain(|copy| copy.node != node);
-        copies.push(OlderCopy {
+        copies.push(LegacyCopy {
             node,
             is_confirmed,
             at: unix_now(),
@@ -94,5 +94,5 @@ impl OlderCopies {
 /// A repair queries the member again before its reply expires. Otherwise this node's fetched copies would briefly look
 /// like last copies, and a full node would hand other paths over each time.
 pub(super) const RECONFIRM_AFTER: Duration = Duration::from_secs(5 * 60);
-pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const CONFIRMATION_TTL: Duration = Duration::from_secs(10 * 60);
+const REQUEST_AGAIN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);

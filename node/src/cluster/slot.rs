@@ -10,7 +10,7 @@ use crate::api::failure::Failure;
 
 /// Contains one cluster component while the node is in a cluster, and is empty otherwise. The services, the resolver
 /// and the background jobs each have a slot, because they outlive every join and leave.
-pub(crate) struct Current<T>(watch::Sender<ClusterPhase<T>>);
+pub(crate) struct ClusterSlot<T>(watch::Sender<ClusterPhase<T>>);
 
 enum ClusterPhase<T> {
     /// The node already serves requests, but does not know yet whether it is in a cluster. Requests wait for the
@@ -19,22 +19,22 @@ enum ClusterPhase<T> {
     Started(Option<T>),
 }
 
-impl<T> Default for Current<T> {
-    fn default() -> Current<T> {
-        Current(watch::Sender::new(ClusterPhase::Started(None)))
+impl<T> Default for ClusterSlot<T> {
+    fn default() -> ClusterSlot<T> {
+        ClusterSlot(watch::Sender::new(ClusterPhase::Started(None)))
     }
 }
 
-impl<T: Clone> Current<T> {
+impl<T: Clone> ClusterSlot<T> {
     pub(crate) fn get(&self) -> Option<T> {
         match &*self.0.borrow() {
             ClusterPhase::Starting(_) => None,
-            ClusterPhase::Started(part) => part.clone(),
+            ClusterPhase::Started(component) => component.clone(),
         }
     }
 
     /// Like `get`, but in the first seconds after startup waits until `set` is called.
-    pub(crate) async fn started(&self) -> Option<T> {
+    pub(crate) async fn get_once_started(&self) -> Option<T> {
         if let Some(deadline) = self.starting_until() {
             let mut state = self.0.subscribe();
             let started = state.wait_for(|state| matches!(state, ClusterPhase::Started(_)));
@@ -61,15 +61,15 @@ impl<T: Clone> Current<T> {
     }
 
     /// Replaces the component, ends the startup phase, and returns the previous component.
-    pub(crate) fn set(&self, part: Option<T>) -> Option<T> {
-        match self.0.send_replace(ClusterPhase::Started(part)) {
+    pub(crate) fn set(&self, component: Option<T>) -> Option<T> {
+        match self.0.send_replace(ClusterPhase::Started(component)) {
             ClusterPhase::Starting(_) => None,
-            ClusterPhase::Started(before) => before,
+            ClusterPhase::Started(previous) => previous,
         }
     }
 }
 
-pub(crate) fn no_cluster() -> Failure {
+pub(crate) fn no_cluster_failure() -> Failure {
     Failure::new(ErrorKind::NoCluster, "this node is in no cluster")
 }
 

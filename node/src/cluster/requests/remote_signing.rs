@@ -14,9 +14,9 @@ use tokio::task::spawn_blocking;
 use crate::cluster::network::query::SignReply;
 
 /// The state of both sides. `service/push/signing.rs` uses it as the requester, and `sign_for_peer.rs` as the signer.
-pub(crate) struct Signings {
+pub(crate) struct RemoteSigningState {
     /// The signing tasks that this node is running for peers.
-    tasks: Mutex<BTreeMap<TaskKey, watch::Receiver<SignReply>>>,
+    tasks: Mutex<BTreeMap<SigningTaskKey, watch::Receiver<SignReply>>>,
     /// Reference counts of the NARs that each signer may read.
     granted: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
     /// Path records that are too long for a request, by their hash.
@@ -25,9 +25,9 @@ pub(crate) struct Signings {
     pub(crate) requests: Arc<Semaphore>,
 }
 
-impl Default for Signings {
-    fn default() -> Signings {
-        Signings {
+impl Default for RemoteSigningState {
+    fn default() -> RemoteSigningState {
+        RemoteSigningState {
             tasks: Mutex::default(),
             granted: Mutex::default(),
             long_paths: Mutex::default(),
@@ -36,11 +36,11 @@ impl Default for Signings {
     }
 }
 
-impl Signings {
+impl RemoteSigningState {
     /// Lets a node read a NAR for as long as the grant lives.
-    pub(crate) fn grant(&self, node: NodeId, nar: NarHash) -> ReadGrant<'_> {
+    pub(crate) fn grant(&self, node: NodeId, nar: NarHash) -> NarReadGrant<'_> {
         *self.granted().entry((node, nar)).or_default() += 1;
-        ReadGrant(self, (node, nar))
+        NarReadGrant(self, (node, nar))
     }
 
     /// Whether `node` may read the NAR in order to sign it.
@@ -71,7 +71,7 @@ impl Signings {
     /// report `Working` forever.
     pub(crate) async fn run(
         &self,
-        key: TaskKey,
+        key: SigningTaskKey,
         status: watch::Sender<SignReply>,
         work: impl FnOnce() -> SignReply + Send + 'static,
     ) {
@@ -87,21 +87,23 @@ impl Signings {
         self.granted.lock()
     }
 
-    pub(crate) fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskKey, watch::Receiver<SignReply>>> {
+    pub(crate) fn tasks(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<SigningTaskKey, watch::Receiver<SignReply>>> {
         self.tasks.lock()
     }
 }
 
 /// The requester and the hash of its request.
-type TaskKey = (NodeId, [u8; 32]);
+type SigningTaskKey = (NodeId, [u8; 32]);
 
 /// A guard that lets one signer read one NAR until it is dropped.
-pub(crate) struct ReadGrant<'a>(&'a Signings, (NodeId, NarHash));
+pub(crate) struct NarReadGrant<'a>(&'a RemoteSigningState, (NodeId, NarHash));
 
-impl Drop for ReadGrant<'_> {
+impl Drop for NarReadGrant<'_> {
     fn drop(&mut self) {
-        let ReadGrant(signings, key) = *self;
-        let mut granted = signings.granted();
+        let NarReadGrant(signing_state, key) = *self;
+        let mut granted = signing_state.granted();
         if let Some(count @ 2..) = granted.remove(&key) {
             granted.insert(key, count - 1);
         }

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Describes the server at `address` in words. Returns `None` if nothing responds, or the protocol is unknown.
-pub(super) async fn other_server(address: &Multiaddr) -> Option<&'static str> {
+pub(super) async fn identify_server(address: &Multiaddr) -> Option<&'static str> {
     if is_circuit(address) {
         return None;
     }
@@ -18,7 +18,7 @@ pub(super) async fn other_server(address: &Multiaddr) -> Option<&'static str> {
     let ["", _, host, "tcp", port, ..] = text.split('/').collect::<Vec<_>>()[..] else {
         return None;
     };
-    let first = timeout(ANSWER_MAX, first_bytes(host, port.parse().ok()?));
+    let first = timeout(PROBE_TIMEOUT, read_first_bytes(host, port.parse().ok()?));
     match &first.await.ok()?? {
         b"HTTP" => Some("a web server or proxy"),
         // These bytes begin a TLS alert.
@@ -29,7 +29,7 @@ pub(super) async fn other_server(address: &Multiaddr) -> Option<&'static str> {
 }
 
 /// Sends a plain HTTP request and reads the start of the response. A TLS server responds to it too, with an error.
-async fn first_bytes(host: &str, port: u16) -> Option<[u8; 4]> {
+async fn read_first_bytes(host: &str, port: u16) -> Option<[u8; 4]> {
     let mut stream = TcpStream::connect((host, port)).await.ok()?;
     stream.write_all(b"HEAD / HTTP/1.0\r\n\r\n").await.ok()?;
     let mut first = [0; 4];
@@ -37,7 +37,7 @@ async fn first_bytes(host: &str, port: u16) -> Option<[u8; 4]> {
     Some(first)
 }
 
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -68,7 +68,7 @@ mod tests {
                 stream.read_exact(&mut [0; 19]).await.unwrap();
                 stream.write_all(answer).await.unwrap();
             };
-            assert_eq!(tokio::join!(other_server(&address), serve).0, expected);
+            assert_eq!(tokio::join!(identify_server(&address), serve).0, expected);
         }
     }
 }
