@@ -30,12 +30,12 @@ use tokio_util::task::TaskTracker;
 use crate::download::active::{Download, PassThroughWindow};
 use crate::download::block::BlockStorage;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
+use crate::download::handle::DownloadHandle;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{DownloadSpec, Holdback, Key, Purpose};
+use crate::download::spec::{DownloadKey, DownloadSpec, Purpose, WithheldBytes};
 use crate::download::store_queue::StoreQueue;
-use crate::download::table::{Stats, Table};
-use crate::download::verify::{Verified, transfer_and_verify};
+use crate::download::table::{DownloadStats, DownloadTable};
+use crate::download::verify::{NarProof, transfer_and_verify};
 use crate::metrics::Origin;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, spawn};
@@ -60,11 +60,11 @@ mod verify;
 /// At most one spooled download exists for each [`DownloadKey`]. Every download runs in its own task, and `shutdown`
 /// waits for these tasks.
 pub(crate) struct Downloads {
-    table: Mutex<Table>,
+    table: Mutex<DownloadTable>,
     storage: Arc<BlockStorage>,
     store_queue: StoreQueue,
     /// Limits the concurrent publications. Each takes a thread that may wait for the log, which needs a thread too.
-    publishing: Semaphore,
+    publish_permits: Semaphore,
     /// Limits the memory of all pass-throughs together, with one permit for each byte.
     pass_through_memory: Arc<Semaphore>,
     /// Wakes the clients that wait because their source has too many transfers.
@@ -75,7 +75,7 @@ pub(crate) struct Downloads {
 
 /// A counter that changes whenever a download leaves the spool.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark(u64);
+pub(crate) struct SpoolGeneration(u64);
 
 impl Downloads {
     /// `spool_dir` should be on the file system of the store.
@@ -86,7 +86,7 @@ impl Downloads {
             table: Mutex::default(),
             storage: Arc::new(storage),
             store_queue: StoreQueue::new(stop.clone()),
-            publishing: Semaphore::new(PUBLISHING_MAX),
+            publish_permits: Semaphore::new(PUBLISHING_MAX),
             pass_through_memory: Arc::new(Semaphore::new(PASS_THROUGH_MEMORY_MAX)),
             transfer_ended: Notify::new(),
             tasks: TaskTracker::new(),
@@ -99,16 +99,16 @@ impl Downloads {
     }
 
     /// Sets whether this is a CI job's node. Such a node stores a NAR only if a caller waits for it to be stored.
-    pub(crate) fn set_of_job(&self, is_of_job: bool) {
-        self.storage.is_of_job.store(is_of_job, Ordering::Relaxed);
+    pub(crate) fn set_ci_job(&self, is_ci_job: bool) {
+        self.storage.is_ci_job.store(is_ci_job, Ordering::Relaxed);
     }
 
     /// Starts or joins a download for a client. This waits while the node is busy, so the caller needs a deadline.
     /// It is cancel safe.
-    pub(crate) async fn for_client(
+    pub(crate) async fn start_for_client(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
-    ) -> Result<Handle, DownloadError> {
+    ) -> Result<DownloadHandle, DownloadError> {
         loop {
             match self.spool_or_pass_through(Arc::clone(&nar)).await {
                 Err(DownloadError::TooMany) => self.until_may_start(&nar.spec().key).await,
@@ -118,7 +118,7 @@ impl Downloads {
     }
 
     /// Waits until the download can be joined, or its source can take another transfer. This is cancel safe.
-    pub(crate) async fn until_may_start(&self, key: &Key) {
+    pub(crate) async fn until_may_start(&self, key: &DownloadKey) {
         loop {
             let ended = self.transfer_ended.notified();
             if self.table.lock().may_start(key) {
@@ -131,33 +131,33 @@ impl Downloads {
     async fn spool_or_pass_through(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
-    ) -> Result<Handle, DownloadError> {
+    ) -> Result<DownloadHandle, DownloadError> {
         let spec = nar.spec();
         // An upstream's file cannot be resumed, so a client that repeats its request has to join the same download.
         let needs_spool = spec.keep_as.is_some()
-            || spec.holdback == Holdback::Everything
+            || spec.withheld == WithheldBytes::Everything
             || spec.key.origin == Origin::Upstream;
-        if needs_spool && self.has_room(&spec).await {
+        if needs_spool && self.has_space(&spec).await {
             self.start_spooled(nar, Purpose::Client)
         } else {
-            self.pass_through(nar).await
+            self.start_pass_through(nar).await
         }
     }
 
     pub(crate) async fn can_keep(&self, spec: &DownloadSpec) -> bool {
-        spec.keep_as.is_some() && self.has_room_beside_others(spec).await
+        spec.keep_as.is_some() && self.has_space_with_spooled(spec).await
     }
 
     /// Returns whether there is space for a client's NAR in addition to all NARs that are in the spool.
-    pub(crate) async fn has_room(&self, spec: &DownloadSpec) -> bool {
+    pub(crate) async fn has_space(&self, spec: &DownloadSpec) -> bool {
         let mut spec = *spec;
-        if !self.storage.keeps(&spec) {
+        if !self.storage.is_kept(&spec) {
             spec.keep_as = None;
         }
-        self.has_room_beside_others(&spec).await
+        self.has_space_with_spooled(&spec).await
     }
 
-    async fn has_room_beside_others(&self, spec: &DownloadSpec) -> bool {
+    async fn has_space_with_spooled(&self, spec: &DownloadSpec) -> bool {
         let len = {
             let table = self.table.lock();
             if table.find(&spec.key).is_some() {
@@ -168,19 +168,19 @@ impl Downloads {
             }
             table.spooled_bytes().saturating_add(spec.stored_len())
         };
-        self.has_room_for(spec, len).await
+        self.has_space_for(spec, len).await
     }
 
     /// Returns whether a NAR could be kept if the spool were empty.
     pub(crate) async fn can_keep_when_idle(&self, spec: &DownloadSpec) -> bool {
-        spec.keep_as.is_some() && self.has_room_for(spec, spec.stored_len()).await
+        spec.keep_as.is_some() && self.has_space_for(spec, spec.stored_len()).await
     }
 
-    async fn has_room_for(&self, spec: &DownloadSpec, len: u64) -> bool {
+    async fn has_space_for(&self, spec: &DownloadSpec, len: u64) -> bool {
         let storage = Arc::clone(&self.storage);
         let spec = *spec;
-        let has_room = blocking(move || storage.has_room(&spec, len)).await;
-        has_room.unwrap_or_else(|error| {
+        let has_space = blocking(move || storage.has_space(&spec, len)).await;
+        has_space.unwrap_or_else(|error| {
             tracing::error!(cause = chain(&error), "check the room for a NAR");
             false
         })
@@ -191,13 +191,13 @@ impl Downloads {
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
         purpose: Purpose,
-    ) -> Result<Handle, DownloadError> {
+    ) -> Result<DownloadHandle, DownloadError> {
         let mut table = self.table.lock();
         let handle = match table.find(&nar.spec().key) {
             Some(download) if download.spec.contradicts(&nar.spec()) => {
                 return Err(DownloadError::Conflict);
             }
-            Some(download) => Handle::new(download, purpose),
+            Some(download) => DownloadHandle::new(download, purpose),
             None => self.start(&mut table, &nar, purpose, None)?,
         };
         table.add_path(nar);
@@ -206,61 +206,65 @@ impl Downloads {
     }
 
     /// Starts a download that has one reader and is not stored. This waits until memory is free.
-    pub(crate) async fn pass_through(
+    pub(crate) async fn start_pass_through(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
-    ) -> Result<Handle, DownloadError> {
+    ) -> Result<DownloadHandle, DownloadError> {
         let window = PassThroughWindow::reserve(&self.pass_through_memory, &nar.spec()).await;
         self.start(&mut self.table.lock(), &nar, Purpose::Client, Some(window))
     }
 
     /// Joins a download that is under way or not stored yet.
-    pub(crate) fn join(&self, key: &Key, purpose: Purpose) -> Option<Handle> {
+    pub(crate) fn join(&self, key: &DownloadKey, purpose: Purpose) -> Option<DownloadHandle> {
         let table = self.table.lock();
-        Some(Handle::new(table.find(key)?, purpose))
+        Some(DownloadHandle::new(table.find(key)?, purpose))
     }
 
     /// Finds a download like `join`, but does not keep it running.
-    pub(crate) fn find(&self, key: &Key) -> Option<Arc<Download>> {
+    pub(crate) fn find(&self, key: &DownloadKey) -> Option<Arc<Download>> {
         self.table.lock().find(key)
     }
 
-    pub(crate) fn stats(&self, origin: Origin) -> Stats {
+    pub(crate) fn stats(&self, origin: Origin) -> DownloadStats {
         self.table.lock().stats(origin)
     }
 
     /// Stores the verified NARs of the selected paths now, and waits for that for up to [`FLUSH_MAX`].
-    pub(crate) async fn flush(&self, is_wanted: impl Fn(&StorePathHash) -> bool) {
-        let has_wanted =
-            |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| is_wanted(&path));
-        self.store_verified(has_wanted, FLUSH_MAX).await;
+    pub(crate) async fn flush(&self, is_selected: impl Fn(&StorePathHash) -> bool) {
+        let is_selected_spec =
+            |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| is_selected(&path));
+        self.store_verified(is_selected_spec, FLUSH_MAX).await;
     }
 
     /// Callers take the generation before a lookup in the store, and pass it to [`Downloads::may_be_stored_since`].
-    pub(crate) fn mark(&self) -> Mark {
-        Mark(self.table.lock().ended)
+    pub(crate) fn generation(&self) -> SpoolGeneration {
+        SpoolGeneration(self.table.lock().ended_count)
     }
 
     /// Stores the selected NARs that are verified, and returns whether a second lookup in the store may succeed.
     /// Call this before reporting a miss, because a NAR that was already delivered may still wait in the spool.
     pub(crate) async fn may_be_stored_since(
         &self,
-        mark: Mark,
-        is_wanted: impl Fn(&DownloadSpec) -> bool,
+        generation: SpoolGeneration,
+        is_selected: impl Fn(&DownloadSpec) -> bool,
     ) -> bool {
-        self.store_verified(is_wanted, STORE_FOR_CLIENT_MAX).await;
-        self.mark() != mark
+        self.store_verified(is_selected, STORE_FOR_CLIENT_MAX).await;
+        self.generation() != generation
     }
 
-    async fn store_verified(&self, is_wanted: impl Fn(&DownloadSpec) -> bool, wait_max: Duration) {
+    async fn store_verified(
+        &self,
+        is_selected: impl Fn(&DownloadSpec) -> bool,
+        wait_max: Duration,
+    ) {
         let verified = self
             .table
             .lock()
-            .waiting_to_be_stored(|spec| self.storage.keeps(spec) && is_wanted(spec));
+            .waiting_to_be_stored(|spec| self.storage.is_kept(spec) && is_selected(spec));
         for download in &verified {
-            download.hurry();
+            download.request_storing();
         }
-        let stored = join_all(verified.iter().map(|download| download.stored()));
+        let stored = join_all(verified.iter().map(|download| download.until_stored()));
         // A timeout is harmless, because the remaining NARs can be downloaded again.
         let _ = timeout(wait_max, stored).await;
     }
@@ -279,18 +283,18 @@ impl Downloads {
 
     fn start(
         self: &Arc<Self>,
-        table: &mut Table,
+        table: &mut DownloadTable,
         nar: &Arc<dyn RemoteNar>,
         purpose: Purpose,
         window: Option<PassThroughWindow>,
-    ) -> Result<Handle, DownloadError> {
+    ) -> Result<DownloadHandle, DownloadError> {
         if self.stop.is_cancelled() {
             return Err(DownloadError::Cancelled);
         }
         let download = Download::new(nar.spec(), &self.storage, window);
         let download = Arc::new(download);
         table.insert(&download, purpose)?;
-        let handle = Handle::new(Arc::clone(&download), purpose);
+        let handle = DownloadHandle::new(Arc::clone(&download), purpose);
         let task = DownloadTask(Arc::clone(self), download);
         spawn(self.tasks.track_future(task.run(Arc::clone(nar))));
         Ok(handle)
@@ -305,7 +309,7 @@ impl DownloadTask {
         let DownloadTask(downloads, download) = &self;
         let outcome = tokio::select! {
             outcome = transfer_and_verify(download, &source) => outcome,
-            () = self.abandoned() => Err(DownloadError::Cancelled),
+            () = self.until_abandoned() => Err(DownloadError::Cancelled),
             () = downloads.stop.cancelled() => Err(DownloadError::Cancelled),
         };
         let verified = outcome.as_ref().map(|_| ()).map_err(DownloadError::clone);
@@ -316,7 +320,7 @@ impl DownloadTask {
         match outcome {
             Ok(_) if download.is_pass_through() => {}
             Ok(verified) => {
-                if !download.is_kept() && !self.is_requested_before_abandoned().await {
+                if !download.is_kept() && !self.wait_for_store_request().await {
                     return;
                 }
                 let stored = self.store_and_publish(source, verified).await;
@@ -336,22 +340,22 @@ impl DownloadTask {
     }
 
     /// Waits until a caller requests that the NAR be stored. Returns false if the download is abandoned or stopped.
-    async fn is_requested_before_abandoned(&self) -> bool {
+    async fn wait_for_store_request(&self) -> bool {
         let DownloadTask(downloads, download) = self;
         let requested = download.until(|state| state.is_urgent.then_some(()));
         tokio::select! {
             () = requested, if download.spec.keep_as.is_some() => true,
-            () = self.abandoned() => false,
+            () = self.until_abandoned() => false,
             () = downloads.stop.cancelled() => false,
         }
     }
 
     /// Waits until the download has had no handle for a while, and closes it to new ones.
-    async fn abandoned(&self) {
+    async fn until_abandoned(&self) {
         let DownloadTask(downloads, download) = self;
         loop {
-            let handles_opened = download.unused().await;
-            if download.awaits_reconnect() {
+            let handles_opened = download.until_unused().await;
+            if download.may_reader_return() {
                 sleep(download.spec.linger).await;
             }
             let mut table = downloads.table.lock();
@@ -364,7 +368,7 @@ impl DownloadTask {
     async fn store_and_publish(
         &self,
         source: Arc<dyn RemoteNar>,
-        verified: Verified,
+        verified: NarProof,
     ) -> Result<(), DownloadError> {
         let DownloadTask(downloads, download) = self;
         downloads
@@ -380,7 +384,7 @@ impl DownloadTask {
             if let Some(publication) = publication.ok_or(DownloadError::Cancelled)? {
                 let permit = downloads
                     .stop
-                    .run_until_cancelled(downloads.publishing.acquire());
+                    .run_until_cancelled(downloads.publish_permits.acquire());
                 let _permit = permit.await.ok_or(DownloadError::Cancelled)?;
                 publication.publish().await;
             }
@@ -393,7 +397,7 @@ impl Drop for DownloadTask {
     fn drop(&mut self) {
         let DownloadTask(downloads, download) = self;
         let mut table = downloads.table.lock();
-        table.task_ended(download);
+        table.on_task_ended(download);
         downloads.transfer_ended.notify_waiters();
         downloads.store_queue.set_queue_len(table.len());
         download.set_verified(Err(DownloadError::Cancelled));

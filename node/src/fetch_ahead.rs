@@ -253,7 +253,7 @@ impl PlanRunner {
             .acquire_many_owned(weight)
             .await;
         self.plan.lock().find(&hash)?;
-        if !self.resolver.downloads.has_room(&spec).await {
+        if !self.resolver.downloads.has_space(&spec).await {
             return None;
         }
         let sides = self.resolver.sides(&cache, &path, self.own).await;

@@ -22,10 +22,10 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::slot::ClusterSlot;
 use crate::download::Downloads;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
-use crate::download::reader::Reader;
+use crate::download::handle::DownloadHandle;
+use crate::download::reader::DownloadReader;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{DownloadSpec, Key, NarEncoding, Purpose};
+use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, Purpose};
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::resolve::delivery::{Ahead, NarReader};
@@ -85,7 +85,7 @@ pub(crate) enum ResolvedNar<T> {
     /// The NAR is streamed from a source. The fields are the result of `select`, and a reader of the range it chose.
     Remote(T, Option<NarReader>),
     /// The NAR is in the store now, and the handle protects it from collection.
-    Stored(Handle),
+    Stored(DownloadHandle),
     /// A source has the NAR, but other downloads take all memory, disk space or transfers.
     Busy,
 }
@@ -228,7 +228,7 @@ impl Resolver {
                 Ahead::Single(handle) => {
                     read(
                         nar,
-                        Reader::new(handle.for_client(), query.encoding, range),
+                        DownloadReader::new(handle.clone_for_client(), query.encoding, range),
                         selected,
                     )
                     .await
@@ -317,7 +317,7 @@ impl Resolver {
             let race = Race::start(&self.downloads, sides, Purpose::Client);
             return read_race(&*path.nar, race, range, selected, wait_until).await;
         }
-        let handle = self.downloads.for_client(Arc::clone(&path.nar));
+        let handle = self.downloads.start_for_client(Arc::clone(&path.nar));
         let Ok(handle) = timeout_at(wait_until, handle).await else {
             log_unavailable(&*path.nar, &DownloadError::TooMany);
             return Some(ResolvedNar::Busy);
@@ -327,7 +327,7 @@ impl Resolver {
             .ok()?;
         read(
             &*path.nar,
-            Reader::new(handle, query.encoding, range),
+            DownloadReader::new(handle, query.encoding, range),
             selected,
         )
         .await
@@ -350,7 +350,7 @@ impl Resolver {
     }
 
     /// Stores and publishes a path. The handle keeps its NAR from collection.
-    pub(crate) async fn store_path(&self, path: RemotePath) -> Option<Handle> {
+    pub(crate) async fn store_path(&self, path: RemotePath) -> Option<DownloadHandle> {
         if !self.downloads.can_keep(&path.nar.spec()).await {
             return None;
         }
@@ -359,7 +359,7 @@ impl Resolver {
     }
 
     /// Finds and stores a path that a client assumes to be here, because its narinfo was served.
-    pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<Handle> {
+    pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<DownloadHandle> {
         // Gossip may not have brought the record yet.
         self.published_path(&query.cache, query.path?).await;
         for ranked in self.sources(&query.cache, None, OwnPaths::Hidden).await {
@@ -374,7 +374,11 @@ impl Resolver {
 
     /// Downloads the damaged chunks of a stored NAR again. Only the cache's own sources are used, because a response
     /// that is under way needs the same frames.
-    pub(crate) async fn repair(&self, query: &NarQuery, purpose: Purpose) -> Option<Handle> {
+    pub(crate) async fn repair(
+        &self,
+        query: &NarQuery,
+        purpose: Purpose,
+    ) -> Option<DownloadHandle> {
         for ranked in self.cache_sources(&query.cache).await {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await {
                 return self.store(&path, purpose).await;
@@ -383,7 +387,7 @@ impl Resolver {
         None
     }
 
-    async fn store(&self, path: &RemotePath, purpose: Purpose) -> Option<Handle> {
+    async fn store(&self, path: &RemotePath, purpose: Purpose) -> Option<DownloadHandle> {
         let store = async {
             let handle = loop {
                 match self.downloads.start_spooled(Arc::clone(&path.nar), purpose) {
@@ -393,7 +397,7 @@ impl Resolver {
                     started => break started?,
                 }
             };
-            handle.stored().await.map(|()| handle)
+            handle.until_stored().await.map(|()| handle)
         };
         store
             .await
@@ -427,7 +431,11 @@ fn find_path<'a>(
 
 /// Waits for the first bytes of a download. Returns `None` if the caller should try the next source.
 #[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
-async fn read<T>(nar: &dyn RemoteNar, mut reader: Reader, selected: T) -> Option<ResolvedNar<T>> {
+async fn read<T>(
+    nar: &dyn RemoteNar,
+    mut reader: DownloadReader,
+    selected: T,
+) -> Option<ResolvedNar<T>> {
     let deadline = Instant::now() + nar.spec().timeout;
     let Err(error) = reader.start(deadline).await else {
         return Some(ResolvedNar::Remote(
@@ -465,7 +473,7 @@ fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {
     if let DownloadError::Timeout | DownloadError::Unavailable(_) = error {
         nar.report_unavailable();
     }
-    let Key { origin, nar, .. } = nar.spec().key;
+    let DownloadKey { origin, nar, .. } = nar.spec().key;
     tracing::info!(%nar, ?origin, cause = chain(error), "get NAR from a source");
 }
 

@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, join};
 use tokio::time::Instant;
 
 use crate::download::error::DownloadError;
-use crate::download::reader::Reader;
+use crate::download::reader::DownloadReader;
 use crate::download::spec::{NarEncoding, Purpose};
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
@@ -121,7 +121,7 @@ async fn chunks_that_may_not_be_reused_are_refetched() {
     client.holders.is_strict.store(true, Ordering::Relaxed);
     let handle = client.download(&wanted);
     available(&handle, soon()).await.unwrap();
-    let have = handle.have();
+    let have = handle.available_sections();
     assert!(
         matches!(&have, Have::Partial(have) if have.is_empty()),
         "{have:?}"
@@ -132,7 +132,7 @@ async fn chunks_that_may_not_be_reused_are_refetched() {
     honest.import(&contents);
     client.connect(&honest).await;
     client.holders.add(&wanted, &honest);
-    handle.stored().await.unwrap();
+    handle.until_stored().await.unwrap();
     until("over", || client.stats().running == 0).await;
     let arrived = client.fetcher.chunks.totals().arrived;
     assert_eq!(arrived, wanted.file.1);
@@ -197,7 +197,7 @@ async fn losing_the_last_source_aborts_after_a_correct_prefix() {
     let (client, holders, wanted) = holders(&noise("last", 12 << 20), serving).await;
     let handle = client.download(&wanted);
     available(&handle, soon()).await.unwrap();
-    let reader = Reader::new(handle, NarEncoding::Frames, 0..u64::MAX);
+    let reader = DownloadReader::new(handle, NarEncoding::Frames, 0..u64::MAX);
     let dies = async {
         until("under way", || client.received() > 2 << 20).await;
         holders[0].network.shutdown().await;
@@ -277,7 +277,7 @@ async fn a_peer_without_read_access_gets_nothing() {
     );
     assert!(handle.chunk_map().is_none());
     assert_eq!(client.received(), 0);
-    let outcome = handle.stored().await;
+    let outcome = handle.until_stored().await;
     assert!(
         matches!(outcome, Err(DownloadError::Unavailable(_))),
         "{outcome:?}"
@@ -309,7 +309,7 @@ async fn two_readers_share_a_download_and_one_may_leave() {
     let leaves = async {
         let handle = client.download(&wanted);
         available(&handle, soon()).await.unwrap();
-        let mut reader = Reader::new(handle, NarEncoding::Frames, 0..u64::MAX);
+        let mut reader = DownloadReader::new(handle, NarEncoding::Frames, 0..u64::MAX);
         reader.next().await.unwrap().unwrap().1
     };
     let (first, fetched) = join(leaves, client.fetch(&wanted)).await;
@@ -342,7 +342,12 @@ async fn ranges_are_slices_of_the_whole() {
         // Joins the first download or, once that is stored, starts one with all chunks local.
         let handle = client.download(&wanted);
         available(&handle, soon()).await.unwrap();
-        let part = read(Reader::new(handle, NarEncoding::Frames, range.clone())).await;
+        let part = read(DownloadReader::new(
+            handle,
+            NarEncoding::Frames,
+            range.clone(),
+        ))
+        .await;
         let clipped = range.start.min(size) as usize..range.end.min(size) as usize;
         assert!(part.1.unwrap() == expected[clipped], "{range:?}");
     }

@@ -10,10 +10,10 @@ use attic_store::{Lease, Store};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::download::block::{Block, BlockStorage, Received};
+use crate::download::block::{Block, BlockStorage, ReceivedBlock};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::spec::{DownloadSpec, Holdback, NarEncoding, Purpose};
+use crate::download::spec::{DownloadSpec, NarEncoding, Purpose, WithheldBytes};
 use crate::download::spool::Spool;
 use crate::download::state::DownloadState;
 
@@ -25,9 +25,9 @@ pub(crate) struct Download {
     /// Protects the chunks and the NAR from collection while the download is referenced.
     pub(crate) lease: Lease,
     /// Counts the bytes that have arrived, as they were transferred (usually compressed).
-    pub(crate) received: Arc<AtomicU64>,
+    pub(crate) wire_bytes: Arc<AtomicU64>,
     /// Counts the uncompressed bytes of the NAR that are available, in whatever order.
-    pub(crate) yielded: Arc<AtomicU64>,
+    pub(crate) nar_bytes: Arc<AtomicU64>,
     pub(super) storage: Arc<BlockStorage>,
     spool: Arc<Spool>,
     window: Option<PassThroughWindow>,
@@ -40,9 +40,9 @@ pub(super) struct PassThroughWindow(OwnedSemaphorePermit);
 
 impl PassThroughWindow {
     pub(super) async fn reserve(memory: &Arc<Semaphore>, spec: &DownloadSpec) -> PassThroughWindow {
-        let len = match spec.holdback {
-            Holdback::Everything => spec.nar_size,
-            Holdback::NarEnd | Holdback::RangeEnd => spec.nar_size.min(WINDOW_LEN),
+        let len = match spec.withheld {
+            WithheldBytes::Everything => spec.nar_size,
+            WithheldBytes::NarEnd | WithheldBytes::RangeEnd => spec.nar_size.min(WINDOW_LEN),
         };
         let permit = Arc::clone(memory).acquire_many_owned(len as u32).await;
         PassThroughWindow(permit.expect("the semaphore stays open"))
@@ -50,9 +50,9 @@ impl PassThroughWindow {
 }
 
 /// Signals each change of a download.
-pub(crate) struct Changes(watch::Receiver<DownloadState>);
+pub(crate) struct DownloadChanges(watch::Receiver<DownloadState>);
 
-impl Changes {
+impl DownloadChanges {
     /// Waits for the next change. This is cancel safe.
     pub(crate) async fn next(&mut self) {
         // The sender lives as long as the download, which the caller has.
@@ -72,7 +72,7 @@ impl Download {
 
     /// Returns whether the NAR goes into the store even if no caller requests that.
     pub(crate) fn is_kept(&self) -> bool {
-        !self.is_pass_through() && self.storage.keeps(&self.spec)
+        !self.is_pass_through() && self.storage.is_kept(&self.spec)
     }
 
     /// Returns whether the NAR is too small to be worth the spool, another thread or a delta.
@@ -81,11 +81,11 @@ impl Download {
     }
 
     /// Writes received bytes to the spool, which blocks on the disk. A pass-through or a tiny NAR stays in memory.
-    pub(crate) fn buffer(&self, received: Received<'_>) -> Result<Block, DownloadError> {
+    pub(crate) fn make_block(&self, received: ReceivedBlock<'_>) -> Result<Block, DownloadError> {
         if self.is_pass_through() || self.is_tiny() {
-            Ok(self.storage.in_memory(received))
+            Ok(self.storage.keep_in_memory(received))
         } else {
-            self.storage.spooled(&self.spool, received)
+            self.storage.write_to_spool(&self.spool, received)
         }
     }
 
@@ -93,7 +93,7 @@ impl Download {
     pub(crate) async fn append(&self, block: Block) {
         if let Some(PassThroughWindow(permit)) = &self.window {
             let len = permit.num_permits() as u64;
-            self.until(|state| (state.buffered() < len).then_some(()))
+            self.until(|state| (state.buffered_len() < len).then_some(()))
                 .await;
         }
         self.update(|state| state.append(block));
@@ -101,7 +101,7 @@ impl Download {
 
     /// Prepares for chunks that arrive in any order. A transfer calls this once.
     pub(crate) fn set_chunk_map(&self, map: Arc<ChunkMap>) {
-        self.update(|state| state.lay_out(&map));
+        self.update(|state| state.create_slots(&map));
         self.chunk_map.get_or_init(|| map);
     }
 
@@ -112,7 +112,7 @@ impl Download {
     ) {
         self.update(|state| {
             for (chunk, block) in blocks {
-                self.yielded
+                self.nar_bytes
                     .fetch_add(block.plain_len.into(), Ordering::Relaxed);
                 state.put(map, chunk, block);
             }
@@ -137,22 +137,22 @@ impl Download {
     }
 
     /// Until a restart, gives readers nothing before the NAR is verified.
-    pub(crate) fn hold_back_everything(&self) {
-        self.update(|state| state.holdback = Holdback::Everything);
+    pub(crate) fn withhold_everything(&self) {
+        self.update(|state| state.withheld = WithheldBytes::Everything);
     }
 
     /// Until a restart, lets readers begin before the NAR is verified.
-    pub(crate) fn hold_back_only_the_end(&self) {
-        self.update(|state| state.holdback = Holdback::RangeEnd);
+    pub(crate) fn withhold_only_the_end(&self) {
+        self.update(|state| state.withheld = WithheldBytes::RangeEnd);
     }
 
-    pub(crate) fn changes(&self) -> Changes {
-        Changes(self.state.subscribe())
+    pub(crate) fn changes(&self) -> DownloadChanges {
+        DownloadChanges(self.state.subscribe())
     }
 
     /// Returns the index of the chunk that should be fetched first.
-    pub(crate) fn first_needed(&self) -> u32 {
-        self.state.borrow().first_needed() as u32
+    pub(crate) fn first_needed_chunk(&self) -> u32 {
+        self.state.borrow().first_needed_chunk() as u32
     }
 
     pub(crate) fn urgency(&self) -> DownloadUrgency {
@@ -175,7 +175,7 @@ impl Download {
         self.chunk_map.get()
     }
 
-    pub(crate) fn have(&self) -> Have {
+    pub(crate) fn available_sections(&self) -> Have {
         match &self.state.borrow().sections {
             Some(sections) if sections.is_full() => Have::Complete,
             Some(sections) => Have::Partial(sections.clone()),
@@ -207,14 +207,14 @@ impl Download {
     }
 
     /// Requests that the NAR be stored as soon as it is verified, even while clients are busy.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn request_storing(&self) {
         self.update(|state| state.is_urgent = true);
     }
 
     /// Waits until the NAR is stored and its paths are published. This is cancel safe.
-    pub(crate) async fn stored(&self) -> Result<(), DownloadError> {
-        self.hurry();
-        self.verified().await?;
+    pub(crate) async fn until_stored(&self) -> Result<(), DownloadError> {
+        self.request_storing();
+        self.until_verified().await?;
         self.until(|state| state.stored.clone()).await
     }
 }
@@ -228,12 +228,12 @@ impl Download {
     ) -> Download {
         Download {
             lease: storage.store.lease(),
-            received: Arc::default(),
-            yielded: Arc::default(),
+            wire_bytes: Arc::default(),
+            nar_bytes: Arc::default(),
             storage: Arc::clone(storage),
             spool: storage.spool_for(&spec),
             chunk_map: OnceLock::new(),
-            state: watch::Sender::new(DownloadState::new(spec.holdback, window.is_some())),
+            state: watch::Sender::new(DownloadState::new(spec.withheld, window.is_some())),
             window,
             spec,
         }
@@ -242,7 +242,7 @@ impl Download {
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut DownloadState) -> T) -> T {
         let result = self.update_silently(|state| {
             let result = change(state);
-            state.release();
+            state.release_memory();
             result
         });
         self.state.send_modify(|_| {});
@@ -273,13 +273,13 @@ impl Download {
     pub(super) fn restart(&self) -> bool {
         self.update(|state| {
             if !state.was_read {
-                state.restart(self.spec.holdback);
+                state.restart(self.spec.withheld);
             }
             !state.was_read
         })
     }
 
-    pub(crate) async fn verified(&self) -> Result<(), DownloadError> {
+    pub(crate) async fn until_verified(&self) -> Result<(), DownloadError> {
         self.until(|state| state.verified.clone()).await
     }
 
@@ -306,13 +306,13 @@ impl Download {
     }
 
     /// Waits until no handle is open, and returns how many have ever been opened.
-    pub(super) async fn unused(&self) -> u64 {
+    pub(super) async fn until_unused(&self) -> u64 {
         self.until(|state| state.handles.is_empty().then_some(state.handles_opened))
             .await
     }
 
     /// Returns whether a client that has disconnected may reconnect for the rest of the NAR.
-    pub(super) fn awaits_reconnect(&self) -> bool {
+    pub(super) fn may_reader_return(&self) -> bool {
         let state = self.state.borrow();
         !self.is_pass_through()
             && state.readers_opened > state.readers_given_up

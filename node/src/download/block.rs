@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::download::error::DownloadError;
 use crate::download::spec::{DownloadSpec, NarEncoding};
-use crate::download::spool::{Extent, Spool};
+use crate::download::spool::{Spool, SpoolExtent};
 use crate::exchange::link::matches_entry;
 use crate::metrics::Origin;
 
@@ -24,7 +24,7 @@ use crate::metrics::Origin;
 pub(crate) struct Block {
     pub(crate) origin: Origin,
     pub(super) plain_len: u32,
-    place: BlockPlace,
+    location: BlockLocation,
     /// The encoding of the bytes at `location`.
     encoding: NarEncoding,
     /// The uncompressed bytes, while there is memory for them. They save reading and decoding the block again.
@@ -32,9 +32,9 @@ pub(crate) struct Block {
 }
 
 #[derive(Clone)]
-enum BlockPlace {
+enum BlockLocation {
     Store(ManifestEntry),
-    Spool(Extent),
+    Spool(SpoolExtent),
     Memory(Bytes),
 }
 
@@ -44,14 +44,14 @@ impl Block {
         Block {
             origin: Origin::Local,
             plain_len: entry.raw_len,
-            place: BlockPlace::Store(*entry),
+            location: BlockLocation::Store(*entry),
             encoding: NarEncoding::Frames,
             cached: None,
         }
     }
 
     pub(super) fn is_stored(&self) -> bool {
-        matches!(self.place, BlockPlace::Store(_))
+        matches!(self.location, BlockLocation::Store(_))
     }
 
     pub(super) fn uncache(&mut self) {
@@ -59,9 +59,9 @@ impl Block {
     }
 
     /// Returns the bytes if they are in memory in this encoding, so that reading them does not block.
-    pub(super) fn in_memory(&self, encoding: NarEncoding) -> Option<Bytes> {
-        match (&self.place, encoding) {
-            (BlockPlace::Memory(bytes), _) if encoding == self.encoding => Some(bytes.clone()),
+    pub(super) fn bytes_in_memory(&self, encoding: NarEncoding) -> Option<Bytes> {
+        match (&self.location, encoding) {
+            (BlockLocation::Memory(bytes), _) if encoding == self.encoding => Some(bytes.clone()),
             (_, NarEncoding::Plain) => self.cached.clone(),
             (_, NarEncoding::Frames) => None,
         }
@@ -72,7 +72,7 @@ impl Block {
 pub(super) struct BlockStorage {
     pub(super) store: Store,
     /// Whether this is a CI job's node, whose store takes no NARs that were downloaded for clients.
-    pub(super) is_of_job: AtomicBool,
+    pub(super) is_ci_job: AtomicBool,
     spool: Arc<Spool>,
     /// Limits the memory cache of uncompressed blocks, with one permit for each byte.
     cache: Arc<Semaphore>,
@@ -84,26 +84,26 @@ impl BlockStorage {
     pub(super) fn new(store: Store, spool_dir: PathBuf) -> BlockStorage {
         BlockStorage {
             store,
-            is_of_job: AtomicBool::new(false),
+            is_ci_job: AtomicBool::new(false),
             spool: Arc::new(Spool::new(spool_dir)),
             cache: Arc::new(Semaphore::new(CACHE_MAX)),
             client_active_at: Mutex::default(),
         }
     }
 
-    pub(super) fn is_of_job(&self) -> bool {
-        self.is_of_job.load(Ordering::Relaxed)
+    pub(super) fn is_ci_job(&self) -> bool {
+        self.is_ci_job.load(Ordering::Relaxed)
     }
 
-    pub(super) fn keeps(&self, spec: &DownloadSpec) -> bool {
-        spec.keep_as.is_some() && !self.is_of_job()
+    pub(super) fn is_kept(&self, spec: &DownloadSpec) -> bool {
+        spec.keep_as.is_some() && !self.is_ci_job()
     }
 
-    pub(super) fn note_client(&self) {
+    pub(super) fn record_client_activity(&self) {
         *self.client_active_at.lock() = Some(Instant::now());
     }
 
-    pub(super) fn had_client_within(&self, time: Duration) -> bool {
+    pub(super) fn has_client_within(&self, time: Duration) -> bool {
         self.client_active_at
             .lock()
             .is_some_and(|at| at.elapsed() < time)
@@ -115,12 +115,12 @@ impl BlockStorage {
     }
 
     /// Returns whether `len` bytes fit into the spool and, if the NAR is kept, into the store as well.
-    pub(super) fn has_room(&self, spec: &DownloadSpec, len: u64) -> Result<bool, StoreError> {
+    pub(super) fn has_space(&self, spec: &DownloadSpec, len: u64) -> Result<bool, StoreError> {
         let free = self.spool.free_bytes();
         let fits_twice = free / 2 >= len;
         if spec.keep_as.is_none() {
-            return Ok(if self.is_of_job() {
-                free / JOB_SHARE >= len
+            return Ok(if self.is_ci_job() {
+                free / CI_JOB_DISK_DIVISOR >= len
             } else {
                 fits_twice
             });
@@ -129,42 +129,45 @@ impl BlockStorage {
     }
 
     pub(super) fn spool_for(&self, spec: &DownloadSpec) -> Arc<Spool> {
-        let own = self.spool.own_for(spec.stored_len());
+        let own = self.spool.dedicated_spool(spec.stored_len());
         own.map_or_else(|| Arc::clone(&self.spool), Arc::new)
     }
 
-    pub(super) fn spooled(
+    pub(super) fn write_to_spool(
         &self,
         spool: &Spool,
-        received: Received<'_>,
+        received: ReceivedBlock<'_>,
     ) -> Result<Block, DownloadError> {
         let extent = spool.write(received.frame.unwrap_or(&received.plain))?;
-        Ok(self.block(received, BlockPlace::Spool(extent)))
+        Ok(self.block(received, BlockLocation::Spool(extent)))
     }
 
-    pub(super) fn in_memory(&self, received: Received<'_>) -> Block {
+    pub(super) fn keep_in_memory(&self, received: ReceivedBlock<'_>) -> Block {
         match received.frame {
             // The frame is copied, because it may keep a larger buffer alive.
-            Some(frame) => self.block(received, BlockPlace::Memory(Bytes::copy_from_slice(frame))),
+            Some(frame) => self.block(
+                received,
+                BlockLocation::Memory(Bytes::copy_from_slice(frame)),
+            ),
             None => Block {
                 origin: received.origin,
                 plain_len: received.plain.len() as u32,
-                place: BlockPlace::Memory(received.plain.into()),
+                location: BlockLocation::Memory(received.plain.into()),
                 encoding: NarEncoding::Plain,
                 cached: None,
             },
         }
     }
 
-    fn block(&self, received: Received<'_>, place: BlockPlace) -> Block {
+    fn block(&self, received: ReceivedBlock<'_>, location: BlockLocation) -> Block {
         let plain_len = received.plain.len() as u32;
         let plain = received.plain;
         let permit = Arc::clone(&self.cache).try_acquire_many_owned(plain_len);
-        let cached = permit.ok().map(|_permit| Cached { plain, _permit });
+        let cached = permit.ok().map(|_permit| CachedBytes { plain, _permit });
         Block {
             origin: received.origin,
             plain_len,
-            place,
+            location,
             encoding: received
                 .frame
                 .map_or(NarEncoding::Plain, |_| NarEncoding::Frames),
@@ -178,13 +181,13 @@ impl BlockStorage {
         block: &Block,
         encoding: NarEncoding,
     ) -> Result<Bytes, DownloadError> {
-        if let Some(bytes) = block.in_memory(encoding) {
+        if let Some(bytes) = block.bytes_in_memory(encoding) {
             return Ok(bytes);
         }
-        let bytes = match &block.place {
-            BlockPlace::Memory(bytes) => bytes.clone(),
-            BlockPlace::Spool(extent) => extent.read()?,
-            BlockPlace::Store(entry) => {
+        let bytes = match &block.location {
+            BlockLocation::Memory(bytes) => bytes.clone(),
+            BlockLocation::Spool(extent) => extent.read()?,
+            BlockLocation::Store(entry) => {
                 let frame = self
                     .store
                     .frame(&entry.id)?
@@ -201,7 +204,7 @@ impl BlockStorage {
 }
 
 /// A part of a NAR as a source has received it.
-pub(crate) struct Received<'a> {
+pub(crate) struct ReceivedBlock<'a> {
     pub(crate) origin: Origin,
     pub(crate) plain: Vec<u8>,
     /// The zstd frame that `plain` was decoded from, if any.
@@ -209,12 +212,12 @@ pub(crate) struct Received<'a> {
 }
 
 /// Uncompressed bytes that count against the memory cache until the last reader or socket has dropped them.
-struct Cached {
+struct CachedBytes {
     plain: Vec<u8>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Cached {
+impl AsRef<[u8]> for CachedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.plain
     }
@@ -228,4 +231,4 @@ pub(crate) fn decode_frame(frame: &[u8], plain_len: u32) -> Result<Vec<u8>, Fram
 
 const CACHE_MAX: usize = 64 << 20;
 /// A CI job's spool takes at most the free disk space divided by this, because the runner needs the rest for Nix.
-const JOB_SHARE: u64 = 32;
+const CI_JOB_DISK_DIVISOR: u64 = 32;

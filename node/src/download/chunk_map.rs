@@ -24,7 +24,7 @@ impl ChunkMap {
         for (chunk, entry) in (0..).zip(manifest.chunks()) {
             duplicates.entry(entry.id).or_default().push(chunk);
         }
-        duplicates.retain(|_, places| places.len() > 1);
+        duplicates.retain(|_, positions| positions.len() > 1);
         ChunkMap {
             manifest,
             encoded,
@@ -38,7 +38,7 @@ impl ChunkMap {
     }
 
     /// Returns all positions of the chunk at `chunk`, including `chunk` itself.
-    pub(crate) fn places(&self, chunk: u32) -> Vec<u32> {
+    pub(crate) fn positions(&self, chunk: u32) -> Vec<u32> {
         let duplicates = self.duplicates.get(&self.entry(chunk).id);
         duplicates.cloned().unwrap_or_else(|| vec![chunk])
     }

@@ -7,29 +7,29 @@ use crate::download::active::Download;
 use crate::download::spec::Purpose;
 
 /// Keeps a download running for one user. Dropping a handle does not affect the other handles.
-pub(crate) struct Handle {
+pub(crate) struct DownloadHandle {
     pub(super) download: Arc<Download>,
     pub(super) purpose: Purpose,
 }
 
-impl Handle {
+impl DownloadHandle {
     /// Opens a handle. The caller must have another handle or hold the table's lock, because a download without handles
     /// may otherwise end at the same time.
-    pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> Handle {
+    pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> DownloadHandle {
         if purpose.is_for_client() {
-            download.storage.note_client();
+            download.storage.record_client_activity();
         }
         download.update(|state| {
             state.handles.push(purpose);
             state.handles_opened += 1;
             state.is_urgent |= !purpose.is_for_client();
         });
-        Handle { download, purpose }
+        DownloadHandle { download, purpose }
     }
 
     /// Opens another handle, for a client that has requested the NAR.
-    pub(crate) fn for_client(&self) -> Handle {
-        Handle::new(self.download(), Purpose::Client)
+    pub(crate) fn clone_for_client(&self) -> DownloadHandle {
+        DownloadHandle::new(self.download(), Purpose::Client)
     }
 
     /// Lets the download end with its last handle, without waiting for a client to reconnect.
@@ -43,7 +43,7 @@ impl Handle {
     }
 }
 
-impl Deref for Handle {
+impl Deref for DownloadHandle {
     type Target = Download;
 
     fn deref(&self) -> &Download {
@@ -51,7 +51,7 @@ impl Deref for Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for DownloadHandle {
     fn drop(&mut self) {
         self.download.update(|state| {
             let index = state

@@ -18,7 +18,7 @@ use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
 /// A path that is to be added to a cache. Its source describes it, and the download's task publishes it.
-pub(crate) struct Publication {
+pub(crate) struct PathPublication {
     pub(crate) cache: Arc<Cache>,
     pub(crate) info: PathInfo,
     pub(crate) kind: PublicationKind,
@@ -37,10 +37,10 @@ pub(crate) enum PublicationKind {
     },
 }
 
-impl Publication {
+impl PathPublication {
     /// Publishes the path. A failure is only logged, because the NAR was served and can be downloaded again.
     pub(super) async fn publish(self) {
-        let Publication { cache, info, kind } = self;
+        let PathPublication { cache, info, kind } = self;
         let path = info.path.clone();
         let name = cache.name.clone();
         let published = match kind {
@@ -100,8 +100,8 @@ fn add_replica(
     if !is_announced {
         // The path is marked as expected before the check, so that a removal clears the mark whenever it arrives.
         planner.expected_records.add((id, *hash));
-        let standing = view.status((id, *hash), nar, record.pushed_at());
-        if !matches!(standing, PathStatus::Unrecorded | PathStatus::Expired) {
+        let status = view.status((id, *hash), nar, record.pushed_at());
+        if !matches!(status, PathStatus::Unrecorded | PathStatus::Expired) {
             planner.expected_records.remove((id, *hash));
         }
     }

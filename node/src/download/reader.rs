@@ -13,16 +13,16 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::download::block::Block;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
-use crate::download::spec::{Holdback, NarEncoding, Purpose};
+use crate::download::handle::DownloadHandle;
+use crate::download::spec::{NarEncoding, Purpose, WithheldBytes};
 use crate::download::state::DownloadState;
 use crate::metrics::Origin;
 use crate::sys::task::blocking;
 
 /// Reads a range of a NAR for one client or peer. A slow reader's backlog stays in the spool, or slows down a
 /// pass-through (a download that is not stored).
-pub(crate) struct Reader {
-    handle: Handle,
+pub(crate) struct DownloadReader {
+    handle: DownloadHandle,
     id: u64,
     encoding: NarEncoding,
     /// The length of the NAR in this encoding.
@@ -32,9 +32,13 @@ pub(crate) struct Reader {
     ready: VecDeque<(Origin, Bytes)>,
 }
 
-impl Reader {
+impl DownloadReader {
     /// Creates a reader. `range` is clipped to the NAR, and becomes empty if the source does not have this encoding.
-    pub(crate) fn new(handle: Handle, encoding: NarEncoding, range: Range<u64>) -> Reader {
+    pub(crate) fn new(
+        handle: DownloadHandle,
+        encoding: NarEncoding,
+        range: Range<u64>,
+    ) -> DownloadReader {
         let len = handle.spec.len(encoding).unwrap_or(0);
         let range = range.start.min(len)..range.end.min(len);
         let id = handle.update(|state| {
@@ -42,7 +46,7 @@ impl Reader {
             (state.readers).insert(state.readers_opened, (encoding, range.start));
             state.readers_opened
         });
-        Reader {
+        DownloadReader {
             handle,
             id,
             encoding,
@@ -52,7 +56,7 @@ impl Reader {
         }
     }
 
-    pub(crate) fn handle(&self) -> &Handle {
+    pub(crate) fn handle(&self) -> &DownloadHandle {
         &self.handle
     }
 
@@ -90,42 +94,41 @@ impl Reader {
         &self,
         state: &'a DownloadState,
     ) -> impl Iterator<Item = (Range<u64>, &'a Block)> {
-        let end = match (&state.verified, state.holdback) {
+        let end = match (&state.verified, state.withheld) {
             (Some(Ok(())), _) => self.len,
-            (None, Holdback::NarEnd | Holdback::RangeEnd) if state.is_available => {
+            (None, WithheldBytes::NarEnd | WithheldBytes::RangeEnd) if state.is_available => {
                 self.len.saturating_sub(1)
             }
             (None | Some(Err(_)), _) => 0,
         };
-        let wanted = self.range.end.min(self.range.start + READ_LEN);
-        let blocks = state.run(
+        let read_end = self.range.end.min(self.range.start + READ_LEN);
+        let blocks = state.consecutive_blocks(
             state.index_at(self.encoding, self.range.start),
             self.encoding,
         );
-        blocks.take_while(move |(block, _)| block.start < wanted && block.end <= end)
+        blocks.take_while(move |(block, _)| block.start < read_end && block.end <= end)
     }
 
     async fn fill(&mut self) -> Result<(), DownloadError> {
         while self.ready.is_empty() && !self.range.is_empty() {
-            let blocks = self.take().await?;
-            for (range, origin, bytes) in self.read(blocks).await? {
+            let blocks = self.take_blocks().await?;
+            for (range, origin, bytes) in self.read_blocks(blocks).await? {
                 let end = range.end.min(self.range.end);
-                let wanted =
-                    (self.range.start - range.start) as usize..(end - range.start) as usize;
-                self.ready.push_back((origin, bytes.slice(wanted)));
+                let slice = (self.range.start - range.start) as usize..(end - range.start) as usize;
+                self.ready.push_back((origin, bytes.slice(slice)));
                 self.range.start = end;
             }
             self.report_position();
         }
         let is_last = self.range.is_empty() && self.ready.len() == 1;
-        if is_last && self.handle.spec.holdback != Holdback::NarEnd {
-            self.handle.verified().await?;
+        if is_last && self.handle.spec.withheld != WithheldBytes::NarEnd {
+            self.handle.until_verified().await?;
         }
         Ok(())
     }
 
     /// Waits for readable blocks. The result is empty if the download has just restarted.
-    async fn take(&self) -> Result<Vec<(Range<u64>, Block)>, DownloadError> {
+    async fn take_blocks(&self) -> Result<Vec<(Range<u64>, Block)>, DownloadError> {
         self.handle
             .until(|state| match &state.verified {
                 Some(Err(error)) => Some(Err(error.clone())),
@@ -142,7 +145,7 @@ impl Reader {
         }))
     }
 
-    async fn read(
+    async fn read_blocks(
         &self,
         blocks: Vec<(Range<u64>, Block)>,
     ) -> Result<Vec<(Range<u64>, Origin, Bytes)>, DownloadError> {
@@ -150,7 +153,7 @@ impl Reader {
         let encoding = self.encoding;
         let is_in_memory = blocks
             .iter()
-            .all(|(_, block)| block.in_memory(encoding).is_some());
+            .all(|(_, block)| block.bytes_in_memory(encoding).is_some());
         let read_all = move || {
             blocks
                 .into_iter()
@@ -166,7 +169,7 @@ impl Reader {
 
     fn report_position(&self) {
         if self.handle.purpose == Purpose::Client {
-            self.handle.storage.note_client();
+            self.handle.storage.record_client_activity();
         }
         self.handle.update(|state| {
             if self.range.is_empty() {
@@ -180,7 +183,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for DownloadReader {
     fn drop(&mut self) {
         self.handle.update(|state| state.readers.remove(&self.id));
     }

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
-use crate::download::publish::Publication;
+use crate::download::publish::PathPublication;
 use crate::download::spec::DownloadSpec;
 
 /// The NAR of one path at one source. A lookup returns it, and `Downloads` uses it to fetch and publish the path.
@@ -16,7 +16,7 @@ pub(crate) trait RemoteNar: Send + Sync {
     fn spec(&self) -> DownloadSpec;
 
     /// Creates the transfer. This is called once, on the first of the NARs that share a download.
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer>;
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer>;
 
     /// Returns the members that would send the NAR.
     fn members(&self) -> Vec<NodeId> {
@@ -35,7 +35,7 @@ pub(crate) trait RemoteNar: Send + Sync {
     }
 
     /// Describes how the path enters its cache. This is called when the NAR is stored.
-    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         Box::pin(async { None })
     }
 
@@ -44,7 +44,7 @@ pub(crate) trait RemoteNar: Send + Sync {
 }
 
 /// Fetches the bytes of one NAR from its source.
-pub(crate) trait Transfer: Send {
+pub(crate) trait NarTransfer: Send {
     /// Passes all blocks to the download, which checks the NAR's hash. The future may be dropped at any time.
     fn run<'a>(
         &'a mut self,
@@ -52,11 +52,11 @@ pub(crate) trait Transfer: Send {
     ) -> BoxFuture<'a, Result<(), DownloadError>>;
 
     /// Tells the transfer that the NAR has passed its verification.
-    fn verified(&mut self) {}
+    fn on_verified(&mut self) {}
 
     /// Tells the transfer that `run` has failed or the hash was wrong. Returns whether another run could succeed.
     /// The download starts another run only if no reader has taken any bytes.
-    fn failed(&mut self, _error: &DownloadError) -> bool {
+    fn on_failure(&mut self, _error: &DownloadError) -> bool {
         false
     }
 }

@@ -12,13 +12,13 @@ use crate::metrics::Origin;
 /// Describes one download. The source creates it from the path's metadata, and it does not change afterwards.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DownloadSpec {
-    pub(crate) key: Key,
+    pub(crate) key: DownloadKey,
     pub(crate) nar_size: u64,
     /// The hash and length of the `.nar.zst`, if the source sends the same zstd frames that a node stores.
     pub(crate) file: Option<(FileHash, u64)>,
     /// The local id of the cache and the path that the NAR is kept for. It is `None` if the NAR is only served.
     pub(crate) keep_as: Option<(u32, StorePathHash)>,
-    pub(crate) holdback: Holdback,
+    pub(crate) withheld: WithheldBytes,
     /// How long a client waits for the first bytes.
     pub(crate) timeout: Duration,
     /// How long the transfer goes on without a handle, so that a client can reconnect.
@@ -45,7 +45,7 @@ impl DownloadSpec {
 
 /// Identifies a download. Requests with the same key share one download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Key {
+pub(crate) struct DownloadKey {
     pub(crate) origin: Origin,
     pub(crate) nar: NarHash,
     /// This is set if a cache may get only the bytes that were supplied for that cache.
@@ -55,9 +55,9 @@ pub(crate) struct Key {
     pub(crate) manifest: Option<ManifestId>,
 }
 
-impl Key {
-    pub(crate) fn new(origin: Origin, nar: NarHash) -> Key {
-        Key {
+impl DownloadKey {
+    pub(crate) fn new(origin: Origin, nar: NarHash) -> DownloadKey {
+        DownloadKey {
             origin,
             nar,
             cache: None,
@@ -67,18 +67,18 @@ impl Key {
     }
 
     /// Returns the key for a NAR of the cluster's caches.
-    pub(crate) fn of_object(object: &NarObject) -> Key {
-        Key {
+    pub(crate) fn from_object(object: &NarObject) -> DownloadKey {
+        DownloadKey {
             cache: object.cache,
             manifest: Some(object.manifest),
-            ..Key::new(Origin::Peer, object.nar)
+            ..DownloadKey::new(Origin::Peer, object.nar)
         }
     }
 }
 
 /// The bytes that no reader gets before the NAR is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Holdback {
+pub(crate) enum WithheldBytes {
     /// The last block of the NAR is withheld.
     NarEnd,
     /// The last block of the NAR is withheld, and so is the last block of a range that ends earlier.

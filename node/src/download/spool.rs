@@ -23,11 +23,11 @@ pub(super) struct Spool {
 
 /// The location and checksum of one block in a spool file.
 #[derive(Clone)]
-pub(super) struct Extent {
+pub(super) struct SpoolExtent {
     file: Arc<File>,
     offset: u32,
     len: u32,
-    check: u64,
+    checksum: u64,
 }
 
 impl Spool {
@@ -40,22 +40,22 @@ impl Spool {
     }
 
     /// Creates a separate spool if the NAR is large, so that its disk space is freed as soon as its download ends.
-    pub(super) fn own_for(&self, len: u64) -> Option<Spool> {
+    pub(super) fn dedicated_spool(&self, len: u64) -> Option<Spool> {
         (len >= SHARED_FILE_LEN).then(|| Spool {
-            file_len: OWN_FILE_LEN,
+            file_len: DEDICATED_FILE_LEN,
             ..Spool::new(self.dir.clone())
         })
     }
 
     /// Appends a block. This blocks on the disk.
-    pub(super) fn write(&self, bytes: &[u8]) -> io::Result<Extent> {
+    pub(super) fn write(&self, bytes: &[u8]) -> io::Result<SpoolExtent> {
         let (file, offset) = self.reserve(bytes.len() as u64)?;
         file.write_all_at(bytes, offset)?;
-        Ok(Extent {
+        Ok(SpoolExtent {
             file,
             offset: offset as u32,
             len: bytes.len() as u32,
-            check: checksum(bytes),
+            checksum: checksum(bytes),
         })
     }
 
@@ -75,12 +75,12 @@ impl Spool {
     }
 }
 
-impl Extent {
+impl SpoolExtent {
     /// Reads the block from the disk. Changed bytes are an error, because they may already count as verified.
     pub(super) fn read(&self) -> io::Result<Bytes> {
         let mut bytes = vec![0; self.len as usize];
         self.file.read_exact_at(&mut bytes, self.offset.into())?;
-        if checksum(&bytes) != self.check {
+        if checksum(&bytes) != self.checksum {
             return Err(io::Error::other("the disk returned other bytes"));
         }
         Ok(bytes.into())
@@ -90,7 +90,7 @@ impl Extent {
 /// This is a compromise: one remaining block keeps its entire file alive, but each file takes a descriptor.
 const SHARED_FILE_LEN: u64 = 16 << 20;
 /// The offsets of extents must fit into 32 bits.
-const OWN_FILE_LEN: u64 = 1 << 30;
+const DEDICATED_FILE_LEN: u64 = 1 << 30;
 
 #[cfg(test)]
 mod tests {

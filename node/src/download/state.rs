@@ -9,18 +9,18 @@ use attic_p2p::wire::SectionSet;
 use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::spec::{Holdback, NarEncoding, Purpose};
+use crate::download::spec::{NarEncoding, Purpose, WithheldBytes};
 
 /// The mutable state of a download, which `Download` shares through a watch channel.
 ///
 /// The slots are in the order of the NAR. Blocks may arrive in any order, but are checked and released from the front.
 /// A *pass-through* is a download that is not stored, so releasing a block discards it.
 pub(super) struct DownloadState {
-    slots: Vec<Slot>,
+    slots: Vec<BlockSlot>,
     /// The sections whose chunks have all arrived, once the manifest is known.
     pub(super) sections: Option<SectionSet>,
     is_pass_through: bool,
-    pub(super) holdback: Holdback,
+    pub(super) withheld: WithheldBytes,
     /// Whether every block has arrived or has a source.
     pub(super) is_available: bool,
     /// Whether a source is sending chunks, so that this download only waits for its turn.
@@ -30,7 +30,7 @@ pub(super) struct DownloadState {
     /// Whether a pass-through skips the chunks before its reader. The rest is then checked only against the manifest.
     pub(super) is_partial: bool,
     /// The number of leading blocks that no longer take memory.
-    released: usize,
+    released_blocks: usize,
     pub(super) handles: Vec<Purpose>,
     pub(super) handles_opened: u64,
     /// Maps the id of each reader to its encoding and the offset of its next byte.
@@ -49,13 +49,13 @@ pub(super) struct DownloadState {
 }
 
 /// The end offsets of a block in the NAR, in both encodings, and the block itself once it has arrived.
-struct Slot {
+struct BlockSlot {
     plain_end: u64,
     frames_end: u64,
     block: Option<Block>,
 }
 
-impl Slot {
+impl BlockSlot {
     fn end(&self, encoding: NarEncoding) -> u64 {
         match encoding {
             NarEncoding::Plain => self.plain_end,
@@ -65,17 +65,17 @@ impl Slot {
 }
 
 impl DownloadState {
-    pub(super) fn new(holdback: Holdback, is_pass_through: bool) -> DownloadState {
+    pub(super) fn new(withheld: WithheldBytes, is_pass_through: bool) -> DownloadState {
         DownloadState {
             slots: Vec::new(),
             sections: None,
             is_pass_through,
-            holdback,
+            withheld,
             is_available: false,
             is_queued: false,
             checked: 0,
             is_partial: false,
-            released: 0,
+            released_blocks: 0,
             handles: Vec::new(),
             handles_opened: 0,
             readers: BTreeMap::new(),
@@ -90,7 +90,7 @@ impl DownloadState {
     }
 
     /// Makes an empty slot for each chunk.
-    pub(super) fn lay_out(&mut self, map: &ChunkMap) {
+    pub(super) fn create_slots(&mut self, map: &ChunkMap) {
         let mut plain_end = 0;
         let mut frames_end = 0;
         self.slots = map
@@ -100,7 +100,7 @@ impl DownloadState {
             .map(|entry| {
                 plain_end += u64::from(entry.raw_len);
                 frames_end += u64::from(entry.frame_len);
-                Slot {
+                BlockSlot {
                     plain_end,
                     frames_end,
                     block: None,
@@ -111,7 +111,7 @@ impl DownloadState {
     }
 
     pub(super) fn put(&mut self, map: &ChunkMap, chunk: u32, block: Block) {
-        if (chunk as usize) < self.released {
+        if (chunk as usize) < self.released_blocks {
             return;
         }
         self.slots[chunk as usize].block.get_or_insert(block);
@@ -125,8 +125,8 @@ impl DownloadState {
     }
 
     pub(super) fn append(&mut self, block: Block) {
-        let start = self.start(self.slots.len(), NarEncoding::Plain);
-        self.slots.push(Slot {
+        let start = self.block_start(self.slots.len(), NarEncoding::Plain);
+        self.slots.push(BlockSlot {
             plain_end: start + u64::from(block.plain_len),
             frames_end: 0,
             block: Some(block),
@@ -135,7 +135,7 @@ impl DownloadState {
     }
 
     /// Marks the next `count` blocks as checked. With `uncache`, it also drops their uncompressed bytes from memory.
-    pub(super) fn set_checked(&mut self, count: usize, uncache: bool) {
+    pub(super) fn mark_checked(&mut self, count: usize, uncache: bool) {
         if uncache {
             for slot in self.slots.iter_mut().skip(self.checked).take(count) {
                 if let Some(block) = &mut slot.block {
@@ -147,11 +147,11 @@ impl DownloadState {
     }
 
     /// Discards all blocks.
-    pub(super) fn restart(&mut self, holdback: Holdback) {
+    pub(super) fn restart(&mut self, withheld: WithheldBytes) {
         self.slots.clear();
         self.checked = 0;
-        self.released = 0;
-        self.holdback = holdback;
+        self.released_blocks = 0;
+        self.withheld = withheld;
     }
 
     pub(super) fn block(&self, index: usize) -> Option<&Block> {
@@ -163,7 +163,7 @@ impl DownloadState {
     }
 
     /// Returns the blocks from `index` up to the first gap, each with its range in the NAR.
-    pub(super) fn run(
+    pub(super) fn consecutive_blocks(
         &self,
         index: usize,
         encoding: NarEncoding,
@@ -171,7 +171,7 @@ impl DownloadState {
         (index..).map_while(move |index| {
             let block = self.block(index)?;
             Some((
-                self.start(index, encoding)..self.slots[index].end(encoding),
+                self.block_start(index, encoding)..self.slots[index].end(encoding),
                 block,
             ))
         })
@@ -183,24 +183,26 @@ impl DownloadState {
             .partition_point(|slot| slot.end(encoding) <= position)
     }
 
-    fn start(&self, index: usize, encoding: NarEncoding) -> u64 {
+    fn block_start(&self, index: usize, encoding: NarEncoding) -> u64 {
         let before = index.checked_sub(1);
         before.map_or(0, |before| self.slots[before].end(encoding))
     }
 
     /// Returns the number of uncompressed bytes that were appended and are not released.
-    pub(super) fn buffered(&self) -> u64 {
-        self.start(self.slots.len(), NarEncoding::Plain)
-            - self.start(self.released, NarEncoding::Plain)
+    pub(super) fn buffered_len(&self) -> u64 {
+        self.block_start(self.slots.len(), NarEncoding::Plain)
+            - self.block_start(self.released_blocks, NarEncoding::Plain)
     }
 
     /// Returns the first chunk that a reader waits for, or else the number of chunks. A pass-through advances at its
     /// reader's pace, so it returns the first chunk that is not released.
-    pub(super) fn first_needed(&self) -> usize {
+    pub(super) fn first_needed_chunk(&self) -> usize {
         if self.is_pass_through {
-            return self.released;
+            return self.released_blocks;
         }
-        let positions = self.positions().chain(self.awaits_reader().then_some(0));
+        let positions = self
+            .reader_indices()
+            .chain(self.is_awaiting_reader().then_some(0));
         let first = positions
             .filter_map(|from| (from.max(self.checked)..).find(|at| self.block(*at).is_none()))
             .min();
@@ -211,23 +213,23 @@ impl DownloadState {
         self.handles.iter().any(|purpose| purpose.is_for_client())
     }
 
-    fn awaits_reader(&self) -> bool {
+    fn is_awaiting_reader(&self) -> bool {
         self.readers_opened == 0 && self.has_client()
     }
 
-    fn positions(&self) -> impl Iterator<Item = usize> {
+    fn reader_indices(&self) -> impl Iterator<Item = usize> {
         let readers = self.readers.values();
         readers.map(|(encoding, position)| self.index_at(*encoding, *position))
     }
 
     /// Frees the memory of the blocks that are checked and read.
-    pub(super) fn release(&mut self) {
-        let unread = if self.awaits_reader() {
+    pub(super) fn release_memory(&mut self) {
+        let unread = if self.is_awaiting_reader() {
             0
         } else {
             self.slots.len()
         };
-        let read = self.positions().min().unwrap_or(unread);
+        let read = self.reader_indices().min().unwrap_or(unread);
         let is_chunked_pass_through = self.is_pass_through && self.sections.is_some();
         self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.checked;
         let end = if self.is_partial {
@@ -235,12 +237,12 @@ impl DownloadState {
         } else {
             read.min(self.checked)
         };
-        for slot in self.slots.iter_mut().take(end).skip(self.released) {
+        for slot in self.slots.iter_mut().take(end).skip(self.released_blocks) {
             match &mut slot.block {
                 Some(block) if !self.is_pass_through => block.uncache(),
                 block => *block = None,
             }
         }
-        self.released = self.released.max(end);
+        self.released_blocks = self.released_blocks.max(end);
     }
 }

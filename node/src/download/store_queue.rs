@@ -22,13 +22,13 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::NarEncoding;
-use crate::download::verify::{NarHasher, Verified};
+use crate::download::verify::{NarHasher, NarProof};
 use crate::sys::task::blocking;
 
 /// Limits how many NARs are stored at once. Each download's task calls it after the verification.
 pub(super) struct StoreQueue {
     /// Limits the NARs that are being stored although no caller waits for them.
-    permits: Semaphore,
+    background_permits: Semaphore,
     /// Limits the further NARs that are being stored because a caller waits for them.
     urgent_permits: Semaphore,
     is_queue_long: Arc<AtomicBool>,
@@ -38,7 +38,7 @@ pub(super) struct StoreQueue {
 impl StoreQueue {
     pub(super) fn new(stop: CancellationToken) -> StoreQueue {
         StoreQueue {
-            permits: Semaphore::new(UNHURRIED_MAX),
+            background_permits: Semaphore::new(BACKGROUND_MAX),
             urgent_permits: Semaphore::new(URGENT_MAX),
             is_queue_long: Arc::default(),
             stop,
@@ -55,15 +55,15 @@ impl StoreQueue {
         &self,
         download: &Arc<Download>,
         source: Arc<dyn RemoteNar>,
-        verified: Verified,
+        verified: NarProof,
     ) -> Result<(), DownloadError> {
-        let task = self.task(download, Instant::now() + DEFERRED_MAX);
+        let task = self.new_task(download, Instant::now() + DEFERRED_MAX);
         let urgent = async {
             download.until(|state| state.is_urgent.then_some(())).await;
             self.urgent_permits.acquire().await
         };
         let _permit = tokio::select! {
-            permit = self.permits.acquire() => permit,
+            permit = self.background_permits.acquire() => permit,
             permit = urgent => permit,
         };
         blocking(move || task.store(&*source, verified)).await
@@ -74,16 +74,16 @@ impl StoreQueue {
         if let Some(map) = download.chunk_map().cloned()
             && download.is_kept()
         {
-            let task = self.task(download, Instant::now());
+            let task = self.new_task(download, Instant::now());
             // A failure is harmless, because the chunks can be fetched again.
             let _ = blocking(move || task.store_chunks(&map)).await;
         }
     }
 
-    fn task(&self, download: &Arc<Download>, due: Instant) -> StoreTask {
+    fn new_task(&self, download: &Arc<Download>, pause_deadline: Instant) -> StoreTask {
         StoreTask {
             download: Arc::clone(download),
-            due,
+            pause_deadline,
             is_queue_long: Arc::clone(&self.is_queue_long),
             stop: self.stop.clone(),
         }
@@ -94,17 +94,17 @@ impl StoreQueue {
 struct StoreTask {
     download: Arc<Download>,
     /// After this time, the task no longer pauses for clients.
-    due: Instant,
+    pause_deadline: Instant,
     is_queue_long: Arc<AtomicBool>,
     stop: CancellationToken,
 }
 
 impl StoreTask {
-    fn store(&self, source: &dyn RemoteNar, verified: Verified) -> Result<(), DownloadError> {
+    fn store(&self, source: &dyn RemoteNar, verified: NarProof) -> Result<(), DownloadError> {
         self.yield_to_clients()?;
         let listing = match verified {
-            Verified::ByHash(listing) => listing,
-            Verified::ByManifest => self.hash()?,
+            NarProof::ByHash(listing) => listing,
+            NarProof::ByManifest => self.verify_hash()?,
         };
         let spec = &self.download.spec;
         let imported = match self.download.chunk_map() {
@@ -115,15 +115,15 @@ impl StoreTask {
         };
         let file = (imported.file_hash, imported.file_size);
         let is_announced = spec.file.is_none_or(|announced| announced == file);
-        let is_right = imported.nar_hash == spec.key.nar && is_announced;
-        if !is_right {
+        let is_expected = imported.nar_hash == spec.key.nar && is_announced;
+        if !is_expected {
             return Err(DownloadError::WrongNar);
         }
         Ok(())
     }
 
     /// Compares the NAR with its hash, and returns its listing.
-    fn hash(&self) -> Result<Option<NarListing>, DownloadError> {
+    fn verify_hash(&self) -> Result<Option<NarListing>, DownloadError> {
         let mut hasher = NarHasher::new(&self.download);
         let blocks = self.download.state.borrow().all_blocks();
         for block in blocks.into_iter().flatten() {
@@ -186,7 +186,7 @@ impl StoreTask {
 
     fn import(&self) -> Result<ImportedNar, DownloadError> {
         let Download { storage, lease, .. } = &*self.download;
-        let mut nar = PlainNar {
+        let mut nar = BlockStreamReader {
             task: self,
             next: 0,
             current: Bytes::new(),
@@ -196,10 +196,10 @@ impl StoreTask {
 
     fn yield_to_clients(&self) -> Result<(), DownloadError> {
         while !self.stop.is_cancelled() {
-            if !self.download.storage.had_client_within(IDLE_AFTER)
+            if !self.download.storage.has_client_within(IDLE_AFTER)
                 || self.download.state.borrow().is_urgent
                 || self.is_queue_long.load(Ordering::Relaxed)
-                || Instant::now() >= self.due
+                || Instant::now() >= self.pause_deadline
             {
                 return Ok(());
             }
@@ -210,13 +210,13 @@ impl StoreTask {
 }
 
 /// Reads the blocks of a verified download as one uncompressed stream.
-struct PlainNar<'a> {
+struct BlockStreamReader<'a> {
     task: &'a StoreTask,
     next: usize,
     current: Bytes,
 }
 
-impl PlainNar<'_> {
+impl BlockStreamReader<'_> {
     /// Returns the next block, or no bytes at the end of the NAR.
     fn next_block(&mut self) -> Result<Bytes, DownloadError> {
         self.task.yield_to_clients()?;
@@ -230,7 +230,7 @@ impl PlainNar<'_> {
     }
 }
 
-impl Read for PlainNar<'_> {
+impl Read for BlockStreamReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.current.is_empty() {
             self.current = self.next_block().map_err(io::Error::other)?;
@@ -241,7 +241,7 @@ impl Read for PlainNar<'_> {
     }
 }
 
-const UNHURRIED_MAX: usize = 4;
+const BACKGROUND_MAX: usize = 4;
 const URGENT_MAX: usize = 16;
 /// This is longer than Nix takes to finish one large NAR and request the next.
 const IDLE_AFTER: Duration = Duration::from_secs(1);

@@ -6,25 +6,25 @@ use std::sync::Arc;
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{DownloadSpec, Key, Purpose};
+use crate::download::spec::{DownloadKey, DownloadSpec, Purpose};
 use crate::metrics::Origin;
 
 /// Finds running downloads by key, and enforces the limits on transfers. `Downloads` keeps it behind one lock.
 ///
 /// A pass-through (a download that is not stored) counts as a transfer but has no entry, so nobody can join it.
 #[derive(Default)]
-pub(super) struct Table {
+pub(super) struct DownloadTable {
     /// The downloads in the spool, until they are published, have failed or are abandoned.
-    entries: HashMap<Key, DownloadEntry>,
+    entries: HashMap<DownloadKey, SpooledDownload>,
     spooled_bytes: u64,
     /// The number of downloads that have left the spool.
-    pub(super) ended: u64,
+    pub(super) ended_count: u64,
     /// The downloads whose transfer is running, pass-throughs included.
     transfers: Vec<Arc<Download>>,
-    stats: HashMap<Origin, Stats>,
+    stats: HashMap<Origin, DownloadStats>,
 }
 
-struct DownloadEntry {
+struct SpooledDownload {
     download: Arc<Download>,
     /// The paths to publish. Several may have the same NAR.
     paths: VecDeque<Arc<dyn RemoteNar>>,
@@ -32,15 +32,15 @@ struct DownloadEntry {
 
 /// Counts the downloads from one kind of source since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stats {
+pub(crate) struct DownloadStats {
     /// The downloads whose task has not ended yet.
     pub(crate) running: u64,
     pub(crate) completed: u64,
     pub(crate) failed: u64,
 }
 
-impl Table {
-    pub(super) fn find(&self, key: &Key) -> Option<Arc<Download>> {
+impl DownloadTable {
+    pub(super) fn find(&self, key: &DownloadKey) -> Option<Arc<Download>> {
         Some(Arc::clone(&self.entries.get(key)?.download))
     }
 
@@ -52,27 +52,27 @@ impl Table {
         self.spooled_bytes
     }
 
-    pub(super) fn stats(&self, origin: Origin) -> Stats {
+    pub(super) fn stats(&self, origin: Origin) -> DownloadStats {
         self.stats.get(&origin).copied().unwrap_or_default()
     }
 
     pub(super) fn waiting_to_be_stored(
         &self,
-        is_wanted: impl Fn(&DownloadSpec) -> bool,
+        is_selected: impl Fn(&DownloadSpec) -> bool,
     ) -> Vec<Arc<Download>> {
         self.entries
             .values()
             .filter(|entry| entry.download.is_verified())
             .filter(|entry| {
-                is_wanted(&entry.download.spec)
-                    || entry.paths.iter().any(|nar| is_wanted(&nar.spec()))
+                is_selected(&entry.download.spec)
+                    || entry.paths.iter().any(|nar| is_selected(&nar.spec()))
             })
             .map(|entry| Arc::clone(&entry.download))
             .collect()
     }
 
     /// Returns whether a client can join a download with this key, or start one.
-    pub(super) fn may_start(&self, key: &Key) -> bool {
+    pub(super) fn may_start(&self, key: &DownloadKey) -> bool {
         self.entries.contains_key(key) || self.transfers_from(key.origin).count() < TRANSFERS_MAX
     }
 
@@ -101,14 +101,15 @@ impl Table {
             self.spooled_bytes = self.spooled_bytes.wrapping_add(download.spec.stored_len());
             let download = Arc::clone(download);
             let paths = VecDeque::new();
-            self.entries.insert(key, DownloadEntry { download, paths });
+            self.entries
+                .insert(key, SpooledDownload { download, paths });
         }
         Ok(())
     }
 
     pub(super) fn add_path(&mut self, nar: Arc<dyn RemoteNar>) {
         let spec = nar.spec();
-        if let Some(DownloadEntry { paths, .. }) = self.entries.get_mut(&spec.key)
+        if let Some(SpooledDownload { paths, .. }) = self.entries.get_mut(&spec.key)
             && paths.len() < PATHS_MAX
             && paths.iter().all(|nar| nar.spec().keep_as != spec.keep_as)
         {
@@ -141,7 +142,7 @@ impl Table {
         }
     }
 
-    pub(super) fn task_ended(&mut self, download: &Arc<Download>) {
+    pub(super) fn on_task_ended(&mut self, download: &Arc<Download>) {
         self.transfers.retain(|other| !Arc::ptr_eq(other, download));
         self.remove(download);
         let stats = self.stats.entry(download.spec.key.origin).or_default();
@@ -151,13 +152,13 @@ impl Table {
     pub(super) fn remove(&mut self, download: &Arc<Download>) {
         if self.entry(download).is_some() {
             self.entries.remove(&download.spec.key);
-            self.ended += 1;
+            self.ended_count += 1;
             self.spooled_bytes = self.spooled_bytes.wrapping_sub(download.spec.stored_len());
         }
     }
 
     /// Returns the entry of this very download, or `None` if it has left or a later download has taken its key.
-    fn entry(&mut self, download: &Arc<Download>) -> Option<&mut DownloadEntry> {
+    fn entry(&mut self, download: &Arc<Download>) -> Option<&mut SpooledDownload> {
         let entry = self.entries.get_mut(&download.spec.key);
         entry.filter(|entry| Arc::ptr_eq(&entry.download, download))
     }

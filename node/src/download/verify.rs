@@ -18,7 +18,7 @@ use crate::download::state::DownloadState;
 use crate::sys::task::blocking;
 
 /// The check that a downloaded NAR has passed.
-pub(super) enum Verified {
+pub(super) enum NarProof {
     /// The NAR's hash is right. The listing is present if the store will need it and the NAR is well-formed.
     ByHash(Option<NarListing>),
     /// Each chunk matches the manifest. That suffices for readers, but the store of all caches needs the hash.
@@ -29,18 +29,18 @@ pub(super) enum Verified {
 pub(super) async fn transfer_and_verify(
     download: &Arc<Download>,
     source: &Arc<dyn RemoteNar>,
-) -> Result<Verified, DownloadError> {
-    let mut transfer = Arc::clone(source).transfer();
+) -> Result<NarProof, DownloadError> {
+    let mut transfer = Arc::clone(source).new_transfer();
     loop {
-        let error = match try_join(transfer.run(download), check(download, source)).await {
+        let error = match try_join(transfer.run(download), verify_blocks(download, source)).await {
             Ok(((), Some(verified))) => {
-                transfer.verified();
+                transfer.on_verified();
                 return Ok(verified);
             }
             Ok(((), None)) => DownloadError::WrongNar,
             Err(error) => error,
         };
-        if !(transfer.failed(&error) && download.restart()) {
+        if !(transfer.on_failure(&error) && download.restart()) {
             return Err(error);
         }
     }
@@ -81,18 +81,18 @@ impl NarHasher {
 }
 
 /// Checks the blocks in order as they arrive. Returns `None` if the NAR is wrong.
-async fn check(
+async fn verify_blocks(
     download: &Download,
     source: &Arc<dyn RemoteNar>,
-) -> Result<Option<Verified>, DownloadError> {
+) -> Result<Option<NarProof>, DownloadError> {
     let mut hasher = None;
     if !may_hash_later(download, source).await {
         hasher = Some(NarHasher::new(download));
     }
     let mut len = 0;
     while len < download.spec.nar_size {
-        let Some(mut blocks) = download.until(unchecked).await else {
-            return Ok(Some(Verified::ByManifest));
+        let Some(mut blocks) = download.until(next_unchecked_blocks).await else {
+            return Ok(Some(NarProof::ByManifest));
         };
         len += plain_len(&blocks);
         let count = blocks.len();
@@ -103,7 +103,7 @@ async fn check(
         let is_quick = plain_len(&blocks) <= QUICK_LEN_MAX
             && blocks
                 .iter()
-                .all(|block| block.in_memory(NarEncoding::Plain).is_some());
+                .all(|block| block.bytes_in_memory(NarEncoding::Plain).is_some());
         let storage = Arc::clone(&download.storage);
         let read = move || -> Result<_, DownloadError> {
             for block in blocks {
@@ -120,11 +120,11 @@ async fn check(
             blocking(read).await?
         };
         let uncache = download.storage.is_cache_low();
-        download.update(|state| state.set_checked(count, uncache));
+        download.update(|state| state.mark_checked(count, uncache));
     }
     Ok(match hasher {
-        Some(hasher) => hasher.finish(&download.spec).ok().map(Verified::ByHash),
-        None => Some(Verified::ByManifest),
+        Some(hasher) => hasher.finish(&download.spec).ok().map(NarProof::ByHash),
+        None => Some(NarProof::ByManifest),
     })
 }
 
@@ -144,12 +144,12 @@ fn plain_len(blocks: &[Block]) -> u64 {
 }
 
 /// Returns the next blocks to check, or `None` while there are none. `Some(None)` means that the NAR cannot be hashed.
-fn unchecked(state: &DownloadState) -> Option<Option<Vec<Block>>> {
+fn next_unchecked_blocks(state: &DownloadState) -> Option<Option<Vec<Block>>> {
     if state.is_partial {
         return Some(None);
     }
     let blocks: Vec<_> = state
-        .run(state.checked, NarEncoding::Plain)
+        .consecutive_blocks(state.checked, NarEncoding::Plain)
         .take(CHECKED_AT_ONCE)
         .map(|(_, block)| block.clone())
         .collect();

@@ -81,7 +81,7 @@ impl NarRequest<'_> {
         let reads = self.head.method != Method::HEAD;
         let mut started = self.report_request();
         let downloads = &server.services.resolver.downloads;
-        let mark = downloads.mark();
+        let mark = downloads.generation();
         let entry = match self.find_stored().await.ok()? {
             Some(entry) => entry,
             None => {

@@ -66,7 +66,7 @@ pub(crate) async fn get(
     head: &Parts,
 ) -> Response<Body> {
     let downloads = &server.services.resolver.downloads;
-    let mark = downloads.mark();
+    let mark = downloads.generation();
     if let Some(response) = from_store(server, &cache, hash, head).await {
         return response;
     }

@@ -29,7 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
-use crate::download::spec::Key;
+use crate::download::spec::DownloadKey;
 use crate::exchange::Exchange;
 use crate::provider::bucket::BucketProvider;
 use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up, on_thread, plain_chunk};
@@ -238,7 +238,7 @@ impl Server {
             {
                 found = OpenNar::in_bucket(source, object, known).await;
             }
-            let download = downloads.find(&Key::of_object(&object));
+            let download = downloads.find(&DownloadKey::from_object(&object));
             if let Some(download) = &download {
                 download.add_requester(peer);
             }

@@ -17,8 +17,8 @@ use crate::cluster::network::query::{PullReply, PullRequest, PulledChunk};
 use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::download::Downloads;
 use crate::download::block::decode_frame;
-use crate::download::handle::Handle;
-use crate::download::reader::Reader;
+use crate::download::handle::DownloadHandle;
+use crate::download::reader::DownloadReader;
 use crate::download::spec::{NarEncoding, Purpose};
 use crate::exchange::Exchange;
 use crate::exchange::uploads::Busy;
@@ -112,14 +112,14 @@ impl UpstreamProvider {
 
 /// Returns the chunks of a download that arrive by `deadline`, or `None` if the download fails.
 async fn from_download(
-    handle: Handle,
+    handle: DownloadHandle,
     from: u64,
     room: u64,
     deadline: Instant,
 ) -> Option<PullReply> {
-    let received = |handle: &Handle| handle.received.load(Ordering::Relaxed);
+    let received = |handle: &DownloadHandle| handle.wire_bytes.load(Ordering::Relaxed);
     let received_before = received(&handle);
-    let mut reader = Reader::new(handle, NarEncoding::Plain, from..u64::MAX);
+    let mut reader = DownloadReader::new(handle, NarEncoding::Plain, from..u64::MAX);
     let mut reply = Chunks::new(room);
     let mut has_all = true;
     while has_all && (reply.chunks.is_empty() || !reader.has_caught_up()) {

@@ -7,8 +7,8 @@ use futures::future::BoxFuture;
 
 use crate::download::Downloads;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
-use crate::download::reader::Reader;
+use crate::download::handle::DownloadHandle;
+use crate::download::reader::DownloadReader;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
 use crate::metrics::Origin;
@@ -18,7 +18,7 @@ use crate::source::race::sides::Sides;
 
 /// Keeps the download of a NAR running that its client has not requested yet.
 pub(crate) enum Ahead {
-    Single(Handle),
+    Single(DownloadHandle),
     Race(Race),
 }
 
@@ -40,7 +40,7 @@ impl Ahead {
         match self {
             Ahead::Single(handle) => {
                 let download = handle.download();
-                Box::pin(async move { download.verified().await })
+                Box::pin(async move { download.until_verified().await })
             }
             Ahead::Race(race) => Box::pin(race.verified()),
         }
@@ -64,7 +64,7 @@ impl Ahead {
 
 /// Reads the body of a response from a download or a race.
 pub(crate) enum NarReader {
-    Single(Reader),
+    Single(DownloadReader),
     Race(Box<RaceReader>),
 }
 

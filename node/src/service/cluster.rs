@@ -236,7 +236,7 @@ impl Cluster {
         };
         // A CI job's runner has little disk, and its node is gone before any member requests a copy.
         let is_job = cluster.members.files.is_temporary();
-        resolver.downloads.set_of_job(is_job);
+        resolver.downloads.set_ci_job(is_job);
         cluster.start_jobs();
         Ok((cluster, started.reactor_queues))
     }

@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BucketChunks;
-use crate::download::remote::Transfer;
-use crate::download::spec::{DownloadSpec, Holdback, Key};
+use crate::download::remote::NarTransfer;
+use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::source::chunks::context::{ChunkContext, ChunkTotals};
@@ -66,17 +66,17 @@ impl ChunkFetcher {
 
     pub(crate) fn spec(nar: &AnnouncedNar, keep_as: (u32, StorePathHash)) -> DownloadSpec {
         DownloadSpec {
-            key: Key::of_object(&nar.object()),
+            key: DownloadKey::from_object(&nar.object()),
             nar_size: nar.nar_size,
             file: Some(nar.file),
             keep_as: Some(keep_as),
-            holdback: Holdback::NarEnd,
+            withheld: WithheldBytes::NarEnd,
             timeout: WAIT_MAX,
             linger: LINGER,
         }
     }
 
-    pub(crate) fn transfer(&self, nar: AnnouncedNar) -> Box<dyn Transfer> {
+    pub(crate) fn transfer(&self, nar: AnnouncedNar) -> Box<dyn NarTransfer> {
         let context = Arc::clone(&self.0);
         Box::new(ChunkTransfer { context, nar })
     }

@@ -14,8 +14,8 @@ use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::cluster::requests::finder::PathFinder;
 use crate::download::Downloads;
-use crate::download::publish::{Publication, PublicationKind};
-use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::publish::{PathPublication, PublicationKind};
+use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadSpec, Purpose};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
@@ -94,7 +94,7 @@ impl ClusterPaths {
             .downloads
             .start_spooled(self.nar(&cache, record), Purpose::Copy)
         {
-            Ok(handle) => handle.stored().await.is_ok(),
+            Ok(handle) => handle.until_stored().await.is_ok(),
             Err(_) => false,
         }
     }
@@ -113,7 +113,7 @@ impl RemoteNar for ClusterNar {
         ChunkFetcher::spec(&AnnouncedNar::of(&self.record), path)
     }
 
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
         self.paths.chunks.transfer(AnnouncedNar::of(&self.record))
     }
 
@@ -129,7 +129,7 @@ impl RemoteNar for ClusterNar {
         self.paths.provenance.is_vouched_for(&self.record)
     }
 
-    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         let ClusterNar { paths, record, .. } = self;
         paths
             .provenance
@@ -137,7 +137,7 @@ impl RemoteNar for ClusterNar {
         Box::pin(async move {
             // The cache's keys may have changed since the download began.
             let cache = paths.context.local.caches.find_shared(&record.cache)?;
-            Some(Publication {
+            Some(PathPublication {
                 info: with_newest_signature(&paths.context, &cache, record).await,
                 cache: Arc::clone(&cache),
                 kind: PublicationKind::Replica {

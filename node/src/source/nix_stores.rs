@@ -33,9 +33,9 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{is_barred_from_stores, store_audience};
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::cluster::tasks::ClusterTasks;
-use crate::download::publish::{Publication, PublicationKind};
-use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::spec::{DownloadSpec, Holdback, Key, NarEncoding};
+use crate::download::publish::{PathPublication, PublicationKind};
+use crate::download::remote::{NarTransfer, RemoteNar};
+use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, WithheldBytes};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::metrics::Origin;
@@ -369,20 +369,20 @@ impl RemoteNar for NixStoreNar {
     fn spec(&self) -> DownloadSpec {
         let is_kept = self.local.config.nix_store.keep_copies;
         DownloadSpec {
-            key: Key {
+            key: DownloadKey {
                 cache: Some(self.id),
-                ..Key::new(Origin::NixStore, self.info.nar_hash)
+                ..DownloadKey::new(Origin::NixStore, self.info.nar_hash)
             },
             nar_size: self.info.nar_size,
             file: None,
             keep_as: is_kept.then_some((self.cache.serial, *self.info.path.hash())),
-            holdback: holdback(self.info.nar_size),
+            withheld: holdback(self.info.nar_size),
             timeout: FIRST_BYTES_MAX,
             linger: LINGER,
         }
     }
 
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
         let info = self.info.clone();
         let members = self.members.clone();
         let bases = Arc::clone(&self.bases);
@@ -397,13 +397,13 @@ impl RemoteNar for NixStoreNar {
         self.members.iter().map(|member| member.link.node).collect()
     }
 
-    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         let view = self.view.clone();
         let id = self.id;
         let hash = *self.info.path.hash();
         Box::pin(async move {
             let is_barred = blocking(move || is_barred_from_stores(&view, id, &hash)).await;
-            (!is_barred).then(|| Publication {
+            (!is_barred).then(|| PathPublication {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),
                 kind: PublicationKind::New(self.local.publisher.clone(), Arrival::Offered),
@@ -412,10 +412,10 @@ impl RemoteNar for NixStoreNar {
     }
 }
 
-pub(super) fn holdback(nar_size: u64) -> Holdback {
+pub(super) fn holdback(nar_size: u64) -> WithheldBytes {
     match nar_size {
-        ..=VERIFIED_FIRST_MAX => Holdback::Everything,
-        _ => Holdback::RangeEnd,
+        ..=VERIFIED_FIRST_MAX => WithheldBytes::Everything,
+        _ => WithheldBytes::RangeEnd,
     }
 }
 
@@ -423,8 +423,8 @@ pub(super) fn holdback(nar_size: u64) -> Holdback {
 /// build, so either the sharer or this node hashes the NAR before Nix gets any.
 pub(super) fn first_check(nar_size: u64) -> Check {
     match holdback(nar_size) {
-        Holdback::Everything => Check::Size,
-        Holdback::NarEnd | Holdback::RangeEnd => Check::Hash,
+        WithheldBytes::Everything => Check::Size,
+        WithheldBytes::NarEnd | WithheldBytes::RangeEnd => Check::Hash,
     }
 }
 

@@ -16,10 +16,10 @@ use crate::caches::Cache;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::download::active::Download;
-use crate::download::block::{Block, Received};
+use crate::download::block::{Block, ReceivedBlock};
 use crate::download::error::DownloadError;
-use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::spec::{DownloadSpec, Key, NarEncoding};
+use crate::download::remote::{NarTransfer, RemoteNar};
+use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding};
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::nix_store::archive::PIECE_LEN;
@@ -92,17 +92,17 @@ struct OwnNar {
 impl RemoteNar for OwnNar {
     fn spec(&self) -> DownloadSpec {
         DownloadSpec {
-            key: Key::new(Origin::Local, self.info.nar_hash),
+            key: DownloadKey::new(Origin::Local, self.info.nar_hash),
             nar_size: self.info.nar_size,
             file: None,
             keep_as: None,
-            holdback: holdback(self.info.nar_size),
+            withheld: holdback(self.info.nar_size),
             timeout: FIRST_BYTES_MAX,
             linger: Duration::ZERO,
         }
     }
 
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
         Box::new(OwnTransfer {
             check: first_check(self.info.nar_size),
             nar: self,
@@ -116,7 +116,7 @@ struct OwnTransfer {
     check: Check,
 }
 
-impl Transfer for OwnTransfer {
+impl NarTransfer for OwnTransfer {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
@@ -139,7 +139,7 @@ impl Transfer for OwnTransfer {
     }
 
     /// Requests a second run after a wrong NAR, so that the Nix store hashes the path and records the damage.
-    fn failed(&mut self, error: &DownloadError) -> bool {
+    fn on_failure(&mut self, error: &DownloadError) -> bool {
         let check = std::mem::replace(&mut self.check, Check::Hash);
         check == Check::Size && matches!(error, DownloadError::WrongNar)
     }
@@ -157,12 +157,12 @@ impl OwnTransfer {
         let Some(plain) = plain else {
             return Err(DownloadError::unavailable("the path is damaged or gone"));
         };
-        let received = Received {
+        let received = ReceivedBlock {
             origin: Origin::Local,
             plain,
             frame: None,
         };
-        download.buffer(received).map(Some)
+        download.make_block(received).map(Some)
     }
 }
 

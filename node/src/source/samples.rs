@@ -12,10 +12,10 @@ use futures::future::BoxFuture;
 use crate::caches::Cache;
 use crate::caches::samples::SamplePaths;
 use crate::download::active::Download;
-use crate::download::block::Received;
+use crate::download::block::ReceivedBlock;
 use crate::download::error::DownloadError;
-use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::spec::{DownloadSpec, Holdback, Key};
+use crate::download::remote::{NarTransfer, RemoteNar};
+use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 
@@ -46,33 +46,33 @@ struct SampleNar(NarHash, Bytes);
 impl RemoteNar for SampleNar {
     fn spec(&self) -> DownloadSpec {
         DownloadSpec {
-            key: Key::new(Origin::Local, self.0),
+            key: DownloadKey::new(Origin::Local, self.0),
             nar_size: self.1.len() as u64,
             file: None,
             keep_as: None,
-            holdback: Holdback::Everything,
+            withheld: WithheldBytes::Everything,
             timeout: Duration::from_secs(20),
             linger: Duration::ZERO,
         }
     }
 
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
         Box::new(Arc::unwrap_or_clone(self))
     }
 }
 
-impl Transfer for SampleNar {
+impl NarTransfer for SampleNar {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
     ) -> BoxFuture<'a, Result<(), DownloadError>> {
         Box::pin(async {
-            let received = Received {
+            let received = ReceivedBlock {
                 origin: Origin::Local,
                 plain: self.1.to_vec(),
                 frame: None,
             };
-            download.append(download.buffer(received)?).await;
+            download.append(download.make_block(received)?).await;
             Ok(())
         })
     }

@@ -324,7 +324,7 @@ impl Remains {
 /// Downloads and stores a NAR.
 pub(super) async fn fetch(member: &Member, wanted: &AnnouncedNar) -> Result<(), DownloadError> {
     let handle = Fetcher::of(&member.cluster()).download(wanted, Purpose::Client);
-    handle.stored().await?;
+    handle.until_stored().await?;
     assert!(member.services.local.store.nar(&wanted.nar)?.is_some());
     Ok(())
 }
@@ -408,7 +408,7 @@ async fn a_download_uses_packs_that_appear_after_it_began() {
         reader.bucket.insert_object(&reader.object_of(&pack), body);
     }
     cluster.bucket().unwrap().index_all_packs().await.unwrap();
-    handle.stored().await.unwrap();
+    handle.until_stored().await.unwrap();
 }
 
 /// A path pushed by a member with partial read access is fetched from the bucket only if a keeper

@@ -85,7 +85,7 @@ mod long {
 
     use super::*;
     use crate::download::error::DownloadError;
-    use crate::download::reader::Reader;
+    use crate::download::reader::DownloadReader;
     use crate::download::spec::NarEncoding;
 
     /// As on a line that drops large packets. Nix 2.8 builds after a 404, and fails after a 200.
@@ -94,7 +94,8 @@ mod long {
     async fn no_response_begins_while_only_short_answers_arrive() {
         let serving = vec![Serving::By(adversaries::withholds)];
         let (client, _holders, wanted) = holders(&noise("dropped", 1 << 20), serving).await;
-        let mut reader = Reader::new(client.download(&wanted), NarEncoding::Plain, 0..u64::MAX);
+        let mut reader =
+            DownloadReader::new(client.download(&wanted), NarEncoding::Plain, 0..u64::MAX);
         let started = reader.start(Instant::now() + WAIT_MAX).await;
         assert!(
             matches!(started, Err(DownloadError::Unavailable(_))),

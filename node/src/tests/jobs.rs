@@ -91,7 +91,7 @@ async fn a_job_stores_a_nar_on_request_although_a_client_began_its_download() {
     let record = Arc::new(cluster.view.path(site.wanted.cache, &site.hash).unwrap());
     let nar = paths.nar(&site.job.cache("main"), Arc::clone(&record));
     let client = paths.downloads.start_spooled(nar, Purpose::Client).unwrap();
-    client.verified().await.unwrap();
+    client.until_verified().await.unwrap();
 
     assert!(paths.copy(record).await);
     assert!(site.job.row("main", &site.hash).is_some());

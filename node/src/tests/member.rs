@@ -310,7 +310,8 @@ impl Member {
         let (fetcher, _progress) =
             Fetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
         let handle = fetcher.download(wanted, Purpose::Client);
-        let fetched = available(&handle, deadline).await.is_ok() && handle.stored().await.is_ok();
+        let fetched =
+            available(&handle, deadline).await.is_ok() && handle.until_stored().await.is_ok();
         let received = cluster.exchange.traffic().all().received - before;
         assert_eq!(received > 0, fetched, "{received} bytes");
         assert_eq!(handle.chunk_map().is_some(), fetched);

@@ -15,10 +15,10 @@ use tokio::time::{sleep, timeout};
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
-use crate::download::publish::Publication;
-use crate::download::reader::Reader;
-use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::handle::DownloadHandle;
+use crate::download::publish::PathPublication;
+use crate::download::reader::DownloadReader;
+use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
@@ -34,9 +34,14 @@ async fn parted(contents: &[u8]) -> (Peer, Peer, AnnouncedNar) {
     (client, holders.remove(0), wanted)
 }
 
-async fn pass_through(client: &Peer, wanted: &AnnouncedNar) -> Handle {
+async fn pass_through(client: &Peer, wanted: &AnnouncedNar) -> DownloadHandle {
     let nar = client.fetcher.nar(wanted);
-    client.fetcher.downloads.pass_through(nar).await.unwrap()
+    client
+        .fetcher
+        .downloads
+        .start_pass_through(nar)
+        .await
+        .unwrap()
 }
 
 fn plain(holder: &Peer, wanted: &AnnouncedNar) -> Vec<u8> {
@@ -61,13 +66,13 @@ async fn passed_through_nars_are_correct_in_both_encodings_and_not_stored() {
         let (client, holder, wanted) = parted(&contents).await;
         let frames = holder.frames(&wanted);
         let plain = plain(&holder, &wanted);
-        let reader = Reader::new(
+        let reader = DownloadReader::new(
             pass_through(&client, &wanted).await,
             NarEncoding::Frames,
             0..u64::MAX,
         );
         assert!(read(reader).await.1.unwrap() == frames, "{name}");
-        let reader = Reader::new(
+        let reader = DownloadReader::new(
             pass_through(&client, &wanted).await,
             NarEncoding::Plain,
             0..u64::MAX,
@@ -76,7 +81,7 @@ async fn passed_through_nars_are_correct_in_both_encodings_and_not_stored() {
         let size = frames.len() as u64;
         for range in [size - 1..size, size / 2..size / 2 + 1, size / 3..size] {
             let wanted_bytes = &frames[range.start as usize..range.end as usize];
-            let reader = Reader::new(
+            let reader = DownloadReader::new(
                 pass_through(&client, &wanted).await,
                 NarEncoding::Frames,
                 range.clone(),
@@ -93,7 +98,7 @@ async fn passed_through_nars_are_correct_in_both_encodings_and_not_stored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_more_is_fetched_than_the_client_takes() {
     let (client, _holder, wanted) = parted(&noise("slow", 32 << 20)).await;
-    let mut reader = Reader::new(
+    let mut reader = DownloadReader::new(
         pass_through(&client, &wanted).await,
         NarEncoding::Frames,
         0..u64::MAX,
@@ -174,7 +179,7 @@ async fn a_busy_node_lets_a_client_wait_and_never_answers_404() {
     let spec = paths.nar(&busy.cache("main"), record).spec();
     let mut slow = Vec::new();
     while let Some(handle) =
-        unconstrained(paths.downloads.pass_through(Arc::new(Stalled(spec)))).now_or_never()
+        unconstrained(paths.downloads.start_pass_through(Arc::new(Stalled(spec)))).now_or_never()
     {
         slow.push(handle.unwrap());
     }
@@ -197,19 +202,19 @@ async fn a_client_beyond_the_limit_on_transfers_gets_its_turn() {
     let downloads = &client.fetcher.downloads;
     let mut stalled = Vec::new();
     while let Ok(handle) = downloads
-        .pass_through(Arc::new(Stalled(client.fetcher.nar(&wanted).spec())))
+        .start_pass_through(Arc::new(Stalled(client.fetcher.nar(&wanted).spec())))
         .await
     {
         stalled.push(handle);
     }
-    let mut waiting = pin!(downloads.for_client(client.fetcher.nar(&wanted)));
+    let mut waiting = pin!(downloads.start_for_client(client.fetcher.nar(&wanted)));
     assert!(
         timeout(Duration::from_millis(200), &mut waiting)
             .await
             .is_err()
     );
     stalled.pop();
-    let reader = Reader::new(waiting.await.unwrap(), NarEncoding::Frames, 0..u64::MAX);
+    let reader = DownloadReader::new(waiting.await.unwrap(), NarEncoding::Frames, 0..u64::MAX);
     assert!(read(reader).await.1.unwrap() == holder.frames(&wanted));
 }
 
@@ -221,16 +226,16 @@ impl RemoteNar for Stalled {
         self.0
     }
 
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
         Box::new(Stalled(self.0))
     }
 
-    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         Box::pin(async { None })
     }
 }
 
-impl Transfer for Stalled {
+impl NarTransfer for Stalled {
     fn run<'a>(&'a mut self, _: &'a Arc<Download>) -> BoxFuture<'a, Result<(), DownloadError>> {
         Box::pin(std::future::pending())
     }

@@ -31,7 +31,7 @@ async fn a_paused_member_serves_only_what_no_other_has() {
         })
         .await;
         let download = Fetcher::of(&cluster).download(&nar, Purpose::Client);
-        download.verified().await.unwrap();
+        download.until_verified().await.unwrap();
         assert_eq!(
             cluster.exchange.traffic().of(&paused).received > 0,
             holders == 1

@@ -32,11 +32,11 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
-use crate::download::reader::Reader;
-use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::handle::DownloadHandle;
+use crate::download::reader::DownloadReader;
+use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
-use crate::download::table::Stats;
+use crate::download::table::DownloadStats;
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::uploads::Uploads;
@@ -161,17 +161,17 @@ impl Peer {
         out
     }
 
-    pub(super) fn download(&self, wanted: &AnnouncedNar) -> Handle {
+    pub(super) fn download(&self, wanted: &AnnouncedNar) -> DownloadHandle {
         self.fetcher.download(wanted, Purpose::Client)
     }
 
-    pub(super) fn stats(&self) -> Stats {
+    pub(super) fn stats(&self) -> DownloadStats {
         self.fetcher.downloads.stats(Origin::Peer)
     }
 
     /// Reads a whole NAR through a download.
     pub(super) async fn fetch(&self, wanted: &AnnouncedNar) -> Result<Vec<u8>, DownloadError> {
-        let reader = Reader::new(self.download(wanted), NarEncoding::Frames, 0..u64::MAX);
+        let reader = DownloadReader::new(self.download(wanted), NarEncoding::Frames, 0..u64::MAX);
         read(reader).await.1
     }
 
@@ -214,7 +214,7 @@ impl Fetcher {
         Arc::new(Unpublished(Arc::clone(&self.chunks), wanted.clone()))
     }
 
-    pub(super) fn download(&self, wanted: &AnnouncedNar, purpose: Purpose) -> Handle {
+    pub(super) fn download(&self, wanted: &AnnouncedNar, purpose: Purpose) -> DownloadHandle {
         self.downloads
             .start_spooled(self.nar(wanted), purpose)
             .unwrap()
@@ -228,13 +228,16 @@ impl RemoteNar for Unpublished {
         ChunkFetcher::spec(&self.1, (0, numbered_hash(0)))
     }
 
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
         self.0.transfer(self.1.clone())
     }
 }
 
 /// Waits until every chunk of a download has a source.
-pub(super) async fn available(handle: &Handle, deadline: Instant) -> Result<(), DownloadError> {
+pub(super) async fn available(
+    handle: &DownloadHandle,
+    deadline: Instant,
+) -> Result<(), DownloadError> {
     let mut changes = handle.changes();
     let is_available = async {
         while !handle.is_available() {
@@ -243,7 +246,7 @@ pub(super) async fn available(handle: &Handle, deadline: Instant) -> Result<(), 
     };
     tokio::select! {
         () = is_available => Ok(()),
-        outcome = handle.verified() => outcome,
+        outcome = handle.until_verified() => outcome,
         () = tokio::time::sleep_until(deadline) => Err(DownloadError::Timeout),
     }
 }
@@ -274,7 +277,7 @@ pub(super) fn numbered_hash(number: u32) -> StorePathHash {
 }
 
 /// Drains a reader. Returns the bytes read before any error, and the overall result.
-pub(super) async fn read(mut reader: Reader) -> (Vec<u8>, Result<Vec<u8>, DownloadError>) {
+pub(super) async fn read(mut reader: DownloadReader) -> (Vec<u8>, Result<Vec<u8>, DownloadError>) {
     let mut out = Vec::new();
     loop {
         match reader.next().await {

@@ -456,7 +456,7 @@ impl Work {
         // The handle keeps the path from being evicted until it is promised. A download logs its failure.
         if has_room
             && let Ok(handle) = paths.downloads.start_spooled(nar, Purpose::Copy)
-            && handle.stored().await.is_ok()
+            && handle.until_stored().await.is_ok()
         {
             drop(permit);
             if self.promise(cache).await {

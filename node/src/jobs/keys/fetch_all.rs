@@ -45,7 +45,7 @@ async fn fetch(paths: &Arc<ClusterPaths>, cache: &SharedCache, hash: StorePathHa
     }
     let _permit = paths.copies.acquire().await.ok()?;
     let handle = paths.downloads.start_spooled(nar, Purpose::Copy).ok()?;
-    handle.stored().await.ok()
+    handle.until_stored().await.ok()
 }
 
 const AT_ONCE: usize = 16;

@@ -110,7 +110,7 @@ impl OpenNar {
             is_remote: false,
             layout: Arc::clone(&map.layout),
             manifest: map.encoded.clone(),
-            have: download.have(),
+            have: download.available_sections(),
         };
         let place = NarPlace::Download(download);
         Some(OpenNar { holding, place })

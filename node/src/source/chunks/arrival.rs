@@ -12,7 +12,7 @@ use attic_store::manifest::ManifestEntry;
 
 use crate::bucket::chunks::BUCKET;
 use crate::download::active::Download;
-use crate::download::block::{Received, decode_frame};
+use crate::download::block::{ReceivedBlock, decode_frame};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::exchange::link::{ReceivedFrame, matches_entry};
@@ -63,7 +63,7 @@ fn accept_blocking(
     } in arrivals
     {
         download
-            .received
+            .wire_bytes
             .fetch_add(frame.bytes.len() as u64, Ordering::Relaxed);
         let entry = map.entry(chunk);
         let origin = if node == BUCKET || delegates.contains(&node) {
@@ -83,7 +83,7 @@ fn accept_blocking(
                 });
                 continue;
             };
-            download.buffer(Received {
+            download.make_block(ReceivedBlock {
                 origin,
                 plain: decoded.plain,
                 frame: Some(&decoded.frame),
@@ -93,7 +93,7 @@ fn accept_blocking(
                 events.push(FetchEvent::BadChunk { node });
                 continue;
             };
-            download.buffer(Received {
+            download.make_block(ReceivedBlock {
                 origin,
                 plain,
                 frame: Some(&frame.bytes),
@@ -105,7 +105,7 @@ fn accept_blocking(
             chunk,
             delta_len: frame.is_delta.then_some(frame.bytes.len() as u32),
         });
-        for place in map.places(chunk) {
+        for place in map.positions(chunk) {
             blocks.push((place, block.clone()));
             if place != chunk {
                 events.push(FetchEvent::ChunkStored { chunk: place });

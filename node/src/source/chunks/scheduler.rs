@@ -122,7 +122,7 @@ impl Scheduler {
         if urgency != self.fetch.urgency() {
             self.step(FetchEvent::Urgency(urgency));
         }
-        let chunk = self.download.first_needed();
+        let chunk = self.download.first_needed_chunk();
         if self.download.is_pass_through() && chunk > self.passed {
             // The only reader is past these chunks.
             self.fetch.mark_stored(self.passed..chunk);

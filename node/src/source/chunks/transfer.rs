@@ -17,10 +17,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::directory::events::EventSubscription;
-use crate::download::active::{Changes, Download};
+use crate::download::active::{Download, DownloadChanges};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::remote::Transfer;
+use crate::download::remote::NarTransfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
@@ -42,7 +42,7 @@ pub(super) struct ChunkTransfer {
     pub(super) nar: AnnouncedNar,
 }
 
-impl Transfer for ChunkTransfer {
+impl NarTransfer for ChunkTransfer {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
@@ -85,7 +85,7 @@ struct ChunkSession {
     listener: Listener,
     inbox: mpsc::Receiver<Response>,
     holders_changed: EventSubscription,
-    download_changed: Changes,
+    download_changed: DownloadChanges,
     peers: BTreeMap<NodeId, Peer>,
     /// The peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,

@@ -25,9 +25,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::download::active::Download;
-use crate::download::block::{Block, Received, decode_frame};
+use crate::download::block::{Block, ReceivedBlock, decode_frame};
 use crate::download::error::DownloadError;
-use crate::download::remote::Transfer;
+use crate::download::remote::NarTransfer;
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
 use crate::nix_store::checked::Check;
@@ -92,7 +92,7 @@ impl PieceTransfer {
             precedence: Precedence::new(move || ranked.urgency() == DownloadUrgency::Client),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
-            unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.holdback),
+            unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.withheld),
             download: Arc::clone(download),
             cache: self.cache,
             info: self.info.clone(),
@@ -117,7 +117,7 @@ impl PieceTransfer {
                 if !fetcher.unhashed.confirm().await {
                     return Err(DownloadError::WrongNar);
                 }
-                fetcher.download.hold_back_only_the_end();
+                fetcher.download.withhold_only_the_end();
             }
             fetcher.download.append(block).await;
         }
@@ -125,7 +125,7 @@ impl PieceTransfer {
     }
 }
 
-impl Transfer for PieceTransfer {
+impl NarTransfer for PieceTransfer {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
@@ -135,13 +135,13 @@ impl Transfer for PieceTransfer {
         Box::pin(self.fetch(download))
     }
 
-    fn verified(&mut self) {
+    fn on_verified(&mut self) {
         let senders = self.senders.keys().copied().collect();
         self.bases.remember(self.cache, &self.info, senders);
     }
 
     /// The first wrong NAR may have several senders. Each later one rules a member out.
-    fn failed(&mut self, error: &DownloadError) -> bool {
+    fn on_failure(&mut self, error: &DownloadError) -> bool {
         let (DownloadError::WrongNar, Some(fetcher)) = (error, &self.fetcher) else {
             return false;
         };
@@ -362,7 +362,9 @@ impl PieceFetcher {
         if let Some(frame) = reply.as_ref().and_then(StoreReply::frame) {
             let range = piece_range(piece, self.info.nar_size);
             let Download {
-                received, yielded, ..
+                wire_bytes: received,
+                nar_bytes: yielded,
+                ..
             } = &*self.download;
             received.fetch_add(frame.len() as u64, Ordering::Relaxed);
             yielded.fetch_add(range.end - range.start, Ordering::Relaxed);
@@ -402,7 +404,7 @@ impl PieceFetcher {
         let download = Arc::clone(&self.download);
         let decode = move || {
             let decoded = decoder.decode(region, &delta, len as usize, |_| true)?;
-            Some(download.buffer(Received {
+            Some(download.make_block(ReceivedBlock {
                 origin: Origin::NixStore,
                 plain: decoded.plain,
                 frame: (!download.is_pass_through()).then_some(&decoded.frame),
@@ -430,7 +432,7 @@ impl PieceFetcher {
                 zstd::bulk::decompress(&frame, len as usize).ok()?
             };
             (plain.len() as u64 == len).then(|| {
-                download.buffer(Received {
+                download.make_block(ReceivedBlock {
                     origin: Origin::NixStore,
                     plain,
                     frame: (is_shorter && !download.is_pass_through()).then_some(&frame[..]),

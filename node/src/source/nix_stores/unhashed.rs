@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::download::spec::Holdback;
+use crate::download::spec::WithheldBytes;
 use crate::nix_store::checked::Check;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::spawn;
@@ -24,7 +24,7 @@ pub(super) struct UnhashedSenders {
     nar: NarHash,
     query: StoreQuery,
     check: Check,
-    holdback: Holdback,
+    holdback: WithheldBytes,
     started_at: Instant,
     senders: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
 }
@@ -35,7 +35,7 @@ impl UnhashedSenders {
         cache: CacheId,
         info: &PathInfo,
         check: Check,
-        holdback: Holdback,
+        holdback: WithheldBytes,
     ) -> UnhashedSenders {
         let hash = *info.path.hash();
         let nar = info.nar_hash;
@@ -51,7 +51,7 @@ impl UnhashedSenders {
 
     /// Returns whether the NAR can be withheld no longer.
     pub(super) fn is_overdue(&self) -> bool {
-        self.holdback == Holdback::Everything && self.started_at.elapsed() >= HOLDBACK_MAX
+        self.holdback == WithheldBytes::Everything && self.started_at.elapsed() >= HOLDBACK_MAX
     }
 
     /// Returns the check to request. A suspected member must hash every path, so it cannot claim damage twice.

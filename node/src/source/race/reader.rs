@@ -14,7 +14,7 @@ use futures::future::OptionFuture;
 use tokio::time::timeout;
 
 use crate::download::error::DownloadError;
-use crate::download::reader::Reader;
+use crate::download::reader::DownloadReader;
 use crate::download::spec::NarEncoding;
 use crate::metrics::Origin;
 use crate::source::race::choice::{PerSide, Side};
@@ -25,7 +25,7 @@ use crate::source::race::splice::Prefix;
 pub(crate) struct RaceReader {
     race: Race,
     range: Range<u64>,
-    inputs: PerSide<Option<(Reader, Prefix)>>,
+    inputs: PerSide<Option<(DownloadReader, Prefix)>>,
     sent: Prefix,
     /// The bytes that are read but not returned yet. They precede those of `reserve`.
     ready: VecDeque<(Origin, Bytes)>,
@@ -130,8 +130,11 @@ impl RaceReader {
                 !Arc::ptr_eq(&reader.handle().download(), &handle.download())
             });
             input.get_or_insert_with(|| {
-                let reader =
-                    Reader::new(handle.for_client(), NarEncoding::Plain, self.range.clone());
+                let reader = DownloadReader::new(
+                    handle.clone_for_client(),
+                    NarEncoding::Plain,
+                    self.range.clone(),
+                );
                 (reader, Prefix::default())
             });
         }

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::download::Downloads;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
+use crate::download::handle::DownloadHandle;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
 use crate::metrics::Origin;
@@ -43,7 +43,7 @@ pub(super) struct RaceState {
 
 /// The download of one side, and its bytes at the last sample.
 pub(super) struct Lane {
-    pub(super) handle: Handle,
+    pub(super) handle: DownloadHandle,
     nar_bytes: u64,
     wire_bytes: u64,
 }
@@ -221,7 +221,7 @@ impl RaceTask {
         lane.take_progress();
         self.state
             .send_modify(|state| state.lanes[side] = Some(lane));
-        let outcome = download.verified().await;
+        let outcome = download.until_verified().await;
         if let Err(DownloadError::Unavailable(_)) = outcome {
             nar.report_unavailable();
         }
@@ -229,10 +229,10 @@ impl RaceTask {
     }
 
     /// Starts the download of one side. If the spool has no space, this waits until the client has requested the NAR.
-    async fn open(&self, nar: Arc<dyn RemoteNar>) -> Result<Handle, DownloadError> {
+    async fn open(&self, nar: Arc<dyn RemoteNar>) -> Result<DownloadHandle, DownloadError> {
         let has_client = self.state.borrow().has_client;
         if !has_client
-            && self.downloads.has_room(&nar.spec()).await
+            && self.downloads.has_space(&nar.spec()).await
             && let Ok(handle) = self
                 .downloads
                 .start_spooled(Arc::clone(&nar), Purpose::Ahead)
@@ -245,7 +245,7 @@ impl RaceTask {
             .subscribe()
             .wait_for(|state| state.has_client)
             .await;
-        self.downloads.for_client(nar).await
+        self.downloads.start_for_client(nar).await
     }
 
     fn stop(&self, side: Side) {
@@ -319,8 +319,8 @@ impl Lane {
     /// Returns the NAR bytes and the transferred bytes since the last call.
     fn take_progress(&mut self) -> (u64, u64) {
         let before = (self.nar_bytes, self.wire_bytes);
-        self.nar_bytes = self.handle.yielded.load(Ordering::Relaxed);
-        self.wire_bytes = self.handle.received.load(Ordering::Relaxed);
+        self.nar_bytes = self.handle.nar_bytes.load(Ordering::Relaxed);
+        self.wire_bytes = self.handle.wire_bytes.load(Ordering::Relaxed);
         (self.nar_bytes - before.0, self.wire_bytes - before.1)
     }
 }

@@ -26,7 +26,7 @@ use crate::cluster::network::query::PullRequest;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::pull::{NarPull, PullClient, TimeLimit};
-use crate::download::publish::{Publication, PublicationKind};
+use crate::download::publish::{PathPublication, PublicationKind};
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::Piece;
 use crate::sys::recent::{Recent, recent};
@@ -112,7 +112,7 @@ impl Delegates {
         &self,
         cache: &Arc<Cache>,
         info: &PathInfo,
-    ) -> Option<Publication> {
+    ) -> Option<PathPublication> {
         let id = cache.settings.shared_as?;
         let hash = *info.path.hash();
         let mut changes = self
@@ -128,7 +128,7 @@ impl Delegates {
             }
         };
         let record = timeout(RECORD_WAIT_MAX, find).await.ok()?;
-        (record.info.nar_hash == info.nar_hash).then(|| Publication {
+        (record.info.nar_hash == info.nar_hash).then(|| PathPublication {
             cache: Arc::clone(cache),
             info: record.info.clone(),
             kind: PublicationKind::Replica {

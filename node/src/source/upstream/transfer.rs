@@ -17,11 +17,11 @@ use crate::caches::Cache;
 use crate::caches::publish::{Arrival, Publisher};
 use crate::cluster::slot::ClusterSlot;
 use crate::download::active::Download;
-use crate::download::block::{Block, Received};
+use crate::download::block::{Block, ReceivedBlock};
 use crate::download::error::DownloadError;
-use crate::download::publish::{Publication, PublicationKind};
-use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::spec::{DownloadSpec, Holdback, Key};
+use crate::download::publish::{PathPublication, PublicationKind};
+use crate::download::remote::{NarTransfer, RemoteNar};
+use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
 use crate::source::upstream::delegate::{Delegate, Delegates};
 use crate::source::upstream::failover::{FailoverReader, Permits, TransferControl};
@@ -119,16 +119,16 @@ impl RemoteNar for UpstreamNar {
     fn spec(&self) -> DownloadSpec {
         let info = &self.narinfo.info;
         let mut spec = DownloadSpec {
-            key: Key {
+            key: DownloadKey {
                 private_cache: (!self.cache.settings.public).then_some(self.cache.serial),
-                ..Key::new(Origin::Upstream, info.nar_hash)
+                ..DownloadKey::new(Origin::Upstream, info.nar_hash)
             },
             nar_size: info.nar_size,
             file: None,
             keep_as: Some((self.cache.serial, *info.path.hash())),
-            holdback: match info.nar_size {
-                ..=VERIFIED_FIRST_MAX => Holdback::Everything,
-                _ => Holdback::NarEnd,
+            withheld: match info.nar_size {
+                ..=VERIFIED_FIRST_MAX => WithheldBytes::Everything,
+                _ => WithheldBytes::NarEnd,
             },
             timeout: FIRST_BYTES_MAX,
             linger: LINGER,
@@ -136,15 +136,15 @@ impl RemoteNar for UpstreamNar {
         if !self.context.keeps {
             spec.key.cache = self.cache.settings.shared_as;
             spec.keep_as = None;
-            spec.holdback = match info.nar_size {
-                ..=PUBLIC_VERIFIED_FIRST_MAX => Holdback::Everything,
-                _ => Holdback::RangeEnd,
+            spec.withheld = match info.nar_size {
+                ..=PUBLIC_VERIFIED_FIRST_MAX => WithheldBytes::Everything,
+                _ => WithheldBytes::RangeEnd,
             };
         }
         spec
     }
 
-    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
         let stop = CancellationToken::new();
         Box::new(UpstreamTransfer {
             nar: self,
@@ -156,7 +156,7 @@ impl RemoteNar for UpstreamNar {
         })
     }
 
-    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         Box::pin(async {
             if self.came_from_peer.load(Ordering::Relaxed)
                 && let Some(delegates) = self.context.delegates.get()
@@ -164,7 +164,7 @@ impl RemoteNar for UpstreamNar {
             {
                 return Some(replica);
             }
-            Some(Publication {
+            Some(PathPublication {
                 cache: Arc::clone(&self.cache),
                 info: self.narinfo.info.clone(),
                 kind: PublicationKind::New(self.context.publisher.clone(), Arrival::Pulled),
@@ -185,7 +185,7 @@ struct UpstreamTransfer {
     _cancel: DropGuard,
 }
 
-impl Transfer for UpstreamTransfer {
+impl NarTransfer for UpstreamTransfer {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
@@ -194,18 +194,18 @@ impl Transfer for UpstreamTransfer {
         Box::pin(async move {
             tokio::select! {
                 outcome = self.fetch(download) => outcome,
-                () = stalled_at_shutdown(closing, &download.received) => Err(DownloadError::Cancelled),
+                () = stalled_at_shutdown(closing, &download.wire_bytes) => Err(DownloadError::Cancelled),
             }
         })
     }
 
-    fn verified(&mut self) {
+    fn on_verified(&mut self) {
         if let Some(reader) = &self.reader {
             reader.check_file();
         }
     }
 
-    fn failed(&mut self, error: &DownloadError) -> bool {
+    fn on_failure(&mut self, error: &DownloadError) -> bool {
         let Some(reader) = &mut self.reader else {
             return false;
         };
@@ -262,8 +262,8 @@ impl UpstreamTransfer {
         let control = Arc::new(TransferControl {
             permits: context.direct.clone(),
             stop: self.stop.clone(),
-            received: Arc::clone(&download.received),
-            yielded: Arc::clone(&download.yielded),
+            received: Arc::clone(&download.wire_bytes),
+            yielded: Arc::clone(&download.nar_bytes),
         });
         let mut permit = None;
         if delegates.is_empty() {
@@ -293,10 +293,10 @@ fn read_all(
             return Err(DownloadError::WrongNar);
         }
         if reader.used_peer {
-            download.hold_back_everything();
+            download.withhold_everything();
         }
         if len > 0 {
-            let block = download.buffer(Received {
+            let block = download.make_block(ReceivedBlock {
                 origin: Origin::Upstream,
                 plain,
                 frame: None,
