@@ -9,21 +9,21 @@ use std::sync::Arc;
 
 use crate::cluster::tasks::ClusterTasks;
 use crate::durable::collect::{BucketCollector, PeriodicCollector};
-use crate::durable::index::Indexer;
-use crate::durable::scrub::Scrubber;
-use crate::durable::write_behind::BucketWriter;
+use crate::durable::index::BucketIndexer;
+use crate::durable::scrub::BucketScrubber;
+use crate::durable::write_behind::WriteBehindWorker;
 
 pub(crate) mod backlog;
 pub(crate) mod check;
 pub(crate) mod collect;
 pub(crate) mod index;
 pub(crate) mod journal;
-mod logs;
+mod journal_logs;
 mod lost_paths;
 mod missing_nars;
 mod missing_segments;
 mod packing;
-mod refill;
+mod reupload_list;
 mod rewrite;
 pub(crate) mod scrub;
 mod upload_size;
@@ -33,8 +33,8 @@ pub(crate) mod write_behind;
 /// Starts the jobs of a member that has a bucket.
 pub(crate) fn start(tasks: &ClusterTasks, collector: &Arc<BucketCollector>) {
     let writer = &collector.writer;
-    tasks.start_worker(Indexer::new(writer));
-    tasks.start_worker(BucketWriter::new(writer));
-    tasks.start_worker(Scrubber::new(collector));
+    tasks.start_worker(BucketIndexer::new(writer));
+    tasks.start_worker(WriteBehindWorker::new(writer));
+    tasks.start_worker(BucketScrubber::new(collector));
     tasks.start_worker(PeriodicCollector::new(collector));
 }

@@ -23,41 +23,41 @@ use crate::sys::work_queue::WorkQueue;
 ///
 /// The `WriteBehindWorker` drains it; `status` and waiting pushes read its progress. The queue is bounded and only in
 /// memory, because a periodic scan of the directory finds every path that is not durable.
-pub(crate) struct Backlog {
+pub(crate) struct UploadBacklog {
     pub(crate) queue: WorkQueue<PathKey>,
     /// `s3 adopt` notifies this when it has made the configured bucket the cluster's.
     pub(crate) adopted: Notify,
-    state: Mutex<BacklogState>,
-    ends: AtomicBool,
+    state: Mutex<UploadStats>,
+    is_ending: AtomicBool,
     /// The number of requests to write the journal ahead of its interval.
     journal_requests: AtomicU64,
     /// The number of the last such request that the worker has attempted.
     journal_attempts: watch::Sender<u64>,
 }
 
-impl Default for Backlog {
-    fn default() -> Backlog {
-        Backlog {
+impl Default for UploadBacklog {
+    fn default() -> UploadBacklog {
+        UploadBacklog {
             queue: WorkQueue::new(WAITING_MAX),
             adopted: Notify::new(),
             state: Mutex::default(),
-            ends: AtomicBool::default(),
+            is_ending: AtomicBool::default(),
             journal_requests: AtomicU64::default(),
             journal_attempts: watch::Sender::default(),
         }
     }
 }
 
-impl Backlog {
+impl UploadBacklog {
     /// Requests that the new log segments are written to the journal soon. Returns the number of this request.
-    pub(crate) fn request_journal(&self) -> u64 {
+    pub(crate) fn request_journal_write(&self) -> u64 {
         let request = self.journal_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.queue.wake();
         request
     }
 
     /// Returns the number of the latest journal request, unless the worker has attempted it.
-    pub(crate) fn open_journal_request(&self) -> Option<u64> {
+    pub(crate) fn pending_journal_request(&self) -> Option<u64> {
         let request = self.journal_requests.load(Ordering::SeqCst);
         (request > *self.journal_attempts.borrow()).then_some(request)
     }
@@ -67,8 +67,8 @@ impl Backlog {
     }
 
     /// Requests a write of the journal, and waits for the attempt for at most [`JOURNAL_WAIT_MAX`].
-    pub(crate) async fn journal(&self) {
-        let request = self.request_journal();
+    pub(crate) async fn flush_journal(&self) {
+        let request = self.request_journal_write();
         let mut attempts = self.journal_attempts.subscribe();
         let attempted = attempts.wait_for(|attempt| *attempt >= request);
         if timeout(JOURNAL_WAIT_MAX, attempted).await.is_err() {
@@ -78,20 +78,20 @@ impl Backlog {
 
     /// Journals the remaining log segments, and tells the worker to stop.
     pub(crate) async fn finish(&self) {
-        self.journal().await;
-        self.ends.store(true, Ordering::Relaxed);
+        self.flush_journal().await;
+        self.is_ending.store(true, Ordering::Relaxed);
         self.queue.wake();
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.ends.load(Ordering::Relaxed)
+        self.is_ending.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn packed_one(&self) {
+    pub(crate) fn count_packed_path(&self) {
         self.state.lock().progress.packed += 1;
     }
 
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> BacklogProgress {
         let state = self.state.lock();
         let mut progress = state.progress.clone();
         let mut batches = state.batches.iter();
@@ -104,9 +104,9 @@ impl Backlog {
     }
 
     /// Takes up to `count_max` paths that are due, each with the number of its failed attempts.
-    pub(crate) fn take_due(&self, most: usize) -> BTreeMap<PathKey, u32> {
+    pub(crate) fn take_due(&self, count_max: usize) -> BTreeMap<PathKey, u32> {
         let now = Instant::now();
-        let due: BTreeMap<PathKey, u32> = self.queue.take_due(most).into_iter().collect();
+        let due: BTreeMap<PathKey, u32> = self.queue.take_due(count_max).into_iter().collect();
         let mut state = self.state.lock();
         state.progress.packed = 0;
         // Idle time must not count towards the upload rate.
@@ -122,53 +122,54 @@ impl Backlog {
 
     /// Queues a path again after a failed attempt, with a backoff.
     pub(crate) fn put_back(&self, key: PathKey, failures: u32) {
-        self.queue.put_back(key, failures, RETRY.pause(failures));
+        self.queue
+            .put_back(key, failures, RETRY_BACKOFF.pause(failures));
     }
 
     /// Makes all failed paths due now, so that they are retried together in few requests.
-    pub(crate) fn retry(&self) {
+    pub(crate) fn retry_now(&self) {
         self.queue.retry_at(Instant::now());
     }
 
     /// Records a write that made `written` records durable. If it ends an outage, the failed paths are retried.
-    pub(crate) fn record_success(&self, shared: &SharedBucket, written: usize) {
+    pub(crate) fn record_success(&self, bucket: &SharedBucket, written: usize) {
         self.state.lock().progress.written += written as u64;
         self.state.lock().progress.packed = 0;
         if self.state.lock().progress.error.take().is_some() {
-            shared
+            bucket
                 .outage
-                .record_success(&shared.name, BucketAccess::Write);
-            self.retry();
+                .record_success(&bucket.name, BucketAccess::Write);
+            self.retry_now();
         }
     }
 
     /// Records a write failure and logs it once.
-    pub(crate) fn record_failure(&self, shared: &SharedBucket, error: &WriteError) {
+    pub(crate) fn record_failure(&self, bucket: &SharedBucket, error: &WriteError) {
         let cause = chain(error);
         let before = self.state.lock().progress.error.replace(cause.clone());
         match error {
             WriteError::Bucket(error) if error.is_transient() => {
-                shared
+                bucket
                     .outage
-                    .record_failure(&shared.name, BucketAccess::Write, error);
+                    .record_failure(&bucket.name, BucketAccess::Write, error);
                 // The indexer polls the bucket until it recovers.
-                shared.refresh_due.notify_one();
+                bucket.refresh_due.notify_one();
             }
             _ if before.as_ref() == Some(&cause) => {}
-            _ => tracing::warn!(bucket = shared.name, cause, "paths are not durable yet"),
+            _ => tracing::warn!(bucket = bucket.name, cause, "paths are not durable yet"),
         }
     }
 }
 
 #[derive(Default)]
-struct BacklogState {
+struct UploadStats {
     /// The start times of the latest batches, newest first, each with the value of `written` at that time.
     batches: VecDeque<(Instant, u64)>,
-    progress: Progress,
+    progress: BacklogProgress,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct BacklogProgress {
     /// The number of records that were made durable since startup.
     pub(crate) written: u64,
     /// The number of paths in the current batch that are uploaded, or about to be.
@@ -201,7 +202,7 @@ pub(crate) enum WriteError {
     Unreadable(#[from] BadCondemnation),
 }
 
-pub(crate) const RETRY: Backoff = Backoff {
+pub(crate) const RETRY_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };

@@ -26,14 +26,14 @@ impl BucketChecker {
     }
 
     /// Fails unless the server passes the check, or recently has. Without its guarantees, collection could lose data.
-    pub(super) async fn allow_collection(&self) -> Result<(), Failure> {
+    pub(super) async fn require_passed_check(&self) -> Result<(), Failure> {
         let passed_at = *self.passed_at.lock();
-        if passed_at.is_some_and(|at| at.elapsed() < CHECK_HOLDS_FOR) {
+        if passed_at.is_some_and(|at| at.elapsed() < CHECK_VALID_FOR) {
             return Ok(());
         }
-        let (report, name) = self.report().await?;
+        let (report, name) = self.run_check().await?;
         if let Some(error) = &report.write_error {
-            return Err(uncollected(error));
+            return Err(collection_failure(error));
         }
         let Some(step) = report
             .steps
@@ -42,7 +42,7 @@ impl BucketChecker {
         else {
             return Ok(());
         };
-        if !is_answered(&report) {
+        if !is_conclusive(&report) {
             let message = format!("{name} does not always answer: {}", step.status);
             return Err(Failure::new(ErrorKind::BucketFailed, message));
         }
@@ -54,7 +54,7 @@ impl BucketChecker {
     }
 
     pub(crate) async fn run(&self) -> Result<BucketCheckReport, Failure> {
-        let (report, name) = self.report().await?;
+        let (report, name) = self.run_check().await?;
         let steps = report.steps.iter().map(|step| BucketCheckStep {
             guarantee: step.guarantee.to_string(),
             tries: step.tries,
@@ -64,7 +64,7 @@ impl BucketChecker {
         Ok(BucketCheckReport {
             name,
             holds: report.is_consistent(),
-            answered: is_answered(&report),
+            answered: is_conclusive(&report),
             steps: steps.collect(),
             left_behind: report.cleanup_error.clone(),
             keeps_versions: report.keeps_versions,
@@ -72,7 +72,7 @@ impl BucketChecker {
     }
 
     /// Runs a check. Also returns the bucket's name.
-    async fn report(&self) -> Result<(ConsistencyReport, String), Failure> {
+    async fn run_check(&self) -> Result<(ConsistencyReport, String), Failure> {
         let (remote, name) = self.local.bucket.get().cloned().ok_or_else(no_bucket)?;
         let clients: Option<Vec<_>> = (0..CHECK_CLIENTS)
             .map(|_| remote.new_client(CHECK_PAGE_LEN))
@@ -84,7 +84,7 @@ impl BucketChecker {
     }
 }
 
-fn is_answered(report: &ConsistencyReport) -> bool {
+fn is_conclusive(report: &ConsistencyReport) -> bool {
     report
         .steps
         .iter()
@@ -93,7 +93,7 @@ fn is_answered(report: &ConsistencyReport) -> bool {
 
 /// Converts a collection's bucket error to a failure. Any failed write gets the hint about quotas, because not every
 /// server says that its quota is the cause.
-pub(super) fn uncollected(error: &BucketError) -> Failure {
+pub(super) fn collection_failure(error: &BucketError) -> Failure {
     match error {
         BucketError::Full { .. }
         | BucketError::Denied { .. }
@@ -111,7 +111,7 @@ pub(super) fn uncollected(error: &BucketError) -> Failure {
                 format!("{}. {AT_QUOTA}", cause.trim_end_matches('.')),
             )
         }
-        _ => unanswered(error),
+        _ => bucket_failure(error),
     }
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn no_bucket() -> Failure {
     Failure::new(ErrorKind::NoBucket, message)
 }
 
-pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
+pub(crate) fn bucket_failure(error: &(dyn std::error::Error + 'static)) -> Failure {
     Failure::new(ErrorKind::BucketFailed, chain(error))
 }
 
@@ -133,4 +133,4 @@ const CHECK_CLIENTS: usize = 3;
 const CHECK_PAGE_LEN: u16 = 4;
 const CHECK_ROUNDS: u32 = 5;
 /// A check takes hundreds of requests, so collections that follow each other share one.
-const CHECK_HOLDS_FOR: Duration = Duration::from_secs(60);
+const CHECK_VALID_FOR: Duration = Duration::from_secs(60);

@@ -17,10 +17,10 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::promises::bucket_copies::find_in_bucket;
 use crate::cluster::tasks::ClusterTasks;
 use crate::durable::backlog::WriteError;
-use crate::durable::check::{BucketChecker, unanswered, uncollected};
-use crate::durable::collect::journals::Journals;
+use crate::durable::check::{BucketChecker, bucket_failure, collection_failure};
+use crate::durable::collect::journal_cache::JournalCache;
 use crate::durable::collect::run::CollectError;
-use crate::durable::write_behind::WriteBehind;
+use crate::durable::write_behind::BucketUploader;
 use crate::jobs::gc::collect::LOOK_INTERVAL;
 use crate::jobs::gc::retention::Paths;
 use crate::jobs::history::GcHistory;
@@ -29,7 +29,7 @@ use crate::sys::log::chain;
 use crate::sys::worker::Worker;
 
 mod dead_packs;
-mod journals;
+mod journal_cache;
 mod run;
 
 /// Runs garbage collections of the bucket, for the `gc` command, the [`PeriodicCollector`] and the scrubber.
@@ -37,17 +37,17 @@ mod run;
 /// Only a keeper collects, and only one run at a time. A run deletes nothing unless the server has passed the
 /// [`BucketChecker`], and it continues if its caller is cancelled.
 pub(crate) struct BucketCollector {
-    pub(crate) writer: Arc<WriteBehind>,
+    pub(crate) writer: Arc<BucketUploader>,
     checker: Arc<BucketChecker>,
     history: Arc<GcHistory>,
     tasks: ClusterTasks,
     /// A run holds this lock from start to end.
-    journals: tokio::sync::Mutex<Journals>,
+    journals: tokio::sync::Mutex<JournalCache>,
 }
 
 impl BucketCollector {
     pub(crate) fn new(
-        writer: Arc<WriteBehind>,
+        writer: Arc<BucketUploader>,
         checker: Arc<BucketChecker>,
         history: Arc<GcHistory>,
         tasks: ClusterTasks,
@@ -84,9 +84,9 @@ impl BucketCollector {
     }
 
     /// Queues the paths whose packs have vanished for another upload. Returns false if the call has to be repeated.
-    pub(super) async fn refill_broken(&self) -> bool {
+    pub(super) async fn requeue_broken_paths(&self) -> bool {
         let writer = &self.writer;
-        let broken = match run::find_broken(writer, &mut *self.journals.lock().await).await {
+        let broken = match run::find_broken_paths(writer, &mut *self.journals.lock().await).await {
             Ok(broken) if broken.is_empty() => return true,
             Ok(broken) => broken,
             Err(error) => {
@@ -101,7 +101,7 @@ impl BucketCollector {
             writer.bucket.record_loss().await;
         }
         writer
-            .blocking(move |writer| writer.write_again(broken))
+            .blocking(move |writer| writer.enqueue_lost(broken))
             .await
     }
 
@@ -130,18 +130,18 @@ impl BucketCollector {
         gone: HashSet<RecordId>,
     ) -> Result<BucketGcReply, Failure> {
         let started = Instant::now();
-        let shared = &self.writer.bucket;
+        let bucket = &self.writer.bucket;
         // Any response shows that the bucket is reachable, even an error.
-        let answer = timeout(ANSWER_MAX, shared.probe()).await;
-        if matches!(answer, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
+        let response = timeout(PROBE_TIMEOUT, bucket.probe()).await;
+        if matches!(response, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
             let message = format!(
                 "{} does not answer; `attic-node status` has the cause",
-                shared.name
+                bucket.name
             );
             return Err(Failure::new(ErrorKind::BucketFailed, message));
         }
         if !request.dry_run {
-            self.checker.allow_collection().await?;
+            self.checker.require_passed_check().await?;
         }
         let (done, collected) = oneshot::channel();
         let collector = Arc::clone(self);
@@ -155,14 +155,14 @@ impl BucketCollector {
         let conflict = match collected {
             Ok(Ok(reply)) => return Ok(BucketGcReply { millis, ..reply }),
             Ok(Err(error @ CollectError::NotReady)) => {
-                let trouble = self.writer.backlog.progress().error;
-                trouble.unwrap_or_else(|| error.to_string())
+                let write_error = self.writer.backlog.progress().error;
+                write_error.unwrap_or_else(|| error.to_string())
             }
             Ok(Err(error @ CollectError::Behind(_))) => error.to_string(),
             Ok(Err(
                 CollectError::Bucket(error) | CollectError::Write(WriteError::Bucket(error)),
-            )) => return Err(uncollected(&error)),
-            Ok(Err(error)) => return Err(unanswered(&error)),
+            )) => return Err(collection_failure(&error)),
+            Ok(Err(error)) => return Err(bucket_failure(&error)),
             Err(_) => "the node has left the cluster or is stopping".to_owned(),
         };
         Err(Failure::new(ErrorKind::Conflict, conflict))
@@ -224,6 +224,6 @@ fn log_outcome(outcome: Result<BucketGcReply, Failure>) {
 }
 
 /// How long a collection waits for the bucket's first response.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of broken paths that are looked up in the bucket, so that `status` can name them.
 const EXAMINED_MAX: usize = 4096;

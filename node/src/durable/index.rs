@@ -17,17 +17,17 @@ use crate::bucket::ReadError;
 use crate::bucket::outage::BucketAccess;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::durable::logs::{JournalLogs, NewsRoute};
-use crate::durable::lost_paths::LostPaths;
-use crate::durable::write_behind::WriteBehind;
+use crate::durable::journal_logs::{JournalLogReader, LogUpdateRoute};
+use crate::durable::lost_paths::LostPathDetector;
+use crate::durable::write_behind::BucketUploader;
 use crate::sys::worker::Worker;
 
 /// The worker that refreshes the index on every member with a bucket. If the bucket cannot be read, it records an
 /// outage and retries; it never fails itself.
-pub(super) struct Indexer {
-    writer: Arc<WriteBehind>,
-    logs: JournalLogs,
-    lost_paths: LostPaths,
+pub(super) struct BucketIndexer {
+    writer: Arc<BucketUploader>,
+    logs: JournalLogReader,
+    lost_paths: LostPathDetector,
     /// Whether the last refresh has left journal entries whose log segments are still to be read.
     has_more: bool,
     /// When all packs were last listed. It is `None` until the first listing has succeeded.
@@ -39,12 +39,12 @@ pub(super) struct Indexer {
     failures: u32,
 }
 
-impl Indexer {
-    pub(super) fn new(writer: &Arc<WriteBehind>) -> Indexer {
-        Indexer {
+impl BucketIndexer {
+    pub(super) fn new(writer: &Arc<BucketUploader>) -> BucketIndexer {
+        BucketIndexer {
             writer: Arc::clone(writer),
-            logs: JournalLogs::open(writer),
-            lost_paths: LostPaths::new(writer),
+            logs: JournalLogReader::open(writer),
+            lost_paths: LostPathDetector::new(writer),
             has_more: false,
             listed_at: None,
             refresh_at: Instant::now(),
@@ -60,13 +60,13 @@ impl Indexer {
             let _ = timeout(REFRESH_PAUSE, self.writer.bucket.index_missed.notified()).await;
         }
         let keepers = other_keepers(&self.writer.context);
-        let sample = self.lost_paths.sample(keepers.clone()).await;
+        let sample = self.lost_paths.take_sample(keepers.clone()).await;
         self.index_packs(&keepers).await?;
-        self.note_answer();
-        let has_more = self.logs.read_news(&keepers).await?;
+        self.record_success();
+        let has_more = self.logs.read_updates(&keepers).await?;
         // Until the logs are complete, a missing path may have been removed.
         if !has_more {
-            self.lost_paths.check(sample).await;
+            self.lost_paths.check_sample(sample).await;
         }
         Ok(has_more)
     }
@@ -78,7 +78,7 @@ impl Indexer {
         let begun = Instant::now();
         if self.listed_at.is_some_and(|at| at.elapsed() < list_every) {
             return bucket
-                .index_new_packs(keepers, |stretch| self.logs.add(stretch))
+                .index_new_packs(keepers, |span| self.logs.add(span))
                 .await;
         }
         let outcome = bucket.reindex_skipping_journals(keepers).await;
@@ -90,13 +90,13 @@ impl Indexer {
     }
 
     /// Records that the bucket has responded, which ends an outage and makes failed uploads due.
-    fn note_answer(&mut self) {
+    fn record_success(&mut self) {
         let bucket = &self.writer.bucket;
         bucket
             .outage
             .record_success(&bucket.name, BucketAccess::Read);
         if std::mem::take(&mut self.failures) > 0 {
-            self.writer.backlog.retry();
+            self.writer.backlog.retry_now();
         }
         self.writer
             .context
@@ -105,7 +105,7 @@ impl Indexer {
     }
 }
 
-impl Worker for Indexer {
+impl Worker for BucketIndexer {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -113,11 +113,11 @@ impl Worker for Indexer {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let mut rest = LOOK_EVERY;
+        let mut pause = POLL_EVERY;
         let is_poll_due = self.poll_at <= Instant::now()
-            && NewsRoute::of(&self.writer.context) == NewsRoute::Bucket;
+            && LogUpdateRoute::current(&self.writer.context) == LogUpdateRoute::Bucket;
         if self.refresh_at <= Instant::now() || is_poll_due {
-            self.poll_at = Instant::now() + LOOK_EVERY;
+            self.poll_at = Instant::now() + POLL_EVERY;
             let outcome = self.refresh().await;
             self.has_more = matches!(outcome, Ok(true));
             self.writer
@@ -142,22 +142,22 @@ impl Worker for Indexer {
                 return Ok(BACKOFF.pause(self.failures - 1));
             }
             if self.has_more {
-                rest = Duration::ZERO;
+                pause = Duration::ZERO;
                 self.refresh_at = Instant::now();
             } else {
                 self.refresh_at = Instant::now() + REFRESH_EVERY;
             }
         }
-        self.logs.confirm();
+        self.logs.confirm_positions();
         self.logs.save().await;
-        self.lost_paths.count().await;
+        self.lost_paths.count_missing().await;
         if let Some(until_poll) = self.poll_at.checked_duration_since(Instant::now()) {
-            rest = rest.min(until_poll);
+            pause = pause.min(until_poll);
         }
         if self.writer.bucket.losses.has_loss() {
-            rest = rest.min(COUNT_EVERY);
+            pause = pause.min(COUNT_LOST_EVERY);
         }
-        Ok(rest)
+        Ok(pause)
     }
 
     async fn woken(&mut self) {
@@ -171,7 +171,7 @@ impl Worker for Indexer {
 
 /// Returns the interval between listings of all packs. A keeper must notice lost packs while members still have their
 /// paths, so it lists as often as a budget of one request for each refresh allows. Blocks.
-fn list_every(writer: &WriteBehind) -> Duration {
+fn list_every(writer: &BucketUploader) -> Duration {
     if !writer.context.is_keeper() {
         return LIST_EVERY;
     }
@@ -194,8 +194,8 @@ const BACKOFF: Backoff = Backoff {
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
 /// The journals are polled at this interval while log updates arrive only through the bucket. A keeper journals every
 /// 30 s, so an update takes under two minutes.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-const COUNT_EVERY: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_secs(60);
+const COUNT_LOST_EVERY: Duration = Duration::from_secs(2);
 /// The number of objects in one page of a listing.
 const PAGE_LEN: usize = 1000;
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);

@@ -22,7 +22,7 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::Members;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::durable::backlog::{Backlog, RETRY, WriteError};
+use crate::durable::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
 use crate::local::Local;
 use crate::sys::log::chain;
 use crate::sys::random::random;
@@ -32,7 +32,7 @@ use crate::sys::task::blocking;
 ///
 /// No object key is written twice. A reference is never written before the log segment with its record. Nothing is
 /// written to a bucket that may not be the cluster's.
-pub(crate) struct Journal {
+pub(crate) struct JournalWriter {
     local: Arc<Local>,
     view: DirectoryView,
     members: Arc<Members>,
@@ -42,28 +42,28 @@ pub(crate) struct Journal {
     /// The last journaled sequence number of each log.
     journaled: BTreeMap<NodeId, u64>,
     /// The bucket must have at least this many entries of this journal.
-    entries: u64,
+    entry_count: u64,
     /// Whether earlier entries are gone, and with them the references of durable paths.
     pub(super) has_lost_references: bool,
 }
 
-impl Journal {
+impl JournalWriter {
     /// Finds the end of the journal. Retries until the bucket responds and this keeper may write to it.
-    pub(crate) async fn begin(
+    pub(crate) async fn open_with_retry(
         context: &ClusterContext,
         members: &Arc<Members>,
         log: &Arc<LogWriter>,
-        shared: &Arc<SharedBucket>,
-        backlog: &Backlog,
-    ) -> Journal {
+        bucket: &Arc<SharedBucket>,
+        backlog: &UploadBacklog,
+    ) -> JournalWriter {
         let mut failures = 0;
         loop {
-            let error = match Journal::open(context, members, log, shared).await {
+            let error = match JournalWriter::open(context, members, log, bucket).await {
                 Ok(journal) => return journal,
                 Err(error) => error,
             };
-            backlog.record_failure(shared, &error);
-            let _ = timeout(RETRY.pause(failures), backlog.adopted.notified()).await;
+            backlog.record_failure(bucket, &error);
+            let _ = timeout(RETRY_BACKOFF.pause(failures), backlog.adopted.notified()).await;
             failures += 1;
         }
     }
@@ -72,37 +72,37 @@ impl Journal {
         context: &ClusterContext,
         members: &Arc<Members>,
         log: &Arc<LogWriter>,
-        shared: &Arc<SharedBucket>,
-    ) -> Result<Journal, WriteError> {
+        bucket: &Arc<SharedBucket>,
+    ) -> Result<JournalWriter, WriteError> {
         let ClusterContext { local, view, .. } = context;
         let files = members.files.clone();
-        let saved = blocking(move || files.list(JOURNALED)).await;
+        let saved = blocking(move || files.list(POSITION_FILE)).await;
         let mut lines = saved.lines();
         let last_saved = lines.next();
-        let end = find_journal_end(&*shared.remote, &view.me, last_saved).await?;
+        let end = find_journal_end(&*bucket.remote, &view.me, last_saved).await?;
         let has_genesis = has_genesis(local, members).await?;
         if !has_genesis
             && end.last.is_none()
-            && !may_fill(view, log, shared, last_saved.is_some()).await
+            && !may_fill(view, log, bucket, last_saved.is_some()).await
         {
             return Err(WriteError::OtherBucket);
         }
         if end.last.is_none() {
-            check_order(local).await?;
+            check_listing_order(local).await?;
         }
         let is_lost = last_saved.is_some() && (end.needs_hint || !has_genesis);
         if is_lost {
-            shared.record_loss().await;
+            bucket.record_loss().await;
         }
         if !has_genesis {
             put_genesis(local, members).await?;
         }
-        shared
-            .blocking(|shared| shared.losses.record_objects_found())
+        bucket
+            .blocking(|bucket| bucket.losses.record_objects_found())
             .await;
         let saved_entries = lines
             .clone()
-            .find_map(|line| line.strip_prefix(ENTRIES)?.parse().ok());
+            .find_map(|line| line.strip_prefix(ENTRY_COUNT_PREFIX)?.parse().ok());
         let is_current = end.last.as_deref() == last_saved && !is_lost;
         let journaled = lines.take_while(|_| is_current).filter_map(|line| {
             let (node, seq) = line.split_once(' ')?;
@@ -110,8 +110,8 @@ impl Journal {
         });
         // The numbering continues after a loss, because members remember their positions in this journal.
         let number = end.last.as_deref().max(last_saved).map_or(0, entry_number);
-        shared.own_entry.lock().clone_from(&end.last);
-        Ok(Journal {
+        bucket.own_entry.lock().clone_from(&end.last);
+        Ok(JournalWriter {
             local: Arc::clone(local),
             view: view.clone(),
             members: Arc::clone(members),
@@ -119,7 +119,7 @@ impl Journal {
             identity: local.identity(),
             next: number.saturating_add(1),
             journaled: journaled.collect(),
-            entries: if is_lost {
+            entry_count: if is_lost {
                 0
             } else {
                 saved_entries.unwrap_or(0)
@@ -130,62 +130,62 @@ impl Journal {
 
     /// Lists the journal, with one request per 1,000 entries. If entries are missing, the next write journals all logs
     /// again. It also restores a missing genesis object.
-    pub(super) async fn check(&mut self, shared: &SharedBucket) -> Result<(), BucketError> {
-        let listed = keys(&*shared.remote, &journal_prefix(&self.view.me)).await?;
+    pub(super) async fn check(&mut self, bucket: &SharedBucket) -> Result<(), BucketError> {
+        let listed = keys(&*bucket.remote, &journal_prefix(&self.view.me)).await?;
         if !has_genesis(&self.local, &self.members).await? {
             put_genesis(&self.local, &self.members).await?;
         }
-        let entries = listed.iter().filter_map(|key| parse_entry_key(key)).count() as u64;
-        if entries < self.entries {
-            let lost = self.entries - entries;
+        let entry_count = listed.iter().filter_map(|key| parse_entry_key(key)).count() as u64;
+        if entry_count < self.entry_count {
+            let lost = self.entry_count - entry_count;
             tracing::warn!(
                 lost,
                 "entries of this node's journal are gone from the bucket"
             );
             self.journaled.clear();
             self.has_lost_references = true;
-            *shared.own_entry.lock() = None;
+            *bucket.own_entry.lock() = None;
         }
-        self.entries = entries;
+        self.entry_count = entry_count;
         Ok(())
     }
 
     /// Journals all new log segments and `references`. Returns whether any entry was written.
     pub(crate) async fn write(
         &mut self,
-        shared: &SharedBucket,
+        bucket: &SharedBucket,
         mut references: Vec<PackReference>,
     ) -> Result<bool, WriteError> {
         let before = self.next;
         loop {
             let view = self.view.clone();
             let journaled = self.journaled.clone();
-            let beyond =
+            let unjournaled =
                 blocking(move || view.unjournaled_segments(&journaled, SEGMENTS_LEN_MAX)).await;
             // References come last, so that their records are already in the journal.
-            let batch = if beyond.is_complete {
-                take_some(&mut references)
+            let batch = if unjournaled.is_complete {
+                take_batch(&mut references)
             } else {
                 Vec::new()
             };
-            if batch.is_empty() && beyond.segments.is_empty() {
+            if batch.is_empty() && unjournaled.segments.is_empty() {
                 break;
             }
             let entry = JournalEntry {
-                cluster: shared.cluster,
+                cluster: bucket.cluster,
                 keeper: self.view.me,
                 references: batch,
-                segments: beyond.segments,
+                segments: unjournaled.segments,
             };
             let key = entry_key(&self.view.me, self.next, u32::from_le_bytes(random()));
             self.next += 1;
             let bytes = Signed::new(entry, &self.identity).encode();
-            shared.remote.put(&key, bytes.into()).await?;
-            self.entries += 1;
-            shared.own_entry.lock().get_or_insert_with(|| key.clone());
-            self.journaled = beyond.journaled;
+            bucket.remote.put(&key, bytes.into()).await?;
+            self.entry_count += 1;
+            bucket.own_entry.lock().get_or_insert_with(|| key.clone());
+            self.journaled = unjournaled.journaled;
             self.save(&self.members.files, &key).await;
-            if beyond.is_complete && references.is_empty() {
+            if unjournaled.is_complete && references.is_empty() {
                 break;
             }
         }
@@ -203,8 +203,8 @@ impl Journal {
             .iter()
             .map(|(node, seq)| format!("{node} {seq}\n"))
             .collect();
-        let text = format!("{last}\n{lines}{ENTRIES}{}\n", self.entries);
-        if let Err(error) = files.save_text(JOURNALED, text).await {
+        let text = format!("{last}\n{lines}{ENTRY_COUNT_PREFIX}{}\n", self.entry_count);
+        if let Err(error) = files.save_text(POSITION_FILE, text).await {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
     }
@@ -229,15 +229,15 @@ fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<
 async fn may_fill(
     view: &DirectoryView,
     log: &Arc<LogWriter>,
-    shared: &SharedBucket,
+    bucket: &SharedBucket,
     has_written: bool,
 ) -> bool {
-    if let Some(is_same) = shared.losses.is_same_bucket() {
+    if let Some(is_same) = bucket.losses.is_same_bucket() {
         return is_same;
     }
     // The logs tell a new keeper whether the cluster has a bucket already.
     while view.sync_state() == LogSyncState::CatchingUp {
-        sleep(RETRY.first).await;
+        sleep(RETRY_BACKOFF.first).await;
     }
     if has_written {
         return false;
@@ -248,11 +248,11 @@ async fn may_fill(
 }
 
 /// Fails if the server lists objects out of order, because no cluster could be restored from such a server.
-async fn check_order(local: &Local) -> Result<(), WriteError> {
-    let Some((whole, _)) = local.bucket.get() else {
+async fn check_listing_order(local: &Local) -> Result<(), WriteError> {
+    let Some((root, _)) = local.bucket.get() else {
         return Ok(());
     };
-    listing_order::check(&**whole)
+    listing_order::check(&**root)
         .await
         .map_err(|error| match error {
             BucketError::InvalidResponse {
@@ -265,10 +265,10 @@ async fn check_order(local: &Local) -> Result<(), WriteError> {
 
 async fn has_genesis(local: &Local, members: &Members) -> Result<bool, BucketError> {
     let genesis = members.genesis();
-    let Some((whole, _)) = local.open_bucket("") else {
+    let Some((root, _)) = local.open_bucket("") else {
         return Ok(false);
     };
-    Ok(whole
+    Ok(root
         .head(&genesis_key(&genesis.cluster_id()))
         .await?
         .is_some())
@@ -282,19 +282,18 @@ pub(crate) async fn write_genesis(configs: &CacheConfigWriter) -> Result<(), Buc
 /// Writes the cluster's founding record, by which keepers and a rebuild recognize the bucket. All write the same bytes.
 async fn put_genesis(local: &Local, members: &Members) -> Result<(), BucketError> {
     let genesis = members.genesis();
-    if let Some((whole, _)) = local.open_bucket("") {
-        whole
-            .put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())
+    if let Some((root, _)) = local.open_bucket("") {
+        root.put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())
             .await?;
     }
     Ok(())
 }
 
 /// Takes as many references off the end as fit into one entry.
-fn take_some(references: &mut Vec<PackReference>) -> Vec<PackReference> {
+fn take_batch(references: &mut Vec<PackReference>) -> Vec<PackReference> {
     let mut len = 0;
     let taken = references.iter().rev().take_while(|reference| {
-        len += REFERENCE_LEN + NEED_LEN * reference.packs.len();
+        len += REFERENCE_LEN + REFERENCED_PACK_LEN * reference.packs.len();
         len <= REFERENCES_LEN_MAX
     });
     let count = taken.count().max(1).min(references.len());
@@ -302,10 +301,10 @@ fn take_some(references: &mut Vec<PackReference>) -> Vec<PackReference> {
 }
 
 /// The key prefix of the genesis objects, below the configured prefix.
-pub(crate) const GENESES: &str = "cluster/";
+pub(crate) const GENESIS_PREFIX: &str = "cluster/";
 
 pub(crate) fn genesis_key(cluster: &ClusterId) -> String {
-    format!("{GENESES}{cluster}")
+    format!("{GENESIS_PREFIX}{cluster}")
 }
 
 /// The approximate limit on the bytes of segments in one entry.
@@ -313,8 +312,8 @@ const SEGMENTS_LEN_MAX: usize = 8 << 20;
 /// The limit on the bytes of references in one entry. The next two constants estimate the size of a reference.
 const REFERENCES_LEN_MAX: usize = 4 << 20;
 const REFERENCE_LEN: usize = 64;
-const NEED_LEN: usize = 24;
+const REFERENCED_PACK_LEN: usize = 24;
 /// This file has the key of the last entry, then the log positions up to that entry, then the number of entries.
-const JOURNALED: &str = "bucket/carried";
+const POSITION_FILE: &str = "bucket/carried";
 /// This prefix begins the line with the number of entries. Older versions skip that line.
-const ENTRIES: &str = "entries ";
+const ENTRY_COUNT_PREFIX: &str = "entries ";

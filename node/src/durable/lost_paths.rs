@@ -11,12 +11,12 @@ use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::{NodeId, RecordId};
 use tokio::time::Instant;
 
-use crate::durable::write_behind::WriteBehind;
+use crate::durable::write_behind::BucketUploader;
 use crate::sys::worker::CpuShare;
 
 /// Checks samples of durable records against the bucket's index. The `BucketIndexer` calls it at each refresh.
-pub(super) struct LostPaths {
-    writer: Arc<WriteBehind>,
+pub(super) struct LostPathDetector {
+    writer: Arc<BucketUploader>,
     /// The last segment of each keeper's log that was sampled.
     sampled: BTreeMap<NodeId, u64>,
     /// The number of vanished packs when the directory was last searched for their paths.
@@ -25,15 +25,15 @@ pub(super) struct LostPaths {
 }
 
 /// Durable records that the index must have after its next refresh.
-pub(super) struct Sample {
+pub(super) struct RecordSample {
     records: Vec<RecordId>,
     /// The number of vanished packs when it was taken.
     vanished: u64,
 }
 
-impl LostPaths {
-    pub(super) fn new(writer: &Arc<WriteBehind>) -> LostPaths {
-        LostPaths {
+impl LostPathDetector {
+    pub(super) fn new(writer: &Arc<BucketUploader>) -> LostPathDetector {
+        LostPathDetector {
             writer: Arc::clone(writer),
             sampled: BTreeMap::new(),
             vanished: 0,
@@ -42,18 +42,18 @@ impl LostPaths {
     }
 
     /// Picks the records to check. Call it before a refresh of the index, and [`Self::check_sample`] after it.
-    pub(super) async fn sample(&mut self, keepers: Vec<NodeId>) -> Sample {
+    pub(super) async fn take_sample(&mut self, keepers: Vec<NodeId>) -> RecordSample {
         let mut records = self.sample_durable(keepers).await;
         let vanished = self.writer.bucket.losses.vanished_packs();
         if vanished != self.vanished {
             records.extend(self.writer.blocking(sample_missing).await);
         }
-        Sample { records, vanished }
+        RecordSample { records, vanished }
     }
 
     /// Records a loss if a record of the sample is missing from the index.
-    pub(super) async fn check(&mut self, sample: Sample) {
-        let Sample { records, vanished } = sample;
+    pub(super) async fn check_sample(&mut self, sample: RecordSample) {
+        let RecordSample { records, vanished } = sample;
         self.vanished = vanished;
         if self.writer.bucket.losses.has_loss() || records.is_empty() {
             return;
@@ -67,13 +67,13 @@ impl LostPaths {
     }
 
     /// After a loss, counts the paths that are still missing. On a keeper it also queues them for another upload.
-    pub(super) async fn count(&mut self) {
+    pub(super) async fn count_missing(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();
         if !losses.is_suspected() || !losses.is_index_current() || begun < self.count_at {
             return;
         }
-        let count = |writer: &WriteBehind| {
+        let count = |writer: &BucketUploader| {
             let view = &writer.context.view;
             let losses = &writer.bucket.losses;
             let signs = losses.sign_count();
@@ -86,7 +86,7 @@ impl LostPaths {
             losses.note_count(signs, missing.len() as u64, named.collect());
             // After a new sign of a loss, the index is out of date until the next listing.
             if losses.sign_count() == signs && losses.is_index_current() {
-                writer.write_again(missing);
+                writer.enqueue_lost(missing);
             }
         };
         self.writer.blocking(count).await;
@@ -97,7 +97,7 @@ impl LostPaths {
     /// find that record, the keeper writes to another bucket, as during a move.
     async fn sample_durable(&mut self, keepers: Vec<NodeId>) -> Vec<RecordId> {
         let mut sampled = std::mem::take(&mut self.sampled);
-        let sample = move |writer: &WriteBehind| {
+        let sample = move |writer: &BucketUploader| {
             let view = &writer.context.view;
             let mut samples = Vec::new();
             for keeper in keepers {
@@ -115,7 +115,7 @@ impl LostPaths {
 }
 
 /// Scans all records, and returns some durable ones whose NAR is missing from the index.
-fn sample_missing(writer: &WriteBehind) -> Vec<RecordId> {
+fn sample_missing(writer: &BucketUploader) -> Vec<RecordId> {
     let records = writer.context.view.live_records().into_iter();
     records
         .filter(|(dot, is_durable)| *is_durable && is_missing(writer, *dot))
@@ -125,7 +125,7 @@ fn sample_missing(writer: &WriteBehind) -> Vec<RecordId> {
 }
 
 /// Returns whether the record is live and durable, but its NAR is missing from the index. Blocks.
-fn is_missing(writer: &WriteBehind, dot: RecordId) -> bool {
+fn is_missing(writer: &BucketUploader, dot: RecordId) -> bool {
     let view = &writer.context.view;
     view.sync_state() != LogSyncState::CatchingUp
         && view.liveness(dot) == Liveness::Durable

@@ -13,23 +13,23 @@ use tokio::time::Instant;
 use tokio::time::timeout;
 
 use crate::cluster::directory::view::PathKey;
-use crate::durable::backlog::Backlog;
+use crate::durable::backlog::UploadBacklog;
 use crate::source::cluster_path::ClusterPaths;
 use crate::sys::task::blocking;
 use crate::sys::task::joined;
 
 /// The downloads that the `WriteBehindWorker` has started, at most one for each path. Dropping it cancels them.
-pub(super) struct MissingNars {
+pub(super) struct NarDownloader {
     source: Arc<ClusterPaths>,
-    backlog: Arc<Backlog>,
+    backlog: Arc<UploadBacklog>,
     tasks: JoinSet<()>,
     paths: Arc<Mutex<BTreeSet<PathKey>>>,
     permits: Arc<Semaphore>,
 }
 
-impl MissingNars {
-    pub(super) fn new(source: Arc<ClusterPaths>, backlog: Arc<Backlog>) -> MissingNars {
-        MissingNars {
+impl NarDownloader {
+    pub(super) fn new(source: Arc<ClusterPaths>, backlog: Arc<UploadBacklog>) -> NarDownloader {
+        NarDownloader {
             source,
             backlog,
             tasks: JoinSet::new(),
@@ -81,11 +81,11 @@ impl MissingNars {
 
 /// Downloads a path's NAR into the local store. Returns whether it is stored.
 pub(super) async fn download(source: &Arc<ClusterPaths>, record: Arc<PathRecord>) -> bool {
-    timeout(FETCH_MAX, source.copy(record)).await == Ok(true)
+    timeout(DOWNLOAD_TIMEOUT, source.copy(record)).await == Ok(true)
 }
 
 /// The maximum number of downloads that run at once.
 const RUNNING_MAX: usize = 8;
 /// The maximum number of running and waiting downloads. Further paths stay in the backlog.
 const TASKS_MAX: usize = 10_000;
-const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);

@@ -27,28 +27,28 @@ impl MissingSegments {
     }
 
     /// Drops the segments that the logs have by now, and returns how many are left.
-    pub(super) fn recount(&mut self, view: &DirectoryView) -> usize {
+    pub(super) fn drop_arrived(&mut self, view: &DirectoryView) -> usize {
         self.0.retain(|(node, seq), _| view.is_missing(*node, *seq));
         self.0.len()
     }
 
     /// Passes the segments to the replica, which verifies them. Those that do not fit its logs yet stay in the set.
-    pub(super) async fn fold(&mut self, view: &DirectoryView, log: &LogWriter) {
+    pub(super) async fn apply(&mut self, view: &DirectoryView, log: &LogWriter) {
         let mut before = usize::MAX;
         loop {
-            let left = self.recount(view);
+            let left = self.drop_arrived(view);
             // A segment may depend on another log, so the loop repeats for as long as it makes progress.
             if left == 0 || left == before {
                 return;
             }
             before = left;
             let segments: Vec<Bytes> = self.0.values().cloned().collect();
-            for some in segments.chunks(FOLDED_AT_ONCE) {
-                log.apply_segments(some.to_vec()).await;
+            for batch in segments.chunks(APPLIED_AT_ONCE) {
+                log.apply_segments(batch.to_vec()).await;
             }
         }
     }
 }
 
 /// The number of segments that the replica applies under one acquisition of its lock.
-const FOLDED_AT_ONCE: usize = 256;
+const APPLIED_AT_ONCE: usize = 256;

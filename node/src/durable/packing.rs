@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use crate::bucket::SharedBucket;
 use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::WriteError;
-use crate::durable::upload_size::UploadSize;
+use crate::durable::upload_size::UploadLimits;
 use crate::sys::random::random;
 use crate::sys::task::{blocking, joined};
 
@@ -22,31 +22,31 @@ use crate::sys::task::{blocking, joined};
 ///
 /// It reuses chunks that the bucket has already, and verifies every chunk that it uploads. The packs that `add` returns
 /// may be relied on only after `finish` has succeeded.
-pub(crate) struct Packing {
+pub(crate) struct PackUploader {
     store: Store,
-    shared: Arc<SharedBucket>,
+    bucket: Arc<SharedBucket>,
     /// The packs that must not be referenced, because they are damaged or will be deleted.
-    without: Arc<BTreeSet<PackId>>,
+    excluded: Arc<BTreeSet<PackId>>,
     builder: PackBuilder,
     /// The pack into which this batch puts each chunk and manifest.
-    placed: HashMap<[u8; 32], PackId>,
+    pack_of: HashMap<[u8; 32], PackId>,
     writing: JoinSet<Result<BuiltPack, BucketError>>,
     /// The total bytes of the packs that are uploaded or being uploaded.
     written: usize,
 }
 
-impl Packing {
+impl PackUploader {
     pub(crate) fn new(
         store: Store,
-        shared: Arc<SharedBucket>,
-        without: Arc<BTreeSet<PackId>>,
-    ) -> Packing {
-        Packing {
+        bucket: Arc<SharedBucket>,
+        excluded: Arc<BTreeSet<PackId>>,
+    ) -> PackUploader {
+        PackUploader {
             store,
-            shared,
-            without,
+            bucket,
+            excluded,
             builder: PackBuilder::new(random()),
-            placed: HashMap::new(),
+            pack_of: HashMap::new(),
             writing: JoinSet::new(),
             written: 0,
         }
@@ -58,119 +58,119 @@ impl Packing {
         path: &PendingPath,
     ) -> Result<BTreeMap<PackId, u32>, WriteError> {
         let mut needs = BTreeMap::new();
-        let mut need = |pack: PackId, len: u32| {
+        let mut add_usage = |pack: PackId, len: u32| {
             let used: &mut u32 = needs.entry(pack).or_default();
             *used = used.saturating_add(len);
         };
         let entries: Vec<_> = path.manifest.all_chunks().copied().collect();
-        for group in entries.chunks(GROUP) {
-            for (entry, chunk) in group.iter().zip(self.read(group).await?) {
-                let pack = match (chunk, self.placed.get(entry.id.as_bytes())) {
+        for group in entries.chunks(CHUNKS_AT_ONCE) {
+            for (entry, chunk) in group.iter().zip(self.load_chunks(group).await?) {
+                let pack = match (chunk, self.pack_of.get(entry.id.as_bytes())) {
                     // A chunk may occur twice in a group.
-                    (Chunk::In(pack), _) | (Chunk::New(_), Some(&pack)) => pack,
-                    (Chunk::New(frame), None) => {
+                    (ChunkStatus::InPack(pack), _) | (ChunkStatus::New(_), Some(&pack)) => pack,
+                    (ChunkStatus::New(frame), None) => {
                         self.builder.add_chunk(&entry.id, entry.raw_len, &frame);
-                        self.added(*entry.id.as_bytes()).await?
+                        self.record_added(*entry.id.as_bytes()).await?
                     }
-                    (Chunk::Missing(_), _) => return Err(StoreError::Chunk(entry.id).into()),
+                    (ChunkStatus::Missing(_), _) => return Err(StoreError::Chunk(entry.id).into()),
                 };
-                need(pack, entry.frame_len);
+                add_usage(pack, entry.frame_len);
             }
         }
         let key = *blake3::hash(&path.encoded).as_bytes();
-        let known = self.shared.blocking(move |shared| shared.find(&key));
-        let pack = match (known.await?, self.placed.get(&key)) {
-            (Some(place), _) if !self.without.contains(&place.pack) => place.pack,
+        let known = self.bucket.blocking(move |bucket| bucket.find(&key));
+        let pack = match (known.await?, self.pack_of.get(&key)) {
+            (Some(location), _) if !self.excluded.contains(&location.pack) => location.pack,
             (_, Some(pack)) => *pack,
             (_, None) => {
                 self.builder.add_manifest(&path.encoded);
-                self.added(key).await?
+                self.record_added(key).await?
             }
         };
-        need(pack, path.encoded.len() as u32);
+        add_usage(pack, path.encoded.len() as u32);
         Ok(needs)
     }
 
     /// Finds each chunk. A chunk that only an excluded pack has is read from that pack, so that a rewrite needs no
     /// space on this node's disk.
-    async fn read(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
+    async fn load_chunks(&self, group: &[ManifestEntry]) -> Result<Vec<ChunkStatus>, WriteError> {
         let mut chunks = self.look_up(group).await?;
-        let mut wanted = Vec::new();
+        let mut to_copy = Vec::new();
         for (index, chunk) in chunks.iter().enumerate() {
-            if let Chunk::Missing(Some(place)) = chunk {
-                wanted.push(((index, group[index]), *place));
+            if let ChunkStatus::Missing(Some(location)) = chunk {
+                to_copy.push(((index, group[index]), *location));
             }
         }
-        if wanted.is_empty() {
+        if to_copy.is_empty() {
             return Ok(chunks);
         }
-        let mut copied = self.shared.read_all(wanted).await?;
+        let mut copied = self.bucket.read_all(to_copy).await?;
         let verified = blocking(move || {
             copied.retain(|((_, entry), frame)| is_frame_of(entry, frame));
             copied
         });
         for ((index, _), frame) in verified.await {
-            chunks[index] = Chunk::New(frame);
+            chunks[index] = ChunkStatus::New(frame);
         }
         Ok(chunks)
     }
 
     /// Looks for each chunk in this batch, then in the bucket's index, then in the store.
-    async fn look_up(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
+    async fn look_up(&self, group: &[ManifestEntry]) -> Result<Vec<ChunkStatus>, WriteError> {
         let group: Vec<_> = group
             .iter()
-            .map(|entry| (*entry, self.placed.get(entry.id.as_bytes()).copied()))
+            .map(|entry| (*entry, self.pack_of.get(entry.id.as_bytes()).copied()))
             .collect();
         let store = self.store.clone();
-        let shared = Arc::clone(&self.shared);
-        let without = Arc::clone(&self.without);
-        let read = move |(entry, placed): (ManifestEntry, Option<PackId>)| {
-            if let Some(pack) = placed {
-                return Ok(Chunk::In(pack));
+        let bucket = Arc::clone(&self.bucket);
+        let excluded = Arc::clone(&self.excluded);
+        let read = move |(entry, in_batch): (ManifestEntry, Option<PackId>)| {
+            if let Some(pack) = in_batch {
+                return Ok(ChunkStatus::InPack(pack));
             }
             // Another version may have compressed the chunk differently.
-            let place = shared
+            let location = bucket
                 .find(entry.id.as_bytes())?
-                .filter(|place| place.len == entry.frame_len);
-            if let Some(place) = place.filter(|place| !without.contains(&place.pack)) {
-                return Ok(Chunk::In(place.pack));
+                .filter(|location| location.len == entry.frame_len);
+            if let Some(location) = location.filter(|location| !excluded.contains(&location.pack)) {
+                return Ok(ChunkStatus::InPack(location.pack));
             }
             let frame = store
                 .frame(&entry.id)?
                 .filter(|frame| is_frame_of(&entry, frame));
-            Ok(frame.map_or(Chunk::Missing(place), Chunk::New))
+            Ok(frame.map_or(ChunkStatus::Missing(location), ChunkStatus::New))
         };
         blocking(move || group.into_iter().map(read).collect()).await
     }
 
-    fn upload_size(&self) -> UploadSize {
-        UploadSize::of(self.shared.remote.health().upload_bytes_per_second)
+    fn upload_size(&self) -> UploadLimits {
+        UploadLimits::for_speed(self.bucket.remote.health().upload_bytes_per_second)
     }
 
     /// Returns whether enough is written to end the batch and announce its paths as durable.
-    pub(crate) fn is_batch(&self) -> bool {
+    pub(crate) fn is_batch_full(&self) -> bool {
         self.written >= self.upload_size().batch_len()
     }
 
     /// Records that `key` was just added to the current pack, and uploads the pack if it is full. Returns its id.
-    async fn added(&mut self, key: [u8; 32]) -> Result<PackId, WriteError> {
+    async fn record_added(&mut self, key: [u8; 32]) -> Result<PackId, WriteError> {
         let pack = self.builder.id();
-        self.placed.insert(key, pack);
+        self.pack_of.insert(key, pack);
         if self.builder.len() >= self.upload_size().pack_len {
-            self.write_one().await?;
+            self.upload_current_pack().await?;
         }
         Ok(pack)
     }
 
     /// Starts uploading the current pack. Waits if too many uploads are in flight.
-    async fn write_one(&mut self) -> Result<(), WriteError> {
+    async fn upload_current_pack(&mut self) -> Result<(), WriteError> {
         while self.writing.len() >= self.upload_size().uploads_max {
-            self.next_written().await?;
+            self.wait_for_upload().await?;
         }
         let builder = std::mem::replace(&mut self.builder, PackBuilder::new(random()));
         let pack = builder.finish();
         self.written += pack.bytes.len();
-        let remote = Arc::clone(&self.shared.remote);
+        let remote = Arc::clone(&self.bucket.remote);
         let key = pack.id.object_key();
         let upload = async move { remote.put(&key, pack.bytes.clone()).await.map(|()| pack) };
         self.writing.spawn(upload);
@@ -178,11 +178,11 @@ impl Packing {
     }
 
     /// Waits for one upload. If that fails, it also waits for the others, so that their work is not lost.
-    async fn next_written(&mut self) -> Result<(), WriteError> {
+    async fn wait_for_upload(&mut self) -> Result<(), WriteError> {
         let mut failure = None;
         while let Some(written) = self.writing.join_next().await.map(joined) {
             match written {
-                Ok(pack) => self.shared.index_written_pack(pack).await,
+                Ok(pack) => self.bucket.index_written_pack(pack).await,
                 Err(error) => failure = failure.or(Some(error)),
             }
             if failure.is_none() {
@@ -195,19 +195,19 @@ impl Packing {
     /// Uploads the last pack, and waits for all uploads.
     pub(crate) async fn finish(mut self) -> Result<(), WriteError> {
         if !self.builder.is_empty() {
-            self.write_one().await?;
+            self.upload_current_pack().await?;
         }
         while !self.writing.is_empty() {
-            self.next_written().await?;
+            self.wait_for_upload().await?;
         }
         Ok(())
     }
 }
 
 /// Where the data of a chunk comes from.
-enum Chunk {
+enum ChunkStatus {
     /// The chunk is in this pack, which is in the bucket or about to be.
-    In(PackId),
+    InPack(PackId),
     /// The chunk has to be uploaded, and this is its zstd frame.
     New(bytes::Bytes),
     /// The local store has no intact copy. The location, if there is one, is in an excluded pack.
@@ -229,4 +229,4 @@ pub(crate) struct PendingPath {
     pub(super) _lease: attic_store::Lease,
 }
 
-const GROUP: usize = 32;
+const CHUNKS_AT_ONCE: usize = 32;

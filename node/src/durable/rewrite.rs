@@ -13,57 +13,57 @@ use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::WriteError;
 use crate::durable::missing_nars::download;
 use crate::durable::packing::PendingPath;
-use crate::durable::write_behind::{Prepared, WriteBehind};
+use crate::durable::write_behind::{BucketUploader, PreparedPath};
 use crate::exchange::announced::AnnouncedNar;
 
-impl WriteBehind {
+impl BucketUploader {
     /// Rewrites durable paths so that they need no pack in `excluded`, and skips those that are unavailable. Returns
     /// the paths that it has written. After an error, the paths are as durable as before.
     pub(crate) async fn rewrite(
         self: &Arc<Self>,
         keys: &BTreeSet<PathKey>,
-        without: &BTreeSet<PackId>,
+        excluded: &BTreeSet<PackId>,
     ) -> Result<BTreeSet<PathKey>, WriteError> {
         let mut written = BTreeSet::new();
         let Some(journal) = self.journal.get() else {
             return Ok(written);
         };
         // Without excluded packs this is a repair: the bucket has lost the data, so it cannot be the source.
-        let is_in_bucket = !without.is_empty();
+        let is_in_bucket = !excluded.is_empty();
         let mut keys = keys.iter().copied().peekable();
         while keys.peek().is_some() {
             let mut items = Vec::new();
             while let Some(&key) = keys.peek() {
-                match self.obtain(key, is_in_bucket).await? {
-                    Prepared::Here(item) => items.push(*item),
+                match self.prepare_for_rewrite(key, is_in_bucket).await? {
+                    PreparedPath::Ready(item) => items.push(*item),
                     // The leases of `items` may fill the store, so this path is retried after those are written.
-                    Prepared::Elsewhere(..) if !items.is_empty() => break,
-                    Prepared::Elsewhere(..) | Prepared::Nothing => {}
+                    PreparedPath::NeedsDownload(..) if !items.is_empty() => break,
+                    PreparedPath::NeedsDownload(..) | PreparedPath::Skipped => {}
                 }
                 keys.next();
             }
             written.extend(items.iter().map(|item| item.key));
-            for left in self.write(journal, items, without).await? {
-                written.remove(&left);
+            for conflict in self.write(journal, items, excluded).await? {
+                written.remove(&conflict);
             }
         }
         Ok(written)
     }
 
     /// Prepares a path from the store, or else from the bucket, or else after a download.
-    async fn obtain(
+    async fn prepare_for_rewrite(
         self: &Arc<Self>,
         key: PathKey,
         is_in_bucket: bool,
-    ) -> Result<Prepared, WriteError> {
+    ) -> Result<PreparedPath, WriteError> {
         let prepare =
             move |writer: &Self| writer.prepare(key, writer.context.view.dots(key.0, &key.1));
         let (record, dots) = match self.blocking(prepare).await? {
-            Prepared::Elsewhere(record, dots) => (record, dots),
+            PreparedPath::NeedsDownload(record, dots) => (record, dots),
             prepared => return Ok(prepared),
         };
         if is_in_bucket && let Some(item) = self.prepare_from_bucket(key, &record, dots).await {
-            return Ok(Prepared::Here(Box::new(item)));
+            return Ok(PreparedPath::Ready(Box::new(item)));
         }
         download(&self.paths, record).await;
         Ok(self.blocking(prepare).await?)

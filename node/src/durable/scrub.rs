@@ -26,22 +26,22 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReportDamage;
 use crate::durable::collect::BucketCollector;
-use crate::durable::write_behind::WriteBehind;
+use crate::durable::write_behind::BucketUploader;
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that verifies and repairs packs on a keeper. On any other member it reports damage to a keeper.
-pub(super) struct Scrubber {
+pub(super) struct BucketScrubber {
     collector: Arc<BucketCollector>,
-    sweep: Sweep,
+    schedule: ScrubSchedule,
     /// The number of vanished packs when the journals were last searched for their paths.
     vanished: u64,
 }
 
-impl Scrubber {
-    pub(super) fn new(collector: &Arc<BucketCollector>) -> Scrubber {
+impl BucketScrubber {
+    pub(super) fn new(collector: &Arc<BucketCollector>) -> BucketScrubber {
         let writer = &collector.writer;
         let period = writer
             .context
@@ -50,15 +50,15 @@ impl Scrubber {
             .s3
             .as_ref()
             .map(|s3| s3.scrub_period);
-        Scrubber {
-            sweep: Sweep::resume(period.unwrap_or_default(), &writer.files),
+        BucketScrubber {
+            schedule: ScrubSchedule::resume(period.unwrap_or_default(), &writer.files),
             collector: Arc::clone(collector),
             vanished: 0,
         }
     }
 }
 
-impl Worker for Scrubber {
+impl Worker for BucketScrubber {
     type Error = FileError;
 
     fn name(&self) -> &'static str {
@@ -66,7 +66,7 @@ impl Worker for Scrubber {
     }
 
     async fn step(&mut self) -> Result<Duration, FileError> {
-        let WriteBehind { files, context, .. } = &*self.collector.writer;
+        let BucketUploader { files, context, .. } = &*self.collector.writer;
         let shared = &self.collector.writer.bucket;
         shared.wait_for_first_listing().await;
         for pack in shared.damage().take_expired_suspicions() {
@@ -74,27 +74,27 @@ impl Worker for Scrubber {
         }
         if !context.is_keeper() {
             // A report fails if no keeper is reached, or if this node is about to become the keeper.
-            let is_reported = report(shared, context).await;
+            let is_reported = report_damage(shared, context).await;
             return Ok(if is_reported {
-                self.sweep.pause()
+                self.schedule.pause()
             } else {
                 REPORT_AGAIN_AFTER
             });
         }
-        let due_packs = self.sweep.due_packs(context, shared).await;
+        let due_packs = self.schedule.due_packs(context, shared).await;
         shared.damage().schedule_scrub(due_packs);
         let examined = shared.verify_suspects().await;
         let mut saved = Ok(());
         if shared.damage().suspects.is_empty() {
-            saved = self.sweep.save(files).await;
+            saved = self.schedule.save(files).await;
         }
         let vanished = shared.losses.vanished_packs();
-        if vanished != self.vanished && self.collector.refill_broken().await {
+        if vanished != self.vanished && self.collector.requeue_broken_paths().await {
             self.vanished = vanished;
         }
-        let pause = match (repair(shared, &self.collector).await, examined) {
+        let pause = match (repair_damage(shared, &self.collector).await, examined) {
             (true, VerificationOutcome::Complete) if vanished != self.vanished => READ_AGAIN_AFTER,
-            (true, VerificationOutcome::Complete) => self.sweep.pause(),
+            (true, VerificationOutcome::Complete) => self.schedule.pause(),
             (true, VerificationOutcome::RetryNeeded) => READ_AGAIN_AFTER,
             (false, _) | (_, VerificationOutcome::BucketUnreachable) => {
                 // This sleep cannot be ended by new reports, because each attempt lists the entire bucket.
@@ -112,17 +112,17 @@ impl Worker for Scrubber {
 
 /// Schedules every pack once per period, in the order of their random ids. All keepers reach the same id at the same
 /// time, and divide the due packs among themselves.
-struct Sweep {
+struct ScrubSchedule {
     period: Duration,
     /// The time since 1970 up to which packs have been scheduled.
     done: Duration,
 }
 
-impl Sweep {
-    fn resume(period: Duration, files: &ClusterFiles) -> Sweep {
-        let saved = files.list(SCRUBBED).trim().parse().ok();
+impl ScrubSchedule {
+    fn resume(period: Duration, files: &ClusterFiles) -> ScrubSchedule {
+        let saved = files.list(SCHEDULE_FILE).trim().parse().ok();
         let done = saved.map_or_else(since_1970, Duration::from_secs);
-        Sweep { period, done }
+        ScrubSchedule { period, done }
     }
 
     /// Records that all due packs have been verified.
@@ -131,15 +131,15 @@ impl Sweep {
             return Ok(());
         }
         let text = format!("{}\n", self.done.as_secs());
-        files.save_text(SCRUBBED, text).await
+        files.save_text(SCHEDULE_FILE, text).await
     }
 
     /// Returns how long to wait for the next packs.
     fn pause(&self) -> Duration {
         if self.period.is_zero() {
-            LOOK_MAX
+            PAUSE_MAX
         } else {
-            (self.period / 1000).clamp(LOOK_MIN, LOOK_MAX)
+            (self.period / 1000).clamp(PAUSE_MIN, PAUSE_MAX)
         }
     }
 
@@ -147,16 +147,16 @@ impl Sweep {
     async fn due_packs(
         &mut self,
         context: &ClusterContext,
-        shared: &Arc<SharedBucket>,
+        bucket: &Arc<SharedBucket>,
     ) -> Vec<PackId> {
         let now = since_1970();
         let since = std::mem::replace(&mut self.done, now);
-        let shared = Arc::clone(shared);
+        let bucket = Arc::clone(bucket);
         let period = self.period;
         let context = context.clone();
         let due_packs = blocking(move || {
             let keepers = [context.connected_keepers(), vec![context.me]].concat();
-            shared
+            bucket
                 .index()
                 .packs()
                 .into_iter()
@@ -183,9 +183,9 @@ fn since_1970() -> Duration {
 }
 
 /// Reports damaged and suspect packs to a keeper. Returns `false` if no keeper accepts them.
-async fn report(shared: &SharedBucket, context: &ClusterContext) -> bool {
+async fn report_damage(bucket: &SharedBucket, context: &ClusterContext) -> bool {
     let packs: Vec<PackId> = {
-        let damage = shared.damage();
+        let damage = bucket.damage();
         let suspects = damage
             .suspects
             .keys()
@@ -202,7 +202,7 @@ async fn report(shared: &SharedBucket, context: &ClusterContext) -> bool {
             .await
             .is_ok()
         {
-            let mut damage = shared.damage();
+            let mut damage = bucket.damage();
             damage.unreported.retain(|pack| !packs.contains(pack));
             damage.suspects.retain(|pack, _| !packs.contains(pack));
             return true;
@@ -212,12 +212,12 @@ async fn report(shared: &SharedBucket, context: &ClusterContext) -> bool {
 }
 
 /// Marks newly damaged packs and rewrites their live data. Returns whether this succeeded.
-async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) -> bool {
-    let found = shared.unreported_packs();
+async fn repair_damage(bucket: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) -> bool {
+    let found = bucket.unreported_packs();
     if found.is_empty() {
         return true;
     }
-    if let Err(error) = shared.write_damage_marks(&found).await {
+    if let Err(error) = bucket.write_damage_marks(&found).await {
         tracing::warn!(
             cause = chain(&error),
             "damage in the bucket is not marked yet"
@@ -227,7 +227,7 @@ async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) ->
     match collector.collect(BucketGcRequest::default()).await {
         Ok(reply) => {
             tracing::info!(healed = reply.healed, "finished a repair run on the bucket");
-            shared
+            bucket
                 .damage()
                 .unreported
                 .retain(|pack| !found.contains(pack));
@@ -241,12 +241,12 @@ async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) ->
 }
 
 /// This file has [`ScrubSchedule::done`] in seconds, so that packs due during downtime are scrubbed later.
-const SCRUBBED: &str = "bucket/scrubbed";
+const SCHEDULE_FILE: &str = "bucket/scrubbed";
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
 const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(5);
-const LOOK_MIN: Duration = Duration::from_secs(1);
-const LOOK_MAX: Duration = Duration::from_secs(10 * 60);
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
 
 #[cfg(test)]
 mod tests {

@@ -4,20 +4,20 @@ use attic_store::bucket::pack::PACK_LEN_TARGET;
 
 /// The limits for uploads of packs. A slow link gets small packs, one at a time, so that a failed upload wastes little.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct UploadSize {
+pub(crate) struct UploadLimits {
     /// A pack is uploaded once it has this many bytes.
     pub(crate) pack_len: usize,
     /// The maximum number of uploads in flight.
     pub(crate) uploads_max: usize,
 }
 
-impl UploadSize {
+impl UploadLimits {
     /// An unknown speed is treated as slow.
-    pub(crate) fn of(bytes_per_second: Option<u64>) -> UploadSize {
+    pub(crate) fn for_speed(bytes_per_second: Option<u64>) -> UploadLimits {
         let len = bytes_per_second.unwrap_or(0).saturating_mul(UPLOAD_SECONDS);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         let pack_len = len.clamp(PACK_LEN_MIN, PACK_LEN_TARGET);
-        UploadSize {
+        UploadLimits {
             pack_len,
             uploads_max: if pack_len < PACK_LEN_TARGET { 1 } else { 3 },
         }
@@ -48,7 +48,7 @@ mod tests {
             (Some(1 << 20), 16 << 20, 3),
             (Some(u64::MAX), 16 << 20, 3),
         ] {
-            let size = UploadSize::of(speed);
+            let size = UploadLimits::for_speed(speed);
             assert_eq!((size.pack_len, size.uploads_max), (pack_len, uploads_max));
         }
     }

@@ -16,20 +16,20 @@ use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::durable::backlog::Backlog;
+use crate::durable::backlog::UploadBacklog;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.
 pub(crate) async fn wait_until_durable(
     announcer: &Arc<PathAnnouncer>,
     configs: &Arc<CacheConfigWriter>,
     context: &ClusterContext,
-    backlog: Option<&Backlog>,
-    local: &Cache,
+    backlog: Option<&UploadBacklog>,
+    local_cache: &Cache,
     request: DurableRequest,
 ) -> Result<DurableReply, Failure> {
     let cache = request.cache;
     let mut left = request.paths;
-    let id = local.settings.shared_as.ok_or_else(|| {
+    let id = local_cache.settings.shared_as.ok_or_else(|| {
         let why = "the bucket only stores shared caches";
         let message = format!("cache {cache} is not the cluster's: {why}");
         Failure::new(ErrorKind::Conflict, message)
@@ -38,8 +38,8 @@ pub(crate) async fn wait_until_durable(
         let message = "nothing becomes durable: no node of this cluster has an [s3] table in its configuration";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
-    let is_private = !local.settings.public;
-    if is_private && !is_in_escrow(configs, context, id).await {
+    let is_private = !local_cache.settings.public;
+    if is_private && !wait_for_escrow(configs, context, id).await {
         let message = format!(
             "nothing becomes durable: `cluster rebuild` could not open the private cache {cache}, whose keys the \
              node that made it has not sealed to the cluster's key; it does so when it runs this version"
@@ -50,7 +50,7 @@ pub(crate) async fn wait_until_durable(
     let mut changes = context.events.subscribe(ClusterEvent::DurableChanged);
     loop {
         let announcer = Arc::clone(announcer);
-        let looked = configs.blocking(move |configs| {
+        let checked = configs.blocking(move |configs| {
             let opens = !is_private || configs.is_escrow_durable(id);
             // A path in the outbox may get a newer record, which is not durable yet.
             left.retain(|hash| {
@@ -58,7 +58,7 @@ pub(crate) async fn wait_until_durable(
             });
             (left, opens)
         });
-        let (waiting, opens) = looked.await;
+        let (waiting, opens) = checked.await;
         left = waiting;
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
@@ -67,7 +67,7 @@ pub(crate) async fn wait_until_durable(
             }
             let error = match backlog.and_then(|backlog| backlog.progress().error) {
                 None if !opens => Some(NO_KEYS.to_owned()),
-                None if !reaches_keeper(context) => Some(NO_KEEPER.to_owned()),
+                None if !is_keeper_reachable(context) => Some(NO_KEEPER.to_owned()),
                 error => error,
             };
             return Ok(DurableReply {
@@ -75,12 +75,12 @@ pub(crate) async fn wait_until_durable(
                 trouble: error,
             });
         }
-        let _ = timeout((deadline - now).min(LOOK_EVERY), changes.next()).await;
+        let _ = timeout((deadline - now).min(POLL_INTERVAL), changes.next()).await;
     }
 }
 
 /// Returns whether a private cache's keys are in escrow. It waits briefly, in case the cache was just created.
-async fn is_in_escrow(
+async fn wait_for_escrow(
     configs: &Arc<CacheConfigWriter>,
     context: &ClusterContext,
     cache: CacheId,
@@ -103,13 +103,13 @@ async fn is_in_escrow(
 }
 
 /// Returns whether this node writes to the bucket, or is connected to a member that may.
-fn reaches_keeper(context: &ClusterContext) -> bool {
+fn is_keeper_reachable(context: &ClusterContext) -> bool {
     context.is_keeper() || !context.connected_keepers().is_empty()
 }
 
 /// The longest wait for one request. A client repeats its request to wait longer.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const NO_KEEPER: &str = "no keeper of the bucket is connected";
 const NO_KEYS: &str = "no keeper has confirmed that the bucket has the keys of this private cache";
 /// How long to wait for a cache's escrow record to appear in the log.

@@ -43,11 +43,11 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::Members;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::LogWriter;
-use crate::durable::backlog::{Backlog, RETRY, WriteError};
-use crate::durable::journal::Journal;
-use crate::durable::missing_nars::MissingNars;
-use crate::durable::packing::{Packing, PendingPath};
-use crate::durable::refill::Refill;
+use crate::durable::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
+use crate::durable::journal::JournalWriter;
+use crate::durable::missing_nars::NarDownloader;
+use crate::durable::packing::{PackUploader, PendingPath};
+use crate::durable::reupload_list::ReuploadList;
 use crate::exchange::announced::AnnouncedNar;
 use crate::source::cluster_path::ClusterPaths;
 use crate::sys::clock::until_next_second;
@@ -60,45 +60,45 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 /// The reactor queues new paths here, the [`WriteBehindWorker`] uploads them, and the garbage collector rewrites
 /// durable ones. A record is announced as durable only after the five steps above. The other bucket jobs also use this
 /// type's handles, on every member with a bucket.
-pub(crate) struct WriteBehind {
+pub(crate) struct BucketUploader {
     pub(crate) bucket: Arc<SharedBucket>,
     pub(super) log: Arc<LogWriter>,
     pub(super) files: ClusterFiles,
     members: Arc<Members>,
     pub(super) context: ClusterContext,
     pub(super) paths: Arc<ClusterPaths>,
-    pub(crate) backlog: Arc<Backlog>,
-    refill: Refill,
+    pub(crate) backlog: Arc<UploadBacklog>,
+    reuploads: ReuploadList,
     /// The cell is empty until the end of the journal has been found.
-    pub(super) journal: OnceCell<AsyncMutex<Journal>>,
+    pub(super) journal: OnceCell<AsyncMutex<JournalWriter>>,
 }
 
 /// The worker that drains the [`UploadBacklog`]. It records its failures there, and `status` and pushes report them.
-pub(super) struct BucketWriter {
-    writer: Arc<WriteBehind>,
-    missing: MissingNars,
+pub(super) struct WriteBehindWorker {
+    writer: Arc<BucketUploader>,
+    missing: NarDownloader,
     scan_at: Instant,
     /// When new log segments are next journaled, even if no path is due.
-    carry_at: Instant,
+    journal_at: Instant,
     /// The number of pack listings at the last check of the journal. Each new listing, as after a loss, causes a check.
     checked_listings: u64,
     has_ended: bool,
 }
 
-impl BucketWriter {
-    pub(super) fn new(writer: &Arc<WriteBehind>) -> BucketWriter {
-        BucketWriter {
-            missing: MissingNars::new(Arc::clone(&writer.paths), Arc::clone(&writer.backlog)),
+impl WriteBehindWorker {
+    pub(super) fn new(writer: &Arc<BucketUploader>) -> WriteBehindWorker {
+        WriteBehindWorker {
+            missing: NarDownloader::new(Arc::clone(&writer.paths), Arc::clone(&writer.backlog)),
             writer: Arc::clone(writer),
             scan_at: Instant::now(),
-            carry_at: Instant::now() + CARRY_EVERY,
+            journal_at: Instant::now() + JOURNAL_EVERY,
             checked_listings: 0,
             has_ended: false,
         }
     }
 }
 
-impl Worker for BucketWriter {
+impl Worker for WriteBehindWorker {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -120,27 +120,27 @@ impl Worker for BucketWriter {
         if listings != self.checked_listings && losses.is_index_current() {
             if let Err(error) = writer.check_journal(journal).await {
                 backlog.record_failure(&writer.bucket, &error.into());
-                return Ok(RETRY.first);
+                return Ok(RETRY_BACKOFF.first);
             }
             self.checked_listings = listings;
         }
         if backlog.queue.take_scan() || self.scan_at <= Instant::now() {
-            writer.blocking(WriteBehind::fill).await;
+            writer.blocking(BucketUploader::enqueue_all).await;
             self.scan_at = Instant::now() + SCAN_EVERY;
         }
         if backlog.queue.until_due() == Some(Duration::ZERO)
             && backlog.queue.len() < BATCH_PATHS_MAX
         {
-            sleep(LINGER).await;
+            sleep(BATCH_DELAY).await;
         }
         let due = backlog.take_due(BATCH_PATHS_MAX);
         if !due.is_empty() {
             writer.write_due(journal, due, &mut self.missing).await;
             return Ok(Duration::ZERO);
         }
-        let request = backlog.open_journal_request();
-        if request.is_some() || self.carry_at <= Instant::now() {
-            self.carry_at = Instant::now() + CARRY_EVERY;
+        let request = backlog.pending_journal_request();
+        if request.is_some() || self.journal_at <= Instant::now() {
+            self.journal_at = Instant::now() + JOURNAL_EVERY;
             match journal.lock().await.write(&writer.bucket, Vec::new()).await {
                 Ok(true) => backlog.record_success(&writer.bucket, 0),
                 Ok(false) => {}
@@ -152,7 +152,7 @@ impl Worker for BucketWriter {
         }
         self.has_ended = backlog.has_ended();
         let next = backlog.queue.until_due().unwrap_or_else(until_next_second);
-        Ok(next.clamp(Duration::from_millis(10), LOOK_EVERY))
+        Ok(next.clamp(Duration::from_millis(10), POLL_INTERVAL))
     }
 
     async fn woken(&mut self) {
@@ -160,14 +160,14 @@ impl Worker for BucketWriter {
     }
 }
 
-impl WriteBehind {
+impl BucketUploader {
     pub(crate) fn new(
         bucket: Arc<SharedBucket>,
         paths: Arc<ClusterPaths>,
         configs: Arc<CacheConfigWriter>,
-    ) -> WriteBehind {
-        let refill = Refill::open(ClusterFiles::new(&paths.context.local.data));
-        WriteBehind {
+    ) -> BucketUploader {
+        let reuploads = ReuploadList::open(ClusterFiles::new(&paths.context.local.data));
+        BucketUploader {
             bucket,
             log: Arc::clone(&configs.writer),
             files: ClusterFiles::new(&paths.context.local.data),
@@ -175,7 +175,7 @@ impl WriteBehind {
             context: paths.context.clone(),
             paths,
             backlog: Arc::default(),
-            refill,
+            reuploads,
             journal: OnceCell::new(),
         }
     }
@@ -183,14 +183,14 @@ impl WriteBehind {
     /// Writes a batch, and puts the paths that fail back into the queue.
     async fn write_due(
         self: &Arc<Self>,
-        journal: &AsyncMutex<Journal>,
+        journal: &AsyncMutex<JournalWriter>,
         due: BTreeMap<PathKey, u32>,
-        missing: &mut MissingNars,
+        missing: &mut NarDownloader,
     ) {
-        let shared = &self.bucket;
-        let items = self.gather(&due, missing).await;
-        let wanted: Vec<PathKey> = items.iter().map(|item| item.key).collect();
-        let packs_before = shared.packs_written();
+        let bucket = &self.bucket;
+        let items = self.prepare_batch(&due, missing).await;
+        let attempted: Vec<PathKey> = items.iter().map(|item| item.key).collect();
+        let packs_before = bucket.packs_written();
         let error = match self.write(journal, items, &BTreeSet::new()).await {
             Ok(conflicts) => {
                 for key in conflicts {
@@ -200,24 +200,24 @@ impl WriteBehind {
             }
             Err(error) => error,
         };
-        self.backlog.record_failure(shared, &error);
+        self.backlog.record_failure(bucket, &error);
         // The backoff grows only while no pack gets into the bucket.
-        let has_advanced = shared.packs_written() > packs_before;
-        for key in wanted {
+        let has_advanced = bucket.packs_written() > packs_before;
+        for key in attempted {
             let failures = if has_advanced { 0 } else { due[&key] };
             self.backlog.put_back(key, failures);
         }
         if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
             // The upload may have succeeded. If so, indexing it avoids a second one.
-            let _ = shared.index_all_packs().await;
+            let _ = bucket.index_all_packs().await;
         }
-        sleep(RETRY.first).await;
+        sleep(RETRY_BACKOFF.first).await;
     }
 
     /// Returns the journal. The first call waits until it has found the journal's end in the bucket.
-    async fn open_journal(&self) -> &AsyncMutex<Journal> {
+    async fn open_journal(&self) -> &AsyncMutex<JournalWriter> {
         let begin = || async {
-            let journal = Journal::begin(
+            let journal = JournalWriter::open_with_retry(
                 &self.context,
                 &self.members,
                 &self.log,
@@ -234,11 +234,11 @@ impl WriteBehind {
     }
 
     /// Queues all paths in the directory that are not durable, and those that the bucket has lost.
-    fn fill(&self) {
+    fn enqueue_all(&self) {
         self.context
             .view
             .for_each_not_durable(|key, dots| self.enqueue(key, dots));
-        for key in self.refill.paths() {
+        for key in self.reuploads.paths() {
             self.enqueue(key, &self.context.view.dots(key.0, &key.1));
         }
     }
@@ -246,57 +246,57 @@ impl WriteBehind {
     /// Checks the journal. If entries are gone, it queues the logs and all durable paths for another upload.
     async fn check_journal(
         self: &Arc<Self>,
-        journal: &AsyncMutex<Journal>,
+        journal: &AsyncMutex<JournalWriter>,
     ) -> Result<(), BucketError> {
         let mut journal = journal.lock().await;
         journal.check(&self.bucket).await?;
         if std::mem::take(&mut journal.has_lost_references) {
             self.blocking(|writer| {
-                writer.write_again(writer.context.view.paths_made_durable().collect())
+                writer.enqueue_lost(writer.context.view.paths_made_durable().collect())
             })
             .await;
-            self.backlog.request_journal();
+            self.backlog.request_journal_write();
         }
         Ok(())
     }
 
     /// Queues durable paths that the bucket has lost. Returns false if this node has not opened a journal. Blocks.
-    pub(super) fn write_again(&self, keys: Vec<PathKey>) -> bool {
+    pub(super) fn enqueue_lost(&self, keys: Vec<PathKey>) -> bool {
         if !self.journal.initialized() {
             return false;
         }
-        for key in self.refill.add(keys) {
+        for key in self.reuploads.add(keys) {
             self.enqueue(key, &self.context.view.dots(key.0, &key.1));
         }
         true
     }
 
     /// Prepares those records of a path that are missing from the bucket.
-    fn prepare_due(&self, key: PathKey) -> Result<Prepared, StoreError> {
+    fn prepare_due(&self, key: PathKey) -> Result<PreparedPath, StoreError> {
         let view = &self.context.view;
-        if !self.refill.contains(&key) {
+        if !self.reuploads.contains(&key) {
             return self.prepare(key, view.dots_not_durable(key.0, key.1));
         }
         let prepared = self.prepare(key, view.dots(key.0, &key.1))?;
-        if matches!(prepared, Prepared::Nothing) {
-            self.refill.remove(&[key]);
+        if matches!(prepared, PreparedPath::Skipped) {
+            self.reuploads.remove(&[key]);
         }
         Ok(prepared)
     }
 
     /// Returns the paths that are ready to write, and starts to fetch missing NARs.
-    async fn gather(
+    async fn prepare_batch(
         self: &Arc<Self>,
         due: &BTreeMap<PathKey, u32>,
-        missing: &mut MissingNars,
+        missing: &mut NarDownloader,
     ) -> Vec<PendingPath> {
         let mut items = Vec::new();
         let mut is_fetching = false;
         for (&key, &failures) in due {
             match self.blocking(move |writer| writer.prepare_due(key)).await {
-                Ok(Prepared::Here(item)) => items.push(*item),
-                Ok(Prepared::Nothing) => {}
-                Ok(Prepared::Elsewhere(..)) => {
+                Ok(PreparedPath::Ready(item)) => items.push(*item),
+                Ok(PreparedPath::Skipped) => {}
+                Ok(PreparedPath::NeedsDownload(..)) => {
                     missing.start(key, failures);
                     is_fetching = true;
                 }
@@ -311,7 +311,7 @@ impl WriteBehind {
         }
         if items.is_empty() && is_fetching {
             // Paths that arrive together share a batch, and so the requests to the bucket.
-            let _ = timeout(GATHER_MAX, missing.finish()).await;
+            let _ = timeout(DOWNLOAD_WAIT_MAX, missing.finish()).await;
         }
         items
     }
@@ -320,34 +320,34 @@ impl WriteBehind {
     /// were condemned or missing, or a local chunk is corrupt. No path of a failed batch is announced as durable.
     pub(super) async fn write(
         self: &Arc<Self>,
-        journal: &AsyncMutex<Journal>,
+        journal: &AsyncMutex<JournalWriter>,
         items: Vec<PendingPath>,
-        without: &BTreeSet<PackId>,
+        excluded: &BTreeSet<PackId>,
     ) -> Result<Vec<PathKey>, WriteError> {
-        let shared = &self.bucket;
+        let bucket = &self.bucket;
         let mut items = items.into_iter().peekable();
         let mut conflicts = Vec::new();
-        let without = Arc::new(without | &shared.damaged_packs());
+        let excluded = Arc::new(excluded | &bucket.damaged_packs());
         while items.peek().is_some() {
-            let mut packing = Packing::new(
+            let mut uploader = PackUploader::new(
                 self.context.local.store.clone(),
-                shared.clone(),
-                without.clone(),
+                bucket.clone(),
+                excluded.clone(),
             );
             let mut batch: Vec<(PendingPath, BTreeMap<PackId, u32>)> = Vec::new();
             for item in items.by_ref() {
-                match packing.add(&item).await {
+                match uploader.add(&item).await {
                     Ok(needs) => batch.push((item, needs)),
                     // A local chunk is corrupt. The other paths need not wait for its repair.
                     Err(WriteError::Store(StoreError::Chunk(_))) => conflicts.push(item.key),
                     Err(error) => return Err(error),
                 }
-                self.backlog.packed_one();
-                if packing.is_batch() {
+                self.backlog.count_packed_path();
+                if uploader.is_batch_full() {
                     break;
                 }
             }
-            packing.finish().await?;
+            uploader.finish().await?;
             let references = batch.iter().flat_map(|(item, needs)| {
                 item.dots.iter().map(|&dot| {
                     let packs = needs.clone().into_iter().collect();
@@ -355,11 +355,11 @@ impl WriteBehind {
                 })
             });
             let references = references.collect();
-            let done = self.conclude(journal, references).await?;
+            let done = self.commit_references(journal, references).await?;
             for pack in &done.unreliable {
                 // The pack was collected or is about to be.
                 tracing::debug!(%pack, "a pack is not relied on; its chunks are written again");
-                shared.index().forget(*pack);
+                bucket.index().forget(*pack);
             }
             let written: Vec<PathKey> = batch
                 .extract_if(.., |(_, needs)| {
@@ -371,41 +371,41 @@ impl WriteBehind {
             let count = done.durable.len();
             self.blocking(move |writer| {
                 writer.log.append_durable(&done.durable);
-                writer.refill.remove(&written);
+                writer.reuploads.remove(&written);
             })
             .await;
-            self.backlog.record_success(shared, count);
+            self.backlog.record_success(bucket, count);
         }
         Ok(conflicts)
     }
 
     /// Journals `references`, and checks that their packs exist and are not condemned (steps 2 to 4).
-    async fn conclude(
+    async fn commit_references(
         self: &Arc<Self>,
-        journal: &AsyncMutex<Journal>,
+        journal: &AsyncMutex<JournalWriter>,
         references: Vec<PackReference>,
     ) -> Result<DurabilityResult, WriteError> {
-        let shared = &self.bucket;
+        let bucket = &self.bucket;
         let mut writer = DurabilityWriter::new(references);
         loop {
             writer = match writer {
-                DurabilityWriter::WriteReferences(refer) => {
-                    let references = refer.references().to_vec();
-                    journal.lock().await.write(shared, references).await?;
-                    refer.written()
+                DurabilityWriter::WriteReferences(step) => {
+                    let references = step.references().to_vec();
+                    journal.lock().await.write(bucket, references).await?;
+                    step.written()
                 }
                 DurabilityWriter::List(list) => {
-                    let keys = keys(&*shared.remote, CONDEMNATIONS).await?;
+                    let keys = keys(&*bucket.remote, CONDEMNATIONS).await?;
                     list.listed(keys.iter().map(String::as_str))?
                 }
                 DurabilityWriter::Read(read) => {
                     let (keeper, key) = read.next();
-                    let condemnations = condemnations(shared, keeper, key).await?;
+                    let condemnations = read_condemnations(bucket, keeper, key).await?;
                     read.read(&condemnations)
                 }
-                DurabilityWriter::CheckPacks(seek) => {
-                    let there = present(shared, seek.packs()).await?;
-                    seek.checked(&there)
+                DurabilityWriter::CheckPacks(step) => {
+                    let existing = intact_packs(bucket, step.packs()).await?;
+                    step.checked(&existing)
                 }
                 DurabilityWriter::Done(done) => return Ok(done),
             };
@@ -414,11 +414,11 @@ impl WriteBehind {
 
     /// Queues a path, with a delay if another keeper should go first.
     pub(crate) fn enqueue(&self, key: PathKey, dots: &[RecordId]) {
-        let own = dots.iter().any(|dot| dot.node == self.context.me);
-        let due = if own || self.is_first_keeper(&key, dots) {
+        let is_own = dots.iter().any(|dot| dot.node == self.context.me);
+        let due = if is_own || self.is_first_keeper(&key, dots) {
             Instant::now()
         } else {
-            Instant::now() + OTHERS_FIRST
+            Instant::now() + TAKEOVER_DELAY
         };
         self.backlog.queue.add_at(key, due);
     }
@@ -442,14 +442,14 @@ impl WriteBehind {
         &self,
         key: PathKey,
         mut dots: Vec<RecordId>,
-    ) -> Result<Prepared, StoreError> {
+    ) -> Result<PreparedPath, StoreError> {
         let (cache, hash) = key;
         if dots.is_empty() || self.context.local.caches.find_shared(&cache).is_none() {
-            return Ok(Prepared::Nothing);
+            return Ok(PreparedPath::Skipped);
         }
         // Untrusted records need not be durable.
         let Some(record) = self.context.view.path(cache, &hash) else {
-            return Ok(Prepared::Nothing);
+            return Ok(PreparedPath::Skipped);
         };
         // A path may have two NARs. Only the served one is made durable.
         dots.retain(|dot| {
@@ -457,7 +457,7 @@ impl WriteBehind {
             path.is_some_and(|path| path.manifest == record.manifest)
         });
         if dots.is_empty() {
-            return Ok(Prepared::Nothing);
+            return Ok(PreparedPath::Skipped);
         }
         let lease = self.context.local.store.lease();
         self.context
@@ -465,27 +465,27 @@ impl WriteBehind {
             .store
             .retain_nars(&lease, [record.info.nar_hash]);
         // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
-        let here = self
+        let is_stored = self
             .context
             .local
             .store
             .nar(&record.info.nar_hash)?
             .is_some()
             && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
-        let manifest = if here {
+        let manifest = if is_stored {
             self.context.local.store.manifest(&record.info.nar_hash)?
         } else {
             None
         };
         let Some(manifest) = manifest else {
-            return Ok(Prepared::Elsewhere(Arc::new(record), dots));
+            return Ok(PreparedPath::NeedsDownload(Arc::new(record), dots));
         };
         let encoded = manifest.encode();
         if ManifestId::of(&encoded) != record.manifest {
             tracing::error!(%hash, "a path is stored with one manifest but announced with another");
-            return Ok(Prepared::Nothing);
+            return Ok(PreparedPath::Skipped);
         }
-        Ok(Prepared::Here(Box::new(PendingPath {
+        Ok(PreparedPath::Ready(Box::new(PendingPath {
             key,
             dots,
             manifest,
@@ -513,21 +513,21 @@ impl WriteBehind {
 }
 
 /// The result of preparing a path for upload.
-pub(super) enum Prepared {
-    Here(Box<PendingPath>),
+pub(super) enum PreparedPath {
+    Ready(Box<PendingPath>),
     /// The NAR must be fetched first.
-    Elsewhere(Arc<PathRecord>, Vec<RecordId>),
+    NeedsDownload(Arc<PathRecord>, Vec<RecordId>),
     /// The path is durable, removed, or not this node's responsibility.
-    Nothing,
+    Skipped,
 }
 
 /// Reads a keeper's condemnations from a listed object.
-pub(crate) async fn condemnations(
-    shared: &SharedBucket,
+pub(crate) async fn read_condemnations(
+    bucket: &SharedBucket,
     keeper: &NodeId,
     key: &str,
 ) -> Result<Condemnations, WriteError> {
-    let read = match shared.remote.get(key, CONDEMNATIONS_LEN_MAX).await {
+    let read = match bucket.remote.get(key, CONDEMNATIONS_LEN_MAX).await {
         // Superseded and deleted since the listing.
         Err(BucketError::NotFound { .. }) => None,
         bytes => Signed::<Condemnations>::decode(&bytes?).ok(),
@@ -537,26 +537,26 @@ pub(crate) async fn condemnations(
 }
 
 /// Returns those of `packs` that exist and that no keeper knows to be damaged.
-async fn present(
-    shared: &Arc<SharedBucket>,
+async fn intact_packs(
+    bucket: &Arc<SharedBucket>,
     packs: &BTreeSet<PackId>,
 ) -> Result<BTreeSet<PackId>, WriteError> {
-    let present = shared.existing_packs(packs).await?;
-    shared.read_damage_marks().await?;
-    Ok(&present - &shared.damaged_packs())
+    let present = bucket.existing_packs(packs).await?;
+    bucket.read_damage_marks().await?;
+    Ok(&present - &bucket.damaged_packs())
 }
 
 /// The maximum number of paths that are made durable together.
 const BATCH_PATHS_MAX: usize = 1000;
 /// A batch waits this long for more paths, because those of one push arrive one by one and should share a pack.
-const LINGER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// How long an empty batch waits for NARs that are being fetched.
-const GATHER_MAX: Duration = Duration::from_secs(2);
+const DOWNLOAD_WAIT_MAX: Duration = Duration::from_secs(2);
 const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
 /// How long a path is left to the keeper that is responsible for it, before this one takes it over.
-const OTHERS_FIRST: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between full scans of the directory.
 const SCAN_EVERY: Duration = Duration::from_secs(10 * 60);
 /// The interval at which records that cause no upload, such as removals and pins, are journaled.
-const CARRY_EVERY: Duration = Duration::from_secs(30);
+const JOURNAL_EVERY: Duration = Duration::from_secs(30);

@@ -32,10 +32,10 @@ use crate::cluster::start::{LogComponents, StartReason, StartedCluster, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::table::COPIES_MAX;
 use crate::durable;
-use crate::durable::backlog::Backlog;
+use crate::durable::backlog::UploadBacklog;
 use crate::durable::check::BucketChecker;
 use crate::durable::collect::BucketCollector;
-use crate::durable::write_behind::WriteBehind;
+use crate::durable::write_behind::BucketUploader;
 use crate::exchange::Exchange;
 use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies;
@@ -186,7 +186,7 @@ impl Cluster {
             },
         };
         let collector = bucket.map(|bucket| {
-            let writer = Arc::new(WriteBehind::new(
+            let writer = Arc::new(BucketUploader::new(
                 bucket,
                 Arc::clone(paths),
                 parts.configs.clone(),
@@ -290,7 +290,7 @@ impl Cluster {
         Some(&self.collector.as_ref()?.writer.bucket)
     }
 
-    pub(crate) fn backlog(&self) -> Option<&Backlog> {
+    pub(crate) fn backlog(&self) -> Option<&UploadBacklog> {
         Some(&self.collector.as_ref()?.writer.backlog)
     }
 

@@ -14,40 +14,40 @@ pub(super) struct DeadPack {
     pub(super) since: u64,
     /// Whether the pack is exempt from the limit on how much one collection may delete. It is if the operator forced
     /// the collection, or if other packs have all its data.
-    pub(super) is_allowed: bool,
+    pub(super) is_exempt: bool,
 }
 
 /// Reads the list of dead packs. If the file is lost, their grace periods restart.
-pub(super) fn read_dead(files: &ClusterFiles) -> BTreeMap<PackId, DeadPack> {
-    let text = files.list(DEAD);
+pub(super) fn read_dead_packs(files: &ClusterFiles) -> BTreeMap<PackId, DeadPack> {
+    let text = files.list(DEAD_PACKS_FILE);
     let lines = text.lines().filter_map(|line| {
         let mut words = line.split(' ');
         let pack = words.next()?.parse().ok()?;
         let since = words.next()?.parse().ok()?;
-        let is_allowed = words.next() == Some(ALLOWED);
-        Some((pack, DeadPack { since, is_allowed }))
+        let is_exempt = words.next() == Some(EXEMPT_MARK);
+        Some((pack, DeadPack { since, is_exempt }))
     });
     lines.collect()
 }
 
-pub(super) fn write_dead(
+pub(super) fn write_dead_packs(
     files: &ClusterFiles,
     dead: &BTreeMap<PackId, DeadPack>,
 ) -> Result<(), FileError> {
     let mut text = String::new();
     for (pack, dead) in dead {
-        let line = if dead.is_allowed {
-            format!("{pack} {} {ALLOWED}\n", dead.since)
+        let line = if dead.is_exempt {
+            format!("{pack} {} {EXEMPT_MARK}\n", dead.since)
         } else {
             format!("{pack} {}\n", dead.since)
         };
         text.push_str(&line);
     }
-    files.write_text(DEAD, &text)
+    files.write_text(DEAD_PACKS_FILE, &text)
 }
 
-const DEAD: &str = "bucket/dead";
-const ALLOWED: &str = "allowed";
+const DEAD_PACKS_FILE: &str = "bucket/dead";
+const EXEMPT_MARK: &str = "allowed";
 
 #[cfg(test)]
 mod tests {
@@ -61,10 +61,10 @@ mod tests {
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
         std::fs::create_dir_all(files.bucket_dir()).unwrap();
         let since = 1_800_000_000;
-        let is_allowed = false;
+        let is_exempt = false;
         let packs = (0..10_000_u128).map(|number| PackId::from_bytes(number.to_be_bytes()));
-        let dead = packs.map(|pack| (pack, DeadPack { since, is_allowed }));
-        write_dead(&files, &dead.collect()).unwrap();
-        assert_eq!(read_dead(&files).len(), 10_000);
+        let dead = packs.map(|pack| (pack, DeadPack { since, is_exempt }));
+        write_dead_packs(&files, &dead.collect()).unwrap();
+        assert_eq!(read_dead_packs(&files).len(), 10_000);
     }
 }

@@ -35,9 +35,9 @@ use crate::bucket::{SharedBucket, at_once, keys};
 use crate::cluster::directory::view::{PathKey, key_of};
 use crate::cluster::membership::members::now;
 use crate::durable::backlog::WriteError;
-use crate::durable::collect::dead_packs::{DeadPack, read_dead, write_dead};
-use crate::durable::collect::journals::Journals;
-use crate::durable::write_behind::{WriteBehind, condemnations};
+use crate::durable::collect::dead_packs::{DeadPack, read_dead_packs, write_dead_packs};
+use crate::durable::collect::journal_cache::JournalCache;
+use crate::durable::write_behind::{BucketUploader, read_condemnations};
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::random::random;
@@ -58,51 +58,52 @@ pub(crate) enum CollectError {
     #[error(transparent)]
     Full(#[from] ReferenceOverflow),
     #[error("write the list of dead packs")]
-    Noted(#[from] FileError),
+    DeadPacksFile(#[from] FileError),
     #[error("{0} packs are still there after they were deleted")]
-    Left(usize),
+    PacksRemain(usize),
 }
 
 /// Runs a collection. The records in `gone` count as dead, which lets a dry run predict the effect of expiry.
 pub(super) async fn collect(
-    writer: &Arc<WriteBehind>,
-    journals: &mut Journals,
+    writer: &Arc<BucketUploader>,
+    journals: &mut JournalCache,
     request: BucketGcRequest,
     gone: HashSet<RecordId>,
 ) -> Result<BucketGcReply, CollectError> {
-    let shared = &writer.bucket;
+    let bucket = &writer.bucket;
     let is_ready = writer.context.is_keeper() && (request.dry_run || writer.journal_logs().await?);
     if !is_ready {
         return Err(CollectError::NotReady);
     }
-    let run = Run {
+    let run = CollectionRun {
         writer,
-        shared,
+        bucket,
         request,
         gone,
     };
-    let (others, own) = run.all_condemnations().await?;
+    let (others, own) = run.read_all_condemnations().await?;
     run.read_journals(journals).await?;
     let mut plan = run.plan(journals, &others).await?;
-    if !request.dry_run && is_lost(&plan) && shared.clear_intact_packs().await? > 0 {
+    if !request.dry_run && has_lost_packs(&plan) && bucket.clear_intact_packs().await? > 0 {
         plan = run.plan(journals, &others).await?;
     }
     if !request.dry_run {
         // The removals that the plan relies on must survive the loss of this node.
         writer.journal_logs().await?;
     }
-    let mut reply = summary(&plan);
+    let mut reply = summarize(&plan);
     let mut lost = Vec::new();
-    let mut going = run.past_grace(&plan, &mut reply)?;
+    let mut deletable = run.update_grace_periods(&plan, &mut reply)?;
     if !request.dry_run {
         if plan.to_delete().is_err() {
             // Nothing new is condemned, but earlier deletions are finished, because they were safe to start.
-            going.clear();
+            deletable.clear();
         }
-        run.drive(own, going, &plan, journals, &mut reply).await?;
+        run.drive(own, deletable, &plan, journals, &mut reply)
+            .await?;
         if plan.abort_reasons.is_empty() {
             reply.rewritten = run.rewrite_sparse(&plan, journals).await?;
-        } else if is_lost(&plan) {
+        } else if has_lost_packs(&plan) {
             (reply.healed, lost) = run.repair(&plan).await?;
         }
         run.delete_outdated().await?;
@@ -111,20 +112,20 @@ pub(super) async fn collect(
     reply.stops = plan
         .abort_reasons
         .iter()
-        .map(|stop| describe(stop, &lost))
+        .map(|stop| describe_abort(stop, &lost))
         .collect();
-    reply.keeps_versions = shared.remote.health().keeps_versions;
+    reply.keeps_versions = bucket.remote.health().keeps_versions;
     Ok(reply)
 }
 
 /// Returns the durable paths that need a pack which is gone or damaged. It changes nothing in the bucket.
-pub(super) async fn find_broken(
-    writer: &Arc<WriteBehind>,
-    journals: &mut Journals,
+pub(super) async fn find_broken_paths(
+    writer: &Arc<BucketUploader>,
+    journals: &mut JournalCache,
 ) -> Result<Vec<PathKey>, CollectError> {
-    let run = Run {
+    let run = CollectionRun {
         writer,
-        shared: &writer.bucket,
+        bucket: &writer.bucket,
         request: BucketGcRequest::default(),
         gone: HashSet::new(),
     };
@@ -135,7 +136,7 @@ pub(super) async fn find_broken(
 }
 
 /// Describes why nothing was condemned, with a hint if the user can do something about it.
-fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
+fn describe_abort(stop: &AbortReason, lost: &[StorePath]) -> String {
     match stop {
         AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
         AbortReason::Lost { .. } if !lost.is_empty() => {
@@ -160,30 +161,30 @@ fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
 }
 
 /// Returns whether a durable record needs packs that are gone.
-fn is_lost(plan: &CollectionPlan) -> bool {
+fn has_lost_packs(plan: &CollectionPlan) -> bool {
     let mut stops = plan.abort_reasons.iter();
     stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
 }
 
 /// The inputs of one collection, which all its phases share.
-struct Run<'a> {
-    writer: &'a Arc<WriteBehind>,
-    shared: &'a Arc<SharedBucket>,
+struct CollectionRun<'a> {
+    writer: &'a Arc<BucketUploader>,
+    bucket: &'a Arc<SharedBucket>,
     request: BucketGcRequest,
     /// The records that count as dead even if the directory has them.
     gone: HashSet<RecordId>,
 }
 
-impl Run<'_> {
+impl CollectionRun<'_> {
     /// Returns the packs condemned by other keepers and this keeper's resumed collector.
-    async fn all_condemnations(&self) -> Result<(Vec<PackId>, Collector), CollectError> {
-        let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
+    async fn read_all_condemnations(&self) -> Result<(Vec<PackId>, Collector), CollectError> {
+        let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
         let mut others = Vec::new();
         let mut own = Collector::resume(0, []);
         for (keeper, newest) in newest_condemnations(keys.iter().map(String::as_str)) {
             let mut sets = Vec::new();
             for key in newest.keys {
-                sets.push(condemnations(self.shared, &keeper, key).await?);
+                sets.push(read_condemnations(self.bucket, &keeper, key).await?);
             }
             if keeper == self.writer.context.me {
                 own = Collector::resume(newest.version, &sets);
@@ -195,15 +196,15 @@ impl Run<'_> {
     }
 
     /// Lists the journals, reads the new entries, and passes their log segments to the replica.
-    async fn read_journals(&self, journals: &mut Journals) -> Result<(), CollectError> {
-        let mut keys = keys(&*self.shared.remote, JOURNALS).await?;
+    async fn read_journals(&self, journals: &mut JournalCache) -> Result<(), CollectError> {
+        let mut keys = keys(&*self.bucket.remote, JOURNALS).await?;
         // Damaged entries may have been repaired.
         journals.damaged.clear();
         // Some tools create placeholder objects for directories.
-        keys.retain(|key| !journals.read.contains(key) && !key.ends_with('/'));
-        let mut entries = at_once(self.shared, keys, |shared, key| async move {
+        keys.retain(|key| !journals.read_keys.contains(key) && !key.ends_with('/'));
+        let mut entries = at_once(self.bucket, keys, |bucket, key| async move {
             match parse_entry_key(&key) {
-                Some((keeper, _)) => shared.read_entry(&keeper, &key).await,
+                Some((keeper, _)) => bucket.read_entry(&keeper, &key).await,
                 None => Ok(None),
             }
         });
@@ -215,23 +216,23 @@ impl Run<'_> {
             for reference in &entry.references {
                 journals.references.add(reference)?;
             }
-            self.note_logs(journals, entry);
-            journals.read.insert(key);
+            self.record_segments(journals, entry);
+            journals.read_keys.insert(key);
         }
         let view = &self.writer.context.view;
-        journals.missing.fold(view, &self.writer.log).await;
+        journals.missing.apply(view, &self.writer.log).await;
         Ok(())
     }
 
     /// Records an entry's log positions and keeps the segments missing locally.
-    fn note_logs(&self, journals: &mut Journals, entry: JournalEntry) {
+    fn record_segments(&self, journals: &mut JournalCache, entry: JournalEntry) {
         // A non-keeper could forge logs to block collection.
-        let counts = self.writer.context.view.is_keeper(entry.keeper);
+        let is_from_keeper = self.writer.context.view.is_keeper(entry.keeper);
         let segments = entry.segments.into_iter();
         for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
             let node = segment.head().node;
             let seq = segment.head().seq;
-            if counts {
+            if is_from_keeper {
                 let journaled = journals.journaled.entry(node).or_default();
                 *journaled = seq.max(*journaled);
             }
@@ -241,23 +242,23 @@ impl Run<'_> {
 
     async fn plan(
         &self,
-        journals: &Journals,
+        journals: &JournalCache,
         condemned: &[PackId],
     ) -> Result<CollectionPlan, CollectError> {
-        let listed = self.shared.list_packs().await?;
+        let listed = self.bucket.list_packs().await?;
         // The damage marks are read after the listing, because damage is marked before a replacement pack is written.
-        self.shared.read_damage_marks().await?;
-        let server = server_time(self.shared).await?;
+        self.bucket.read_damage_marks().await?;
+        let server = server_time(self.bucket).await?;
         let mut limits = SafetyLimits::default();
         if self.request.force {
             limits.share_max_percent = 100;
         }
         let liveness = self.liveness(journals).await?;
-        let damaged_packs: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
+        let damaged_packs: Vec<PackId> = self.bucket.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
-        let noted = read_dead(&self.writer.files).into_iter();
-        let allowed: Vec<_> = noted
-            .filter_map(|(pack, of)| of.is_allowed.then_some(pack))
+        let dead_packs = read_dead_packs(&self.writer.files).into_iter();
+        let allowed: Vec<_> = dead_packs
+            .filter_map(|(pack, of)| of.is_exempt.then_some(pack))
             .collect();
         let input = PlanInput {
             listed: &listed,
@@ -275,7 +276,7 @@ impl Run<'_> {
     /// Returns a function that tells whether a record is live. Fails if the local logs are behind the journals.
     async fn liveness(
         &self,
-        journals: &Journals,
+        journals: &JournalCache,
     ) -> Result<impl Fn(&RecordId) -> Liveness, CollectError> {
         let view = &self.writer.context.view;
         let mut journaled = journals.journaled.iter();
@@ -294,14 +295,14 @@ impl Run<'_> {
             None => match view.liveness(*dot) {
                 // The superseding record is about to reference the same packs.
                 Liveness::Dead if !are_durable && view.is_reannounced(*dot) => Liveness::Lingering,
-                life => life,
+                liveness => liveness,
             },
         })
     }
 
     /// Returns the deletable packs whose grace period is over. Except in a dry run, persists when
     /// each pack died and whether it is exempt from the safety limit.
-    fn past_grace(
+    fn update_grace_periods(
         &self,
         plan: &CollectionPlan,
         reply: &mut BucketGcReply,
@@ -309,31 +310,31 @@ impl Run<'_> {
         let files = &self.writer.files;
         let s3 = &self.writer.context.local.config.s3;
         let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
-        let before = read_dead(files);
+        let before = read_dead_packs(files);
         let now = unix_now();
         let mut all = BTreeMap::new();
         let mut past_grace = BTreeSet::new();
-        let going = plan.packs.iter().filter(|(_, state)| state.is_garbage());
-        for (listed, state) in going {
+        let garbage = plan.packs.iter().filter(|(_, state)| state.is_garbage());
+        for (listed, state) in garbage {
             let known = before.get(&listed.pack);
             // Deleting a replaced pack loses nothing, even after the records naming both copies are
             // gone.
-            let is_allowed = self.request.force || *state == PackState::Replaced;
+            let is_exempt = self.request.force || *state == PackState::Replaced;
             let dead = DeadPack {
                 since: known.map_or(now, |dead| now.min(dead.since)),
-                is_allowed: is_allowed || known.is_some_and(|dead| dead.is_allowed),
+                is_exempt: is_exempt || known.is_some_and(|dead| dead.is_exempt),
             };
             all.insert(listed.pack, dead);
             if now - dead.since >= grace {
                 past_grace.insert(listed.pack);
             } else {
-                add(&mut reply.in_grace, listed.len);
+                count_pack(&mut reply.in_grace, listed.len);
                 let ends_at = dead.since.saturating_add(grace);
                 reply.grace_ends_at = reply.grace_ends_at.max(Some(ends_at));
             }
         }
         if !self.request.dry_run && all != before {
-            block_in_place(|| write_dead(files, &all))?;
+            block_in_place(|| write_dead_packs(files, &all))?;
         }
         Ok(past_grace)
     }
@@ -342,78 +343,78 @@ impl Run<'_> {
     async fn drive(
         &self,
         mut collector: Collector,
-        going: BTreeSet<PackId>,
+        deletable: BTreeSet<PackId>,
         plan: &CollectionPlan,
-        journals: &mut Journals,
+        journals: &mut JournalCache,
         reply: &mut BucketGcReply,
     ) -> Result<(), CollectError> {
         let lens: HashMap<_, _> = plan.packs.iter().map(|(of, _)| (of.pack, of.len)).collect();
-        let mut going = going.into_iter().peekable();
-        let mut looks = 0;
+        let mut deletable = deletable.into_iter().peekable();
+        let mut delete_attempts = 0;
         // These packs are checked against the journals. Those that are not doomed afterwards count as saved.
-        let mut asked = BTreeSet::new();
+        let mut under_review = BTreeSet::new();
         loop {
             collector = match collector {
-                Collector::Idle(_) if going.peek().is_none() => return Ok(()),
-                Collector::Idle(idle) => idle.condemn(&mut going),
+                Collector::Idle(_) if deletable.peek().is_none() => return Ok(()),
+                Collector::Idle(idle) => idle.condemn(&mut deletable),
                 Collector::Write(write) => {
                     if !self.writer.context.is_keeper() {
                         return Err(CollectError::NotReady);
                     }
                     let key = write.key(&self.writer.context.me, u32::from_le_bytes(random()));
                     let sets = write.condemnations().clone();
-                    reply.saved += take(&mut asked).difference(&sets.doomed).count() as u64;
+                    reply.saved += take(&mut under_review).difference(&sets.doomed).count() as u64;
                     let bytes = Signed::new(sets, &self.writer.context.local.identity()).encode();
-                    self.shared.remote.put(&key, bytes.into()).await?;
+                    self.bucket.remote.put(&key, bytes.into()).await?;
                     write.written()
                 }
-                Collector::ReadJournals(look) => {
+                Collector::ReadJournals(step) => {
                     self.read_journals(journals).await?;
                     let liveness = self.liveness(journals).await?;
-                    asked.clone_from(look.condemned());
+                    under_review.clone_from(step.condemned());
                     // Dead records must also be dead to a node that has only the bucket.
                     self.writer.journal_logs().await?;
                     if journals.damaged.is_empty() {
-                        block_in_place(|| look.read(&journals.references, liveness))
+                        block_in_place(|| step.read(&journals.references, liveness))
                     } else {
-                        look.unreadable()
+                        step.unreadable()
                     }
                 }
                 Collector::List(list) => {
-                    let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
+                    let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
                     list.listed(keys.iter().map(String::as_str))
                 }
                 Collector::Read(read) => {
                     let (keeper, key) = read.next();
-                    match condemnations(self.shared, keeper, key).await {
+                    match read_condemnations(self.bucket, keeper, key).await {
                         Ok(sets) => read.read(&sets),
                         Err(WriteError::Condemnations(_)) => read.unreadable(),
                         Err(error) => return Err(error.into()),
                     }
                 }
-                Collector::CheckPacks(seek) => {
-                    let there = self.listed(seek.packs()).await?;
-                    self.shared.read_damage_marks().await?;
-                    seek.checked(&(&there - &self.shared.damaged_packs()))
+                Collector::CheckPacks(step) => {
+                    let existing = self.listed(step.packs()).await?;
+                    self.bucket.read_damage_marks().await?;
+                    step.checked(&(&existing - &self.bucket.damaged_packs()))
                 }
                 Collector::Delete(delete) => {
-                    looks += 1;
-                    if looks > LOOKS_MAX {
-                        return Err(CollectError::Left(delete.left().len()));
+                    delete_attempts += 1;
+                    if delete_attempts > DELETE_ATTEMPTS_MAX {
+                        return Err(CollectError::PacksRemain(delete.left().len()));
                     }
-                    if looks > 1 {
-                        sleep(LOOK_AGAIN).await;
+                    if delete_attempts > 1 {
+                        sleep(DELETE_RETRY_AFTER).await;
                     }
                     self.delete(delete.left()).await?;
-                    let there = self.listed(delete.left()).await?;
-                    if there.is_empty() {
-                        looks = 0;
+                    let existing = self.listed(delete.left()).await?;
+                    if existing.is_empty() {
+                        delete_attempts = 0;
                         for pack in delete.doomed() {
-                            add(&mut reply.deleted, lens.get(pack).copied().unwrap_or(0));
-                            self.shared.index().forget(*pack);
+                            count_pack(&mut reply.deleted, lens.get(pack).copied().unwrap_or(0));
+                            self.bucket.index().forget(*pack);
                         }
                     }
-                    delete.checked(|pack| there.contains(pack))
+                    delete.checked(|pack| existing.contains(pack))
                 }
             };
         }
@@ -424,7 +425,7 @@ impl Run<'_> {
     async fn rewrite_sparse(
         &self,
         plan: &CollectionPlan,
-        journals: &Journals,
+        journals: &JournalCache,
     ) -> Result<u64, CollectError> {
         let small = plan.repack().filter(|(_, why)| *why == RepackReason::Small);
         // Replacing one small pack with another would never end.
@@ -445,12 +446,12 @@ impl Run<'_> {
         if written == keys {
             // The next plan may not see that the packs are replaced, because re-signing a path
             // kills the records that named them.
-            let mut noted = read_dead(&self.writer.files);
+            let mut dead_packs = read_dead_packs(&self.writer.files);
             let since = unix_now();
-            let is_allowed = true;
-            let dead = DeadPack { since, is_allowed };
-            noted.extend(without.iter().map(|pack| (*pack, dead)));
-            block_in_place(|| write_dead(&self.writer.files, &noted))?;
+            let is_exempt = true;
+            let dead = DeadPack { since, is_exempt };
+            dead_packs.extend(without.iter().map(|pack| (*pack, dead)));
+            block_in_place(|| write_dead_packs(&self.writer.files, &dead_packs))?;
         }
         Ok(written.len() as u64)
     }
@@ -484,22 +485,22 @@ impl Run<'_> {
         &self,
         dots: Vec<RecordId>,
         liveness: &'static [Liveness],
-        most: usize,
+        count_max: usize,
     ) -> BTreeMap<PathKey, StorePath> {
-        let find = move |writer: &WriteBehind| {
+        let find = move |writer: &BucketUploader| {
             let view = &writer.context.view;
             let dots = dots
                 .iter()
                 .filter(|dot| liveness.contains(&view.liveness(**dot)));
-            let paths = dots.filter_map(|dot| view.path_at(*dot)).take(most);
+            let paths = dots.filter_map(|dot| view.path_at(*dot)).take(count_max);
             paths.map(|path| (key_of(&path), path.info.path)).collect()
         };
         self.writer.blocking(find).await
     }
 
     async fn delete(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
-        let mut deleting = at_once(self.shared, packs.clone(), |shared, pack| async move {
-            shared.remote.delete(&pack.object_key()).await
+        let mut deleting = at_once(self.bucket, packs.clone(), |bucket, pack| async move {
+            bucket.remote.delete(&pack.object_key()).await
         });
         while let Some((_, deleted)) = deleting.next().await {
             deleted?;
@@ -509,24 +510,24 @@ impl Run<'_> {
 
     /// Returns those of `packs` that appear in a new listing of the bucket.
     async fn listed(&self, packs: &BTreeSet<PackId>) -> Result<BTreeSet<PackId>, CollectError> {
-        let all = self.shared.list_packs().await?;
+        let all = self.bucket.list_packs().await?;
         Ok(packs & &all.iter().map(|listed| listed.pack).collect())
     }
 
     /// Deletes outdated condemnations and damage marks.
     async fn delete_outdated(&self) -> Result<(), CollectError> {
-        let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
+        let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
         for key in outdated_keys(&self.writer.context.me, &keys) {
-            self.shared.remote.delete(key).await?;
+            self.bucket.remote.delete(key).await?;
         }
-        Ok(self.shared.clear_obsolete_marks().await?)
+        Ok(self.bucket.clear_obsolete_marks().await?)
     }
 }
 
-fn summary(plan: &CollectionPlan) -> BucketGcReply {
+fn summarize(plan: &CollectionPlan) -> BucketGcReply {
     let packs = |count, bytes| PackTotals { count, bytes };
-    let count = |wanted| plan.packs.iter().filter(|(_, of)| *of == wanted).count() as u64;
+    let count = |target| plan.packs.iter().filter(|(_, of)| *of == target).count() as u64;
     BucketGcReply {
         packs: packs(plan.totals.packs as u64, plan.totals.bytes),
         going: packs(plan.totals.garbage as u64, plan.totals.freed),
@@ -537,7 +538,7 @@ fn summary(plan: &CollectionPlan) -> BucketGcReply {
     }
 }
 
-fn add(packs: &mut PackTotals, len: u64) {
+fn count_pack(packs: &mut PackTotals, len: u64) {
     packs.count += 1;
     packs.bytes += len;
 }
@@ -552,5 +553,5 @@ const REPACKED_MAX: usize = 64;
 const REPAIRED_MAX: usize = 1024;
 const REPAIR_ROUNDS: usize = 3;
 /// A run fails if deleted packs are still listed after this many attempts.
-const LOOKS_MAX: u32 = 10;
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const DELETE_ATTEMPTS_MAX: u32 = 10;
+const DELETE_RETRY_AFTER: Duration = Duration::from_secs(1);

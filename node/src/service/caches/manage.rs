@@ -270,7 +270,7 @@ pub(crate) async fn journal_keys(services: &Services) {
     if let Some(cluster) = services.cluster.get()
         && let Some(keeper) = cluster.keeper()
     {
-        keeper.writer.backlog.journal().await;
+        keeper.writer.backlog.flush_journal().await;
     }
 }
 

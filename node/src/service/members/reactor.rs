@@ -132,7 +132,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
             ViewChange::Cache(_) => {
                 // Journal the change now, so that a rebuild from the bucket cannot bring back a retired key.
                 if let Some(keeper) = cluster.keeper() {
-                    keeper.writer.backlog.request_journal();
+                    keeper.writer.backlog.request_journal_write();
                 }
             }
             ViewChange::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),

@@ -19,8 +19,8 @@ use crate::cluster::directory::log::LogFiles;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::founder;
 use crate::cluster::start::StartReason;
-use crate::durable::check::{no_bucket, unanswered};
-use crate::durable::journal::{GENESES, genesis_key};
+use crate::durable::check::{bucket_failure, no_bucket};
+use crate::durable::journal::{GENESIS_PREFIX, genesis_key};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -75,7 +75,7 @@ pub(crate) async fn rebuild(
         shared
             .index_all_packs()
             .await
-            .map_err(|error| unanswered(&error))?;
+            .map_err(|error| bucket_failure(&error))?;
     }
     let looking = Arc::clone(&cluster);
     let caches = services.blocking(move |services| {
@@ -104,9 +104,9 @@ async fn find_genesis(
     wanted: Option<&str>,
 ) -> Result<ClusterGenesis, Failure> {
     let mut found = Vec::new();
-    for key_of in list(remote, GENESES).await? {
+    for key_of in list(remote, GENESIS_PREFIX).await? {
         let bytes = remote.get(&key_of, GENESIS_LEN_MAX).await;
-        let bytes = bytes.map_err(|error| unanswered(&error))?;
+        let bytes = bytes.map_err(|error| bucket_failure(&error))?;
         let genesis = ClusterGenesis::decode(&bytes).ok();
         let fits = |genesis: &ClusterGenesis| {
             let id = genesis.cluster_id();
@@ -147,7 +147,7 @@ async fn read_journals(
             continue;
         };
         let entry = read_journal_entry(part, &cluster, &keeper, &key).await;
-        match entry.map_err(|error| unanswered(&error))? {
+        match entry.map_err(|error| bucket_failure(&error))? {
             Some(entry) => {
                 written.extend(entry.references.iter().map(|reference| reference.dot));
                 let segments = entry.segments.into_iter();
@@ -161,7 +161,7 @@ async fn read_journals(
 
 async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure> {
     let listed = keys(remote, prefix).await;
-    listed.map_err(|error| unanswered(&error))
+    listed.map_err(|error| bucket_failure(&error))
 }
 
 /// Treats the paths that keepers wrote as durable, since the log records that say so may be lost. Blocks on the disk.

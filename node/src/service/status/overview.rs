@@ -21,7 +21,7 @@ use crate::api::{NodeStatus, Role};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::port;
-use crate::durable::backlog::Backlog;
+use crate::durable::backlog::UploadBacklog;
 use crate::jobs::copies::lost::lost_paths;
 use crate::metrics::rss_bytes;
 use crate::prerequisites::{bucket_key_fault, unmet_prerequisites};
@@ -384,7 +384,7 @@ fn known(services: &Services) -> Option<BucketView> {
     let health = remote.health();
     let progress = cluster
         .and_then(Cluster::backlog)
-        .map(Backlog::progress)
+        .map(UploadBacklog::progress)
         .unwrap_or_default();
     let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let counters = remote.counters();

@@ -16,12 +16,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::bucket::refresh::JournalSpan;
 use crate::cluster::network::context::ClusterContext;
 use crate::durable::missing_segments::MissingSegments;
-use crate::durable::write_behind::WriteBehind;
+use crate::durable::write_behind::BucketUploader;
 use crate::sys::log::chain;
 
 /// The way by which new log records of the other keepers reach this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum NewsRoute {
+pub(super) enum LogUpdateRoute {
     /// The keepers are connected, or other members pass their records on.
     Members,
     /// Some keepers are offline. A connected keeper reads their journals, but it may have just started.
@@ -30,80 +30,80 @@ pub(super) enum NewsRoute {
     Bucket,
 }
 
-impl NewsRoute {
-    pub(super) fn of(context: &ClusterContext) -> NewsRoute {
+impl LogUpdateRoute {
+    pub(super) fn current(context: &ClusterContext) -> LogUpdateRoute {
         let keepers = context.view.other_keepers_with_bucket();
         let present = keepers
             .iter()
             .filter(|keeper| context.is_open(keeper))
             .count();
         // In a large cluster, few members are connected to a keeper, and those pass its records on.
-        let hears_from_others =
+        let has_indirect_route =
             context.network.is_dialing_on_demand() && !context.network.peers().is_empty();
         if present == keepers.len() {
-            NewsRoute::Members
+            LogUpdateRoute::Members
         } else if context.is_keeper() {
-            NewsRoute::Bucket
-        } else if hears_from_others {
-            NewsRoute::Members
+            LogUpdateRoute::Bucket
+        } else if has_indirect_route {
+            LogUpdateRoute::Members
         } else if present > 0 {
-            NewsRoute::Both
+            LogUpdateRoute::Both
         } else {
-            NewsRoute::Bucket
+            LogUpdateRoute::Bucket
         }
     }
 }
 
 /// Passes log segments from the journals to the replica, for the `BucketIndexer`. A position is saved only once the
 /// logs on disk have all segments up to it.
-pub(super) struct JournalLogs {
-    writer: Arc<WriteBehind>,
+pub(super) struct JournalLogReader {
+    writer: Arc<BucketUploader>,
     opened_at: Instant,
     /// For each keeper, the key of the last entry whose segments are in the logs or in `missing`.
     positions: BTreeMap<NodeId, String>,
     /// The positions that become valid once the replica has compared its logs with their keeper's.
     unconfirmed: BTreeMap<NodeId, String>,
     missing: MissingSegments,
-    has_unfolded: bool,
+    has_unapplied: bool,
     saved: BTreeMap<NodeId, String>,
     save_at: Instant,
 }
 
-impl JournalLogs {
-    pub(super) fn open(writer: &Arc<WriteBehind>) -> JournalLogs {
+impl JournalLogReader {
+    pub(super) fn open(writer: &Arc<BucketUploader>) -> JournalLogReader {
         let saved: BTreeMap<NodeId, String> = writer
             .files
-            .list(POSITIONS)
+            .list(POSITIONS_FILE)
             .lines()
             .filter_map(|key| Some((parse_entry_key(key)?.0, key.to_owned())))
             .collect();
-        JournalLogs {
+        JournalLogReader {
             writer: Arc::clone(writer),
             opened_at: Instant::now(),
             positions: saved.clone(),
             unconfirmed: BTreeMap::new(),
             missing: MissingSegments::default(),
-            has_unfolded: false,
+            has_unapplied: false,
             saved,
             save_at: Instant::now(),
         }
     }
 
     /// Queues the segments of consecutive entries, and advances the position unless there is a gap before them.
-    pub(super) fn add(&mut self, stretch: JournalSpan) {
-        for bytes in stretch.segments {
+    pub(super) fn add(&mut self, span: JournalSpan) {
+        for bytes in span.segments {
             if let Ok(segment) = Segment::decode(bytes.into()) {
                 self.missing.add(&self.writer.context.view, &segment);
-                self.has_unfolded = true;
+                self.has_unapplied = true;
             }
         }
-        if self.positions.get(&stretch.keeper) >= stretch.after.as_ref() {
-            self.advance(stretch.keeper, stretch.last);
+        if self.positions.get(&span.keeper) >= span.after.as_ref() {
+            self.advance(span.keeper, span.last);
         }
     }
 
     /// Advances the positions of the keepers with which a comparison of logs has completed.
-    pub(super) fn confirm(&mut self) {
+    pub(super) fn confirm_positions(&mut self) {
         for (keeper, end) in std::mem::take(&mut self.unconfirmed) {
             if self.writer.context.view.replica().has_compared(keeper) {
                 self.advance(keeper, end);
@@ -114,7 +114,7 @@ impl JournalLogs {
     }
 
     /// Reads some of the entries whose segments may be missing from the logs. Returns whether there are more.
-    pub(super) async fn read_news(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
+    pub(super) async fn read_updates(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
         let context = &self.writer.context;
         if !self.writer.paths.finder.has_synced() {
             // A keeper that is about to connect sends its logs in fewer requests.
@@ -124,8 +124,8 @@ impl JournalLogs {
                 .until(move |status| awaited.iter().all(|keeper| status.peer(keeper).is_some()));
             let _ = timeout_at(self.opened_at + KEEPERS_CONNECT_WITHIN, connected).await;
         }
-        self.confirm();
-        let route = NewsRoute::of(&self.writer.context);
+        self.confirm_positions();
+        let route = LogUpdateRoute::current(&self.writer.context);
         self.catch_up(keepers, route).await
     }
 
@@ -133,7 +133,7 @@ impl JournalLogs {
     async fn catch_up(
         &mut self,
         keepers: &[NodeId],
-        route: NewsRoute,
+        route: LogUpdateRoute,
     ) -> Result<bool, BucketError> {
         let writer = Arc::clone(&self.writer);
         let context = &writer.context;
@@ -149,32 +149,32 @@ impl JournalLogs {
                 continue;
             };
             let must_read = match route {
-                NewsRoute::Members => false,
+                LogUpdateRoute::Members => false,
                 // Without a position, every newcomer and every CI job would read the entire journal.
-                NewsRoute::Both => position.is_some(),
-                NewsRoute::Bucket => true,
+                LogUpdateRoute::Both => position.is_some(),
+                LogUpdateRoute::Bucket => true,
             };
             if context.is_open(&keeper) {
                 self.compare_with(keeper, end).await;
             } else if must_read
-                && let Some(stretch) = writer.bucket.read_skipped_entries(keeper, position).await?
+                && let Some(span) = writer.bucket.read_skipped_entries(keeper, position).await?
             {
                 context.view.replica().set_reading_bucket(true);
-                has_more |= stretch.last < end;
-                self.add(stretch);
+                has_more |= span.last < end;
+                self.add(span);
             }
         }
         // A connected keeper's segments are on their way by gossip.
-        if self.has_unfolded && keepers.iter().any(|keeper| !context.is_open(keeper)) {
-            self.missing.fold(&context.view, &writer.log).await;
-            self.has_unfolded = false;
+        if self.has_unapplied && keepers.iter().any(|keeper| !context.is_open(keeper)) {
+            self.missing.apply(&context.view, &writer.log).await;
+            self.has_unapplied = false;
         }
         Ok(has_more)
     }
 
     /// Saves the positions, once the logs on disk are complete up to them.
     pub(super) async fn save(&mut self) {
-        if self.missing.recount(&self.writer.context.view) > 0
+        if self.missing.drop_arrived(&self.writer.context.view) > 0
             || self.positions == self.saved
             || Instant::now() < self.save_at
         {
@@ -194,7 +194,7 @@ impl JournalLogs {
                 .map_err(|error| chain(&error))?;
             writer
                 .files
-                .write_text(POSITIONS, &text)
+                .write_text(POSITIONS_FILE, &text)
                 .map_err(|error| chain(&error))
         });
         match saved.await {
@@ -225,7 +225,7 @@ impl JournalLogs {
 }
 
 /// This file has one line for each journal, with the key of the entry at its position.
-const POSITIONS: &str = "bucket/log-positions";
+const POSITIONS_FILE: &str = "bucket/log-positions";
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// How long after startup the keepers are awaited. It leaves time to read the journals before clients need responses.
 const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);

@@ -12,22 +12,22 @@ use crate::cluster::files::ClusterFiles;
 use crate::sys::log::chain;
 
 /// The set of paths to upload again. The `BucketUploader` adds lost paths, and removes them once they are written.
-pub(super) struct Refill {
+pub(super) struct ReuploadList {
     files: ClusterFiles,
     paths: Mutex<BTreeSet<PathKey>>,
 }
 
-impl Refill {
-    pub(super) fn open(files: ClusterFiles) -> Refill {
+impl ReuploadList {
+    pub(super) fn open(files: ClusterFiles) -> ReuploadList {
         let paths = files
-            .list(LIST)
+            .list(LIST_FILE)
             .lines()
             .filter_map(|line| {
                 let (cache, hash) = line.split_once(' ')?;
                 Some((cache.parse().ok()?, hash.parse().ok()?))
             })
             .collect();
-        Refill {
+        ReuploadList {
             files,
             paths: Mutex::new(paths),
         }
@@ -75,7 +75,7 @@ impl Refill {
             .iter()
             .map(|(cache, hash)| format!("{cache} {hash}\n"))
             .collect();
-        if let Err(error) = self.files.write_text(LIST, &text) {
+        if let Err(error) = self.files.write_text(LIST_FILE, &text) {
             tracing::warn!(
                 cause = chain(&error),
                 "cannot save the paths to write again"
@@ -84,4 +84,4 @@ impl Refill {
     }
 }
 
-const LIST: &str = "bucket/refill";
+const LIST_FILE: &str = "bucket/refill";

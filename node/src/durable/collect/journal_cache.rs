@@ -10,11 +10,11 @@ use crate::durable::missing_segments::MissingSegments;
 
 /// The combined contents of all journal entries that were read so far. The `BucketCollector` locks it during a run.
 #[derive(Default)]
-pub(super) struct Journals {
+pub(super) struct JournalCache {
     /// The packs that each path record needs.
     pub(super) references: ReferenceIndex,
     /// The object keys of the entries that were read.
-    pub(super) read: HashSet<String>,
+    pub(super) read_keys: HashSet<String>,
     /// The keys of the objects in the journals that are not valid entries.
     pub(super) damaged: BTreeSet<String>,
     /// The highest sequence number of each log in the journals.
