@@ -20,9 +20,9 @@ use crate::cluster::network::nix_store_query::StoreReply;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::{LookUpPaths, PeerRequest};
 use crate::http::attic;
-use crate::http::condition::{Selection, none_match, select};
+use crate::http::condition::{RangeSelection, is_etag_listed, select_range};
 use crate::http::host::AllowedHosts;
-use crate::http::target::{Object, Target};
+use crate::http::target::{CacheObject, RequestTarget};
 use crate::nix_store::daemon;
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::sys::tls::Certificate;
@@ -139,21 +139,21 @@ pub fn path_filter(bytes: &[u8]) {
 /// Takes the input for a request target, and for the value of each header that the node parses.
 pub fn request_head(bytes: &[u8]) {
     for size in [0, 1, 1000, u64::MAX] {
-        if let Selection::Part(part) = select(Some(bytes), None, b"tag", size) {
+        if let RangeSelection::Partial(part) = select_range(Some(bytes), None, b"tag", size) {
             assert!(part.start < part.end && part.end <= size);
         }
     }
     let text = String::from_utf8_lossy(bytes);
-    if none_match(bytes, b"tag") {
+    if is_etag_listed(bytes, b"tag") {
         assert!(text.contains("tag") || text.contains('*'));
     }
     if AllowedHosts(Vec::new()).allow(bytes) && !text.to_ascii_lowercase().contains("localhost") {
         let is_of_address = |byte: &u8| byte.is_ascii_hexdigit() || b".:[]".contains(byte);
         assert!(bytes.trim_ascii().iter().all(is_of_address));
     }
-    if let Some(Target { cache, object }) = Target::parse(&text) {
+    if let Some(RequestTarget { cache, object }) = RequestTarget::parse(&text) {
         assert!(!cache.contains('/'));
-        if let Some(Object::Blob(key)) = object {
+        if let Some(CacheObject::Blob(key)) = object {
             assert!(key.text.bytes().all(|byte| byte.is_ascii_graphic()));
             assert!(
                 key.text

@@ -33,12 +33,12 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::caches::RESERVED;
 use crate::http::body::Body;
-use crate::http::client::Client;
-use crate::http::connection::Activity;
+use crate::http::client::ConnectedClient;
+use crate::http::connection::ConnectionActivity;
 use crate::http::error::not_found;
 use crate::http::nar::NarTarget;
-use crate::http::state::Server;
-use crate::http::target::{Object, Target};
+use crate::http::state::HttpServer;
+use crate::http::target::{CacheObject, RequestTarget};
 use crate::metrics::Route;
 use crate::sys::log::TRACED;
 
@@ -81,17 +81,17 @@ mod upload;
 
 /// The request handler behind a listener. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Endpoint {
-    pub(crate) server: Arc<Server>,
+pub(crate) struct HttpEndpoint {
+    pub(crate) server: Arc<HttpServer>,
     /// The routes for everything that is not an object of a cache.
     pub(crate) routes: Router,
-    socket: Socket,
+    socket: SocketKind,
     pub(crate) tls: Option<TlsAcceptor>,
 }
 
 /// The transport of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Socket {
+pub(crate) enum SocketKind {
     /// TCP, which a web page can reach through a browser.
     Tcp,
     /// A unix socket, which browsers cannot reach, so `Host` is ignored.
@@ -100,12 +100,16 @@ pub(crate) enum Socket {
     Guest,
 }
 
-impl Endpoint {
-    pub(crate) fn new(server: &Arc<Server>, socket: Socket, tls: Option<TlsAcceptor>) -> Endpoint {
+impl HttpEndpoint {
+    pub(crate) fn new(
+        server: &Arc<HttpServer>,
+        socket: SocketKind,
+        tls: Option<TlsAcceptor>,
+    ) -> HttpEndpoint {
         let routes = probe::routes()
             .nest("/_node/v1", admin::routes(server))
             .nest("/_api/v1", attic::routes());
-        Endpoint {
+        HttpEndpoint {
             server: Arc::clone(server),
             routes: routes.with_state(Arc::clone(server)),
             socket,
@@ -116,41 +120,41 @@ impl Endpoint {
 
 /// The hyper service that handles the requests of one connection.
 pub(crate) struct ConnectionService {
-    endpoint: Endpoint,
-    activity: Arc<Activity>,
-    client: Arc<Client>,
+    endpoint: HttpEndpoint,
+    activity: Arc<ConnectionActivity>,
+    client: Arc<ConnectedClient>,
 }
 
-type Outcome = Result<Response<Body>, Infallible>;
+type ServiceResult = Result<Response<Body>, Infallible>;
 
 impl Service<Request<Incoming>> for ConnectionService {
     type Response = Response<Body>;
     type Error = Infallible;
     /// Dropping it abandons the request.
-    type Future = Either<Ready<Outcome>, BoxFuture<'static, Outcome>>;
+    type Future = Either<Ready<ServiceResult>, BoxFuture<'static, ServiceResult>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let endpoint = &self.endpoint;
-        let busy = self.activity.begin();
+        let busy = self.activity.begin_request();
         if let Some(response) = narinfo::from_memory(&endpoint.server, &request, endpoint.socket) {
-            return Either::Left(ready(Ok(response.map(|body| body.held(busy)))));
+            return Either::Left(ready(Ok(response.map(|body| body.with_guard(busy)))));
         }
         request.extensions_mut().insert(Arc::clone(&self.client));
         let endpoint = endpoint.clone();
         let activity = Arc::clone(&self.activity);
         Either::Right(Box::pin(async move {
             let has_body = ingest::has_body(request.headers());
-            let response = answer(endpoint, request).await;
+            let response = handle_request(endpoint, request).await;
             if has_body && !response.status().is_success() {
-                activity.refuse();
+                activity.record_refusal();
             }
-            Ok(response.map(|body| body.held(busy)))
+            Ok(response.map(|body| body.with_guard(busy)))
         }))
     }
 }
 
 /// Handles a request, and records its response in the metrics and in a tracing span.
-async fn answer(endpoint: Endpoint, request: Request<Incoming>) -> Response<Body> {
+async fn handle_request(endpoint: HttpEndpoint, request: Request<Incoming>) -> Response<Body> {
     let span = debug_span!(
         target: TRACED,
         "request",
@@ -179,8 +183,12 @@ async fn answer(endpoint: Endpoint, request: Request<Incoming>) -> Response<Body
 }
 
 /// Refuses requests with an ambiguous or disallowed host.
-fn check_request<B>(server: &Server, socket: Socket, request: &Request<B>) -> Result<(), Failure> {
-    if socket != Socket::Tcp {
+fn check_request<B>(
+    server: &HttpServer,
+    socket: SocketKind,
+    request: &Request<B>,
+) -> Result<(), Failure> {
+    if socket != SocketKind::Tcp {
         return Ok(());
     }
     let mut hosts = request.headers().get_all(HOST).iter();
@@ -198,8 +206,11 @@ fn check_request<B>(server: &Server, socket: Socket, request: &Request<B>) -> Re
     Ok(())
 }
 
-async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route, Response<Body>) {
-    if let Some(page) = page::answer(&endpoint.server, &request) {
+async fn dispatch(
+    endpoint: HttpEndpoint,
+    mut request: Request<Incoming>,
+) -> (Route, Response<Body>) {
+    if let Some(page) = page::try_serve(&endpoint.server, &request) {
         return (Route::Probe, page);
     }
     if endpoint.tls.is_some() {
@@ -207,8 +218,8 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
         let https = HeaderValue::from_static("https");
         request.headers_mut().insert("x-forwarded-proto", https);
     }
-    if endpoint.socket == Socket::Guest {
-        request.extensions_mut().insert(request::Guest);
+    if endpoint.socket == SocketKind::Guest {
+        request.extensions_mut().insert(request::GuestMarker);
     }
     let path = request.uri().path();
     let below = path.strip_prefix('/').and_then(|path| path.split_once('/'));
@@ -216,29 +227,29 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
         let server = State(endpoint.server);
         let name = Path(cache.to_owned());
         let info = attic::show(server, name, request.headers().clone()).await;
-        return (Route::Attic, uncached(info.map(Body::routed)));
+        return (Route::Attic, forbid_caching(info.map(Body::from_axum)));
     }
     let route = match path.strip_prefix('/') {
         Some(path) if path.starts_with("_api/") => Route::Attic,
         Some(path) if path.starts_with("_node/v1/push") => Route::Push,
         Some(path) if path.starts_with("_node/") => Route::Admin,
         Some(name) if name.is_empty() || RESERVED.contains(&name) => Route::Probe,
-        _ => return cache_request(&endpoint.server, request).await,
+        _ => return handle_cache_request(&endpoint.server, request).await,
     };
     let request = request.map(axum::body::Body::new);
     let Ok(response) = endpoint.routes.oneshot(request).await;
-    (route, uncached(response.map(Body::routed)))
+    (route, forbid_caching(response.map(Body::from_axum)))
 }
 
 /// Forbids caching. An API response depends on the caller's token, and a proxy may otherwise store it.
-fn uncached(mut response: Response<Body>) -> Response<Body> {
+fn forbid_caching(mut response: Response<Body>) -> Response<Body> {
     let no_store = HeaderValue::from_static("no-store");
     response.headers_mut().insert(CACHE_CONTROL, no_store);
     response
 }
 
-async fn cache_request(
-    server: &Arc<Server>,
+async fn handle_cache_request(
+    server: &Arc<HttpServer>,
     request: Request<Incoming>,
 ) -> (Route, Response<Body>) {
     let (head, body) = request.into_parts();
@@ -259,8 +270,8 @@ async fn cache_request(
     }
 }
 
-async fn read(server: &Arc<Server>, target: &str, head: &Parts) -> (Route, Response<Body>) {
-    let Some(Target { cache, object }) = Target::parse(target) else {
+async fn read(server: &Arc<HttpServer>, target: &str, head: &Parts) -> (Route, Response<Body>) {
+    let Some(RequestTarget { cache, object }) = RequestTarget::parse(target) else {
         return (Route::Other, not_found());
     };
     let found = server.local.caches.find(cache);
@@ -274,20 +285,22 @@ async fn read(server: &Arc<Server>, target: &str, head: &Parts) -> (Route, Respo
         return (Route::Other, not_found());
     };
     let route = match object {
-        Object::CacheInfo => Route::CacheInfo,
-        Object::NarInfo(_) => Route::Narinfo,
-        Object::Nar { .. } | Object::NarOf(_) => Route::Nar,
-        Object::Listing(_) => Route::Listing,
-        Object::Blob(_) | Object::Pin(_) => Route::Blob,
+        CacheObject::CacheInfo => Route::CacheInfo,
+        CacheObject::NarInfo(_) => Route::Narinfo,
+        CacheObject::Nar { .. } | CacheObject::AtticNar(_) => Route::Nar,
+        CacheObject::Listing(_) => Route::Listing,
+        CacheObject::Blob(_) | CacheObject::Pin(_) => Route::Blob,
     };
     let response = match object {
-        Object::CacheInfo => object::cache_info(&cache, head),
-        Object::NarInfo(hash) => narinfo::get(server, cache, hash, head).await,
-        Object::Nar { file, path } => nar::get(server, cache, NarTarget { file, path }, head).await,
-        Object::NarOf(hash) => attic_nar::get_of_attic(server, cache, hash, head).await,
-        Object::Listing(hash) => object::listing(server, cache, hash, head).await,
-        Object::Blob(key) => object::blob(server, cache, key, head).await,
-        Object::Pin(name) => object::pin(server, cache, name, head).await,
+        CacheObject::CacheInfo => object::cache_info(&cache, head),
+        CacheObject::NarInfo(hash) => narinfo::get(server, cache, hash, head).await,
+        CacheObject::Nar { file, path } => {
+            nar::get(server, cache, NarTarget { file, path }, head).await
+        }
+        CacheObject::AtticNar(hash) => attic_nar::get_by_attic_url(server, cache, hash, head).await,
+        CacheObject::Listing(hash) => object::listing(server, cache, hash, head).await,
+        CacheObject::Blob(key) => object::blob(server, cache, key, head).await,
+        CacheObject::Pin(name) => object::pin(server, cache, name, head).await,
     };
     (route, response)
 }

@@ -23,8 +23,8 @@ use crate::cluster::error::ClusterError;
 use crate::config::{Config, StoreConfig, UnixSocket};
 use crate::data_dir::{DataDir, Lock};
 use crate::http::serve::serve;
-use crate::http::state::Server;
-use crate::http::{Endpoint, Socket, tls};
+use crate::http::state::HttpServer;
+use crate::http::{HttpEndpoint, SocketKind, tls};
 use crate::jobs;
 use crate::local::Local;
 use crate::node::listeners::{LateOpener, ListenAddress, ListenerBinding, SocketPath};
@@ -137,27 +137,39 @@ impl Node {
         // The lock keeps `invite` and `join` from mistaking a member that is still loading its logs for a lone node.
         let membership = services.membership.lock().await;
         services.set_starting();
-        let server = Server::new(&services);
-        let endpoint = |socket, tls| Endpoint::new(&server, socket, tls);
+        let server = HttpServer::new(&services);
+        let endpoint = |socket, tls| HttpEndpoint::new(&server, socket, tls);
         let local = Arc::clone(&services.local);
         let address = tcp.address;
         // Local clients send the admin token to the address in this file, so the port must be ours first.
         let publish = move || write_address(&local, address);
-        node.serve(tcp, endpoint(Socket::Tcp, None), connections_max, publish);
+        node.serve(
+            tcp,
+            endpoint(SocketKind::Tcp, None),
+            connections_max,
+            publish,
+        );
         if let Some((tcp, tls)) = https {
             node.serve(
                 tcp,
-                endpoint(Socket::Tcp, Some(tls)),
+                endpoint(SocketKind::Tcp, Some(tls)),
                 connections_max,
                 || {},
             );
         }
         if let Some(unix) = unix {
-            node.serve(unix, endpoint(Socket::Unix, None), connections_max, || {});
+            node.serve(
+                unix,
+                endpoint(SocketKind::Unix, None),
+                connections_max,
+                || {},
+            );
         }
         if let Some(path) = &http.guest_socket {
             match ListenerBinding::open(SocketPath(path.clone())).await {
-                Ok(guests) => node.serve(guests, endpoint(Socket::Guest, None), GUESTS_MAX, || {}),
+                Ok(guests) => {
+                    node.serve(guests, endpoint(SocketKind::Guest, None), GUESTS_MAX, || {})
+                }
                 Err(error) => tracing::warn!(cause = chain(&error), "no socket for guests"),
             }
         }
@@ -247,7 +259,7 @@ impl Node {
     fn serve<A: ListenAddress>(
         &mut self,
         binding: ListenerBinding<A>,
-        endpoint: Endpoint,
+        endpoint: HttpEndpoint,
         connections_max: usize,
         on_open: impl FnOnce() + Send + 'static,
     ) {

@@ -27,8 +27,10 @@ use crate::api::{
 use crate::auth::Caller;
 use crate::caches::CacheError;
 use crate::http::ingest::has_body;
-use crate::http::request::{Created, Guest, Reply, Shared, caller, parse_name};
-use crate::http::state::Server;
+use crate::http::request::{
+    ApiResult, AppState, CreatedResult, GuestMarker, authenticate, parse_name,
+};
+use crate::http::state::HttpServer;
 use crate::http::{attic_nar, bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::listing::Listing;
 use crate::service::caches::manage::{
@@ -44,7 +46,7 @@ use crate::service::status::{overview, usage};
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
-pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
+pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/status", get(status))
         .route("/caches", get(list).post(create))
@@ -59,7 +61,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .route("/caches/{name}/pushers", get(known_nodes))
         .route(
             "/caches/{name}/attic-nars",
-            post(attic_nar::note_attic_nars),
+            post(attic_nar::record_attic_nars),
         )
         .route("/caches/{name}/pins", get(pins))
         .route("/caches/{name}/pins/{pin}", put(pin).delete(unpin))
@@ -76,17 +78,17 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .merge(builds::routes())
         .fallback(async || Failure::new(ErrorKind::NotFound, "no such route"))
         .method_not_allowed_fallback(no_such_method)
-        .layer(from_fn_with_state(Arc::clone(server), admit))
+        .layer(from_fn_with_state(Arc::clone(server), authorize))
         // Pushes and token exchange do their own authentication.
         .merge(push::routes(server))
-        .merge(tokens::open_routes())
+        .merge(tokens::unauthenticated_routes())
 }
 
-async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
-    let caller = caller(&server, request.headers());
+async fn authorize(server: AppState, mut request: Request, next: Next) -> Response {
+    let caller = authenticate(&server, request.headers());
     let method = request.method();
     let path = request.uri().path();
-    let is_guest = request.extensions().get::<Guest>().is_some();
+    let is_guest = request.extensions().get::<GuestMarker>().is_some();
     if !(is_guest && is_open_to_guests(&server, method, path))
         && let Err(failure) = check_caller(&server, &caller, method, path)
     {
@@ -97,7 +99,7 @@ async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
 }
 
 /// Whether a local user without a token may send this request. The handlers omit what is private.
-fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
+fn is_open_to_guests(server: &HttpServer, method: &Method, path: &str) -> bool {
     if method != Method::GET {
         return matches!(path, "/nix-store/private" | "/queue/reservations");
     }
@@ -105,15 +107,16 @@ fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
         .strip_prefix("/caches/")
         .and_then(|below| below.split_once('/'))
     {
-        Some((name, what)) => {
-            server.is_public(name) && (matches!(what, "paths" | "lifetimes") || is_for_doctor(what))
+        Some((name, route)) => {
+            server.is_public(name)
+                && (matches!(route, "paths" | "lifetimes") || is_diagnostic_route(route))
         }
         None => matches!(path, "/status" | "/nix-store"),
     }
 }
 
 /// Whether this is a route below `/caches/{name}/` that `attic-node doctor` uses to explain one path.
-fn is_for_doctor(route: &str) -> bool {
+fn is_diagnostic_route(route: &str) -> bool {
     matches!(
         route.split_once('/'),
         Some(("diagnosis" | "namesakes" | "paths", _))
@@ -122,7 +125,7 @@ fn is_for_doctor(route: &str) -> bool {
 
 /// Refuses a caller whose rights do not allow this request.
 fn check_caller(
-    server: &Server,
+    server: &HttpServer,
     caller: &Caller,
     method: &Method,
     path: &str,
@@ -135,7 +138,7 @@ fn check_caller(
         "/about" | "/pushes" => Some(true),
         // The handlers of these routes check the token's rights themselves.
         "/caches" | "/tokens/pull-only" => Some(has_token()),
-        _ => may_ask(server, caller, method, path),
+        _ => has_right(server, caller, method, path),
     };
     match is_allowed {
         Some(true) => Ok(()),
@@ -145,18 +148,18 @@ fn check_caller(
 }
 
 /// Whether a caller's rights on the cache allow this request; `None` if no right would.
-fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> Option<bool> {
+fn has_right(server: &HttpServer, caller: &Caller, method: &Method, path: &str) -> Option<bool> {
     let below = path.strip_prefix("/caches/")?;
-    let (name, what) = below.split_once('/').unwrap_or((below, ""));
+    let (name, route) = below.split_once('/').unwrap_or((below, ""));
     let rights = server.services.rights(caller, name);
-    Some(match (method.as_str(), what) {
+    Some(match (method.as_str(), route) {
         // Anyone who may read a cache may see its settings.
         ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
         ("GET", "paths" | "lifetimes" | "search") => rights.pull,
-        ("GET", _) if is_for_doctor(what) => rights.pull,
+        ("GET", _) if is_diagnostic_route(route) => rights.pull,
         ("POST", "remove") => rights.delete,
         ("GET", "pins") => rights.pin,
-        ("PUT" | "DELETE" | "POST", _) if what.starts_with("pins/") => rights.pin,
+        ("PUT" | "DELETE" | "POST", _) if route.starts_with("pins/") => rights.pin,
         ("PATCH", "") => rights.configure || rights.configure_retention,
         ("DELETE", "") => rights.destroy,
         (_, _) => return None,
@@ -196,7 +199,7 @@ struct StatusQuery {
 }
 
 async fn status(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
     query: Query<StatusQuery>,
 ) -> Json<NodeStatus> {
@@ -213,7 +216,7 @@ async fn status(
     Json(overview::node(&server.services, freshness).await)
 }
 
-async fn list(server: Shared, caller: Extension<Caller>) -> Json<Vec<CacheView>> {
+async fn list(server: AppState, caller: Extension<Caller>) -> Json<Vec<CacheView>> {
     let caches = server.local.caches.snapshot();
     Json(
         caches
@@ -229,8 +232,12 @@ async fn list(server: Shared, caller: Extension<Caller>) -> Json<Vec<CacheView>>
     )
 }
 
-async fn create(server: Shared, caller: Extension<Caller>, request: Request) -> Created<CacheView> {
-    let new: CacheCreateRequest = server.json(request).await?;
+async fn create(
+    server: AppState,
+    caller: Extension<Caller>,
+    request: Request,
+) -> CreatedResult<CacheView> {
+    let new: CacheCreateRequest = server.read_json(request).await?;
     let name = new.name;
     let settings = new.settings;
     if !server.services.rights(&caller, name.as_str()).create {
@@ -244,17 +251,17 @@ async fn create(server: Shared, caller: Extension<Caller>, request: Request) -> 
     Ok((StatusCode::CREATED, Json(view.await?)))
 }
 
-async fn show(server: Shared, name: Path<String>) -> Reply<CacheView> {
+async fn show(server: AppState, name: Path<String>) -> ApiResult<CacheView> {
     Ok(Json(server.cache(&name)?.view()))
 }
 
 async fn patch(
-    server: Shared,
+    server: AppState,
     name: Path<String>,
     caller: Extension<Caller>,
     request: Request,
-) -> Reply<CacheView> {
-    let patch: CachePatch = server.json(request).await?;
+) -> ApiResult<CacheView> {
+    let patch: CachePatch = server.read_json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
     if patch.tenant.is_some() && !caller.may_create_any_name() {
         return Err(may_not_mark());
@@ -270,22 +277,30 @@ async fn patch(
     .await
 }
 
-async fn destroy(server: Shared, name: Path<String>) -> Reply<CacheView> {
+async fn destroy(server: AppState, name: Path<String>) -> ApiResult<CacheView> {
     let name = parse_name(&name)?;
     let cache = try_blocking(move || destroy_cache(&server.services, &name));
     Ok(Json(cache.await?.view()))
 }
 
-async fn import_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
-    let key: KeyImport = server.json(request).await?;
+async fn import_key(
+    server: AppState,
+    name: Path<String>,
+    request: Request,
+) -> ApiResult<CacheView> {
+    let key: KeyImport = server.read_json(request).await?;
     let name = parse_name(&name)?;
     let secret = Some(parse_secret(&key)?);
     switch_key(&server, name, secret, key.keep_old_seconds).await
 }
 
-async fn rotate_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
+async fn rotate_key(
+    server: AppState,
+    name: Path<String>,
+    request: Request,
+) -> ApiResult<CacheView> {
     let rotate: KeyRotate = if has_body(request.headers()) {
-        server.json(request).await?
+        server.read_json(request).await?
     } else {
         // The body is optional.
         KeyRotate::default()
@@ -294,19 +309,23 @@ async fn rotate_key(server: Shared, name: Path<String>, request: Request) -> Rep
 }
 
 async fn switch_key(
-    server: &Server,
+    server: &HttpServer,
     name: CacheName,
     secret: Option<SecretKey>,
     keep_old_seconds: Option<u64>,
-) -> Reply<CacheView> {
+) -> ApiResult<CacheView> {
     let services = Arc::clone(&server.services);
     let cache = blocking(move || replace_key(&services, &name, secret, keep_old_seconds)).await?;
     manage::journal_keys(&server.services).await;
     Ok(Json(cache.view()))
 }
 
-async fn retire_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
-    let key = server.json(request).await?;
+async fn retire_key(
+    server: AppState,
+    name: Path<String>,
+    request: Request,
+) -> ApiResult<CacheView> {
+    let key = server.read_json(request).await?;
     let name = parse_name(&name)?;
     Ok(Json(
         manage::retire_key(&server.services, &name, key)
@@ -323,7 +342,11 @@ struct PageQuery {
     only: Option<PageField>,
 }
 
-async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Reply<PathPage> {
+async fn paths(
+    server: AppState,
+    name: Path<String>,
+    page: Query<PageQuery>,
+) -> ApiResult<PathPage> {
     let cache = server.cache(&name)?;
     server.services.store_downloads().await;
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
@@ -335,12 +358,12 @@ async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Re
 }
 
 async fn remove(
-    server: Shared,
+    server: AppState,
     name: Path<String>,
     caller: Extension<Caller>,
     request: Request,
-) -> Reply<RemoveReply> {
-    let request: RemoveRequest = server.json_within(request, REMOVE_LEN_MAX).await?;
+) -> ApiResult<RemoveReply> {
+    let request: RemoveRequest = server.read_json_within(request, REMOVE_LEN_MAX).await?;
     if request.paths.len() > REMOVE_MAX {
         let message = format!("more than {REMOVE_MAX} paths");
         return Err(Failure::new(ErrorKind::TooLarge, message));
@@ -362,8 +385,12 @@ async fn remove(
     Ok(Json(reply))
 }
 
-async fn pushed_by(server: Shared, name: Path<String>, request: Request) -> Reply<PushedByReply> {
-    let PushedByRequest { subject } = server.json(request).await?;
+async fn pushed_by(
+    server: AppState,
+    name: Path<String>,
+    request: Request,
+) -> ApiResult<PushedByReply> {
+    let PushedByRequest { subject } = server.read_json(request).await?;
     let cache = server.cache(&name)?;
     let reply = pushed_by::find(&server.services, cache, subject);
     Ok(Json(reply.await?))
@@ -376,10 +403,10 @@ struct SinceQuery {
 }
 
 async fn pushed_by_member(
-    server: Shared,
+    server: AppState,
     Path((name, node)): Path<(String, String)>,
     query: Query<SinceQuery>,
-) -> Reply<MemberPushes> {
+) -> ApiResult<MemberPushes> {
     let cache = server.cache(&name)?;
     let node = node.parse().map_err(Failure::bad_request)?;
     let may_be_incomplete = match server.services.shared_once_started(&cache).await {
@@ -393,17 +420,17 @@ async fn pushed_by_member(
     }))
 }
 
-async fn known_nodes(server: Shared, name: Path<String>) -> Reply<Vec<KnownNode>> {
+async fn known_nodes(server: AppState, name: Path<String>) -> ApiResult<Vec<KnownNode>> {
     let cache = server.cache(&name)?;
     let known = blocking(move || pushers::known_nodes(&server.services, &cache));
     Ok(Json(known.await?))
 }
 
 async fn pins(
-    server: Shared,
+    server: AppState,
     Extension(caller): Extension<Caller>,
     name: Path<String>,
-) -> Reply<Vec<PinView>> {
+) -> ApiResult<Vec<PinView>> {
     let cache = server.cache(&name)?;
     let may_read = cache.settings.public || server.services.rights(&caller, &name).pull;
     let mut pins = try_blocking(move || Ok(server.services.pins(&cache, None)?)).await?;
@@ -414,27 +441,27 @@ async fn pins(
 }
 
 async fn pin(
-    server: Shared,
+    server: AppState,
     Path((name, pin)): Path<(String, String)>,
     request: Request,
-) -> Reply<PinView> {
-    let put = server.json(request).await?;
+) -> ApiResult<PinView> {
+    let put = server.read_json(request).await?;
     server.services.store_downloads().await;
     let reply = pinning::pin(&server.services, server.cache(&name)?, pin, put);
     Ok(Json(reply.await?))
 }
 
 async fn roll_back(
-    server: Shared,
+    server: AppState,
     Extension(caller): Extension<Caller>,
     Path((name, pin)): Path<(String, String)>,
-) -> Reply<PinView> {
+) -> ApiResult<PinView> {
     let reply = pinning::roll_back(&server.services, &caller, server.cache(&name)?, pin);
     Ok(Json(reply.await?))
 }
 
 async fn unpin(
-    server: Shared,
+    server: AppState,
     Path((name, pin)): Path<(String, String)>,
 ) -> Result<StatusCode, Failure> {
     pinning::unpin(&server.services, server.cache(&name)?, pin).await?;
@@ -447,25 +474,25 @@ struct UsageQuery {
     reasons: bool,
 }
 
-async fn usage(server: Shared, query: Query<UsageQuery>) -> Reply<UsageReply> {
+async fn usage(server: AppState, query: Query<UsageQuery>) -> ApiResult<UsageReply> {
     server.services.store_downloads().await;
     let usage = blocking(move || usage::of_node(&server.services, query.reasons));
     Ok(Json(usage.await?))
 }
 
-async fn gc(server: Shared, request: Request) -> Reply<GcReply> {
-    let reply = maintenance::gc(&server.services, server.json(request).await?);
+async fn gc(server: AppState, request: Request) -> ApiResult<GcReply> {
+    let reply = maintenance::gc(&server.services, server.read_json(request).await?);
     Ok(Json(reply.await?))
 }
 
-async fn gc_status(server: Shared) -> Json<GcStatus> {
+async fn gc_status(server: AppState) -> Json<GcStatus> {
     let mut status = server.services.jobs.history.status();
     status.progress = gc_progress(server.local.store.collect_progress());
     Json(status)
 }
 
-async fn verify(server: Shared, request: Request) -> Reply<VerifyReply> {
-    let VerifyRequest { repair } = server.json(request).await?;
+async fn verify(server: AppState, request: Request) -> ApiResult<VerifyReply> {
+    let VerifyRequest { repair } = server.read_json(request).await?;
     Ok(Json(maintenance::verify(&server.services, repair).await?))
 }
 

@@ -30,9 +30,9 @@ use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::caches::settings::CacheSettings;
 use crate::caches::signatures::{drop_invalid_signatures, is_signed};
-use crate::http::ingest::announced_len;
-use crate::http::request::{Shared, caller, parse_name};
-use crate::http::state::{Server, acquire};
+use crate::http::ingest::content_length;
+use crate::http::request::{AppState, authenticate, parse_name};
+use crate::http::state::{HttpServer, acquire};
 use crate::service::caches::manage::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::errors::try_blocking;
 use crate::service::push::signing::Publishing;
@@ -40,7 +40,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
-pub(crate) fn routes() -> Router<Arc<Server>> {
+pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/get-missing-paths", post(missing_paths))
         .route("/upload-path", put(upload_path))
@@ -52,15 +52,15 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
 }
 
 /// A failure that is sent with attic's error names.
-struct Refusal(Failure);
+struct AtticFailure(Failure);
 
-impl<E: Into<Failure>> From<E> for Refusal {
-    fn from(error: E) -> Refusal {
-        Refusal(error.into())
+impl<E: Into<Failure>> From<E> for AtticFailure {
+    fn from(error: E) -> AtticFailure {
+        AtticFailure(error.into())
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for AtticFailure {
     fn into_response(self) -> Response {
         let name = match self.0.kind() {
             ErrorKind::BadRequest => "RequestError",
@@ -76,7 +76,12 @@ impl IntoResponse for Refusal {
 ///
 /// **Errors**: 401 without any right on the cache. With only other rights, 404 if the cache is
 /// missing, else 403.
-fn check(server: &Server, caller: &Caller, name: &str, right: Right) -> Result<(), Failure> {
+fn check(
+    server: &HttpServer,
+    caller: &Caller,
+    name: &str,
+    right: RightSelector,
+) -> Result<(), Failure> {
     let rights = server.services.rights(caller, name);
     if right(&rights) {
         return Ok(());
@@ -84,12 +89,12 @@ fn check(server: &Server, caller: &Caller, name: &str, right: Right) -> Result<(
     if rights.has_any() {
         server.cache(name)?;
     }
-    Err(denial(&rights))
+    Err(access_denied(&rights))
 }
 
-type Right = fn(&Rights) -> bool;
+type RightSelector = fn(&Rights) -> bool;
 
-fn denial(rights: &Rights) -> Failure {
+fn access_denied(rights: &Rights) -> Failure {
     if rights.has_any() {
         Failure::new(ErrorKind::Forbidden, "the token does not allow this")
     } else {
@@ -98,10 +103,10 @@ fn denial(rights: &Rights) -> Failure {
 }
 
 /// Returns the authenticated caller. Others are refused before their body is read.
-fn known(server: &Server, headers: &HeaderMap) -> Result<Caller, Failure> {
-    match caller(server, headers) {
+fn require_authentication(server: &HttpServer, headers: &HeaderMap) -> Result<Caller, Failure> {
+    match authenticate(server, headers) {
         caller @ (Caller::Admin | Caller::Token(_)) => Ok(caller),
-        Caller::Anonymous | Caller::Invalid(_) => Err(denial(&Rights::NONE)),
+        Caller::Anonymous | Caller::Invalid(_) => Err(access_denied(&Rights::NONE)),
     }
 }
 
@@ -112,21 +117,21 @@ struct MissingPathsRequest {
     store_path_hashes: Vec<StorePathHash>,
 }
 
-async fn missing_paths(server: Shared, request: Request) -> Result<Json<Value>, Refusal> {
-    let caller = known(&server, request.headers())?;
-    let wanted: MissingPathsRequest = server.json_within(request, MISSING_LEN_MAX).await?;
-    check(&server, &caller, &wanted.cache, |rights| rights.push)?;
-    let paths = wanted.store_path_hashes.iter().copied().collect();
+async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>, AtticFailure> {
+    let caller = require_authentication(&server, request.headers())?;
+    let query: MissingPathsRequest = server.read_json_within(request, MISSING_LEN_MAX).await?;
+    check(&server, &caller, &query.cache, |rights| rights.push)?;
+    let paths = query.store_path_hashes.iter().copied().collect();
     server.services.store_downloads_of(paths).await;
     let look_up = move || {
-        let cache = server.cache(&wanted.cache)?;
+        let cache = server.cache(&query.cache)?;
         // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.
         // The client must upload its own copy.
         let may_sign = cache.settings.shared_as.is_some() && cache.secret.is_some();
         let mut missing = Vec::new();
         let mut present = Vec::new();
         let now = unix_now();
-        for hash in BTreeSet::from_iter(wanted.store_path_hashes) {
+        for hash in BTreeSet::from_iter(query.store_path_hashes) {
             let row = server.local.store.path(&cache.name, &hash)?;
             if row.is_some_and(|row| !may_sign || is_signed(&cache, &row.info)) {
                 server.local.store.touch(&cache.name, &hash, now);
@@ -172,25 +177,28 @@ struct UploadReply {
     frac_deduplicated: f64,
 }
 
-async fn upload_path(server: Shared, request: Request) -> Result<Json<UploadReply>, Refusal> {
-    let caller = known(&server, request.headers())?;
+async fn upload_path(
+    server: AppState,
+    request: Request,
+) -> Result<Json<UploadReply>, AtticFailure> {
+    let caller = require_authentication(&server, request.headers())?;
     let (head, body) = request.into_parts();
-    let (in_header, preamble_len) = announced(&head.headers)?;
+    let (in_header, preamble_len) = read_upload_headers(&head.headers)?;
     let nar_size_max = server.local.config.store.nar_size_max;
-    let mut body = server.body(&head, body, nar_size_max.saturating_add(preamble_len))?;
-    let nar_len = announced_len(&head.headers).map(|len| len.saturating_sub(preamble_len));
+    let mut body = server.limit_body(&head, body, nar_size_max.saturating_add(preamble_len))?;
+    let nar_len = content_length(&head.headers).map(|len| len.saturating_sub(preamble_len));
     // The preamble is read before a permit is taken, so slow or unauthorized clients do not block others.
-    let (preamble, begun) = body.read_front(preamble_len as usize).await?;
+    let (preamble, nar_start) = body.read_prefix(preamble_len as usize).await?;
     let path = in_header.map_or_else(|| parse_path(&preamble), Ok)?;
     check(&server, &caller, &path.cache, |rights| rights.push)?;
     let cache = server.cache(&path.cache)?;
     let permit = acquire(&server.uploads).await;
     let taking = Arc::clone(&server);
-    let taken = body.ingest(move |body| {
-        let mut nar = begun.reader().chain(body);
+    let ingestion = body.ingest(move |body| {
+        let mut nar = nar_start.reader().chain(body);
         store_path(&taking, (&caller, &cache), path, nar_len, &mut nar)
     });
-    let (imported, publication) = taken.await??;
+    let (imported, publication) = ingestion.await??;
     // Signing on a peer can take a long time.
     drop(permit);
     let published: Result<(), _> = server
@@ -206,19 +214,19 @@ async fn upload_path(server: Shared, request: Request) -> Result<Json<UploadRepl
     metrics.nar_bytes.inc_by(nar_size);
     metrics.received_bytes.inc_by(nar_size);
     metrics.new_bytes.inc_by(imported.new_bytes);
-    let known = nar_size.saturating_sub(imported.new_raw_bytes);
+    let known_bytes = nar_size.saturating_sub(imported.new_raw_bytes);
     Ok(Json(UploadReply {
         kind: match imported.new_raw_bytes {
             0 => "Deduplicated",
             _ => "Uploaded",
         },
         file_size: imported.file_size,
-        frac_deduplicated: known as f64 / nar_size.max(1) as f64,
+        frac_deduplicated: known_bytes as f64 / nar_size.max(1) as f64,
     }))
 }
 
 /// Returns the upload's metadata if a header has it, or else the length of the body's preamble that has it.
-fn announced(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64), Failure> {
+fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64), Failure> {
     if let Some(len) = headers.get(PREAMBLE_LEN_HEADER) {
         return match len.to_str().map(str::parse) {
             Ok(Ok(len @ ..=PREAMBLE_LEN_MAX)) => Ok((None, len)),
@@ -249,15 +257,15 @@ pub(crate) fn parse_upload(text: &[u8], store_dir: &StoreDir) -> Option<PathInfo
 #[cfg(feature = "testing")]
 pub(crate) fn parse_bodies(body: &[u8]) {
     let _ = serde_json::from_slice::<MissingPathsRequest>(body);
-    if let Ok(settings) = serde_json::from_slice::<Settings>(body) {
+    if let Ok(settings) = serde_json::from_slice::<AtticCacheSettings>(body) {
         let _ = settings.secret();
-        let _ = settings.patch(&CacheSettings::default().skip_signed_by);
+        let _ = settings.to_patch(&CacheSettings::default().skip_signed_by);
     }
 }
 
 /// Stores the NAR in `body`, checks it against the metadata, and publishes it.
 fn store_path(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     (caller, cache): (&Caller, &Arc<Cache>),
     path: UploadedPath,
     nar_len: Option<u64>,
@@ -284,7 +292,7 @@ fn store_path(
 }
 
 fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Failure> {
-    let wrong = |field: &str, error: &dyn std::fmt::Display| {
+    let invalid_field = |field: &str, error: &dyn std::fmt::Display| {
         Failure::bad_request(format_args!("{field}: {error}"))
     };
     // Attic's client sends full paths in some fields and base names in others.
@@ -294,7 +302,7 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
         } else {
             text.parse()
         };
-        parsed.map_err(|error| wrong(field, &error))
+        parsed.map_err(|error| invalid_field(field, &error))
     };
     let own = store_path("store_path", &path.store_path)?;
     if *own.hash() != path.store_path_hash {
@@ -318,24 +326,24 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
     let nar_hash = path.nar_hash.parse::<NarHash>();
     let mut info = PathInfo {
         path: own,
-        nar_hash: nar_hash.map_err(|error| wrong("nar_hash", &error))?,
+        nar_hash: nar_hash.map_err(|error| invalid_field("nar_hash", &error))?,
         nar_size: path.nar_size,
         references: references.collect::<Result<_, _>>()?,
         deriver: deriver.transpose()?,
-        ca: ca.map_err(|error| wrong("ca", &error))?,
+        ca: ca.map_err(|error| invalid_field("ca", &error))?,
         signatures: Vec::new(),
         other_lines: Default::default(),
     };
     for text in &path.sigs {
         info.add_signature_text(text)
-            .map_err(|error| wrong("sigs", &error))?;
+            .map_err(|error| invalid_field("sigs", &error))?;
     }
     Ok(info)
 }
 
 /// A cache's configuration in attic's format.
 #[derive(Serialize)]
-struct CacheConfig {
+struct AtticCacheConfig {
     substituter_endpoint: String,
     api_endpoint: String,
     public_key: String,
@@ -346,15 +354,15 @@ struct CacheConfig {
     retention_period: RetentionPeriod,
 }
 
-impl CacheConfig {
-    fn new(view: CacheView, base: &str) -> CacheConfig {
+impl AtticCacheConfig {
+    fn new(view: CacheView, base: &str) -> AtticCacheConfig {
         let mut names = Vec::new();
         if !view.cache_everything {
             let known = view.skip_signed_by.iter().flat_map(|key| key.parse());
             names.extend(known.map(|key: PublicKey| key.name().to_owned()));
             names.extend(view.upstream_key_names);
         }
-        CacheConfig {
+        AtticCacheConfig {
             substituter_endpoint: format!("{base}{}", view.name),
             api_endpoint: base.to_owned(),
             public_key: view.public_key,
@@ -374,20 +382,29 @@ impl CacheConfig {
 }
 
 /// Also serves `/<cache>/attic-cache-info`, the older URL of the cache configuration.
-pub(super) async fn show(server: Shared, name: Path<String>, headers: HeaderMap) -> Response {
+pub(super) async fn show(server: AppState, name: Path<String>, headers: HeaderMap) -> Response {
     config(&server, &name, &headers).map(Json).into_response()
 }
 
-fn config(server: &Server, name: &str, headers: &HeaderMap) -> Result<CacheConfig, Refusal> {
+fn config(
+    server: &HttpServer,
+    name: &str,
+    headers: &HeaderMap,
+) -> Result<AtticCacheConfig, AtticFailure> {
     if !server.is_public(name) {
-        check(server, &caller(server, headers), name, |rights| rights.pull)?;
+        check(server, &authenticate(server, headers), name, |rights| {
+            rights.pull
+        })?;
     }
     let cache = server.cache(name)?;
-    Ok(CacheConfig::new(cache.view(), &base_url(server, headers)))
+    Ok(AtticCacheConfig::new(
+        cache.view(),
+        &base_url(server, headers),
+    ))
 }
 
 /// The node's URL: as configured, or derived from the request.
-fn base_url(server: &Server, headers: &HeaderMap) -> String {
+fn base_url(server: &HttpServer, headers: &HeaderMap) -> String {
     if let Some(url) = &server.local.config.http.public_url {
         return url.to_string();
     }
@@ -403,8 +420,8 @@ fn base_url(server: &Server, headers: &HeaderMap) -> String {
 /// sends those that the user gave, and always the period.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Settings {
-    keypair: Option<Keypair>,
+struct AtticCacheSettings {
+    keypair: Option<KeypairSetting>,
     is_public: Option<bool>,
     store_dir: Option<String>,
     priority: Option<i32>,
@@ -413,14 +430,14 @@ struct Settings {
 }
 
 #[derive(Deserialize)]
-enum Keypair {
+enum KeypairSetting {
     Generate,
     Keypair(String),
 }
 
-impl Settings {
+impl AtticCacheSettings {
     /// Whether any setting other than the retention period is present.
-    fn has_others(&self) -> bool {
+    fn has_non_retention_setting(&self) -> bool {
         self.keypair.is_some()
             || self.is_public.is_some()
             || self.store_dir.is_some()
@@ -429,7 +446,7 @@ impl Settings {
     }
 
     fn secret(&self) -> Result<Option<SecretKey>, Failure> {
-        let Some(Keypair::Keypair(text)) = &self.keypair else {
+        let Some(KeypairSetting::Keypair(text)) = &self.keypair else {
             return Ok(None);
         };
         text.trim().parse().map(Some).map_err(Failure::bad_request)
@@ -437,7 +454,7 @@ impl Settings {
 
     /// Converts to a patch. Names of `known` keys resolve to those keys; other names are stored for
     /// attic's client, which only compares names.
-    fn patch(&self, known: &[PublicKey]) -> CachePatch {
+    fn to_patch(&self, known: &[PublicKey]) -> CachePatch {
         let names = self.upstream_cache_key_names.as_ref();
         let mut keys = Vec::new();
         let mut others = Vec::new();
@@ -459,16 +476,20 @@ impl Settings {
     }
 }
 
-async fn create(server: Shared, name: Path<String>, request: Request) -> Result<(), Refusal> {
-    let caller = caller(&server, request.headers());
+async fn create(
+    server: AppState,
+    name: Path<String>,
+    request: Request,
+) -> Result<(), AtticFailure> {
+    let caller = authenticate(&server, request.headers());
     let rights = server.services.rights(&caller, &name);
     if !rights.create {
-        return Err(denial(&rights).into());
+        return Err(access_denied(&rights).into());
     }
-    let settings: Settings = server.json(request).await?;
+    let settings: AtticCacheSettings = server.read_json(request).await?;
     let name = name.parse().map_err(Failure::bad_request)?;
     let secret = settings.secret()?;
-    let patch = settings.patch(&CacheSettings::default().skip_signed_by);
+    let patch = settings.to_patch(&CacheSettings::default().skip_signed_by);
     let create = move || create_cache(&server.services, &caller, &name, patch, secret);
     match try_blocking(create).await {
         Ok(_) => Ok(()),
@@ -479,17 +500,21 @@ async fn create(server: Shared, name: Path<String>, request: Request) -> Result<
     }
 }
 
-async fn configure(server: Shared, name: Path<String>, request: Request) -> Result<(), Refusal> {
-    let caller = caller(&server, request.headers());
+async fn configure(
+    server: AppState,
+    name: Path<String>,
+    request: Request,
+) -> Result<(), AtticFailure> {
+    let caller = authenticate(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.configure)?;
-    let mut settings: Settings = server.json(request).await?;
+    let mut settings: AtticCacheSettings = server.read_json(request).await?;
     match settings.retention_period {
         Some(RetentionPeriod::Period(_)) => {
             check(&server, &caller, &name, |rights| rights.configure_retention)?;
         }
         // The client sends this on every update, so it only applies if nothing else changes.
         Some(RetentionPeriod::Global)
-            if settings.has_others()
+            if settings.has_non_retention_setting()
                 || !server.services.rights(&caller, &name).configure_retention =>
         {
             settings.retention_period = None;
@@ -501,7 +526,7 @@ async fn configure(server: Shared, name: Path<String>, request: Request) -> Resu
         let cache = server.cache(&name)?;
         let known = &cache.settings.skip_signed_by;
         let known = [known.clone(), CacheSettings::default().skip_signed_by].concat();
-        patch_cache(&server.services, &cache.name, &settings.patch(&known))?;
+        patch_cache(&server.services, &cache.name, &settings.to_patch(&known))?;
         if settings.keypair.is_some() {
             replace_key(&server.services, &cache.name, secret, None)?;
         }
@@ -510,8 +535,12 @@ async fn configure(server: Shared, name: Path<String>, request: Request) -> Resu
     .await
 }
 
-async fn destroy(server: Shared, name: Path<String>, request: Request) -> Result<(), Refusal> {
-    let caller = caller(&server, request.headers());
+async fn destroy(
+    server: AppState,
+    name: Path<String>,
+    request: Request,
+) -> Result<(), AtticFailure> {
+    let caller = authenticate(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.destroy)?;
     let name = parse_name(&name)?;
     try_blocking(move || destroy_cache(&server.services, &name)).await?;

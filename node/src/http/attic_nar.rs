@@ -18,28 +18,28 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::http::body::Body;
 use crate::http::error::not_found;
-use crate::http::headers::{NAR_TYPE, object};
+use crate::http::headers::{NAR_TYPE, object_response};
 use crate::http::nar::{self, NarTarget};
-use crate::http::recompress::recompressed;
-use crate::http::request::Shared;
-use crate::http::state::Server;
+use crate::http::recompress::recompressed_response;
+use crate::http::request::AppState;
+use crate::http::state::HttpServer;
 use crate::service::errors::{no_such_cache, try_blocking};
 
 /// Serves a path's NAR under attic's URL for it.
-pub(super) async fn get_of_attic(
-    server: &Arc<Server>,
+pub(super) async fn get_by_attic_url(
+    server: &Arc<HttpServer>,
     cache: Arc<Cache>,
     path: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let Some((nar, compression)) = find_of_attic(server, &cache, path).await else {
+    let Some((nar, compression)) = find_attic_nar(server, &cache, path).await else {
         return not_found();
     };
     let suffix = match compression {
         Compression::Xz | Compression::Br => {
             let response = match head.method {
-                Method::HEAD => Some(object(&cache, NAR_TYPE, Body::empty())),
-                _ => recompressed(server, &cache, nar, compression).await,
+                Method::HEAD => Some(object_response(&cache, NAR_TYPE, Body::empty())),
+                _ => recompressed_response(server, &cache, nar, compression).await,
             };
             return response.unwrap_or_else(not_found);
         }
@@ -53,22 +53,24 @@ pub(super) async fn get_of_attic(
 }
 
 /// The NAR of a path, and how attic compressed it; zstd if that is not known.
-async fn find_of_attic(
-    server: &Server,
+async fn find_attic_nar(
+    server: &HttpServer,
     cache: &Arc<Cache>,
     path: StorePathHash,
 ) -> Option<(NarHash, Compression)> {
     let name = cache.name.clone();
-    let here = server.read("nar", move |store| {
-        for compression in OF_ATTIC {
-            if let Some(upload) = store.visible_upload(&name, &name_at_attic(&path, compression))? {
+    let stored = server.read("nar", move |store| {
+        for compression in ATTIC_COMPRESSIONS {
+            if let Some(upload) =
+                store.visible_upload(&name, &attic_upload_name(&path, compression))?
+            {
                 return Ok(Some((upload.nar_hash, compression)));
             }
         }
         let row = store.path(&name, &path)?;
         Ok(row.map(|row| (row.info.nar_hash, Compression::Zstd)))
     });
-    if let Some(found) = here.await.ok()? {
+    if let Some(found) = stored.await.ok()? {
         return Some(found);
     }
     let remote = server.services.resolver.published_path(cache, path).await?;
@@ -76,47 +78,47 @@ async fn find_of_attic(
 }
 
 /// The upload name recorded for an imported NAR. Attic used `<path>.nar` for every compression.
-fn name_at_attic(path: &StorePathHash, compression: Compression) -> String {
+fn attic_upload_name(path: &StorePathHash, compression: Compression) -> String {
     format!("{path}.nar as {compression}")
 }
 
 /// Attic's compressions other than zstd.
-const OF_ATTIC: [Compression; 3] = [Compression::None, Compression::Xz, Compression::Br];
+const ATTIC_COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Xz, Compression::Br];
 
 /// Records attic's compression of imported NARs. Skips paths not in the cache.
-pub(super) async fn note_attic_nars(
-    server: Shared,
+pub(super) async fn record_attic_nars(
+    server: AppState,
     name: Path<String>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let nars: AtticNarKinds = server.json_within(request, NARS_LEN_MAX).await?;
+    let nars: AtticNarKinds = server.read_json_within(request, NARS_LEN_MAX).await?;
     let cache = server.cache(&name)?;
-    let note = move || -> Result<(), Failure> {
+    let record = move || -> Result<(), Failure> {
         let mut names = Vec::new();
         for (path, compression) in &nars.compressions {
             let Some(row) = server.local.store.path(&cache.name, path)? else {
                 continue;
             };
-            if !OF_ATTIC.contains(compression) {
+            if !ATTIC_COMPRESSIONS.contains(compression) {
                 continue;
             }
             let nar_hash = row.info.nar_hash;
             names.push(UploadName {
                 cache: cache.name.clone(),
-                file: name_at_attic(path, *compression),
+                file: attic_upload_name(path, *compression),
                 nar_hash,
                 // Placeholders: attic's original file is never requested.
                 body_hash: FileHash::from_bytes(*nar_hash.as_bytes()),
                 body_len: row.info.nar_size,
             });
         }
-        let note = || server.local.store.set_upload_names(names);
+        let record = || server.local.store.set_upload_names(names);
         Ok(cache
             .lifecycle
-            .while_alive(note)
+            .while_alive(record)
             .ok_or_else(no_such_cache)??)
     };
-    try_blocking(note).await?;
+    try_blocking(record).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -10,21 +10,25 @@ use crate::caches::debug_link::DebugLink;
 use crate::http::target::{BlobKey, BlobKind};
 
 /// The reason why an object's contents do not match its name.
-type Fault = String;
+type BlobError = String;
 
-fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Fault> {
+fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, BlobError> {
     serde_json::from_slice(text)
         .map_err(|error| format!("not the JSON that Nix writes there: {error}"))
 }
 
-fn require(holds: bool, fault: &str) -> Result<(), Fault> {
-    if holds { Ok(()) } else { Err(fault.to_owned()) }
+fn require(condition: bool, message: &str) -> Result<(), BlobError> {
+    if condition {
+        Ok(())
+    } else {
+        Err(message.to_owned())
+    }
 }
 
 impl BlobKey {
     /// The key in the store. Debug info links are pointed at the plain NAR when served; those that
     /// format version 1 stored under the bare key are served unchanged.
-    pub(crate) fn stored(&self) -> String {
+    pub(crate) fn store_key(&self) -> String {
         match self.kind {
             BlobKind::DebugInfo => format!("{}.debug", self.text),
             BlobKind::Log | BlobKind::Realisation | BlobKind::BuildTrace => self.text.clone(),
@@ -41,12 +45,12 @@ impl BlobKey {
     }
 
     /// Checks an object that was sent under this name.
-    pub(crate) fn check(&self, text: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn check(&self, text: &[u8]) -> Result<(), BlobError> {
         let out_path = match self.kind {
             BlobKind::Log => return Ok(()),
             BlobKind::DebugInfo => return parse::<DebugLink>(text)?.check().map_err(str::to_owned),
             BlobKind::BuildTrace => match parse(text)? {
-                BuildTrace::Alone(value) | BuildTrace::Keyed { value } => value.out_path,
+                BuildTraceJson::Alone(value) | BuildTraceJson::Keyed { value } => value.out_path,
             },
             BlobKind::Realisation => {
                 let Realisation { id, out_path, .. } = parse(text)?;
@@ -74,13 +78,13 @@ struct Realisation {
 /// **Shape**: `{"outPath":…,"signatures":[…]}`, alone or as `value` beside its `key`; Nix from 2.35.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum BuildTrace {
-    Alone(TraceValue),
-    Keyed { value: TraceValue },
+enum BuildTraceJson {
+    Alone(BuildTraceValue),
+    Keyed { value: BuildTraceValue },
 }
 
 #[derive(Deserialize)]
-struct TraceValue {
+struct BuildTraceValue {
     #[serde(rename = "outPath")]
     out_path: String,
     #[serde(default, rename = "signatures")]
@@ -99,12 +103,12 @@ mod tests {
             kind,
             text: name.to_owned(),
         };
-        let fault = key.check(text.as_bytes()).err();
-        let fits = match (&fault, wanted) {
-            (Some(fault), Some(wanted)) => fault.contains(wanted),
-            (fault, wanted) => fault.is_none() && wanted.is_none(),
+        let message = key.check(text.as_bytes()).err();
+        let fits = match (&message, wanted) {
+            (Some(message), Some(wanted)) => message.contains(wanted),
+            (message, wanted) => message.is_none() && wanted.is_none(),
         };
-        assert!(fits, "{text}: {fault:?}, wanted {wanted:?}");
+        assert!(fits, "{text}: {message:?}, wanted {wanted:?}");
     }
 
     #[test]

@@ -12,46 +12,46 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use thiserror::Error;
 
 use crate::download::error::DownloadError;
-use crate::http::connection::Busy;
-use crate::http::state::Server;
-use crate::http::stored_nar::StoreReader;
+use crate::http::connection::RequestGuard;
+use crate::http::state::HttpServer;
+use crate::http::stored_nar::StoredNarReader;
 use crate::metrics::Origin;
 use crate::resolve::delivery::NarReader;
 use crate::service::savings::Fetch;
 use crate::sys::log::chain;
 
 pub(crate) struct Body {
-    content: Content,
+    content: BodyContent,
     /// Marks the connection as busy until the body is dropped.
-    _busy: Option<Busy>,
+    _request_guard: Option<RequestGuard>,
 }
 
-enum Content {
+enum BodyContent {
     Bytes(Option<Bytes>),
     /// The blocks of a NAR, and the bytes left in them.
     Nar(BoxStream<'static, Result<Bytes, NarBodyError>>, u64),
-    Routed(axum::body::Body),
+    Axum(axum::body::Body),
 }
 
 impl Body {
-    fn new(content: Content) -> Body {
+    fn new(content: BodyContent) -> Body {
         Body {
             content,
-            _busy: None,
+            _request_guard: None,
         }
     }
 
     pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
-        Body::new(Content::Bytes(Some(bytes.into())))
+        Body::new(BodyContent::Bytes(Some(bytes.into())))
     }
 
     pub(crate) fn empty() -> Body {
-        Body::new(Content::Bytes(None))
+        Body::new(BodyContent::Bytes(None))
     }
 
     /// Yields exactly `len` bytes, or an error that makes the server break the connection.
     pub(crate) fn nar(
-        server: &Arc<Server>,
+        server: &Arc<HttpServer>,
         reader: NarBody,
         len: u64,
         fetch: Option<Fetch>,
@@ -72,15 +72,15 @@ impl Body {
                 }
                 Ok(Some((block, (server, reader, left, fetch))))
             });
-        Body::new(Content::Nar(Box::pin(blocks), len))
+        Body::new(BodyContent::Nar(Box::pin(blocks), len))
     }
 
-    pub(crate) fn routed(body: axum::body::Body) -> Body {
-        Body::new(Content::Routed(body))
+    pub(crate) fn from_axum(body: axum::body::Body) -> Body {
+        Body::new(BodyContent::Axum(body))
     }
 
-    pub(super) fn held(mut self, busy: Busy) -> Body {
-        self._busy = Some(busy);
+    pub(super) fn with_guard(mut self, guard: RequestGuard) -> Body {
+        self._request_guard = Some(guard);
         self
     }
 }
@@ -94,36 +94,40 @@ impl HttpBody for Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match &mut self.content {
-            Content::Bytes(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Content::Nar(_, 0) => Poll::Ready(None),
-            Content::Nar(blocks, left) => {
+            BodyContent::Bytes(bytes) => {
+                Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))))
+            }
+            BodyContent::Nar(_, 0) => Poll::Ready(None),
+            BodyContent::Nar(blocks, left) => {
                 let block = ready!(blocks.as_mut().poll_next(cx)?);
                 *left -= block.as_ref().map_or(0, Bytes::len) as u64;
                 Poll::Ready(block.map(Frame::data).map(Ok))
             }
-            Content::Routed(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+            BodyContent::Axum(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.content {
-            Content::Routed(body) => body.is_end_stream(),
+            BodyContent::Axum(body) => body.is_end_stream(),
             _ => self.size_hint().exact() == Some(0),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Bytes(all) => SizeHint::with_exact(all.as_ref().map_or(0, Bytes::len) as u64),
-            Content::Nar(_, left) => SizeHint::with_exact(*left),
-            Content::Routed(body) => body.size_hint(),
+            BodyContent::Bytes(all) => {
+                SizeHint::with_exact(all.as_ref().map_or(0, Bytes::len) as u64)
+            }
+            BodyContent::Nar(_, left) => SizeHint::with_exact(*left),
+            BodyContent::Axum(body) => body.size_hint(),
         }
     }
 }
 
 /// Reads a range of a NAR from the store, or while it is fetched.
 pub(crate) enum NarBody {
-    Store(StoreReader),
+    Store(StoredNarReader),
     Download(NarReader),
 }
 
@@ -131,9 +135,10 @@ impl NarBody {
     /// Returns the next block and its origin. `remaining` is the number of bytes that are still to be sent.
     async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
         match self {
-            NarBody::Store(reader) => {
-                Ok(reader.next(left).await?.map(|block| (Origin::Local, block)))
-            }
+            NarBody::Store(reader) => Ok(reader
+                .next_block(left)
+                .await?
+                .map(|block| (Origin::Local, block))),
             NarBody::Download(reader) => Ok(reader.next().await.inspect_err(|error| {
                 tracing::warn!(cause = chain(error), "NAR broke off");
             })?),

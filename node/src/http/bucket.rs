@@ -9,14 +9,14 @@ use axum::{Json, Router};
 use crate::api::bucket::{BucketCheckReport, BucketGcReply, BucketView, DurableReply};
 use crate::api::cluster::RebuildReply;
 use crate::durable::check::no_bucket;
-use crate::http::request::{Reply, Shared};
-use crate::http::state::Server;
+use crate::http::request::{ApiResult, AppState};
+use crate::http::state::HttpServer;
 use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
 use crate::service::members::adopt::adopt_bucket;
 use crate::service::members::recovery;
 use crate::service::status::overview::current;
 
-pub(crate) fn routes() -> Router<Arc<Server>> {
+pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/bucket", get(show))
         .route("/bucket/adopt", post(adopt))
@@ -26,30 +26,30 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/cluster/rebuild", post(rebuild))
 }
 
-async fn show(server: Shared) -> Reply<BucketView> {
+async fn show(server: AppState) -> ApiResult<BucketView> {
     Ok(Json(current(&server.services).await.ok_or_else(no_bucket)?))
 }
 
-async fn adopt(server: Shared) -> Reply<BucketView> {
+async fn adopt(server: AppState) -> ApiResult<BucketView> {
     adopt_bucket(&server.services).await?;
     show(server).await
 }
 
-async fn run_check(server: Shared) -> Reply<BucketCheckReport> {
+async fn run_check(server: AppState) -> ApiResult<BucketCheckReport> {
     Ok(Json(server.services.bucket_checker.run().await?))
 }
 
-async fn run_collect(server: Shared, request: Request) -> Reply<BucketGcReply> {
-    let reply = collect_bucket(&server.services, server.json(request).await?);
+async fn run_collect(server: AppState, request: Request) -> ApiResult<BucketGcReply> {
+    let reply = collect_bucket(&server.services, server.read_json(request).await?);
     Ok(Json(reply.await?))
 }
 
-async fn durable(server: Shared, request: Request) -> Reply<DurableReply> {
-    let reply = wait_for_bucket(&server.services, server.json(request).await?);
+async fn durable(server: AppState, request: Request) -> ApiResult<DurableReply> {
+    let reply = wait_for_bucket(&server.services, server.read_json(request).await?);
     Ok(Json(reply.await?))
 }
 
-async fn rebuild(server: Shared, request: Request) -> Reply<RebuildReply> {
-    let reply = recovery::rebuild(&server.services, server.json(request).await?);
+async fn rebuild(server: AppState, request: Request) -> ApiResult<RebuildReply> {
+    let reply = recovery::rebuild(&server.services, server.read_json(request).await?);
     Ok(Json(reply.await?))
 }

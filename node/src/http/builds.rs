@@ -8,25 +8,25 @@ use axum::routing::post;
 use axum::{Json, Router};
 
 use crate::api::builds::{BuildAdvice, BuildOffer};
-use crate::http::request::{Reply, Shared};
-use crate::http::state::Server;
+use crate::http::request::{ApiResult, AppState};
+use crate::http::state::HttpServer;
 
-pub(super) fn routes() -> Router<Arc<Server>> {
+pub(super) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/builds/advice", post(advice))
         .route("/builds/report", post(report))
 }
 
-async fn advice(server: Shared, request: Request) -> Reply<BuildAdvice> {
-    let request = server.json(request).await?;
+async fn advice(server: AppState, request: Request) -> ApiResult<BuildAdvice> {
+    let request = server.read_json(request).await?;
     Ok(Json(match server.services.cluster.get() {
         Some(cluster) => cluster.builds.advise(request).await,
         None => BuildAdvice::Build,
     }))
 }
 
-async fn report(server: Shared, request: Request) -> Reply<Vec<BuildOffer>> {
-    let report = server.json(request).await?;
+async fn report(server: AppState, request: Request) -> ApiResult<Vec<BuildOffer>> {
+    let report = server.read_json(request).await?;
     let cluster = server.services.cluster.get();
     let offers = cluster.map(|cluster| cluster.builds.report(report));
     Ok(Json(offers.unwrap_or_default()))

@@ -14,7 +14,7 @@ use crate::http::host::is_loopback;
 use crate::resolve::OwnPaths;
 
 /// The client of one connection. Its requests carry it as an extension.
-pub(super) struct Client {
+pub(super) struct ConnectedClient {
     ip: Option<IpAddr>,
     /// The fetch-ahead sessions that this connection keeps alive.
     sessions: Mutex<Vec<Arc<Session>>>,
@@ -38,9 +38,9 @@ impl ClientAddress for tokio::net::unix::SocketAddr {
     }
 }
 
-impl Client {
-    pub(super) fn new(address: &impl ClientAddress) -> Client {
-        Client {
+impl ConnectedClient {
+    pub(super) fn new(address: &impl ClientAddress) -> ConnectedClient {
+        ConnectedClient {
             ip: address.ip(),
             sessions: Mutex::default(),
         }
@@ -49,17 +49,17 @@ impl Client {
 
 /// A request whose `User-Agent` is Nix or Lix.
 pub(super) struct NixRequest<'a> {
-    client: &'a Client,
+    client: &'a ConnectedClient,
     user_agent: &'a str,
     head: &'a Parts,
 }
 
 impl<'a> NixRequest<'a> {
-    pub(super) fn of(head: &'a Parts) -> Option<NixRequest<'a>> {
+    pub(super) fn from_head(head: &'a Parts) -> Option<NixRequest<'a>> {
         let is_nix = |agent: &&str| agent.contains("Nix/") || agent.contains("Lix/");
         Some(NixRequest {
             user_agent: user_agent(&head.headers).filter(is_nix)?,
-            client: head.extensions.get::<Arc<Client>>()?,
+            client: head.extensions.get::<Arc<ConnectedClient>>()?,
             head,
         })
     }
@@ -76,10 +76,10 @@ impl<'a> NixRequest<'a> {
 
     /// The client's fetch-ahead session for this cache, which begins with its first request.
     pub(super) fn session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
-        self.hold(all.find_or_begin(self.key(cache))?)
+        self.keep_alive(all.find_or_begin(self.session_key(cache))?)
     }
 
-    fn key(&self, cache: &Cache) -> SessionKey {
+    fn session_key(&self, cache: &Cache) -> SessionKey {
         SessionKey {
             cache: cache.serial,
             ip: self.client.ip,
@@ -88,13 +88,13 @@ impl<'a> NixRequest<'a> {
         }
     }
 
-    fn hold(&self, session: Arc<Session>) -> Option<Arc<Session>> {
-        let mut held = self.client.sessions.lock();
-        if !held.iter().any(|other| Arc::ptr_eq(other, &session)) {
-            if held.len() == SESSIONS_MAX {
+    fn keep_alive(&self, session: Arc<Session>) -> Option<Arc<Session>> {
+        let mut sessions = self.client.sessions.lock();
+        if !sessions.iter().any(|other| Arc::ptr_eq(other, &session)) {
+            if sessions.len() == SESSIONS_MAX {
                 return None;
             }
-            held.push(Arc::clone(&session));
+            sessions.push(Arc::clone(&session));
         }
         Some(session)
     }
@@ -125,13 +125,13 @@ fn is_from_loopback(head: &Parts) -> bool {
         .iter()
         .any(|name| head.headers.contains_key(*name))
         || head.version < Version::HTTP_11;
-    let client = head.extensions.get::<Arc<Client>>();
+    let client = head.extensions.get::<Arc<ConnectedClient>>();
     let ip = client.and_then(|client| client.ip);
     !is_proxied && ip.is_none_or(|ip| ip.is_loopback())
 }
 
 /// Whether the client supports zstd, going by its `User-Agent`. Nix does since 2.4.
-pub(super) fn reads_zstd(headers: &HeaderMap) -> bool {
+pub(super) fn supports_zstd(headers: &HeaderMap) -> bool {
     let version = || -> Option<(u32, u32)> {
         let (major, rest) = user_agent(headers)?.split("Nix/").nth(1)?.split_once('.')?;
         let minor = rest.split(|digit: char| !digit.is_ascii_digit()).next()?;
@@ -157,11 +157,13 @@ mod tests {
     #[test]
     fn only_nix_on_loopback_without_a_proxy_is_local() {
         let is_local = |address: &str, agent: &str, header: &str, version| {
-            let client = Arc::new(Client::new(&address.parse::<SocketAddr>().unwrap()));
+            let client = Arc::new(ConnectedClient::new(
+                &address.parse::<SocketAddr>().unwrap(),
+            ));
             let request = Request::get("/").version(version).extension(client);
             let request = request.header(USER_AGENT, agent).header(header, "x");
             let (head, ()) = request.body(()).unwrap().into_parts();
-            NixRequest::of(&head).is_some_and(|nix| nix.is_local())
+            NixRequest::from_head(&head).is_some_and(|nix| nix.is_local())
         };
         let nix = "curl/8.4.0 Nix/2.18.1";
         let http = Version::HTTP_11;
@@ -190,7 +192,9 @@ mod tests {
             ("172.17.0.2:1", "172.17.0.1:7745", OwnPaths::Served),
             ("172.17.0.2:1", "localhost:7745", OwnPaths::Served),
         ] {
-            let client = Arc::new(Client::new(&address.parse::<SocketAddr>().unwrap()));
+            let client = Arc::new(ConnectedClient::new(
+                &address.parse::<SocketAddr>().unwrap(),
+            ));
             let request = Request::get("/").extension(client).header(HOST, host);
             let (head, ()) = request.body(()).unwrap().into_parts();
             assert_eq!(own_paths(&head), expected, "{address} asks for {host}");
@@ -213,8 +217,8 @@ mod tests {
         for (agent, wanted) in rows {
             let mut headers = HeaderMap::new();
             headers.insert(USER_AGENT, agent.parse().unwrap());
-            assert_eq!(reads_zstd(&headers), wanted, "{agent}");
+            assert_eq!(supports_zstd(&headers), wanted, "{agent}");
         }
-        assert!(reads_zstd(&HeaderMap::new()));
+        assert!(supports_zstd(&HeaderMap::new()));
     }
 }

@@ -13,14 +13,14 @@ use crate::api::cluster::{
     LeaveReply, LeaveRequest, PeerView, RevokeReply,
 };
 use crate::api::tickets::{TicketRevokeReply, TicketView};
-use crate::http::request::{Created, Reply, Shared};
-use crate::http::state::Server;
+use crate::http::request::{ApiResult, AppState, CreatedResult};
+use crate::http::state::HttpServer;
 use crate::service::members::{joining, membership, tickets, withdrawals};
 use crate::service::status::peers::{own_view, views};
 use crate::service::status::{overview, verdicts};
 use crate::sys::task::blocking;
 
-pub(crate) fn routes() -> Router<Arc<Server>> {
+pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/cluster", get(show))
         .route("/cluster/init", post(init))
@@ -33,43 +33,43 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/peers/{node}/revoke", post(revoke))
 }
 
-async fn init(server: Shared, request: Request) -> Created<ClusterInitReply> {
-    let ClusterInitRequest { name } = server.json(request).await?;
+async fn init(server: AppState, request: Request) -> CreatedResult<ClusterInitReply> {
+    let ClusterInitRequest { name } = server.read_json(request).await?;
     let reply = membership::init(&server.services, name);
     Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
-async fn invite(server: Shared, request: Request) -> Created<InviteReply> {
-    let reply = tickets::invite(&server.services, server.json(request).await?);
+async fn invite(server: AppState, request: Request) -> CreatedResult<InviteReply> {
+    let reply = tickets::invite(&server.services, server.read_json(request).await?);
     Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
-async fn list_tickets(server: Shared) -> Reply<Vec<TicketView>> {
+async fn list_tickets(server: AppState) -> ApiResult<Vec<TicketView>> {
     let cluster = server.services.require_cluster()?;
     Ok(Json(blocking(move || withdrawals::list(&cluster)).await?))
 }
 
-async fn revoke_ticket(server: Shared, request: Request) -> Reply<TicketRevokeReply> {
-    let which = server.json(request).await?;
+async fn revoke_ticket(server: AppState, request: Request) -> ApiResult<TicketRevokeReply> {
+    let which = server.read_json(request).await?;
     Ok(Json(
         withdrawals::withdraw(server.services.require_cluster()?, &which).await?,
     ))
 }
 
-async fn join(server: Shared, request: Request) -> Reply<JoinReply> {
-    let request: JoinRequest = server.json(request).await?;
+async fn join(server: AppState, request: Request) -> ApiResult<JoinReply> {
+    let request: JoinRequest = server.read_json(request).await?;
     Ok(Json(joining::join(&server.services, &request).await?))
 }
 
-async fn leave(server: Shared, Json(request): Json<LeaveRequest>) -> Reply<LeaveReply> {
+async fn leave(server: AppState, Json(request): Json<LeaveRequest>) -> ApiResult<LeaveReply> {
     Ok(Json(membership::leave(&server.services, request).await?))
 }
 
-async fn show(server: Shared) -> Reply<ClusterView> {
+async fn show(server: AppState) -> ApiResult<ClusterView> {
     Ok(Json(overview::cluster(&server.services).await?))
 }
 
-async fn revoke(server: Shared, Path(node): Path<String>) -> Reply<RevokeReply> {
+async fn revoke(server: AppState, Path(node): Path<String>) -> ApiResult<RevokeReply> {
     Ok(Json(membership::revoke(&server.services, &node).await?))
 }
 
@@ -81,7 +81,7 @@ struct PeersQuery {
     verdicts: bool,
 }
 
-async fn peers(server: Shared, query: Query<PeersQuery>) -> Json<Vec<PeerView>> {
+async fn peers(server: AppState, query: Query<PeersQuery>) -> Json<Vec<PeerView>> {
     let all = query.all;
     let list = server.services.blocking(move |services| {
         let own = all.then(|| own_view(services)).flatten();

@@ -7,37 +7,37 @@ use std::ops::Range;
 
 /// The part of a representation to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Selection {
+pub(crate) enum RangeSelection {
     /// All of it: 200.
-    Whole,
+    Full,
     /// These bytes, not empty: 206.
-    Part(Range<u64>),
+    Partial(Range<u64>),
     /// The range is unsatisfiable: 416.
     Unsatisfiable,
 }
 
 /// Evaluates a `Range` header, honoured only if `If-Range`, when present, is exactly `etag`.
-pub(crate) fn select(
+pub(crate) fn select_range(
     range: Option<&[u8]>,
     if_range: Option<&[u8]>,
     etag: &[u8],
     size: u64,
-) -> Selection {
-    let changed = if_range.is_some_and(|tag| tag.trim_ascii() != etag);
+) -> RangeSelection {
+    let has_changed = if_range.is_some_and(|tag| tag.trim_ascii() != etag);
     match range.and_then(|range| parse_range(range, size)) {
-        Some(range) if !changed && range.is_empty() => Selection::Unsatisfiable,
-        Some(range) if !changed => Selection::Part(range),
-        _ => Selection::Whole,
+        Some(range) if !has_changed && range.is_empty() => RangeSelection::Unsatisfiable,
+        Some(range) if !has_changed => RangeSelection::Partial(range),
+        _ => RangeSelection::Full,
     }
 }
 
 /// Whether an `If-None-FilterMatch` header names `etag`. Compares weakly, as it should for `GET`.
-pub(crate) fn none_match(header: &[u8], etag: &[u8]) -> bool {
-    let same = |tag: &[u8]| {
+pub(crate) fn is_etag_listed(header: &[u8], etag: &[u8]) -> bool {
+    let is_same = |tag: &[u8]| {
         let tag = tag.trim_ascii();
         tag.strip_prefix(b"W/").unwrap_or(tag) == etag
     };
-    header.trim_ascii() == b"*" || header.split(|byte| *byte == b',').any(same)
+    header.trim_ascii() == b"*" || header.split(|byte| *byte == b',').any(is_same)
 }
 
 /// The part of `size` bytes that a single range selects.
@@ -49,18 +49,18 @@ fn parse_range(header: &[u8], size: u64) -> Option<Range<u64>> {
         return None;
     }
     match (start.trim_start(), last.trim_end()) {
-        ("", len) => Some(size.saturating_sub(number(len)?)..size),
-        (start, "") => Some(number(start)?..size),
+        ("", len) => Some(size.saturating_sub(parse_number(len)?)..size),
+        (start, "") => Some(parse_number(start)?..size),
         (start, last) => {
-            let start = number(start)?;
-            let last = number(last)?;
+            let start = parse_number(start)?;
+            let last = parse_number(last)?;
             (start <= last).then_some(start..size.min(last.saturating_add(1)))
         }
     }
 }
 
 /// Digits only; saturates at `u64::MAX`.
-fn number(text: &str) -> Option<u64> {
+fn parse_number(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().unwrap_or(u64::MAX))
 }
@@ -72,38 +72,47 @@ mod tests {
     #[test]
     fn ranges_of_a_hundred_bytes() {
         let rows = [
-            ("bytes=0-0", Selection::Part(0..1)),
-            ("bytes=10-19", Selection::Part(10..20)),
-            ("bytes=10-", Selection::Part(10..100)),
-            ("bytes=-10", Selection::Part(90..100)),
-            ("bytes=-1000", Selection::Part(0..100)),
-            ("bytes=99-", Selection::Part(99..100)),
-            ("bytes=90-1000", Selection::Part(90..100)),
-            ("Bytes=0-99", Selection::Part(0..100)),
-            ("bytes= 0-1 ", Selection::Part(0..2)),
-            ("bytes=0-99999999999999999999999", Selection::Part(0..100)),
-            ("bytes=100-", Selection::Unsatisfiable),
-            ("bytes=100-200", Selection::Unsatisfiable),
-            ("bytes=-0", Selection::Unsatisfiable),
-            ("bytes=99999999999999999999999-", Selection::Unsatisfiable),
-            ("bytes=5-4", Selection::Whole),
-            ("bytes=0-1,3-4", Selection::Whole),
-            ("bytes=,0-1", Selection::Whole),
-            ("bytes=a-b", Selection::Whole),
-            ("bytes=+1-2", Selection::Whole),
-            ("bytes=--1", Selection::Whole),
-            ("bytes=-", Selection::Whole),
-            ("bytes=", Selection::Whole),
-            ("bytes", Selection::Whole),
-            ("lines=1-2", Selection::Whole),
-            ("", Selection::Whole),
+            ("bytes=0-0", RangeSelection::Partial(0..1)),
+            ("bytes=10-19", RangeSelection::Partial(10..20)),
+            ("bytes=10-", RangeSelection::Partial(10..100)),
+            ("bytes=-10", RangeSelection::Partial(90..100)),
+            ("bytes=-1000", RangeSelection::Partial(0..100)),
+            ("bytes=99-", RangeSelection::Partial(99..100)),
+            ("bytes=90-1000", RangeSelection::Partial(90..100)),
+            ("Bytes=0-99", RangeSelection::Partial(0..100)),
+            ("bytes= 0-1 ", RangeSelection::Partial(0..2)),
+            (
+                "bytes=0-99999999999999999999999",
+                RangeSelection::Partial(0..100),
+            ),
+            ("bytes=100-", RangeSelection::Unsatisfiable),
+            ("bytes=100-200", RangeSelection::Unsatisfiable),
+            ("bytes=-0", RangeSelection::Unsatisfiable),
+            (
+                "bytes=99999999999999999999999-",
+                RangeSelection::Unsatisfiable,
+            ),
+            ("bytes=5-4", RangeSelection::Full),
+            ("bytes=0-1,3-4", RangeSelection::Full),
+            ("bytes=,0-1", RangeSelection::Full),
+            ("bytes=a-b", RangeSelection::Full),
+            ("bytes=+1-2", RangeSelection::Full),
+            ("bytes=--1", RangeSelection::Full),
+            ("bytes=-", RangeSelection::Full),
+            ("bytes=", RangeSelection::Full),
+            ("bytes", RangeSelection::Full),
+            ("lines=1-2", RangeSelection::Full),
+            ("", RangeSelection::Full),
         ];
-        let selected = |header: &[u8]| select(Some(header), None, b"\"e\"", 100);
+        let selected = |header: &[u8]| select_range(Some(header), None, b"\"e\"", 100);
         for (header, wanted) in rows {
             assert_eq!(selected(header.as_bytes()), wanted, "{header}");
         }
-        assert_eq!(selected(b"bytes=\xff-"), Selection::Whole);
-        assert_eq!(select(None, None, b"\"e\"", 100), Selection::Whole);
+        assert_eq!(selected(b"bytes=\xff-"), RangeSelection::Full);
+        assert_eq!(
+            select_range(None, None, b"\"e\"", 100),
+            RangeSelection::Full
+        );
     }
 
     #[test]
@@ -116,18 +125,22 @@ mod tests {
             (b"Sat, 22 Nov 2025 00:00:00 GMT", false),
         ];
         for (tag, honoured) in rows {
-            let selection = select(Some(b"bytes=1-"), Some(tag), b"\"e\"", 100);
-            assert_eq!(selection == Selection::Part(1..100), honoured, "{tag:?}");
+            let selection = select_range(Some(b"bytes=1-"), Some(tag), b"\"e\"", 100);
+            assert_eq!(
+                selection == RangeSelection::Partial(1..100),
+                honoured,
+                "{tag:?}"
+            );
         }
     }
 
     #[test]
     fn if_none_match_compares_weakly_in_a_list() {
         for header in ["\"e\"", "W/\"e\"", "\"a\", \"e\"", "*", " * "] {
-            assert!(none_match(header.as_bytes(), b"\"e\""), "{header}");
+            assert!(is_etag_listed(header.as_bytes(), b"\"e\""), "{header}");
         }
         for header in ["", "\"f\"", "e", "\"e", "\"a\",\"b\""] {
-            assert!(!none_match(header.as_bytes(), b"\"e\""), "{header}");
+            assert!(!is_etag_listed(header.as_bytes(), b"\"e\""), "{header}");
         }
     }
 }

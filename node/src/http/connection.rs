@@ -12,26 +12,26 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::http::linger::Linger;
+use crate::http::linger::LingeringClose;
 
 /// Activity of one connection. Times are milliseconds since `start`, plus one: 0 means never.
 #[derive(Debug)]
-pub(crate) struct Activity {
+pub(crate) struct ConnectionActivity {
     start: Instant,
     /// Requests whose response is not fully sent.
     requests: AtomicU32,
     /// When the first byte of an incomplete request head arrived.
     head_since: AtomicU64,
-    moved_at: AtomicU64,
+    last_io_at: AtomicU64,
     /// When the client stopped reading.
     blocked_since: AtomicU64,
     /// Whether the last request was refused, possibly while the client was still sending.
-    refused: AtomicBool,
+    is_refused: AtomicBool,
 }
 
 /// Time limits for a client.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Timeouts {
+pub(crate) struct ConnectionTimeouts {
     /// The time to send the head of a request, from its first byte. For the first request, it counts from connecting.
     pub(crate) head: Duration,
     /// The time to begin another request.
@@ -47,129 +47,129 @@ pub(crate) enum ConnectionState {
     /// Idle since this time (comparable between connections of one server).
     Idle(u64),
     /// Reading a request head since this time.
-    Head(u64),
+    ReadingHead(u64),
     /// The connection must be closed, for this reason.
-    Close(&'static str),
+    TimedOut(&'static str),
 }
 
-impl Activity {
+impl ConnectionActivity {
     /// A new connection on a server started at `start`.
-    pub(crate) fn new(start: Instant) -> Activity {
-        let now = mark(start, Instant::now());
-        Activity {
+    pub(crate) fn new(start: Instant) -> ConnectionActivity {
+        let now = timestamp(start, Instant::now());
+        ConnectionActivity {
             start,
             requests: AtomicU32::new(0),
             head_since: AtomicU64::new(now),
-            moved_at: AtomicU64::new(now),
+            last_io_at: AtomicU64::new(now),
             blocked_since: AtomicU64::new(0),
-            refused: AtomicBool::new(false),
+            is_refused: AtomicBool::new(false),
         }
     }
 
     /// Marks a request as in flight until the guard is dropped.
-    pub(crate) fn begin(self: &Arc<Activity>) -> Busy {
+    pub(crate) fn begin_request(self: &Arc<ConnectionActivity>) -> RequestGuard {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.head_since.store(0, Ordering::Relaxed);
-        self.refused.store(false, Ordering::Relaxed);
-        Busy(Arc::clone(self))
+        self.is_refused.store(false, Ordering::Relaxed);
+        RequestGuard(Arc::clone(self))
     }
 
     /// Records that a request with a body was refused, perhaps before its end.
-    pub(crate) fn refuse(&self) {
-        self.refused.store(true, Ordering::Relaxed);
+    pub(crate) fn record_refusal(&self) {
+        self.is_refused.store(true, Ordering::Relaxed);
     }
 
     /// The connection's state at `now`.
-    pub(crate) fn verdict(&self, now: Instant, timeouts: &Timeouts) -> ConnectionState {
-        let now = mark(self.start, now);
-        let expired = |since: u64, limit: Duration| {
+    pub(crate) fn state_at(&self, now: Instant, timeouts: &ConnectionTimeouts) -> ConnectionState {
+        let now = timestamp(self.start, now);
+        let is_expired = |since: u64, limit: Duration| {
             since != 0 && u128::from(now.saturating_sub(since)) > limit.as_millis()
         };
         let blocked = self.blocked_since.load(Ordering::Relaxed);
-        if expired(blocked, timeouts.send) {
-            return ConnectionState::Close("client takes no more bytes");
+        if is_expired(blocked, timeouts.send) {
+            return ConnectionState::TimedOut("client takes no more bytes");
         }
         if blocked != 0 || self.requests.load(Ordering::Relaxed) > 0 {
             return ConnectionState::Busy;
         }
-        let moved = self.moved_at.load(Ordering::Relaxed);
+        let last_io = self.last_io_at.load(Ordering::Relaxed);
         match self.head_since.load(Ordering::Relaxed) {
-            0 if expired(moved, timeouts.idle) => ConnectionState::Close("idle"),
-            0 => ConnectionState::Idle(moved),
-            head if expired(head, timeouts.head) => {
-                ConnectionState::Close("request head takes too long")
+            0 if is_expired(last_io, timeouts.idle) => ConnectionState::TimedOut("idle"),
+            0 => ConnectionState::Idle(last_io),
+            head if is_expired(head, timeouts.head) => {
+                ConnectionState::TimedOut("request head takes too long")
             }
-            head => ConnectionState::Head(head),
+            head => ConnectionState::ReadingHead(head),
         }
     }
 
     fn now(&self) -> u64 {
-        mark(self.start, Instant::now())
+        timestamp(self.start, Instant::now())
     }
 
-    fn read_some(&self) {
+    fn record_read(&self) {
         let now = self.now();
-        self.moved_at.store(now, Ordering::Relaxed);
+        self.last_io_at.store(now, Ordering::Relaxed);
         let between_requests = self.requests.load(Ordering::Relaxed) == 0;
         if between_requests && self.head_since.load(Ordering::Relaxed) == 0 {
             self.head_since.store(now, Ordering::Relaxed);
         }
     }
 
-    fn wrote_some(&self) {
-        self.moved_at.store(self.now(), Ordering::Relaxed);
+    fn record_write(&self) {
+        self.last_io_at.store(self.now(), Ordering::Relaxed);
         self.blocked_since.store(0, Ordering::Relaxed);
     }
 
-    fn blocked(&self) {
+    fn record_blocked_write(&self) {
         if self.blocked_since.load(Ordering::Relaxed) == 0 {
             self.blocked_since.store(self.now(), Ordering::Relaxed);
         }
     }
 }
 
-fn mark(start: Instant, now: Instant) -> u64 {
+fn timestamp(start: Instant, now: Instant) -> u64 {
     let millis = now.saturating_duration_since(start).as_millis();
     u64::try_from(millis).unwrap_or(u64::MAX - 1) + 1
 }
 
 /// Guard for a request in flight.
 #[derive(Debug)]
-pub(crate) struct Busy(Arc<Activity>);
+pub(crate) struct RequestGuard(Arc<ConnectionActivity>);
 
-impl Drop for Busy {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.moved_at.store(self.0.now(), Ordering::Relaxed);
+        self.0.last_io_at.store(self.0.now(), Ordering::Relaxed);
         self.0.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// A stream that records its activity.
-pub(crate) struct Watched<S> {
+pub(crate) struct TrackedStream<S> {
     stream: S,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
     /// Set while draining the client after closing the write side.
-    linger: Option<Linger>,
+    linger: Option<LingeringClose>,
 }
 
-impl<S> Watched<S> {
-    pub(crate) fn new(stream: S, activity: Arc<Activity>) -> Watched<S> {
-        Watched {
+impl<S> TrackedStream<S> {
+    pub(crate) fn new(stream: S, activity: Arc<ConnectionActivity>) -> TrackedStream<S> {
+        TrackedStream {
             stream,
             activity,
             linger: None,
         }
     }
 
-    fn note_write(&self, written: &Poll<io::Result<usize>>) {
+    fn track_write(&self, written: &Poll<io::Result<usize>>) {
         match written {
-            Poll::Ready(_) => self.activity.wrote_some(),
-            Poll::Pending => self.activity.blocked(),
+            Poll::Ready(_) => self.activity.record_write(),
+            Poll::Pending => self.activity.record_blocked_write(),
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -178,20 +178,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if buffer.filled().len() > before {
-            self.activity.read_some();
+            self.activity.record_read();
         }
         read
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.note_write(&written);
+        self.track_write(&written);
         written
     }
 
@@ -201,7 +201,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.note_write(&written);
+        self.track_write(&written);
         written
     }
 
@@ -217,11 +217,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         let this = &mut *self;
         if this.linger.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
-            if !this.activity.refused.load(Ordering::Relaxed) {
+            if !this.activity.is_refused.load(Ordering::Relaxed) {
                 return Poll::Ready(Ok(()));
             }
         }
-        let linger = this.linger.get_or_insert_with(Linger::new);
+        let linger = this.linger.get_or_insert_with(LingeringClose::new);
         linger.poll(&mut this.stream, cx).map(Ok)
     }
 }
@@ -230,55 +230,61 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 mod tests {
     use super::*;
 
-    const TIMEOUTS: Timeouts = Timeouts {
+    const TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
         head: Duration::from_secs(10),
         idle: Duration::from_secs(90),
         send: Duration::from_secs(600),
     };
-    const SLOW_HEAD: ConnectionState = ConnectionState::Close("request head takes too long");
+    const SLOW_HEAD: ConnectionState = ConnectionState::TimedOut("request head takes too long");
 
     /// The connection's state `seconds` after its server started.
-    fn verdict(activity: &Activity, seconds: u64) -> ConnectionState {
-        activity.verdict(activity.start + Duration::from_secs(seconds), &TIMEOUTS)
+    fn state_at(activity: &ConnectionActivity, seconds: u64) -> ConnectionState {
+        activity.state_at(activity.start + Duration::from_secs(seconds), &TIMEOUTS)
     }
 
-    fn connection() -> Arc<Activity> {
-        Arc::new(Activity::new(Instant::now()))
+    fn connection() -> Arc<ConnectionActivity> {
+        Arc::new(ConnectionActivity::new(Instant::now()))
     }
 
     #[test]
     fn a_client_that_sends_no_head_is_closed() {
         let activity = connection();
-        assert!(matches!(verdict(&activity, 9), ConnectionState::Head(_)));
-        assert_eq!(verdict(&activity, 12), SLOW_HEAD);
+        assert!(matches!(
+            state_at(&activity, 9),
+            ConnectionState::ReadingHead(_)
+        ));
+        assert_eq!(state_at(&activity, 12), SLOW_HEAD);
     }
 
     #[test]
     fn slow_bytes_do_not_extend_the_time_for_a_head() {
         let activity = connection();
-        drop(activity.begin());
-        assert!(matches!(verdict(&activity, 1), ConnectionState::Idle(_)));
-        activity.read_some();
-        activity.read_some();
-        assert!(matches!(verdict(&activity, 9), ConnectionState::Head(_)));
-        assert_eq!(verdict(&activity, 12), SLOW_HEAD);
+        drop(activity.begin_request());
+        assert!(matches!(state_at(&activity, 1), ConnectionState::Idle(_)));
+        activity.record_read();
+        activity.record_read();
+        assert!(matches!(
+            state_at(&activity, 9),
+            ConnectionState::ReadingHead(_)
+        ));
+        assert_eq!(state_at(&activity, 12), SLOW_HEAD);
     }
 
     #[test]
     fn a_request_may_take_long_but_a_client_that_stops_reading_may_not() {
         let activity = connection();
-        let busy = activity.begin();
-        assert_eq!(verdict(&activity, 100_000), ConnectionState::Busy);
-        activity.blocked();
-        assert_eq!(verdict(&activity, 599), ConnectionState::Busy);
+        let busy = activity.begin_request();
+        assert_eq!(state_at(&activity, 100_000), ConnectionState::Busy);
+        activity.record_blocked_write();
+        assert_eq!(state_at(&activity, 599), ConnectionState::Busy);
         assert_eq!(
-            verdict(&activity, 602),
-            ConnectionState::Close("client takes no more bytes")
+            state_at(&activity, 602),
+            ConnectionState::TimedOut("client takes no more bytes")
         );
-        activity.wrote_some();
-        assert_eq!(verdict(&activity, 100_000), ConnectionState::Busy);
+        activity.record_write();
+        assert_eq!(state_at(&activity, 100_000), ConnectionState::Busy);
         drop(busy);
-        assert!(matches!(verdict(&activity, 89), ConnectionState::Idle(_)));
-        assert_eq!(verdict(&activity, 92), ConnectionState::Close("idle"));
+        assert!(matches!(state_at(&activity, 89), ConnectionState::Idle(_)));
+        assert_eq!(state_at(&activity, 92), ConnectionState::TimedOut("idle"));
     }
 }

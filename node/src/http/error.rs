@@ -70,8 +70,8 @@ impl IntoResponse for Failure {
 /// at any moment.
 pub(crate) fn not_found() -> Response<Body> {
     let mut response = Failure::new(ErrorKind::NotFound, "not found").into_text();
-    let unkept = HeaderValue::from_static("no-store");
-    response.headers_mut().insert(CACHE_CONTROL, unkept);
+    let no_store = HeaderValue::from_static("no-store");
+    response.headers_mut().insert(CACHE_CONTROL, no_store);
     response
 }
 
@@ -90,7 +90,7 @@ mod tests {
     use crate::cluster::replica::change_error::ShareError;
 
     #[test]
-    fn causes_stay_out_of_answers() {
+    fn causes_stay_out_of_responses() {
         let source = std::io::Error::other("/secret/path");
         let error = StoreError::Io {
             action: "read",

@@ -8,7 +8,7 @@ use hyper::{Response, StatusCode};
 
 use crate::caches::Cache;
 use crate::http::body::Body;
-use crate::http::condition::none_match;
+use crate::http::condition::is_etag_listed;
 
 pub(crate) const NAR_TYPE: HeaderValue = HeaderValue::from_static("application/x-nix-nar");
 
@@ -19,7 +19,11 @@ const PUBLIC_NO_CACHE: HeaderValue = HeaderValue::from_static("public, no-cache"
 const PRIVATE_NO_CACHE: HeaderValue = HeaderValue::from_static("private, no-cache");
 
 /// A response with an object of a cache. A public one is marked for proxies, as attic does.
-pub(crate) fn object(cache: &Cache, content_type: HeaderValue, body: Body) -> Response<Body> {
+pub(crate) fn object_response(
+    cache: &Cache,
+    content_type: HeaderValue,
+    body: Body,
+) -> Response<Body> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type);
@@ -35,30 +39,30 @@ pub(crate) fn etag(digits: &str) -> HeaderValue {
 }
 
 /// Whether `If-None-FilterMatch` matches `etag`.
-pub(crate) fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
+pub(crate) fn client_has_etag(headers: &HeaderMap, etag: &[u8]) -> bool {
     let known = headers.get(IF_NONE_MATCH);
-    known.is_some_and(|known| none_match(known.as_bytes(), etag))
+    known.is_some_and(|known| is_etag_listed(known.as_bytes(), etag))
 }
 
 /// A response with a mutable object, or 304 if the client has it. The client must always revalidate it, which costs a
 /// round trip without a body, but makes removals and pushes visible at once.
-pub(crate) fn revalidated(
+pub(crate) fn revalidated_response(
     cache: &Cache,
     content_type: HeaderValue,
     (body, etag): (Bytes, HeaderValue),
     request: &HeaderMap,
 ) -> Response<Body> {
-    let mut response = object(cache, content_type, Body::full(body));
-    if is_known(request, etag.as_bytes()) {
+    let mut response = object_response(cache, content_type, Body::full(body));
+    if client_has_etag(request, etag.as_bytes()) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         *response.body_mut() = Body::empty();
     }
-    let freshness = if cache.settings.public {
+    let cache_control = if cache.settings.public {
         PUBLIC_NO_CACHE
     } else {
         PRIVATE_NO_CACHE
     };
-    response.headers_mut().insert(CACHE_CONTROL, freshness);
+    response.headers_mut().insert(CACHE_CONTROL, cache_control);
     response.headers_mut().insert(ETAG, etag);
     response
 }

@@ -15,7 +15,7 @@ impl AllowedHosts {
             return false;
         };
         let host = without_port(authority);
-        if address(host).is_some() || host.eq_ignore_ascii_case("localhost") {
+        if parse_ip(host).is_some() || host.eq_ignore_ascii_case("localhost") {
             return true;
         }
         let host = host.strip_suffix('.').unwrap_or(host);
@@ -26,7 +26,7 @@ impl AllowedHosts {
 /// Whether the value of a `Host` header means the client's own machine.
 pub(super) fn is_loopback(authority: &[u8]) -> bool {
     let host = without_port(str::from_utf8(authority.trim_ascii()).unwrap_or_default());
-    match address(host) {
+    match parse_ip(host) {
         Some(ip) => ip.to_canonical().is_loopback() || ip.is_unspecified(),
         None => host.eq_ignore_ascii_case("localhost"),
     }
@@ -38,7 +38,7 @@ fn without_port(authority: &str) -> &str {
     before_digits.strip_suffix(':').unwrap_or(authority)
 }
 
-fn address(host: &str) -> Option<IpAddr> {
+fn parse_ip(host: &str) -> Option<IpAddr> {
     match host
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))

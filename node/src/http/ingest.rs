@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::http::state::Server;
+use crate::http::state::HttpServer;
 use crate::sys::decode::{Encoding, SmallError, decode_small};
 use crate::sys::pipe::{BodyReader, Piece};
 use crate::sys::task::blocking;
@@ -25,13 +25,13 @@ pub(crate) struct LimitedBody {
     body: Body,
     len_max: u64,
     /// The longest allowed pause between two parts of the body.
-    pub(crate) idle: Duration,
+    pub(crate) idle_timeout: Duration,
 }
 
-impl Server {
+impl HttpServer {
     /// Refuses a declared length over `len_max`, and a body without framing, whose truncation
     /// would be undetectable.
-    pub(crate) fn body(
+    pub(crate) fn limit_body(
         &self,
         head: &Parts,
         body: Body,
@@ -43,13 +43,13 @@ impl Server {
                 "the request body has no length",
             ));
         }
-        if announced_len(&head.headers).is_some_and(|len| len > len_max) {
+        if content_length(&head.headers).is_some_and(|len| len > len_max) {
             return Err(too_large(len_max));
         }
         Ok(LimitedBody {
             body,
             len_max,
-            idle: self.local.config.http.body_idle_timeout,
+            idle_timeout: self.local.config.http.body_idle_timeout,
         })
     }
 }
@@ -57,21 +57,21 @@ impl Server {
 impl LimitedBody {
     /// Reads the whole body into memory.
     pub(crate) async fn read(&mut self) -> Result<Bytes, Failure> {
-        let mut whole = BytesMut::new();
-        while let Some(piece) = self.next_piece().await? {
-            if (whole.len() + piece.len()) as u64 > self.len_max {
+        let mut buffer = BytesMut::new();
+        while let Some(part) = self.next_part().await? {
+            if (buffer.len() + part.len()) as u64 > self.len_max {
                 return Err(too_large(self.len_max));
             }
-            whole.extend_from_slice(&piece);
+            buffer.extend_from_slice(&part);
         }
-        Ok(whole.freeze())
+        Ok(buffer.freeze())
     }
 
     /// Returns the first `len` bytes, and any excess read with them.
-    pub(crate) async fn read_front(&mut self, len: usize) -> Result<(Bytes, Bytes), Failure> {
+    pub(crate) async fn read_prefix(&mut self, len: usize) -> Result<(Bytes, Bytes), Failure> {
         let mut front = BytesMut::new();
         while front.len() < len {
-            front.extend_from_slice(&self.next_piece().await?.ok_or_else(incomplete)?);
+            front.extend_from_slice(&self.next_part().await?.ok_or_else(incomplete)?);
         }
         Ok((front.split_to(len).freeze(), front.freeze()))
     }
@@ -91,35 +91,35 @@ impl LimitedBody {
         mut self,
         work: impl FnOnce(&mut BodyReader) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let (pieces, mut reader) = BodyReader::channel();
+        let (parts, mut reader) = BodyReader::channel();
         let worker = blocking(move || work(&mut reader));
-        let pumped = self.pump(pieces).await;
+        let forwarded = self.forward_parts(parts).await;
         let outcome = worker.await;
-        pumped.map(|()| outcome)
+        forwarded.map(|()| outcome)
     }
 
     /// Forwards the body until it ends or the reader is dropped.
-    async fn pump(&mut self, pieces: Sender<Piece>) -> Result<(), Failure> {
+    async fn forward_parts(&mut self, parts: Sender<Piece>) -> Result<(), Failure> {
         let mut len = 0;
-        while let Some(piece) = self.next_piece().await? {
-            len += piece.len() as u64;
+        while let Some(part) = self.next_part().await? {
+            len += part.len() as u64;
             if len > self.len_max {
                 return Err(too_large(self.len_max));
             }
-            if pieces.send(Piece::Data(piece)).await.is_err() {
+            if parts.send(Piece::Data(part)).await.is_err() {
                 return Ok(());
             }
         }
         // A reader that is already gone needed no more data.
-        let _ = pieces.send(Piece::End).await;
+        let _ = parts.send(Piece::End).await;
         Ok(())
     }
 
     /// The next bytes, never empty; `None` at the end. Trailers are ignored.
-    async fn next_piece(&mut self) -> Result<Option<Bytes>, Failure> {
+    async fn next_part(&mut self) -> Result<Option<Bytes>, Failure> {
         let stalled = |_| Failure::new(ErrorKind::Timeout, "the request body stalled");
         loop {
-            let frame = timeout(self.idle, self.body.frame()).await;
+            let frame = timeout(self.idle_timeout, self.body.frame()).await;
             let Some(frame) = frame.map_err(stalled)? else {
                 return Ok(None);
             };
@@ -144,7 +144,7 @@ pub(crate) fn has_body(headers: &HeaderMap) -> bool {
     headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING)
 }
 
-pub(crate) fn announced_len(headers: &HeaderMap) -> Option<u64> {
+pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 

@@ -19,8 +19,8 @@ use crate::api::inspect::{
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
 use crate::http::client::own_paths;
-use crate::http::request::{Reply, Shared};
-use crate::http::state::Server;
+use crate::http::request::{ApiResult, AppState};
+use crate::http::state::HttpServer;
 use crate::service::caches::{browse, lifetime};
 use crate::service::state::probes::Freshness;
 use crate::service::status::about;
@@ -28,7 +28,7 @@ use crate::service::status::diagnosis::{diagnose, is_outsider, not_with_team};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
-pub(super) fn routes() -> Router<Arc<Server>> {
+pub(super) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/about", get(about))
         .route("/caches/{name}/sample", post(sample))
@@ -45,7 +45,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Options {
+struct InsightQuery {
     brief: bool,
     clock: bool,
     q: String,
@@ -53,10 +53,10 @@ struct Options {
 }
 
 async fn about(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
-    query: Query<Options>,
-) -> Reply<NodeSummary> {
+    query: Query<InsightQuery>,
+) -> ApiResult<NodeSummary> {
     let freshness = if query.clock {
         Freshness::Current
     } else {
@@ -66,17 +66,17 @@ async fn about(
     Ok(Json(about.await?))
 }
 
-async fn sample(server: Shared, name: Path<String>) -> Reply<StorePath> {
+async fn sample(server: AppState, name: Path<String>) -> ApiResult<StorePath> {
     let cache = server.cache(&name)?;
     Ok(Json(server.services.resolver.samples.create(&cache)))
 }
 
 async fn search(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
     name: Path<String>,
-    query: Query<Options>,
-) -> Reply<SearchResults> {
+    query: Query<InsightQuery>,
+) -> ApiResult<SearchResults> {
     let cache = server.cache(&name)?;
     let after = query
         .after
@@ -90,30 +90,30 @@ async fn search(
 }
 
 async fn report(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
     Path((name, hash)): Path<(String, StorePathHash)>,
-) -> Reply<PathReport> {
+) -> ApiResult<PathReport> {
     let cache = server.cache(&name)?;
     blocking(move || browse::report(&server.services, &caller, &cache, hash).map(Json)).await
 }
 
 async fn lifetimes(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
     name: Path<String>,
-) -> Reply<Lifetimes> {
+) -> ApiResult<Lifetimes> {
     let cache = server.cache(&name)?;
     blocking(move || lifetime::of_all_paths(&server.services, &caller, &cache).map(Json)).await
 }
 
 async fn diagnosis(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
     Path((name, hash)): Path<(String, StorePathHash)>,
-    query: Query<Options>,
+    query: Query<InsightQuery>,
     head: Parts,
-) -> Reply<PathDiagnosis> {
+) -> ApiResult<PathDiagnosis> {
     let cache = server.cache(&name)?;
     let services = &server.services;
     let mut found = diagnose(services, &caller, cache.clone(), hash, own_paths(&head)).await?;
@@ -124,10 +124,10 @@ async fn diagnosis(
 }
 
 async fn namesakes(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
     Path((name, path)): Path<(String, StorePath)>,
-) -> Reply<Vec<SameNamePath>> {
+) -> ApiResult<Vec<SameNamePath>> {
     let cache = server.cache(&name)?;
     let hides_pushers = is_outsider(&caller, &cache);
     let mut found = blocking(move || browse::namesakes(&server.services, &cache, &path)).await?;
@@ -139,19 +139,19 @@ async fn namesakes(
     Ok(Json(found))
 }
 
-async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPush>> {
+async fn pushes(server: AppState, caller: Extension<Caller>) -> Json<Vec<RecentPush>> {
     Json(blocking(move || browse::recent_pushes(&server.services, &caller)).await)
 }
 
-async fn traffic(server: Shared) -> Json<Vec<HourlyTraffic>> {
+async fn traffic(server: AppState) -> Json<Vec<HourlyTraffic>> {
     let local = &server.local;
     Json(local.traffic.last_day(&local.metrics, unix_now()))
 }
 
-async fn next_collection(server: Shared) -> Reply<GcReply> {
+async fn next_collection(server: AppState) -> ApiResult<GcReply> {
     server.services.next_collection.get().await.map(Json)
 }
 
-async fn progress(server: Shared) -> Json<OperationProgress> {
+async fn progress(server: AppState) -> Json<OperationProgress> {
     Json(server.services.progress.now())
 }

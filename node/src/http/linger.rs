@@ -12,15 +12,15 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Discards any bytes the client still sends.
-pub(crate) struct Linger {
-    until: Instant,
+pub(crate) struct LingeringClose {
+    deadline: Instant,
     pause: Pin<Box<Sleep>>,
 }
 
-impl Linger {
-    pub(crate) fn new() -> Linger {
-        Linger {
-            until: Instant::now() + TIME_MAX,
+impl LingeringClose {
+    pub(crate) fn new() -> LingeringClose {
+        LingeringClose {
+            deadline: Instant::now() + TIME_MAX,
             pause: Box::pin(sleep(PAUSE_MAX)),
         }
     }
@@ -37,13 +37,13 @@ impl Linger {
             match Pin::new(&mut *stream).poll_read(cx, &mut buffer) {
                 Poll::Ready(Ok(())) if !buffer.filled().is_empty() => {
                     let pause = Instant::now() + PAUSE_MAX;
-                    self.pause.as_mut().reset(pause.min(self.until));
+                    self.pause.as_mut().reset(pause.min(self.deadline));
                 }
                 Poll::Ready(_) => return Poll::Ready(()),
                 Poll::Pending => return self.pause.as_mut().poll(cx),
             }
         }
-        if Instant::now() >= self.until {
+        if Instant::now() >= self.deadline {
             return Poll::Ready(());
         }
         // Yield to other tasks.

@@ -10,66 +10,66 @@ use axum::{Json, Router};
 use crate::api::EmptyBody;
 use crate::api::admins::{BackupText, RedeemReply, RefoundReply, RestoreReply, RightsReply};
 use crate::api::cluster::JoinRequest;
-use crate::http::request::{Reply, Shared};
-use crate::http::state::Server;
+use crate::http::request::{ApiResult, AppState};
+use crate::http::state::HttpServer;
 use crate::service::members::{admins, backup, refound, tickets};
 use crate::sys::task::{joined, spawn};
 
-pub(super) fn routes() -> Router<Arc<Server>> {
+pub(super) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
-        .route("/peers/{node}/admin", put(add).delete(remove))
+        .route("/peers/{node}/admin", put(add_admin).delete(remove))
         .route("/peers/{node}/rights", patch(set_rights))
         .route("/cluster/redeem", post(redeem))
-        .route("/cluster/backup", get(show_backup).post(note_backup))
+        .route("/cluster/backup", get(show_backup).post(record_backup))
         .route("/cluster/restore", post(restore))
         .route("/cluster/refound", post(refound))
 }
 
-async fn add(server: Shared, Path(node): Path<String>) -> Reply<RightsReply> {
+async fn add_admin(server: AppState, Path(node): Path<String>) -> ApiResult<RightsReply> {
     Ok(Json(
         admins::add(&server.services.require_cluster()?, &node).await?,
     ))
 }
 
-async fn remove(server: Shared, Path(node): Path<String>) -> Reply<RightsReply> {
+async fn remove(server: AppState, Path(node): Path<String>) -> ApiResult<RightsReply> {
     Ok(Json(
         admins::remove(&server.services.require_cluster()?, &node).await?,
     ))
 }
 
 async fn set_rights(
-    server: Shared,
+    server: AppState,
     Path(node): Path<String>,
     request: Request,
-) -> Reply<RightsReply> {
-    let change = server.json(request).await?;
+) -> ApiResult<RightsReply> {
+    let change = server.read_json(request).await?;
     let cluster = server.services.require_cluster()?;
     Ok(Json(admins::set_rights(&cluster, &node, change).await?))
 }
 
-async fn redeem(server: Shared, request: Request) -> Reply<RedeemReply> {
-    let JoinRequest { ticket, .. } = server.json(request).await?;
+async fn redeem(server: AppState, request: Request) -> ApiResult<RedeemReply> {
+    let JoinRequest { ticket, .. } = server.read_json(request).await?;
     Ok(Json(tickets::redeem(&server.services, &ticket).await?))
 }
 
-async fn show_backup(server: Shared) -> Reply<BackupText> {
+async fn show_backup(server: AppState) -> ApiResult<BackupText> {
     Ok(Json(backup::backup(&*server.services.require_cluster()?)?))
 }
 
-async fn note_backup(server: Shared) -> Reply<EmptyBody> {
+async fn record_backup(server: AppState) -> ApiResult<EmptyBody> {
     backup::note_backup(&*server.services.require_cluster()?).await?;
     Ok(Json(EmptyBody {}))
 }
 
-async fn restore(server: Shared, request: Request) -> Reply<RestoreReply> {
-    let BackupText { backup } = server.json(request).await?;
+async fn restore(server: AppState, request: Request) -> ApiResult<RestoreReply> {
+    let BackupText { backup } = server.read_json(request).await?;
     // This and `refound` are spawned, so that they finish even if the client disconnects.
     let restoring = spawn(async move { backup::restore(&server.services, &backup).await });
     joined(restoring.await).map(Json)
 }
 
-async fn refound(server: Shared, request: Request) -> Reply<RefoundReply> {
-    let request = server.json(request).await?;
-    let moving = spawn(async move { refound::refound(&server.services, request).await });
-    joined(moving.await).map(Json)
+async fn refound(server: AppState, request: Request) -> ApiResult<RefoundReply> {
+    let request = server.read_json(request).await?;
+    let refounding = spawn(async move { refound::refound(&server.services, request).await });
+    joined(refounding.await).map(Json)
 }

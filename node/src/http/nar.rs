@@ -30,12 +30,12 @@ use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::http::body::{Body, NarBody};
 use crate::http::client::{NixRequest, own_paths};
-use crate::http::condition::{Selection, select};
+use crate::http::condition::{RangeSelection, select_range};
 use crate::http::error::not_found;
-use crate::http::headers::{NAR_TYPE, etag, is_known, object};
-use crate::http::recompress::recompressed;
-use crate::http::state::Server;
-use crate::http::stored_nar::{Repair, StoreReader, read_stored};
+use crate::http::headers::{NAR_TYPE, client_has_etag, etag, object_response};
+use crate::http::recompress::recompressed_response;
+use crate::http::state::HttpServer;
+use crate::http::stored_nar::{NarRepair, StoredNarReader, read_stored};
 use crate::metrics::Origin;
 use crate::resolve::{NarQuery, ResolvedNar, StartedDownload};
 use crate::service::savings::Fetch;
@@ -51,24 +51,24 @@ pub(crate) struct NarTarget {
 
 /// Handles `GET` and `HEAD` of a NAR.
 pub(crate) async fn get(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     cache: Arc<Cache>,
-    wanted: NarTarget,
+    target: NarTarget,
     head: &Parts,
 ) -> Response<Body> {
     let request = NarRequest {
         server,
         cache: &cache,
-        file: wanted.file,
-        path: wanted.path,
+        file: target.file,
+        path: target.path,
         head,
     };
-    request.answer().await.unwrap_or_else(not_found)
+    request.respond().await.unwrap_or_else(not_found)
 }
 
 /// A request for a NAR. Its methods return `None` for a 404.
 struct NarRequest<'a> {
-    server: &'a Arc<Server>,
+    server: &'a Arc<HttpServer>,
     cache: &'a Arc<Cache>,
     file: NarFile,
     path: Option<StorePathHash>,
@@ -76,16 +76,16 @@ struct NarRequest<'a> {
 }
 
 impl NarRequest<'_> {
-    async fn answer(&self) -> Option<Response<Body>> {
+    async fn respond(&self) -> Option<Response<Body>> {
         let server = self.server;
-        let reads = self.head.method != Method::HEAD;
-        let mut started = self.report_request();
+        let needs_body = self.head.method != Method::HEAD;
+        let mut started = self.notify_fetch_ahead();
         let downloads = &server.services.resolver.downloads;
         let mark = downloads.generation();
-        let entry = match self.find_stored().await.ok()? {
-            Some(entry) => entry,
+        let served = match self.find_stored().await.ok()? {
+            Some(served) => served,
             None => {
-                if let Some(response) = self.fetch(started.take()).await {
+                if let Some(response) = self.serve_from_source(started.take()).await {
                     return Some(response);
                 }
                 let nar = NarHash::from_bytes(self.file.hash);
@@ -98,42 +98,48 @@ impl NarRequest<'_> {
                 self.find_stored().await.ok()??
             }
         };
-        let nar = entry.nar_hash;
+        let nar = served.nar_hash;
         let origin = started
             .as_ref()
             .and_then(|started| started.download.origin())
             .unwrap_or(Origin::Local);
-        match entry.content {
-            Content::Served(encoding) => match self.serve(&entry, encoding, origin).await {
-                None => self.fetch(started).await,
-                response => response,
-            },
-            Content::Recompressed(_) if !reads => Some(self.headers(&entry, entry.len)),
-            Content::Recompressed(to) => recompressed(server, self.cache, nar, to).await,
+        match served.content {
+            FileEncoding::Stored(encoding) => {
+                match self.serve_stored(&served, encoding, origin).await {
+                    None => self.serve_from_source(started).await,
+                    response => response,
+                }
+            }
+            FileEncoding::Recompressed(_) if !needs_body => {
+                Some(self.base_response(&served, served.len))
+            }
+            FileEncoding::Recompressed(to) => {
+                recompressed_response(server, self.cache, nar, to).await
+            }
         }
     }
 
     async fn find_stored(&self) -> Result<Option<ServedFile>, StoreError> {
         let cache = Arc::clone(self.cache);
         let file = self.file;
-        let reads = self.head.method != Method::HEAD;
-        let entry = self.server.read("nar", move |store| {
-            let entry = find(store, &cache, &file, reads)?;
-            if let Some(entry) = &entry {
+        let needs_body = self.head.method != Method::HEAD;
+        let served = self.server.read("nar", move |store| {
+            let served = find_served_file(store, &cache, &file, needs_body)?;
+            if let Some(served) = &served {
                 // The use is recorded here, because Nix requests a narinfo once in 30 days, but the NAR each time.
-                store.touch_nar(&cache.name, &entry.nar_hash, unix_now())?;
+                store.touch_nar(&cache.name, &served.nar_hash, unix_now())?;
             }
-            Ok(entry)
+            Ok(served)
         });
-        entry.await
+        served.await
     }
 
     /// Lets the client's session fetch further ahead. Returns its download of this NAR, if any.
-    fn report_request(&self) -> Option<StartedDownload> {
+    fn notify_fetch_ahead(&self) -> Option<StartedDownload> {
         if self.head.method != Method::GET {
             return None;
         }
-        let nix = NixRequest::of(self.head)?;
+        let nix = NixRequest::from_head(self.head)?;
         let session = nix.session(&self.server.services.fetch_ahead, self.cache)?;
         session.nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
     }
@@ -141,7 +147,7 @@ impl NarRequest<'_> {
     /// Returns a record for the statistics of fetches, if the client is Nix and this range completes its fetch.
     fn fetch_of(&self, range: &Range<u64>, len: u64, info: Option<PathInfo>) -> Option<Fetch> {
         let services = &self.server.services;
-        let client = NixRequest::of(self.head)?.ip();
+        let client = NixRequest::from_head(self.head)?.ip();
         let nar = NarHash::from_bytes(self.file.hash);
         let completes = range.end == len
             && services
@@ -160,21 +166,21 @@ impl NarRequest<'_> {
 
     /// Serves a stored NAR; `None` if it turns out to be damaged. `origin` is its source, if it was
     /// downloaded for this client.
-    async fn serve(
+    async fn serve_stored(
         &self,
-        entry: &ServedFile,
+        served: &ServedFile,
         encoding: NarEncoding,
         origin: Origin,
     ) -> Option<Response<Body>> {
-        let (response, range) = self.begin(entry);
-        let hash = entry.nar_hash;
+        let (response, range) = self.response_head(served);
+        let hash = served.nar_hash;
         let body = match range {
             Some(range) => {
-                let mut fetch = self.fetch_of(&range, entry.len, None);
+                let mut fetch = self.fetch_of(&range, served.len, None);
                 if let Some(fetch) = &mut fetch {
                     fetch.note_origin(origin);
                 }
-                self.open(hash, encoding, range, fetch).await
+                self.open_body(hash, encoding, range, fetch).await
             }
             None if response.status().is_success() => {
                 let nar = self.server.read("nar", move |store| store.open_nar(&hash));
@@ -191,7 +197,7 @@ impl NarRequest<'_> {
     }
 
     /// Opens a body and reads its first block. `None` if the store does not have the complete NAR.
-    async fn open(
+    async fn open_body(
         &self,
         nar_hash: NarHash,
         encoding: NarEncoding,
@@ -208,20 +214,20 @@ impl NarRequest<'_> {
             Ok(first.map(|first| (first, blocks, nar.row().file_hash)))
         });
         Ok(first.await?.map(|(first, blocks, file_hash)| {
-            let repair = self.cache.settings.shared_as.map(|_| Repair {
+            let repair = self.cache.settings.shared_as.map(|_| NarRepair {
                 query: NarQuery::frames(self.cache, nar_hash),
                 file_hash,
                 encoding,
                 end,
             });
-            let reader = StoreReader::new(self.server, (blocks, Ok(Some(first))), repair);
+            let reader = StoredNarReader::new(self.server, (blocks, Ok(Some(first))), repair);
             Body::nar(self.server, NarBody::Store(reader), end - start, fetch)
         }))
     }
 
     /// Serves a NAR that is missing or damaged locally, if the file name is one that this node's narinfos use.
     /// Dropping the future or the response detaches this client from the download.
-    async fn fetch(&self, started: Option<StartedDownload>) -> Option<Response<Body>> {
+    async fn serve_from_source(&self, started: Option<StartedDownload>) -> Option<Response<Body>> {
         let encoding = match self.file.suffix {
             NarSuffix::Zstd => NarEncoding::Frames,
             NarSuffix::Plain => NarEncoding::Plain,
@@ -236,13 +242,13 @@ impl NarRequest<'_> {
             encoding,
         };
         let select = |spec: &DownloadSpec, info: &PathInfo| {
-            let entry = match (encoding, spec.file) {
-                (NarEncoding::Frames, Some((hash, len))) => frames_entry(nar, len, &hash),
-                _ => plain_entry(nar, spec.nar_size),
+            let served = match (encoding, spec.file) {
+                (NarEncoding::Frames, Some((hash, len))) => frames_file(nar, len, &hash),
+                _ => plain_file(nar, spec.nar_size),
             };
-            let (response, range) = self.begin(&entry);
+            let (response, range) = self.response_head(&served);
             let sent = range.clone().unwrap_or_default();
-            let fetch = self.fetch_of(&sent, entry.len, Some(info.clone()));
+            let fetch = self.fetch_of(&sent, served.len, Some(info.clone()));
             ((response, sent.end - sent.start, fetch), range)
         };
         match self
@@ -262,17 +268,18 @@ impl NarRequest<'_> {
             ResolvedNar::Stored(handle) => {
                 let store = self.server.local.store.clone();
                 let file = self.file;
-                let entry = blocking(move || find(&store, &query.cache, &file, true)).await;
-                self.serve(&entry.ok()??, encoding, handle.spec.key.origin)
+                let served =
+                    blocking(move || find_served_file(&store, &query.cache, &file, true)).await;
+                self.serve_stored(&served.ok()??, encoding, handle.spec.key.origin)
                     .await
             }
         }
     }
 
     /// The response without its body, and the part of the file that belongs in the body, if any.
-    fn begin(&self, entry: &ServedFile) -> (Response<Body>, Option<Range<u64>>) {
+    fn response_head(&self, served: &ServedFile) -> (Response<Body>, Option<Range<u64>>) {
         let head = self.head;
-        let etag = entry.etag.as_bytes();
+        let etag = served.etag.as_bytes();
         let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
         // Ranges are defined for GET alone.
         let range = if head.method == Method::GET {
@@ -280,19 +287,22 @@ impl NarRequest<'_> {
         } else {
             None
         };
-        let (status, range, shown) = match select(range, header(IF_RANGE), etag, entry.len) {
-            _ if is_known(&head.headers, etag) => (StatusCode::NOT_MODIFIED, 0..0, None),
-            Selection::Whole => (StatusCode::OK, 0..entry.len, None),
-            Selection::Unsatisfiable => (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into())),
-            Selection::Part(range) => {
-                let shown = format!("{}-{}", range.start, range.end - 1);
-                (StatusCode::PARTIAL_CONTENT, range, Some(shown))
-            }
-        };
-        let mut response = self.headers(entry, range.end - range.start);
+        let (status, range, content_range) =
+            match select_range(range, header(IF_RANGE), etag, served.len) {
+                _ if client_has_etag(&head.headers, etag) => (StatusCode::NOT_MODIFIED, 0..0, None),
+                RangeSelection::Full => (StatusCode::OK, 0..served.len, None),
+                RangeSelection::Unsatisfiable => {
+                    (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into()))
+                }
+                RangeSelection::Partial(range) => {
+                    let content_range = format!("{}-{}", range.start, range.end - 1);
+                    (StatusCode::PARTIAL_CONTENT, range, Some(content_range))
+                }
+            };
+        let mut response = self.base_response(served, range.end - range.start);
         *response.status_mut() = status;
-        if let Some(shown) = shown {
-            let value = HeaderValue::try_from(format!("bytes {shown}/{}", entry.len))
+        if let Some(content_range) = content_range {
+            let value = HeaderValue::try_from(format!("bytes {content_range}/{}", served.len))
                 .expect("numbers make a header value");
             response.headers_mut().insert(CONTENT_RANGE, value);
         }
@@ -301,17 +311,17 @@ impl NarRequest<'_> {
     }
 
     /// `Accept-Ranges` is on every response, partial ones too: Nix resumes only if the last had it.
-    fn headers(&self, entry: &ServedFile, len: u64) -> Response<Body> {
-        let freshness = if self.cache.settings.public {
+    fn base_response(&self, served: &ServedFile, len: u64) -> Response<Body> {
+        let cache_control = if self.cache.settings.public {
             "public, max-age=31536000, immutable"
         } else {
             "private, max-age=31536000, immutable"
         };
-        let mut response = object(self.cache, NAR_TYPE, Body::empty());
+        let mut response = object_response(self.cache, NAR_TYPE, Body::empty());
         let headers = response.headers_mut();
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static(freshness));
-        headers.insert(ETAG, entry.etag.clone());
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
+        headers.insert(ETAG, served.etag.clone());
         if len > 0 {
             headers.insert(CONTENT_LENGTH, len.into());
         }
@@ -322,16 +332,16 @@ impl NarRequest<'_> {
 /// The file that a NAR's URL resolves to.
 struct ServedFile {
     nar_hash: NarHash,
-    content: Content,
+    content: FileEncoding,
     len: u64,
     etag: HeaderValue,
 }
 
 /// How a file's bytes are produced.
 #[derive(Clone, Copy)]
-enum Content {
+enum FileEncoding {
     /// The bytes come from the store as they are.
-    Served(NarEncoding),
+    Stored(NarEncoding),
     /// The NAR was uploaded in a compression that the store does not keep, so it is recompressed for each request.
     Recompressed(Compression),
 }
@@ -340,11 +350,11 @@ enum Content {
 ///
 /// Until a path in the cache references it, an upload is visible to existence checks but cannot be
 /// read.
-fn find(
+fn find_served_file(
     store: &Store,
     cache: &Cache,
     file: &NarFile,
-    reads: bool,
+    needs_body: bool,
 ) -> Result<Option<ServedFile>, StoreError> {
     let nar_hash = NarHash::from_bytes(file.hash);
     // Storage is shared by all caches, so knowing a hash must not grant access.
@@ -353,16 +363,16 @@ fn find(
     {
         match file.suffix {
             NarSuffix::Zstd => {
-                return Ok(Some(frames_entry(nar_hash, row.file_size, &row.file_hash)));
+                return Ok(Some(frames_file(nar_hash, row.file_size, &row.file_hash)));
             }
-            NarSuffix::Plain => return Ok(Some(plain_entry(nar_hash, row.nar_size))),
+            NarSuffix::Plain => return Ok(Some(plain_file(nar_hash, row.nar_size))),
             NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => {}
         }
     }
     let Some(upload) = store.visible_upload(&cache.name, &file.to_string())? else {
         return Ok(None);
     };
-    if reads && !store.shows_nar(&cache.name, &upload.nar_hash)? {
+    if needs_body && !store.shows_nar(&cache.name, &upload.nar_hash)? {
         return Ok(None);
     }
     let Some(row) = store.nar(&upload.nar_hash)? else {
@@ -370,34 +380,34 @@ fn find(
     };
     let recompressed = |compression| ServedFile {
         nar_hash: upload.nar_hash,
-        content: Content::Recompressed(compression),
+        content: FileEncoding::Recompressed(compression),
         len: upload.body_len,
         etag: etag(&upload.body_hash.nix32()),
     };
     Ok(Some(match file.suffix {
-        NarSuffix::Zstd => frames_entry(upload.nar_hash, row.file_size, &row.file_hash),
+        NarSuffix::Zstd => frames_file(upload.nar_hash, row.file_size, &row.file_hash),
         // An upload under the plain name whose length differs from the NAR's was compressed with gzip.
         NarSuffix::Plain if upload.body_len != row.nar_size => recompressed(Compression::Gzip),
-        NarSuffix::Plain => plain_entry(upload.nar_hash, row.nar_size),
+        NarSuffix::Plain => plain_file(upload.nar_hash, row.nar_size),
         NarSuffix::Xz => recompressed(Compression::Xz),
         NarSuffix::Bzip2 => recompressed(Compression::Bzip2),
         NarSuffix::Br => recompressed(Compression::Br),
     }))
 }
 
-fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> ServedFile {
+fn frames_file(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> ServedFile {
     ServedFile {
         nar_hash,
-        content: Content::Served(NarEncoding::Frames),
+        content: FileEncoding::Stored(NarEncoding::Frames),
         len,
         etag: etag(&file_hash.nix32()),
     }
 }
 
-fn plain_entry(nar_hash: NarHash, len: u64) -> ServedFile {
+fn plain_file(nar_hash: NarHash, len: u64) -> ServedFile {
     ServedFile {
         nar_hash,
-        content: Content::Served(NarEncoding::Plain),
+        content: FileEncoding::Stored(NarEncoding::Plain),
         len,
         etag: etag(&nar_hash.nix32()),
     }

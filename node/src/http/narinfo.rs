@@ -17,32 +17,32 @@ use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::narinfo_memory::NarinfoText;
 use crate::download::spec::DownloadSpec;
 use crate::http::body::Body;
-use crate::http::client::{NixRequest, own_paths, reads_zstd};
+use crate::http::client::{NixRequest, own_paths, supports_zstd};
 use crate::http::error::not_found;
-use crate::http::headers::revalidated;
-use crate::http::state::Server;
-use crate::http::target::{Object, Target};
-use crate::http::{Socket, check_request};
+use crate::http::headers::revalidated_response;
+use crate::http::state::HttpServer;
+use crate::http::target::{CacheObject, RequestTarget};
+use crate::http::{SocketKind, check_request};
 use crate::metrics::{Origin, Route};
 use crate::resolve::OwnPaths;
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
 pub(crate) fn from_memory<B>(
-    server: &Server,
+    server: &HttpServer,
     request: &Request<B>,
-    socket: Socket,
+    socket: SocketKind,
 ) -> Option<Response<Body>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
     }
-    let target = Target::parse(request.uri().path_and_query()?.as_str())?;
-    let Object::NarInfo(hash) = target.object? else {
+    let target = RequestTarget::parse(request.uri().path_and_query()?.as_str())?;
+    let CacheObject::NarInfo(hash) = target.object? else {
         return None;
     };
     let headers = request.headers();
     if headers.contains_key(AUTHORIZATION)
-        || !reads_zstd(headers)
+        || !supports_zstd(headers)
         || check_request(server, socket, request).is_err()
     {
         return None;
@@ -60,7 +60,7 @@ pub(crate) fn from_memory<B>(
 
 /// Serves a narinfo from the local store, or else from a source: a member, the bucket or an upstream.
 pub(crate) async fn get(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     cache: Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
@@ -85,20 +85,20 @@ pub(crate) async fn get(
 
 /// Serves from the store and caches the response.
 async fn from_store(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     cache: &Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
 ) -> Option<Response<Body>> {
-    let zstd = reads_zstd(&head.headers);
+    let is_zstd = supports_zstd(&head.headers);
     let mut rendered = server
         .local
         .cached_narinfo(&(cache.serial, hash))
-        .filter(|_| zstd);
+        .filter(|_| is_zstd);
     if rendered.is_none() {
         let reading = Arc::clone(server);
         let cache = Arc::clone(cache);
-        let read = server.read("narinfo", move |_| render(&reading, &cache, &hash, zstd));
+        let read = server.read("narinfo", move |_| render(&reading, &cache, &hash, is_zstd));
         rendered = read.await.ok().flatten();
     }
     Some(found(server, cache, &hash, &*rendered?, &head.headers))
@@ -106,7 +106,7 @@ async fn from_store(
 
 /// Serves the narinfo of a path that a source has.
 async fn from_source(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     cache: &Arc<Cache>,
     hash: &StorePathHash,
     head: &Parts,
@@ -125,13 +125,14 @@ async fn from_source(
     let info = path.info.clone();
     let origin = path.origin;
     let nix = if head.method == Method::GET {
-        NixRequest::of(head)
+        NixRequest::from_head(head)
     } else {
         None
     };
     resolver.narinfo_served(cache, &path, own_paths(head));
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
-    let wants_zstd = reads_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
+    let wants_zstd =
+        supports_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
     let narinfo = match path.nar.spec().file {
         // If an upstream competes with the members, the plain NAR is offered: an upstream can continue only that.
         Some(file)
@@ -152,15 +153,15 @@ async fn from_source(
         server.services.pusher_downloads.start(cache, path);
     }
     let rendered = NarinfoText::new(narinfo.print(&cache.settings.store_dir));
-    Some(answered(server, cache, &rendered, &head.headers, origin))
+    Some(counted(server, cache, &rendered, &head.headers, origin))
 }
 
 /// Renders the narinfo of a stored path. Clients without zstd are rare, so their variant is not cached.
 fn render(
-    server: &Server,
+    server: &HttpServer,
     cache: &Cache,
     hash: &StorePathHash,
-    zstd: bool,
+    is_zstd: bool,
 ) -> Result<Option<Arc<NarinfoText>>, StoreError> {
     let local = &server.local;
     let key = (cache.serial, *hash);
@@ -171,13 +172,13 @@ fn render(
     let Some(nar) = local.store.nar(&row.info.nar_hash)? else {
         return Ok(None);
     };
-    let narinfo = if zstd {
+    let narinfo = if is_zstd {
         zstd_narinfo(server, cache, row.info, (nar.file_hash, nar.file_size))
     } else {
         plain_narinfo(row.info)
     };
     let rendered = Arc::new(NarinfoText::new(narinfo.print(&cache.settings.store_dir)));
-    if zstd {
+    if is_zstd {
         local.narinfos.keep(key, Arc::clone(&rendered), epoch);
     }
     Ok(Some(rendered))
@@ -185,7 +186,7 @@ fn render(
 
 /// The narinfo that offers the stored frames: fewer bytes to send, and nothing to decompress here.
 fn zstd_narinfo(
-    server: &Server,
+    server: &HttpServer,
     cache: &Cache,
     info: PathInfo,
     (file_hash, file_size): (FileHash, u64),
@@ -220,7 +221,7 @@ fn plain_narinfo(info: PathInfo) -> NarInfo {
 }
 
 fn found(
-    server: &Server,
+    server: &HttpServer,
     cache: &Cache,
     hash: &StorePathHash,
     rendered: &NarinfoText,
@@ -230,11 +231,11 @@ fn found(
     if rendered.try_claim_touch(now) {
         server.local.store.touch(&cache.name, hash, now);
     }
-    answered(server, cache, rendered, request, Origin::Local)
+    counted(server, cache, rendered, request, Origin::Local)
 }
 
-fn answered(
-    server: &Server,
+fn counted(
+    server: &HttpServer,
     cache: &Cache,
     rendered: &NarinfoText,
     request: &HeaderMap,
@@ -243,7 +244,7 @@ fn answered(
     let metrics = &server.local.metrics;
     metrics.narinfo_hits(origin).inc();
     let tagged = (rendered.body.clone(), rendered.etag.clone());
-    let response = revalidated(cache, NARINFO_TYPE, tagged, request);
+    let response = revalidated_response(cache, NARINFO_TYPE, tagged, request);
     if response.status() == StatusCode::OK {
         metrics.sent(origin).inc_by(rendered.body.len() as u64);
     }

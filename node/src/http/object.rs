@@ -16,8 +16,8 @@ use crate::caches::debug_link::with_plain_archive;
 use crate::cluster::paths::debug_links;
 use crate::http::body::Body;
 use crate::http::error::not_found;
-use crate::http::headers::{etag, revalidated};
-use crate::http::state::Server;
+use crate::http::headers::{etag, revalidated_response};
+use crate::http::state::HttpServer;
 use crate::http::target::{BlobKey, BlobKind};
 use crate::metrics::Origin;
 use crate::service::caches::pinning::published_path;
@@ -30,7 +30,7 @@ pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
 
 /// `<hash>.ls`: the listing of a path's NAR.
 pub(crate) async fn listing(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     cache: Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
@@ -42,7 +42,7 @@ pub(crate) async fn listing(
         None => Ok(None),
     };
     let found = server.read("object", read).await;
-    found_or_not(
+    respond_or_404(
         server,
         &cache,
         (found, Origin::Local),
@@ -53,7 +53,7 @@ pub(crate) async fn listing(
 
 /// `pins/<name>`: the store path of a published pin, as one line.
 pub(crate) async fn pin(
-    server: &Server,
+    server: &HttpServer,
     cache: Arc<Cache>,
     name: String,
     head: &Parts,
@@ -75,15 +75,15 @@ pub(crate) async fn pin(
 }
 
 pub(crate) async fn blob(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     cache: Arc<Cache>,
     key: BlobKey,
     head: &Parts,
 ) -> Response<Body> {
     let of = Arc::clone(&cache);
     let kind = key.kind;
-    let wanted = key.clone();
-    let read = move |store: &Store| match (store.blob(&of.name, &key.stored())?, kind) {
+    let requested = key.clone();
+    let read = move |store: &Store| match (store.blob(&of.name, &key.store_key())?, kind) {
         (Some(text), BlobKind::DebugInfo) => with_plain_archive(store, &of, text).map(Some),
         (None, BlobKind::DebugInfo) => store.blob(&of.name, &key.text),
         (text, _) => Ok(text),
@@ -93,7 +93,7 @@ pub(crate) async fn blob(
     // A HEAD is only looked up locally, because `nix copy` uses it to find out what to upload.
     if matches!(found, Ok(None))
         && head.method == Method::GET
-        && let Some((blob, from)) = remote_blob(server, &cache, &wanted).await
+        && let Some((blob, from)) = remote_blob(server, &cache, &requested).await
     {
         found = Ok(Some(blob));
         origin = from;
@@ -102,7 +102,7 @@ pub(crate) async fn blob(
     if kind == BlobKind::BuildTrace
         && origin != Origin::Upstream
         && let Ok(Some(text)) = &found
-        && let Some(signed) = signed_trace(server, &cache, &wanted, text).await
+        && let Some(signed) = signed_trace(server, &cache, &requested, text).await
     {
         found = Ok(Some(signed));
     }
@@ -110,12 +110,12 @@ pub(crate) async fn blob(
         BlobKind::Log => "text/plain; charset=utf-8",
         BlobKind::Realisation | BlobKind::BuildTrace | BlobKind::DebugInfo => "application/json",
     };
-    found_or_not(server, &cache, (found, origin), content_type, head)
+    respond_or_404(server, &cache, (found, origin), content_type, head)
 }
 
 /// A build trace with the cache's signature, if this node can sign and the cache has the output.
 async fn signed_trace(
-    server: &Server,
+    server: &HttpServer,
     cache: &Arc<Cache>,
     key: &BlobKey,
     text: &[u8],
@@ -135,11 +135,11 @@ async fn signed_trace(
 }
 
 /// An object from the cluster, or else a build log or a realisation from an upstream. It is not stored.
-async fn remote_blob(server: &Server, cache: &Cache, key: &BlobKey) -> Option<(Bytes, Origin)> {
+async fn remote_blob(server: &HttpServer, cache: &Cache, key: &BlobKey) -> Option<(Bytes, Origin)> {
     let shared = server.services.shared_once_started(cache).await;
     if key.kind == BlobKind::DebugInfo {
         let (id, cluster) = shared?;
-        let key = key.stored();
+        let key = key.store_key();
         let link = blocking(move || debug_links::find_link(&cluster.view, id, &key)).await?;
         return Some((link, Origin::Peer));
     }
@@ -160,8 +160,8 @@ async fn remote_blob(server: &Server, cache: &Cache, key: &BlobKey) -> Option<(B
     Some((blob, Origin::Upstream))
 }
 
-fn found_or_not(
-    server: &Server,
+fn respond_or_404(
+    server: &HttpServer,
     cache: &Cache,
     (found, origin): (Result<Option<Bytes>, StoreError>, Origin),
     content_type: &'static str,
@@ -178,7 +178,7 @@ fn found_or_not(
 fn small(cache: &Cache, bytes: Bytes, content_type: &'static str, head: &Parts) -> Response<Body> {
     let etag = etag(&blake3::hash(&bytes).to_hex()[..32]);
     let content_type = HeaderValue::from_static(content_type);
-    revalidated(cache, content_type, (bytes, etag), &head.headers)
+    revalidated_response(cache, content_type, (bytes, etag), &head.headers)
 }
 
 const LOG_TIME_MAX: Duration = Duration::from_secs(60);

@@ -9,10 +9,10 @@ use hyper::{Method, Request, Response, StatusCode};
 use crate::caches::RESERVED;
 use crate::http::body::Body;
 use crate::http::request::parse_name;
-use crate::http::state::Server;
+use crate::http::state::HttpServer;
 
 /// Returns `None` unless the request is a browser's, for the page or one of its files.
-pub(super) fn answer<B>(server: &Server, request: &Request<B>) -> Option<Response<Body>> {
+pub(super) fn try_serve<B>(server: &HttpServer, request: &Request<B>) -> Option<Response<Body>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
     }
@@ -32,10 +32,10 @@ pub(super) fn answer<B>(server: &Server, request: &Request<B>) -> Option<Respons
     }
     if let Some(cache) = path.strip_suffix('/') {
         // The page finds its files by relative URLs, which also work below a proxy's prefix.
-        let moved = Response::builder()
+        let redirect = Response::builder()
             .status(StatusCode::FOUND)
             .header(LOCATION, format!("../{}", parse_name(cache).ok()?));
-        return moved.body(Body::empty()).ok();
+        return redirect.body(Body::empty()).ok();
     }
     // A private cache looks like one that does not exist.
     let status = if path.is_empty() || server.is_public(parse_name(path).ok()?.as_str()) {

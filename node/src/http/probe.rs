@@ -10,15 +10,15 @@ use hyper::StatusCode;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap};
 use prometheus_client::metrics::counter::Counter;
 
-use crate::http::request::Shared;
-use crate::http::state::Server;
+use crate::http::request::AppState;
+use crate::http::state::HttpServer;
 use crate::metrics::cluster::ClusterValues;
 use crate::prerequisites::unmet_prerequisites;
 use crate::service::status::overview::{brief, current};
 use crate::service::status::stalls::Stalls;
 
 /// The routes, without a prefix.
-pub(crate) fn routes() -> Router<Arc<Server>> {
+pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/", get(ABOUT))
         .route("/healthz", get("ok\n"))
@@ -27,7 +27,7 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
 }
 
 /// A node with a full disk is still ready: it can serve local and remote paths.
-async fn ready(server: Shared) -> (StatusCode, &'static str) {
+async fn ready(server: AppState) -> (StatusCode, &'static str) {
     if server.services.is_ready() {
         if server.local.is_full() {
             (StatusCode::OK, READY_BUT_FULL)
@@ -39,7 +39,7 @@ async fn ready(server: Shared) -> (StatusCode, &'static str) {
     }
 }
 
-async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
+async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     let metrics = &server.local.metrics;
     let usage = server.local.usage();
     let gauges = &metrics.store;
@@ -64,16 +64,16 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
         .set(builds.iter().filter(|build| build.is_awaited).count() as u64);
     // Writes near the size cap evict too, in the store.
     let gc = &metrics.gc;
-    raise(&gc.evicted_paths, server.local.store.evicted_paths());
-    raise(&gc.freed_bytes, server.local.store.freed_bytes());
+    raise_to(&gc.evicted_paths, server.local.store.evicted_paths());
+    raise_to(&gc.freed_bytes, server.local.store.freed_bytes());
     if let Some(bucket) = current(&server.services).await {
         let metrics = &server.local.metrics.bucket;
         let requests = bucket.requests;
         let all = requests.put + requests.get + requests.head + requests.list + requests.delete;
-        raise(&metrics.requests, all);
-        raise(&metrics.throttled, requests.throttled);
-        raise(&metrics.sent_bytes, requests.sent_bytes);
-        raise(&metrics.received_bytes, requests.received_bytes);
+        raise_to(&metrics.requests, all);
+        raise_to(&metrics.throttled, requests.throttled);
+        raise_to(&metrics.sent_bytes, requests.sent_bytes);
+        raise_to(&metrics.received_bytes, requests.received_bytes);
         metrics.waiting_paths.set(bucket.waiting);
         metrics.unreachable.set(u64::from(!bucket.reachable));
         metrics.damaged_packs.set(bucket.damaged);
@@ -139,7 +139,7 @@ Have the Nix of this machine substitute from one of its caches:  attic-node use 
 Push a path to one, with all that it refers to:                  attic-node push CACHE PATH
 ";
 /// Raises a counter to a total tracked elsewhere.
-fn raise(counter: &Counter, total: u64) {
+fn raise_to(counter: &Counter, total: u64) {
     counter.inc_by(total.saturating_sub(counter.get()));
 }
 
@@ -177,7 +177,7 @@ mod tests {
             },
             TokenStore::open(data.tokens()).unwrap(),
         ));
-        let status = async || ready(State(Server::new(&services))).await.0;
+        let status = async || ready(State(HttpServer::new(&services))).await.0;
         services.addresses.set(vec!["somewhere".into()]).unwrap();
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
         services.set_running(true);

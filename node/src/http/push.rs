@@ -28,8 +28,8 @@ use crate::api::{
 };
 use crate::auth::Caller;
 use crate::cluster::requests::countersign::reach_signer;
-use crate::http::request::{Reply, Shared, caller};
-use crate::http::state::{Server, acquire};
+use crate::http::request::{ApiResult, AppState, authenticate};
+use crate::http::state::{HttpServer, acquire};
 use crate::service::caches::manage::find_cache;
 use crate::service::push::commit::Committer;
 use crate::service::push::own_builds::awaited;
@@ -45,23 +45,23 @@ use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 
 /// The routes, below the API prefix. They need the admin token or push rights on the cache.
-pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
+pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/push", post(plan))
-        .route("/push/copies", post(copies))
-        .route("/push/private", post(private))
-        .route("/push/uses", post(uses))
-        .route("/push/{session}", delete(close))
+        .route("/push/copies", post(check_own_copies))
+        .route("/push/private", post(query_private_paths))
+        .route("/push/uses", post(report_uses))
+        .route("/push/{session}", delete(close_session))
         .route("/push/{session}/missing", post(missing))
-        .route("/push/{session}/chunks", put(chunks))
-        .route("/push/{session}/list/{path}", put(list))
+        .route("/push/{session}/chunks", put(put_chunks))
+        .route("/push/{session}/list/{path}", put(put_chunk_list))
         .route("/push/{session}/commit", post(commit))
         .layer(from_fn_with_state(Arc::clone(server), admit))
 }
 
 /// Refuses unauthenticated callers. A token's rights are checked later, once the cache is known.
-async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
-    let caller = caller(&server, request.headers());
+async fn admit(server: AppState, mut request: Request, next: Next) -> Response {
+    let caller = authenticate(&server, request.headers());
     if !matches!(caller, Caller::Token(_))
         && let Err(failure) = server.services.admitted(&caller)
     {
@@ -72,16 +72,19 @@ async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
 }
 
 /// A request in a session, from a caller that still has push rights on its cache.
-struct Pushing {
+struct SessionRequest {
     caller: Caller,
     id: String,
     session: Arc<Session>,
 }
 
-impl FromRequestParts<Arc<Server>> for Pushing {
+impl FromRequestParts<Arc<HttpServer>> for SessionRequest {
     type Rejection = Failure;
 
-    async fn from_request_parts(head: &mut Parts, server: &Arc<Server>) -> Result<Self, Failure> {
+    async fn from_request_parts(
+        head: &mut Parts,
+        server: &Arc<HttpServer>,
+    ) -> Result<Self, Failure> {
         let caller = Extension::<Caller>::from_request_parts(head, server).await;
         let Extension(caller) = caller.map_err(Failure::internal)?;
         let parameters = RawPathParams::from_request_parts(head, server).await;
@@ -92,8 +95,8 @@ impl FromRequestParts<Arc<Server>> for Pushing {
             .map_or("", |(_, id)| id)
             .to_owned();
         let session = server.services.sessions.find(&id, Instant::now())?;
-        check(server, &caller, &session.cache)?;
-        Ok(Pushing {
+        check_push_right(server, &caller, &session.cache)?;
+        Ok(SessionRequest {
             caller,
             id,
             session,
@@ -102,7 +105,7 @@ impl FromRequestParts<Arc<Server>> for Pushing {
 }
 
 /// Checks push rights on the cache `name`, whether or not it exists.
-fn check(server: &Server, caller: &Caller, name: &CacheName) -> Result<(), Failure> {
+fn check_push_right(server: &HttpServer, caller: &Caller, name: &CacheName) -> Result<(), Failure> {
     if server.services.rights(caller, name.as_str()).push {
         return Ok(());
     }
@@ -113,10 +116,14 @@ fn check(server: &Server, caller: &Caller, name: &CacheName) -> Result<(), Failu
     Err(Failure::new(ErrorKind::Forbidden, message))
 }
 
-async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Reply<PushPlanReply> {
-    let plan: PushPlan = server.json_within(request, body_max(&server)).await?;
+async fn plan(
+    server: AppState,
+    caller: Extension<Caller>,
+    request: Request,
+) -> ApiResult<PushPlanReply> {
+    let plan: PushPlan = server.read_json_within(request, body_max(&server)).await?;
     check_count("plan", plan.paths.len())?;
-    check(&server, &caller, &plan.cache)?;
+    check_push_right(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
     let paths = plan.paths.iter().map(|path| path.hash).collect();
     server.services.store_downloads_of(paths).await;
@@ -137,14 +144,14 @@ async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Re
     blocking(move || plan::plan(&services, &caller, &cache, &plan).map(Json)).await
 }
 
-async fn private(
-    server: Shared,
+async fn query_private_paths(
+    server: AppState,
     caller: Extension<Caller>,
     request: Request,
-) -> Reply<PrivateReply> {
-    let query: PrivateQuery = server.json_within(request, body_max(&server)).await?;
+) -> ApiResult<PrivateReply> {
+    let query: PrivateQuery = server.read_json_within(request, body_max(&server)).await?;
     check_count("query", query.paths.len())?;
-    check(&server, &caller, &query.cache)?;
+    check_push_right(&server, &caller, &query.cache)?;
     let Extension(caller) = caller;
     let report_unknown = query.report_unknown;
     let report = find_private(&server.services, caller, query).await;
@@ -156,14 +163,14 @@ async fn private(
     )))
 }
 
-async fn copies(
-    server: Shared,
+async fn check_own_copies(
+    server: AppState,
     caller: Extension<Caller>,
     request: Request,
-) -> Reply<UnreplicatedBuilds> {
-    let query: ReplicationQuery = server.json_within(request, body_max(&server)).await?;
+) -> ApiResult<UnreplicatedBuilds> {
+    let query: ReplicationQuery = server.read_json_within(request, body_max(&server)).await?;
     check_count("query", query.paths.as_ref().map_or(0, Vec::len))?;
-    check(&server, &caller, &query.cache)?;
+    check_push_right(&server, &caller, &query.cache)?;
     let cache = find_cache(&server.services, &query.cache)?;
     let hides_members = is_outsider(&caller, &cache);
     let findings = blocking(move || awaited(&server.services, &cache, query.paths.as_deref()));
@@ -174,14 +181,14 @@ async fn copies(
     Ok(Json(builds))
 }
 
-async fn uses(
-    server: Shared,
+async fn report_uses(
+    server: AppState,
     caller: Extension<Caller>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let uses: UsedPathsRequest = server.json_within(request, body_max(&server)).await?;
+    let uses: UsedPathsRequest = server.read_json_within(request, body_max(&server)).await?;
     check_count("list", uses.paths.len())?;
-    check(&server, &caller, &uses.cache)?;
+    check_push_right(&server, &caller, &uses.cache)?;
     blocking(move || note_uses(&server.services, &caller, &uses.paths)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -194,38 +201,41 @@ fn check_count(request: &str, paths: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn close(server: Shared, pushing: Pushing) -> Result<StatusCode, Failure> {
-    server.services.sessions.close(&pushing.id)?;
+async fn close_session(
+    server: AppState,
+    in_session: SessionRequest,
+) -> Result<StatusCode, Failure> {
+    server.services.sessions.close(&in_session.id)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 #[derive(Deserialize)]
-struct Hint {
+struct MissingChunksQuery {
     /// The path that most of the chunks belong to.
     path: Option<StorePath>,
 }
 
 async fn missing(
-    server: Shared,
-    pushing: Pushing,
-    Query(Hint { path }): Query<Hint>,
+    server: AppState,
+    in_session: SessionRequest,
+    Query(MissingChunksQuery { path }): Query<MissingChunksQuery>,
     request: Request,
 ) -> Result<Vec<u8>, Failure> {
-    let caller = pushing.caller;
-    let session = pushing.session;
+    let caller = in_session.caller;
+    let session = in_session.session;
     let local = Arc::clone(&server.local);
-    let pushing = Arc::clone(&session);
+    let seed_session = Arc::clone(&session);
     let cache = local.caches.find(session.cache.as_str());
     // A client that may not read the cache must not find out what the Nix store offers to its readers.
     let cache = cache.filter(|cache| {
         cache.settings.public || server.services.rights(&caller, cache.name.as_str()).pull
     });
     // Seeding imports chunks from this machine's Nix store, so that the client need not upload them.
-    let seed = move |ids: &[ChunkId]| local.seed(&*cache?, &path?, &pushing.lease, ids);
+    let seed = move |ids: &[ChunkId]| local.seed(&*cache?, &path?, &seed_session.lease, ids);
     let store = server.local.store.clone();
     let missing = if must_prove(&caller) {
         let len_max = (IDS_MAX * CHUNK_PROOF_LEN) as u64;
-        let proofs = parse_proofs(&server.bytes(request, len_max).await?)?;
+        let proofs = parse_proofs(&server.read_bytes(request, len_max).await?)?;
         let _permit = acquire(&server.proofs).await;
         blocking(move || {
             seed(&proofs.iter().map(|proof| proof.id).collect::<Vec<_>>());
@@ -233,7 +243,7 @@ async fn missing(
         })
         .await?
     } else {
-        let ids = parse_ids(&server.bytes(request, (IDS_MAX * 32) as u64).await?)?;
+        let ids = parse_ids(&server.read_bytes(request, (IDS_MAX * 32) as u64).await?)?;
         blocking(move || {
             seed(&ids);
             store.missing(&session.lease, &ids)
@@ -249,44 +259,52 @@ async fn missing(
 
 /// The offset of this part of a chunk list.
 #[derive(Deserialize)]
-struct ListQuery {
+struct ChunkListQuery {
     from: usize,
 }
 
-async fn list(
-    server: Shared,
-    Pushing { session, .. }: Pushing,
+async fn put_chunk_list(
+    server: AppState,
+    SessionRequest { session, .. }: SessionRequest,
     Path((_, path)): Path<(String, String)>,
-    Query(part): Query<ListQuery>,
+    Query(part): Query<ChunkListQuery>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
     let path: StorePathHash = path.parse().map_err(Failure::bad_request)?;
-    let body = server.bytes(request, body_max(&server)).await?;
+    let body = server.read_bytes(request, body_max(&server)).await?;
     session.list(path, part.from, &parse_ids(&body)?)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn body_max(server: &Server) -> u64 {
+fn body_max(server: &HttpServer) -> u64 {
     server.local.config.push.body_max
 }
 
-async fn chunks(server: Shared, pushing: Pushing, request: Request) -> Reply<ChunksReply> {
+async fn put_chunks(
+    server: AppState,
+    in_session: SessionRequest,
+    request: Request,
+) -> ApiResult<ChunksReply> {
     let (head, body) = request.into_parts();
-    let body = server.body(&head, body, body_max(&server))?;
+    let body = server.limit_body(&head, body, body_max(&server))?;
     let _permit = acquire(&server.uploads).await;
     let services = Arc::clone(&server.services);
-    let session = Arc::clone(&pushing.session);
+    let session = Arc::clone(&in_session.session);
     let work = move |body: &mut BodyReader| store_chunks(&services, &session, body);
     let stored = body.ingest(work).await?;
     let chunks =
-        stored.map_err(|failure| flag_if_full(&server.services, &pushing.session, failure))?;
+        stored.map_err(|failure| flag_if_full(&server.services, &in_session.session, failure))?;
     server.local.metrics.push.chunks.inc_by(u64::from(chunks));
     Ok(Json(ChunksReply { chunks }))
 }
 
-async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<CommitReply> {
-    let session = pushing.session;
-    let body = server.bytes(request, body_max(&server)).await?;
+async fn commit(
+    server: AppState,
+    in_session: SessionRequest,
+    request: Request,
+) -> ApiResult<CommitReply> {
+    let session = in_session.session;
+    let body = server.read_bytes(request, body_max(&server)).await?;
     let (commit, chunk_lists) = parse_commit(&body)?;
     drop(body);
     if commit.paths.len() > COMMIT_PATHS_MAX {
@@ -297,7 +315,7 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
         services: Arc::clone(&server.services),
         cache: find_cache(&server.services, &session.cache)?,
         session: Arc::clone(&session),
-        caller: pushing.caller,
+        caller: in_session.caller,
     };
     // The lock is held until the work is done, even if the client disconnects.
     let lock = match commit.paths.first() {

@@ -11,16 +11,16 @@ use hyper::Response;
 
 use crate::caches::Cache;
 use crate::http::body::Body;
-use crate::http::headers::{NAR_TYPE, object};
-use crate::http::state::Server;
+use crate::http::headers::{NAR_TYPE, object_response};
+use crate::http::state::HttpServer;
 use crate::metrics::Origin;
 use crate::sys::encode::encoded;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
 /// Handles `GET` of a NAR that has to be compressed again. Its first bytes are read before the status line is sent.
-pub(super) async fn recompressed(
-    server: &Arc<Server>,
+pub(super) async fn recompressed_response(
+    server: &Arc<HttpServer>,
     cache: &Cache,
     nar: NarHash,
     compression: Compression,
@@ -30,45 +30,45 @@ pub(super) async fn recompressed(
         Ok(store.open_nar(&nar)?.map(|nar| {
             let blocks = nar.plain(0..nar.row().nar_size);
             let current = Bytes::new();
-            encoded(Blocks { blocks, current }, compression).and_then(read_piece)
+            encoded(PlainNarReader { blocks, current }, compression).and_then(read_part)
         }))
     });
-    let failed = |error: &io::Error| tracing::error!(cause = chain(error), "recompress NAR");
-    let (first, encoder) = opened.await.ok()??.inspect_err(failed).ok()??;
-    let rest = stream::try_unfold(encoder, |encoder| blocking(|| read_piece(encoder)));
+    let log_failure = |error: &io::Error| tracing::error!(cause = chain(error), "recompress NAR");
+    let (first, encoder) = opened.await.ok()??.inspect_err(log_failure).ok()??;
+    let rest = stream::try_unfold(encoder, |encoder| blocking(|| read_part(encoder)));
     let server = Arc::clone(server);
-    let pieces = stream::iter([Ok(first)]).chain(rest).inspect(move |piece| {
+    let parts = stream::iter([Ok(first)]).chain(rest).inspect(move |part| {
         // The body owns the permit.
         let _permit = &permit;
-        match piece {
-            Ok(piece) => server.count_sent(Origin::Local, piece),
-            Err(error) => failed(error),
+        match part {
+            Ok(part) => server.count_sent(Origin::Local, part),
+            Err(error) => log_failure(error),
         }
     });
-    let body = axum::body::Body::from_stream(pieces);
-    Some(object(cache, NAR_TYPE, Body::routed(body)))
+    let body = axum::body::Body::from_stream(parts);
+    Some(object_response(cache, NAR_TYPE, Body::from_axum(body)))
 }
 
-type Encoder = Box<dyn Read + Send>;
+type CompressingReader = Box<dyn Read + Send>;
 
 /// The encoder's next bytes; `None` at the end.
-fn read_piece(encoder: Encoder) -> io::Result<Option<(Bytes, Encoder)>> {
-    let mut piece = Vec::with_capacity(PIECE_LEN);
-    let mut limited = encoder.take(PIECE_LEN as u64);
-    let len = limited.read_to_end(&mut piece)?;
-    Ok((len > 0).then(|| (piece.into(), limited.into_inner())))
+fn read_part(encoder: CompressingReader) -> io::Result<Option<(Bytes, CompressingReader)>> {
+    let mut part = Vec::with_capacity(PART_LEN);
+    let mut limited = encoder.take(PART_LEN as u64);
+    let len = limited.read_to_end(&mut part)?;
+    Ok((len > 0).then(|| (part.into(), limited.into_inner())))
 }
 
 /// Adapts the blocks of an uncompressed NAR to [`Read`].
-struct Blocks {
+struct PlainNarReader {
     blocks: NarBlockReader,
     current: Bytes,
 }
 
-impl Read for Blocks {
+impl Read for PlainNarReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.current.is_empty() {
-            let next = self.blocks.next_block_within(PIECE_LEN);
+            let next = self.blocks.next_block_within(PART_LEN);
             self.current = next.map_err(io::Error::other)?.unwrap_or_default();
         }
         let len = self.current.len().min(buffer.len());
@@ -77,4 +77,4 @@ impl Read for Blocks {
     }
 }
 
-const PIECE_LEN: usize = 256 << 10;
+const PART_LEN: usize = 256 << 10;

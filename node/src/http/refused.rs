@@ -25,7 +25,7 @@ impl RecentRefusals {
         })))
     }
 
-    pub(crate) fn note(&self, target: &str, failure: &Failure) {
+    pub(crate) fn record(&self, target: &str, failure: &Failure) {
         let cause = (failure.kind(), failure.to_string());
         self.0.lock().keep(target.into(), cause, 1, Instant::now());
     }

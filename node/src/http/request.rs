@@ -15,31 +15,38 @@ use crate::api::failure::Failure;
 use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::http::state::Server;
+use crate::http::state::HttpServer;
 use crate::service::caches::manage::find_cache;
 
 /// The server, as a route's handler receives it.
-pub(super) type Shared = State<Arc<Server>>;
-pub(super) type Reply<T> = Result<Json<T>, Failure>;
-pub(super) type Created<T> = Result<(StatusCode, Json<T>), Failure>;
+pub(super) type AppState = State<Arc<HttpServer>>;
+pub(super) type ApiResult<T> = Result<Json<T>, Failure>;
+pub(super) type CreatedResult<T> = Result<(StatusCode, Json<T>), Failure>;
 
-impl Server {
-    pub(super) async fn bytes(&self, request: Request, len_max: u64) -> Result<Bytes, Failure> {
+impl HttpServer {
+    pub(super) async fn read_bytes(
+        &self,
+        request: Request,
+        len_max: u64,
+    ) -> Result<Bytes, Failure> {
         let (head, body) = request.into_parts();
-        self.body(&head, body, len_max)?.read().await
+        self.limit_body(&head, body, len_max)?.read().await
     }
 
-    pub(super) async fn json<T: DeserializeOwned>(&self, request: Request) -> Result<T, Failure> {
-        self.json_within(request, JSON_LEN_MAX).await
+    pub(super) async fn read_json<T: DeserializeOwned>(
+        &self,
+        request: Request,
+    ) -> Result<T, Failure> {
+        self.read_json_within(request, JSON_LEN_MAX).await
     }
 
     /// Parses a JSON body of at most `len_max` bytes. An empty body counts as `{}`.
-    pub(super) async fn json_within<T: DeserializeOwned>(
+    pub(super) async fn read_json_within<T: DeserializeOwned>(
         &self,
         request: Request,
         len_max: u64,
     ) -> Result<T, Failure> {
-        let body = self.bytes(request, len_max).await?;
+        let body = self.read_bytes(request, len_max).await?;
         let text: &[u8] = if body.is_empty() { b"{}" } else { &body };
         serde_json::from_slice(text).map_err(Failure::bad_request)
     }
@@ -55,7 +62,7 @@ impl Server {
 
     /// The rights of a request's token on a cache.
     pub(super) fn rights(&self, headers: &HeaderMap, cache: &str) -> Rights {
-        self.services.rights(&caller(self, headers), cache)
+        self.services.rights(&authenticate(self, headers), cache)
     }
 }
 
@@ -64,7 +71,7 @@ pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
         .map_err(|error| Failure::new(ErrorKind::NoSuchCache, error))
 }
 
-pub(crate) fn caller(server: &Server, headers: &HeaderMap) -> Caller {
+pub(crate) fn authenticate(server: &HttpServer, headers: &HeaderMap) -> Caller {
     let presented = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let caller = server.services.authenticator.authenticate(presented);
     server.services.issuer_rights(caller)
@@ -74,4 +81,4 @@ const JSON_LEN_MAX: u64 = 1 << 20;
 
 /// Marks a request that came over the socket for the users of this machine.
 #[derive(Clone, Copy)]
-pub(super) struct Guest;
+pub(super) struct GuestMarker;

@@ -16,9 +16,11 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::http::client::{Client, ClientAddress};
-use crate::http::connection::{Activity, ConnectionState, Timeouts, Watched};
-use crate::http::{ConnectionService, Endpoint};
+use crate::http::client::{ClientAddress, ConnectedClient};
+use crate::http::connection::{
+    ConnectionActivity, ConnectionState, ConnectionTimeouts, TrackedStream,
+};
+use crate::http::{ConnectionService, HttpEndpoint};
 use crate::local::Local;
 use crate::sys::log::chain;
 use crate::sys::task::log_panic;
@@ -28,46 +30,46 @@ use crate::sys::task::log_panic;
 /// Dropping the future closes all connections at once.
 pub(crate) async fn serve<L: Listener<Addr: ClientAddress>>(
     mut listener: L,
-    endpoint: Endpoint,
+    endpoint: HttpEndpoint,
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut connections = Connections::new(endpoint, connections_max);
+    let mut connections = ConnectionPool::new(endpoint, connections_max);
     let mut sweep = interval(sweep_period(&connections.timeouts));
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => break,
-            (stream, from) = listener.accept() => connections.admit(stream, Client::new(&from)),
+            (stream, from) = listener.accept() => connections.admit(stream, ConnectedClient::new(&from)),
             Some(done) = connections.tasks.join_next_with_id() => connections.forget(done),
-            _ = sweep.tick(), if !connections.table.is_empty() => connections.sweep(),
+            _ = sweep.tick(), if !connections.by_task.is_empty() => connections.close_timed_out(),
         }
     }
     drop(listener);
-    connections.finish().await;
+    connections.shut_down().await;
 }
 
 /// The time between two checks for timeouts. It is short enough that none is late by more than a quarter.
-fn sweep_period(timeouts: &Timeouts) -> Duration {
+fn sweep_period(timeouts: &ConnectionTimeouts) -> Duration {
     let shortest = timeouts.head.min(timeouts.idle).min(timeouts.send);
     (shortest / 4).clamp(Duration::from_millis(10), Duration::from_secs(1))
 }
 
 /// The connections of one listener.
-struct Connections {
+struct ConnectionPool {
     local: Arc<Local>,
-    endpoint: Endpoint,
+    endpoint: HttpEndpoint,
     max: usize,
-    timeouts: Timeouts,
+    timeouts: ConnectionTimeouts,
     http: http1::Builder,
     start: Instant,
     tasks: JoinSet<()>,
-    table: HashMap<Id, (Arc<Activity>, AbortHandle)>,
+    by_task: HashMap<Id, (Arc<ConnectionActivity>, AbortHandle)>,
     graceful: GracefulShutdown,
 }
 
-impl Connections {
-    fn new(endpoint: Endpoint, max: usize) -> Connections {
+impl ConnectionPool {
+    fn new(endpoint: HttpEndpoint, max: usize) -> ConnectionPool {
         let config = &endpoint.server.local.config.http;
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
@@ -77,8 +79,8 @@ impl Connections {
             .max_buf_size(BUFFER_LEN_MAX)
             // A client may close its write side after sending a request.
             .half_close(true);
-        Connections {
-            timeouts: Timeouts {
+        ConnectionPool {
+            timeouts: ConnectionTimeouts {
                 head: config.header_timeout,
                 idle: config.idle_timeout,
                 send: config.send_idle_timeout,
@@ -89,7 +91,7 @@ impl Connections {
             http,
             start: Instant::now(),
             tasks: JoinSet::new(),
-            table: HashMap::new(),
+            by_task: HashMap::new(),
             graceful: GracefulShutdown::new(),
         }
     }
@@ -98,20 +100,20 @@ impl Connections {
     fn admit(
         &mut self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        client: Client,
+        client: ConnectedClient,
     ) {
-        if self.table.len() >= self.max && !self.close_longest_waiting() {
+        if self.by_task.len() >= self.max && !self.close_longest_waiting() {
             self.local.metrics.connections_refused.inc();
             return;
         }
-        let activity = Arc::new(Activity::new(self.start));
+        let activity = Arc::new(ConnectionActivity::new(self.start));
         let service = ConnectionService {
             endpoint: self.endpoint.clone(),
             activity: Arc::clone(&activity),
             client: Arc::new(client),
         };
         // The stream is tracked below TLS, so that the time limit of a request's head covers the handshake.
-        let stream = Watched::new(stream, Arc::clone(&activity));
+        let stream = TrackedStream::new(stream, Arc::clone(&activity));
         let http = self.http.clone();
         let watcher = self.graceful.watcher();
         let tls = self.endpoint.tls.clone();
@@ -133,22 +135,22 @@ impl Connections {
                 tracing::debug!(cause = chain(&error), "connection ended");
             }
         });
-        self.table.insert(handle.id(), (activity, handle));
+        self.by_task.insert(handle.id(), (activity, handle));
         self.local.metrics.connections.inc();
     }
 
     fn forget(&mut self, done: Result<(Id, ()), JoinError>) {
         let id = done.as_ref().map_or_else(JoinError::id, |(id, ())| *id);
         log_panic(done.map(drop));
-        if self.table.remove(&id).is_some() {
+        if self.by_task.remove(&id).is_some() {
             self.local.metrics.connections.dec();
         }
     }
 
-    fn sweep(&mut self) {
+    fn close_timed_out(&mut self) {
         let now = Instant::now();
-        for (activity, handle) in self.table.values() {
-            if let ConnectionState::Close(reason) = activity.verdict(now, &self.timeouts) {
+        for (activity, handle) in self.by_task.values() {
+            if let ConnectionState::TimedOut(reason) = activity.state_at(now, &self.timeouts) {
                 tracing::debug!(reason, "connection closed");
                 handle.abort();
             }
@@ -159,11 +161,11 @@ impl Connections {
     /// if all are busy.
     fn close_longest_waiting(&mut self) -> bool {
         let now = Instant::now();
-        let waiting = self.table.iter().filter_map(|(id, (activity, _))| {
-            match activity.verdict(now, &self.timeouts) {
-                ConnectionState::Close(_) => Some((0, 0, *id)),
+        let waiting = self.by_task.iter().filter_map(|(id, (activity, _))| {
+            match activity.state_at(now, &self.timeouts) {
+                ConnectionState::TimedOut(_) => Some((0, 0, *id)),
                 ConnectionState::Idle(since) => Some((1, since, *id)),
-                ConnectionState::Head(since) => Some((2, since, *id)),
+                ConnectionState::ReadingHead(since) => Some((2, since, *id)),
                 ConnectionState::Busy => None,
             }
         });
@@ -171,7 +173,7 @@ impl Connections {
         let Some((_, _, id)) = longest else {
             return false;
         };
-        if let Some((_, handle)) = self.table.remove(&id) {
+        if let Some((_, handle)) = self.by_task.remove(&id) {
             handle.abort();
             self.local.metrics.connections.dec();
         }
@@ -179,14 +181,14 @@ impl Connections {
     }
 
     /// Drains requests in flight until the timeout; idle connections close at once.
-    async fn finish(mut self) {
+    async fn shut_down(mut self) {
         let time_limit = self.local.config.http.shutdown_timeout;
         if timeout(time_limit, self.graceful.shutdown()).await.is_err() {
-            let connections = self.table.len();
+            let connections = self.by_task.len();
             tracing::warn!(connections, "closing connections still in use");
         }
         self.tasks.shutdown().await;
-        let left = i64::try_from(self.table.len()).unwrap_or(i64::MAX);
+        let left = i64::try_from(self.by_task.len()).unwrap_or(i64::MAX);
         self.local.metrics.connections.dec_by(left);
     }
 }

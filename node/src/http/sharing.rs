@@ -17,23 +17,23 @@ use crate::api::failure::Failure;
 use crate::api::sharing::{BuildReservations, MissingReference, ShareChange, SharingStatus};
 use crate::auth::Caller;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::http::request::{Reply, Shared};
-use crate::http::state::Server;
+use crate::http::request::{ApiResult, AppState};
+use crate::http::state::HttpServer;
 use crate::push_queue::reservations::ExecReservations;
 use crate::service::status::overview::sharing_for_guest;
 use crate::sys::task::blocking;
 
-pub(super) fn routes() -> Router<Arc<Server>> {
+pub(super) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/nix-store", get(show).post(change))
-        .route("/nix-store/paths", get(paths))
-        .route("/nix-store/missing", get(missing))
+        .route("/nix-store/paths", get(offered_paths))
+        .route("/nix-store/missing", get(missing_references))
         .route("/nix-store/private", post(remember_private))
         .route("/queue/reservations", post(reserve))
 }
 
-async fn reserve(server: Shared, request: Request) -> Result<StatusCode, Failure> {
-    let reservations: BuildReservations = server.json(request).await?;
+async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failure> {
+    let reservations: BuildReservations = server.read_json(request).await?;
     let files = ExecReservations::of_queue(&server.local.data.queue());
     blocking(move || {
         files.renew(
@@ -52,11 +52,11 @@ async fn reserve(server: Shared, request: Request) -> Result<StatusCode, Failure
 
 /// Records paths as private. A guest may name only paths in the Nix store, so that it cannot fill the node's memory.
 async fn remember_private(
-    server: Shared,
+    server: AppState,
     caller: Extension<Caller>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let mut hashes: Vec<StorePathHash> = server.json(request).await?;
+    let mut hashes: Vec<StorePathHash> = server.read_json(request).await?;
     blocking(move || {
         if *caller != Caller::Admin {
             let valid = server.local.nix_store.valid_among(&hashes);
@@ -71,7 +71,7 @@ async fn remember_private(
     .await
 }
 
-async fn show(server: Shared, caller: Extension<Caller>) -> Json<SharingStatus> {
+async fn show(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus> {
     let status = server.services.sharing_status();
     Json(if *caller == Caller::Admin {
         status
@@ -80,13 +80,13 @@ async fn show(server: Shared, caller: Extension<Caller>) -> Json<SharingStatus> 
     })
 }
 
-async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
-    let change = server.json(request).await?;
+async fn change(server: AppState, request: Request) -> ApiResult<SharingStatus> {
+    let change = server.read_json(request).await?;
     blocking(move || {
         if change == ShareChange::Builds(true)
-            && let Some(why) = server.services.sharing_status().offer.cannot_sign
+            && let Some(reason) = server.services.sharing_status().offer.cannot_sign
         {
-            return Err(conflict(why));
+            return Err(conflict(reason));
         }
         server.local.nix_store.switch.change(change)?;
         server.local.nix_store.refresh(&server.local.caches);
@@ -98,7 +98,10 @@ async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
     .await
 }
 
-async fn paths(server: Shared, RawQuery(query): RawQuery) -> Reply<BTreeSet<StorePath>> {
+async fn offered_paths(
+    server: AppState,
+    RawQuery(query): RawQuery,
+) -> ApiResult<BTreeSet<StorePath>> {
     let with_builds = query.and_then(|query| query.strip_prefix("builds=")?.parse().ok());
     let paths = blocking(move || {
         server
@@ -110,7 +113,7 @@ async fn paths(server: Shared, RawQuery(query): RawQuery) -> Reply<BTreeSet<Stor
     paths.map(Json).map_err(conflict)
 }
 
-async fn missing(server: Shared) -> Reply<Vec<MissingReference>> {
+async fn missing_references(server: AppState) -> ApiResult<Vec<MissingReference>> {
     let local = Arc::clone(&server.local);
     let missing = blocking(move || {
         local

@@ -14,7 +14,7 @@ use crate::service::Services;
 use crate::sys::task::blocking;
 
 /// The state that request handlers share.
-pub(crate) struct Server {
+pub(crate) struct HttpServer {
     pub(crate) local: Arc<Local>,
     pub(crate) services: Arc<Services>,
     pub(crate) hosts: AllowedHosts,
@@ -35,10 +35,10 @@ pub(crate) struct Server {
     pub(crate) proofs: Semaphore,
 }
 
-impl Server {
-    pub(crate) fn new(services: &Arc<Services>) -> Arc<Server> {
+impl HttpServer {
+    pub(crate) fn new(services: &Arc<Services>) -> Arc<HttpServer> {
         let config = &services.local.config;
-        Arc::new(Server {
+        Arc::new(HttpServer {
             local: Arc::clone(&services.local),
             services: Arc::clone(services),
             hosts: AllowedHosts(config.http.names()),
@@ -57,7 +57,7 @@ impl Server {
     /// thousands of stalled clients occupy little memory.
     pub(crate) fn block_len(&self) -> usize {
         let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);
-        (BLOCK_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
+        (BLOCK_BUDGET_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
     }
 
     /// Reads from the store on a blocking thread. A failure is recorded under `object`, the kind of thing being read.
@@ -87,7 +87,7 @@ const READ_AHEAD_MAX: usize = 32;
 /// The maximum concurrent recompressions. Each takes up to 10 MB for as long as its client reads.
 const RECOMPRESSIONS_MAX: usize = 32;
 /// The memory for the blocks of all bodies together, though each block has at least one chunk.
-const BLOCK_BYTES: usize = 32 << 20;
+const BLOCK_BUDGET_BYTES: usize = 32 << 20;
 /// Shorter blocks save nothing: a chunk is about this long.
 const BLOCK_LEN_MIN: usize = 64 << 10;
 /// This many narinfos, of at most a MiB each, are read and published at once.

@@ -10,29 +10,29 @@ use futures::future::{self, BoxFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::download::spec::{NarEncoding, Purpose};
-use crate::http::state::Server;
+use crate::http::state::HttpServer;
 use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::sys::task::blocking;
 
 /// Reads a stored NAR block by block. While few responses are in flight, it reads one block ahead of the socket.
-pub(crate) struct StoreReader {
-    server: Arc<Server>,
-    next: BoxFuture<'static, BlockRead>,
+pub(crate) struct StoredNarReader {
+    server: Arc<HttpServer>,
+    next: BoxFuture<'static, BlockReadResult>,
     /// The permit to read ahead. Permits are limited, so that hundreds of slow clients cannot buffer two blocks each.
     permit: Option<OwnedSemaphorePermit>,
     /// Repairs damage found while reading, at most once.
-    repair: Option<Repair>,
+    repair: Option<NarRepair>,
 }
 
-impl StoreReader {
+impl StoredNarReader {
     pub(crate) fn new(
-        server: &Arc<Server>,
-        first: BlockRead,
-        repair: Option<Repair>,
-    ) -> StoreReader {
+        server: &Arc<HttpServer>,
+        first: BlockReadResult,
+        repair: Option<NarRepair>,
+    ) -> StoredNarReader {
         server.nar_bodies.fetch_add(1, Ordering::Relaxed);
-        StoreReader {
+        StoredNarReader {
             server: Arc::clone(server),
             next: Box::pin(future::ready(first)),
             permit: None,
@@ -41,7 +41,7 @@ impl StoreReader {
     }
 
     /// Returns the next block of the `remaining` bytes. It must not be called again after an error.
-    pub(super) async fn next(&mut self, left: u64) -> Result<Option<Bytes>, StoreError> {
+    pub(super) async fn next_block(&mut self, left: u64) -> Result<Option<Bytes>, StoreError> {
         let (mut reader, block) = loop {
             let (reader, error) = match self.next.as_mut().await {
                 (reader, Ok(Some(block))) => break (reader, block),
@@ -73,7 +73,7 @@ impl StoreReader {
     }
 }
 
-impl Drop for StoreReader {
+impl Drop for StoredNarReader {
     fn drop(&mut self) {
         self.server.nar_bodies.fetch_sub(1, Ordering::Relaxed);
     }
@@ -83,7 +83,7 @@ impl Drop for StoreReader {
 ///
 /// Only damaged chunks are fetched. The client just sees a pause until the NAR is verified: its
 /// bytes are the same from every source.
-pub(crate) struct Repair {
+pub(crate) struct NarRepair {
     pub(crate) query: NarQuery,
     /// Hash of the frames already partly sent.
     pub(crate) file_hash: FileHash,
@@ -92,7 +92,7 @@ pub(crate) struct Repair {
     pub(crate) end: u64,
 }
 
-impl Repair {
+impl NarRepair {
     /// Refetches the NAR and reads the first block of the `remaining` bytes. On failure, returns `reader` and `error`.
     pub(crate) async fn resume(
         self,
@@ -100,7 +100,7 @@ impl Repair {
         left: u64,
         reader: NarBlockReader,
         error: StoreError,
-    ) -> BlockRead {
+    ) -> BlockReadResult {
         let repaired = services.resolver.repair(&self.query, Purpose::Client).await;
         let store = services.local.store.clone();
         let hash = self.query.nar;
@@ -132,4 +132,4 @@ pub(super) fn read_stored(
 }
 
 /// The result of a read, with the reader handed back.
-pub(crate) type BlockRead = (NarBlockReader, Result<Option<Bytes>, StoreError>);
+pub(crate) type BlockReadResult = (NarBlockReader, Result<Option<Bytes>, StoreError>);

@@ -10,16 +10,16 @@ use crate::caches::nar_file::{NarFile, PATH_PARAMETER};
 use crate::service::caches::pinning::is_pin_name;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Target<'a> {
+pub(crate) struct RequestTarget<'a> {
     /// The cache name segment, unvalidated.
     pub(crate) cache: &'a str,
     /// The requested object; `None` if its name is invalid.
-    pub(crate) object: Option<Object>,
+    pub(crate) object: Option<CacheObject>,
 }
 
 /// An object of a cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Object {
+pub(crate) enum CacheObject {
     /// `nix-cache-info`
     CacheInfo,
     /// `<hash>.narinfo`
@@ -30,7 +30,7 @@ pub(crate) enum Object {
         path: Option<StorePathHash>,
     },
     /// `nar/<hash of a path>.nar`, attic's URL for a NAR. Its clients cache that URL for a month.
-    NarOf(StorePathHash),
+    AtticNar(StorePathHash),
     /// `<hash>.ls`
     Listing(StorePathHash),
     /// `log/…`, `realisations/…`, `build-trace-v2/…`, `debuginfo/…`
@@ -59,59 +59,59 @@ pub(crate) enum BlobKind {
     DebugInfo,
 }
 
-impl<'a> Target<'a> {
+impl<'a> RequestTarget<'a> {
     /// Reads path and query of a request as they were sent; `None` for a target that is not below
     /// any cache.
-    pub(crate) fn parse(target: &'a str) -> Option<Target<'a>> {
+    pub(crate) fn parse(target: &'a str) -> Option<RequestTarget<'a>> {
         let (cache, rest) = target.strip_prefix('/')?.split_once('/')?;
-        let object = Object::parse(rest);
-        Some(Target { cache, object })
+        let object = CacheObject::parse(rest);
+        Some(RequestTarget { cache, object })
     }
 }
 
-impl Object {
-    fn parse(rest: &str) -> Option<Object> {
+impl CacheObject {
+    fn parse(rest: &str) -> Option<CacheObject> {
         if let Some(name) = rest.strip_prefix("log/") {
-            return log(name);
+            return parse_log_name(name);
         }
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
         if path == "nix-cache-info" {
-            return Some(Object::CacheInfo);
+            return Some(CacheObject::CacheInfo);
         }
         // A pin's name may end like that of another object.
         if let Some(name) = path.strip_prefix("pins/") {
             let name = percent_decode(name)?;
-            return is_pin_name(&name).then_some(Object::Pin(name));
+            return is_pin_name(&name).then_some(CacheObject::Pin(name));
         }
         if let Some(hash) = path.strip_suffix(".narinfo") {
-            return hash.parse().ok().map(Object::NarInfo);
+            return hash.parse().ok().map(CacheObject::NarInfo);
         }
         if let Some(hash) = path.strip_suffix(".ls") {
-            return hash.parse().ok().map(Object::Listing);
+            return hash.parse().ok().map(CacheObject::Listing);
         }
         let (folder, name) = path.split_once('/')?;
         match folder {
-            "nar" if name.len() == NAR_OF_LEN => {
+            "nar" if name.len() == ATTIC_NAR_NAME_LEN => {
                 let hash = name.strip_suffix(".nar")?.parse();
-                hash.ok().map(Object::NarOf)
+                hash.ok().map(CacheObject::AtticNar)
             }
-            "nar" => NarFile::parse(name).map(|file| Object::Nar {
+            "nar" => NarFile::parse(name).map(|file| CacheObject::Nar {
                 file,
-                path: path_of(query),
+                path: path_in_query(query),
             }),
-            "realisations" => blob(BlobKind::Realisation, name, realisation),
-            "build-trace-v2" => blob(BlobKind::BuildTrace, name, build_trace),
-            "debuginfo" => blob(BlobKind::DebugInfo, name, debug_info),
+            "realisations" => blob(BlobKind::Realisation, name, realisation_key),
+            "build-trace-v2" => blob(BlobKind::BuildTrace, name, build_trace_key),
+            "debuginfo" => blob(BlobKind::DebugInfo, name, debug_info_key),
             _ => None,
         }
     }
 }
 
 /// The length of a store path's hash, plus `.nar`.
-const NAR_OF_LEN: usize = 32 + 4;
+const ATTIC_NAR_NAME_LEN: usize = 32 + 4;
 
 /// The path that a query names, if any. Unknown parameters are ignored.
-fn path_of(query: &str) -> Option<StorePathHash> {
+fn path_in_query(query: &str) -> Option<StorePathHash> {
     let mut parameters = query.split('&').filter_map(|pair| pair.split_once('='));
     let (_, hash) = parameters.find(|(name, _)| *name == PATH_PARAMETER)?;
     hash.parse().ok()
@@ -119,7 +119,7 @@ fn path_of(query: &str) -> Option<StorePathHash> {
 
 /// A log's name may contain `?`, which some clients do not escape. The rest is part of the name if
 /// it ends in `.drv`, and a query otherwise.
-fn log(name: &str) -> Option<Object> {
+fn parse_log_name(name: &str) -> Option<CacheObject> {
     let name = match name.split_once('?') {
         Some((path, _)) if !name.ends_with(".drv") => path,
         _ => name,
@@ -129,27 +129,27 @@ fn log(name: &str) -> Option<Object> {
     })
 }
 
-fn realisation(name: &str) -> Option<String> {
+fn realisation_key(name: &str) -> Option<String> {
     let (hash, output) = name.strip_prefix("sha256:")?.split_once('!')?;
     let well_formed = is_hex(hash, 64) && is_output(output.strip_suffix(".doi")?);
     well_formed.then(|| format!("realisations/{name}"))
 }
 
-fn build_trace(name: &str) -> Option<String> {
+fn build_trace_key(name: &str) -> Option<String> {
     let (drv, output) = name.split_once('/')?;
     let well_formed = is_derivation(drv) && is_output(output.strip_suffix(".doi")?);
     well_formed.then(|| format!("build-trace-v2/{name}"))
 }
 
 /// The `.debug` suffix is optional; clients use both forms.
-fn debug_info(name: &str) -> Option<String> {
+fn debug_info_key(name: &str) -> Option<String> {
     let id = name.strip_suffix(".debug").unwrap_or(name);
     is_hex(id, 40).then(|| format!("debuginfo/{id}"))
 }
 
-fn blob(kind: BlobKind, name: &str, canonical: fn(&str) -> Option<String>) -> Option<Object> {
+fn blob(kind: BlobKind, name: &str, canonical: fn(&str) -> Option<String>) -> Option<CacheObject> {
     let text = canonical(&percent_decode(name)?)?;
-    Some(Object::Blob(BlobKey { kind, text }))
+    Some(CacheObject::Blob(BlobKey { kind, text }))
 }
 
 fn is_derivation(name: &str) -> bool {
@@ -188,20 +188,20 @@ mod tests {
     const HASH: &str = "0c5b8vw40d1178xlpddw65q9gf1h2186";
     const DRV: &str = "0c5b8vw40d1178xlpddw65q9gf1h2186-a.drv";
 
-    fn object(target: &str) -> Option<Object> {
-        let parsed = Target::parse(target)?;
+    fn object(target: &str) -> Option<CacheObject> {
+        let parsed = RequestTarget::parse(target)?;
         assert_eq!(parsed.cache, "main", "{target}");
         parsed.object
     }
 
-    fn nar(file: &str, path: Option<StorePathHash>) -> Object {
+    fn nar(file: &str, path: Option<StorePathHash>) -> CacheObject {
         let file = NarFile::parse(file).unwrap();
-        Object::Nar { file, path }
+        CacheObject::Nar { file, path }
     }
 
     fn blob_text(target: &str) -> Option<String> {
         match object(target)? {
-            Object::Blob(key) => Some(key.text),
+            CacheObject::Blob(key) => Some(key.text),
             other => panic!("{other:?}"),
         }
     }
@@ -211,19 +211,22 @@ mod tests {
         let hash: StorePathHash = HASH.parse().unwrap();
         let file = format!("{}.nar.zst", "1".repeat(52));
         let rows = [
-            ("/main/nix-cache-info".to_owned(), Object::CacheInfo),
-            ("/main/nix-cache-info?x=1".to_owned(), Object::CacheInfo),
-            (format!("/main/{HASH}.narinfo"), Object::NarInfo(hash)),
+            ("/main/nix-cache-info".to_owned(), CacheObject::CacheInfo),
+            (
+                "/main/nix-cache-info?x=1".to_owned(),
+                CacheObject::CacheInfo,
+            ),
+            (format!("/main/{HASH}.narinfo"), CacheObject::NarInfo(hash)),
             (
                 format!("/main/{HASH}.narinfo?x=/../"),
-                Object::NarInfo(hash),
+                CacheObject::NarInfo(hash),
             ),
-            (format!("/main/{HASH}.ls"), Object::Listing(hash)),
+            (format!("/main/{HASH}.ls"), CacheObject::Listing(hash)),
             (
                 "/main/pins/g%2B+.ls?x".to_owned(),
-                Object::Pin("g++.ls".to_owned()),
+                CacheObject::Pin("g++.ls".to_owned()),
             ),
-            (format!("/main/nar/{HASH}.nar"), Object::NarOf(hash)),
+            (format!("/main/nar/{HASH}.nar"), CacheObject::AtticNar(hash)),
             (format!("/main/nar/{file}"), nar(&file, None)),
             (
                 format!("/main/nar/{file}?hash={HASH}"),
@@ -248,17 +251,17 @@ mod tests {
     fn small_objects_have_one_spelling() {
         let hex = "a1".repeat(32);
         let id = "0f".repeat(20);
-        let (log, odd_log) = (format!("log/{DRV}"), format!("log/{HASH}-a?b=c.drv"));
+        let (parse_log_name, odd_log) = (format!("log/{DRV}"), format!("log/{HASH}-a?b=c.drv"));
         let doi = format!("realisations/sha256:{hex}!out.doi");
         let trace = format!("build-trace-v2/{DRV}/out.doi");
-        let debug_info = format!("debuginfo/{id}");
-        let canonical =
-            [&log, &odd_log, &doi, &trace, &debug_info].map(|target| (target.clone(), target));
+        let debug_info_key = format!("debuginfo/{id}");
+        let canonical = [&parse_log_name, &odd_log, &doi, &trace, &debug_info_key]
+            .map(|target| (target.clone(), target));
         let others = [
-            (format!("{log}?download=1"), &log),
+            (format!("{parse_log_name}?download=1"), &parse_log_name),
             (format!("log/{HASH}-a%3Fb%3dc.drv"), &odd_log),
             (format!("realisations/sha256%3A{hex}%21out.doi"), &doi),
-            (format!("{debug_info}.debug"), &debug_info),
+            (format!("{debug_info_key}.debug"), &debug_info_key),
         ];
         for (name, wanted) in canonical.into_iter().chain(others) {
             let text = blob_text(&format!("/main/{name}"));
@@ -304,7 +307,7 @@ mod tests {
             assert_eq!(object(&target), None, "{target}");
         }
         for target in ["", "/", "*", "main", "/main", "//", "/nix-cache-info"] {
-            let parsed = Target::parse(target);
+            let parsed = RequestTarget::parse(target);
             assert!(
                 parsed.is_none_or(|parsed| parsed.object.is_none()),
                 "{target}"

@@ -17,9 +17,9 @@ use crate::sys::stamp::Stamp;
 use crate::sys::tls::server::read_certified_key;
 
 pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
-    let seen = stamps(files);
+    let seen = file_stamps(files);
     let key = read_certified_key(&files.certificate, &files.key).ok();
-    let certificate = Renewable {
+    let certificate = ReloadingCertificate {
         current: Mutex::new((seen, key.map(Arc::new))),
         files: files.clone(),
     };
@@ -32,17 +32,17 @@ pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
 }
 
 #[derive(Debug)]
-struct Renewable {
+struct ReloadingCertificate {
     files: TlsConfig,
     current: Mutex<([Stamp; 2], Option<Arc<CertifiedKey>>)>,
 }
 
-impl ResolvesServerCert for Renewable {
+impl ResolvesServerCert for ReloadingCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let (seen, key) = &mut *self.current.lock();
-        let now = stamps(&self.files);
-        if now != *seen {
-            *seen = now;
+        let current_stamps = file_stamps(&self.files);
+        if current_stamps != *seen {
+            *seen = current_stamps;
             match read_certified_key(&self.files.certificate, &self.files.key) {
                 Ok(renewed) => *key = Some(Arc::new(renewed)),
                 // A renewal writes the two files one after the other.
@@ -57,6 +57,6 @@ impl ResolvesServerCert for Renewable {
     }
 }
 
-fn stamps(files: &TlsConfig) -> [Stamp; 2] {
+fn file_stamps(files: &TlsConfig) -> [Stamp; 2] {
     [Stamp::of(&files.certificate), Stamp::of(&files.key)]
 }

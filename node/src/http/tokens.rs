@@ -15,14 +15,14 @@ use crate::api::token::{
 };
 use crate::auth::Caller;
 use crate::auth::token::{derive_pull_only, issue};
-use crate::http::request::{Created, Reply, Shared};
-use crate::http::state::Server;
+use crate::http::request::{ApiResult, AppState, CreatedResult};
+use crate::http::state::HttpServer;
 use crate::service::errors::try_blocking;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
 /// The routes, below the prefix of the API.
-pub(crate) fn routes() -> Router<Arc<Server>> {
+pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/tokens", get(list).post(create))
         .route("/tokens/inspect", post(inspect))
@@ -31,17 +31,17 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
 }
 
 /// Routes that need no node token.
-pub(crate) fn open_routes() -> Router<Arc<Server>> {
+pub(crate) fn unauthenticated_routes() -> Router<Arc<HttpServer>> {
     Router::new().route("/tokens/exchange", post(exchange))
 }
 
-async fn list(server: Shared) -> Json<Vec<TokenView>> {
+async fn list(server: AppState) -> Json<Vec<TokenView>> {
     Json(server.services.tokens.list(unix_now()))
 }
 
-async fn create(server: Shared, request: Request) -> Created<TokenCreateReply> {
-    let wanted: TokenCreateRequest = server.json(request).await?;
-    let subject = wanted.subject.trim().to_owned();
+async fn create(server: AppState, request: Request) -> CreatedResult<TokenCreateReply> {
+    let requested: TokenCreateRequest = server.read_json(request).await?;
+    let subject = requested.subject.trim().to_owned();
     if !(1..=SUBJECT_LEN_MAX).contains(&subject.len()) || subject.contains(char::is_control) {
         let message =
             format!("a subject has 1 to {SUBJECT_LEN_MAX} bytes, and no control characters");
@@ -49,9 +49,9 @@ async fn create(server: Shared, request: Request) -> Created<TokenCreateReply> {
     }
     let created = try_blocking(move || {
         let now = unix_now();
-        let until = now.saturating_add(wanted.validity_seconds.min(VALIDITY_MAX));
+        let until = now.saturating_add(requested.validity_seconds.min(VALIDITY_MAX));
         let from = server.services.issue_time(&subject, now);
-        let created = made(&server, subject, wanted.caches, (from, until))?;
+        let created = create_token(&server, subject, requested.caches, (from, until))?;
         server.services.tokens.issue(created.view.clone(), now)?;
         Ok(created)
     });
@@ -59,8 +59,8 @@ async fn create(server: Shared, request: Request) -> Created<TokenCreateReply> {
 }
 
 /// Creates and signs a token.
-fn made(
-    server: &Server,
+fn create_token(
+    server: &HttpServer,
     subject: String,
     caches: CacheRights,
     (issued_at, expires_at): (u64, u64),
@@ -80,8 +80,8 @@ fn made(
 }
 
 /// Exchanges an identity provider's token. A refusal does not disclose its reason.
-async fn exchange(server: Shared, request: Request) -> Reply<TokenCreateReply> {
-    let TokenExchangeRequest { token } = server.json_within(request, EXCHANGE_LEN_MAX).await?;
+async fn exchange(server: AppState, request: Request) -> ApiResult<TokenCreateReply> {
+    let TokenExchangeRequest { token } = server.read_json_within(request, EXCHANGE_LEN_MAX).await?;
     let refused = |cause: &str| {
         tracing::info!(cause, "a token of an identity provider was refused");
         Failure::new(
@@ -97,13 +97,13 @@ async fn exchange(server: Shared, request: Request) -> Reply<TokenCreateReply> {
     let now = unix_now();
     // Inherit the issue time, so any later revocation of the subject covers this token.
     let times = (verified.issued_at.min(now), now + EXCHANGED_VALIDITY);
-    let created = made(&server, verified.subject, verified.caches, times)?;
+    let created = create_token(&server, verified.subject, verified.caches, times)?;
     let TokenView { id, subject, .. } = &created.view;
     tracing::info!(%id, subject, "a token of an identity provider was exchanged");
     Ok(Json(created))
 }
 
-async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<DerivedTokenReply> {
+async fn pull_only(server: AppState, caller: Extension<Caller>) -> ApiResult<DerivedTokenReply> {
     let Caller::Token(parent) = &*caller else {
         return Err(Failure::bad_request(
             "no token is derived from the admin token: create one",
@@ -123,8 +123,8 @@ async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<DerivedTo
     Err(Failure::new(ErrorKind::WrongToken, message))
 }
 
-async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {
-    let TokenInspectRequest { token } = server.json(request).await?;
+async fn inspect(server: AppState, request: Request) -> ApiResult<TokenReport> {
+    let TokenInspectRequest { token } = server.read_json(request).await?;
     let text = token.trim();
     let mut report = TokenReport {
         id: TokenId::of(text),
@@ -148,10 +148,10 @@ async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {
     Ok(Json(report))
 }
 
-async fn revoke(server: Shared, request: Request) -> Result<StatusCode, Failure> {
-    let what: TokenRevoke = server.json(request).await?;
+async fn revoke(server: AppState, request: Request) -> Result<StatusCode, Failure> {
+    let revocation: TokenRevoke = server.read_json(request).await?;
     try_blocking(move || {
-        server.services.tokens.revoke(&what, unix_now())?;
+        server.services.tokens.revoke(&revocation, unix_now())?;
         if let Some(cluster) = server.services.cluster.get() {
             let records = &cluster.owners.member_records;
             records

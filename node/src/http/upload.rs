@@ -25,12 +25,12 @@ use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::download::spec::NarEncoding;
 use crate::http::body::Body;
-use crate::http::ingest::{LimitedBody, announced_len, content_encoding};
+use crate::http::ingest::{LimitedBody, content_encoding, content_length};
 use crate::http::refused::WAIT_MAX;
-use crate::http::request::caller;
-use crate::http::state::{Server, acquire};
+use crate::http::request::authenticate;
+use crate::http::state::{HttpServer, acquire};
 use crate::http::target::BlobKind;
-use crate::http::target::{BlobKey, Object, Target};
+use crate::http::target::{BlobKey, CacheObject, RequestTarget};
 use crate::local::Local;
 use crate::resolve::NarQuery;
 use crate::service::Services;
@@ -41,42 +41,42 @@ use crate::sys::task::blocking;
 
 /// Handles a `PUT` to the target `name`. An upload becomes visible only when it is complete.
 pub(crate) async fn put(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     name: &str,
     head: &Parts,
     body: Incoming,
 ) -> Result<Response<Body>, Failure> {
-    let caller = caller(server, &head.headers);
-    let cache = Target::parse(head.uri.path()).map_or("", |target| target.cache);
+    let caller = authenticate(server, &head.headers);
+    let cache = RequestTarget::parse(head.uri.path()).map_or("", |target| target.cache);
     if !server.services.rights(&caller, cache).push {
         server.services.admitted(&caller)?;
     }
-    let target = Target::parse(name).ok_or_else(no_such_object)?;
+    let target = RequestTarget::parse(name).ok_or_else(no_such_object)?;
     let cache = server
         .local
         .caches
         .find(target.cache)
         .ok_or_else(no_such_cache)?;
-    let object = target.object.ok_or_else(|| misnamed(name))?;
+    let object = target.object.ok_or_else(|| invalid_name_error(name))?;
     let len_max = match &object {
-        Object::NarInfo(_) => NarInfo::LEN_MAX as u64,
+        CacheObject::NarInfo(_) => NarInfo::LEN_MAX as u64,
         // The bound that matters is on the decompressed NAR; no sane compressor expands it by half.
-        Object::Nar { .. } => server.local.config.store.nar_size_max.saturating_mul(3) / 2,
-        Object::Listing(_) => LISTING_LEN_MAX as u64,
-        Object::Blob(key) => key.len_max() as u64,
-        Object::NarOf(_) | Object::Pin(_) => return Err(misnamed(name)),
-        Object::CacheInfo => {
+        CacheObject::Nar { .. } => server.local.config.store.nar_size_max.saturating_mul(3) / 2,
+        CacheObject::Listing(_) => LISTING_LEN_MAX as u64,
+        CacheObject::Blob(key) => key.len_max() as u64,
+        CacheObject::AtticNar(_) | CacheObject::Pin(_) => return Err(invalid_name_error(name)),
+        CacheObject::CacheInfo => {
             let message = "nix-cache-info is made by the node; use `cache configure`";
             return Err(Failure::new(ErrorKind::MethodNotAllowed, message));
         }
     };
-    let mut body = server.body(head, axum::body::Body::new(body), len_max)?;
+    let mut body = server.limit_body(head, axum::body::Body::new(body), len_max)?;
     let refused = server.recent_refusals.find(name);
     if refused.is_some() {
-        body.idle = body.idle.min(WAIT_MAX);
+        body.idle_timeout = body.idle_timeout.min(WAIT_MAX);
     }
-    let taken = take(server, cache, object, head, body).await;
-    match (taken, refused) {
+    let received = receive(server, cache, object, head, body).await;
+    match (received, refused) {
         (Ok(()), _) => {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::CREATED;
@@ -90,7 +90,7 @@ pub(crate) async fn put(
         }
         (Err(failure), _) => {
             if failure.is_disk_full() {
-                server.recent_refusals.note(name, &failure);
+                server.recent_refusals.record(name, &failure);
             }
             Err(failure)
         }
@@ -98,37 +98,38 @@ pub(crate) async fn put(
 }
 
 /// Waits for a permit, then receives the object.
-async fn take(
-    server: &Arc<Server>,
+async fn receive(
+    server: &Arc<HttpServer>,
     cache: Arc<Cache>,
-    object: Object,
+    object: CacheObject,
     head: &Parts,
     body: LimitedBody,
 ) -> Result<(), Failure> {
     let permits = match object {
-        Object::NarInfo(_) => &server.narinfo_uploads,
+        CacheObject::NarInfo(_) => &server.narinfo_uploads,
         _ => &server.uploads,
     };
     let permit = acquire(permits).await;
-    if let Object::Nar { file, .. } = object {
+    if let CacheObject::Nar { file, .. } = object {
         return put_nar(server, cache, file, head, body).await;
     }
     let bytes = body.decode(content_encoding(&head.headers)?).await?;
     let metrics = &server.local.metrics.push;
     metrics.received_bytes.inc_by(bytes.len() as u64);
     match object {
-        Object::NarInfo(hash) => {
-            let caller = caller(server, &head.headers);
+        CacheObject::NarInfo(hash) => {
+            let caller = authenticate(server, &head.headers);
             put_narinfo(&server.services, (caller, cache), hash, bytes, permit).await
         }
-        Object::Listing(_) => blocking(move || check_listing(&bytes)).await,
-        Object::Blob(key) => {
+        CacheObject::Listing(_) => blocking(move || check_listing(&bytes)).await,
+        CacheObject::Blob(key) => {
             let local = Arc::clone(&server.local);
             blocking(move || put_blob(&local, &cache, &key, &bytes)).await
         }
-        Object::Nar { .. } | Object::NarOf(_) | Object::CacheInfo | Object::Pin(_) => {
-            Err(no_such_object())
-        }
+        CacheObject::Nar { .. }
+        | CacheObject::AtticNar(_)
+        | CacheObject::CacheInfo
+        | CacheObject::Pin(_) => Err(no_such_object()),
     }
 }
 
@@ -137,7 +138,7 @@ fn no_such_object() -> Failure {
 }
 
 /// Explains an invalid object name to an uploader. Readers just get a 404.
-fn misnamed(target: &str) -> Failure {
+fn invalid_name_error(target: &str) -> Failure {
     let path = target.split('?').next().unwrap_or(target);
     let name = path.splitn(3, '/').nth(2).unwrap_or_default();
     if let Some(file) = name.strip_prefix("nar/") {
@@ -196,14 +197,14 @@ async fn put_narinfo(
         path: Some(hash),
         encoding: NarEncoding::Plain,
     };
-    let mut taken = publish(None).await;
+    let mut received = publish(None).await;
     // Nix sends no NAR for a narinfo that the cache has served, as in `nix store sign`.
-    if matches!(taken, Err(PublishError::NarAbsent))
+    if matches!(received, Err(PublishError::NarAbsent))
         && let Some(_handle) = services.resolver.store_nar(&query).await
     {
-        taken = publish(Some(nar)).await;
+        received = publish(Some(nar)).await;
     }
-    let publication = taken.inspect_err(|_| services.refused())?;
+    let publication = received.inspect_err(|_| services.refused())?;
     // Signing on a peer can take a long time.
     drop(permit);
     let published: Result<(), _> = services
@@ -222,7 +223,7 @@ async fn put_narinfo(
 }
 
 async fn put_nar(
-    server: &Arc<Server>,
+    server: &Arc<HttpServer>,
     cache: Arc<Cache>,
     file: NarFile,
     head: &Parts,
@@ -232,7 +233,7 @@ async fn put_nar(
         let message = "a NAR is compressed by its file name, not by Content-Encoding";
         return Err(Failure::new(ErrorKind::Unsupported, message));
     }
-    if let Some(len) = announced_len(&head.headers) {
+    if let Some(len) = content_length(&head.headers) {
         let fits = server.services.blocking(move |services| {
             services.make_room(len)?;
             services.local.store.check_fits(len)
@@ -253,13 +254,13 @@ fn check_listing(text: &[u8]) -> Result<(), Failure> {
 
 fn put_blob(local: &Local, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
     key.check(bytes).map_err(Failure::bad_request)?;
-    let put = || local.store.put_blob(&cache.name, &key.stored(), bytes);
+    let put = || local.store.put_blob(&cache.name, &key.store_key(), bytes);
     cache
         .lifecycle
         .while_alive(put)
         .ok_or_else(no_such_cache)??;
     if key.kind == BlobKind::DebugInfo {
-        local.unattached.link_added(cache.serial, key.stored());
+        local.unattached.link_added(cache.serial, key.store_key());
     }
     local.unattached.request_search();
     Ok(())

@@ -26,7 +26,7 @@ use crate::cluster::network::query::{KeepRequest, PeerQuery};
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
-use crate::http::state::Server;
+use crate::http::state::HttpServer;
 use crate::http::{nar, narinfo};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -199,13 +199,13 @@ impl Member {
 
     /// Requests a narinfo from `main`.
     pub(super) async fn get_narinfo(&self, hash: StorePathHash) -> Response<Body> {
-        let server = Server::new(&self.services);
+        let server = HttpServer::new(&self.services);
         let head = Request::new(()).into_parts().0;
         narinfo::get(&server, self.cache("main"), hash, &head).await
     }
 
     pub(super) async fn get_nar(&self, cache: &str, wanted: &AnnouncedNar) -> Response<Body> {
-        let server = Server::new(&self.services);
+        let server = HttpServer::new(&self.services);
         let head = Request::new(()).into_parts().0;
         let file = NarFile::canonical(&wanted.nar);
         let path = None;

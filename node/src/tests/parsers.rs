@@ -18,7 +18,7 @@ use crate::cluster::network::query::{
     PeerQuery, PeerReply, PullReply, PullRequest, PulledChunk, SignReply,
 };
 use crate::fuzz;
-use crate::http::condition::{Selection, select};
+use crate::http::condition::{RangeSelection, select_range};
 use crate::http::host::AllowedHosts;
 use crate::nix_store::checked::Check;
 use crate::sys::tls::Certificate;
@@ -180,10 +180,10 @@ proptest! {
     #[test]
     fn a_range_selects_the_bytes_that_it_names(first in 0..20u64, last in 0..20u64, size in 0..20u64) {
         let named: Vec<u64> = (first..=last).filter(|at| *at < size).collect();
-        match select(Some(format!("bytes={first}-{last}").as_bytes()), None, b"", size) {
-            Selection::Part(part) => prop_assert!(part.eq(named)),
-            Selection::Unsatisfiable => prop_assert!(first <= last && named.is_empty()),
-            Selection::Whole => prop_assert!(first > last),
+        match select_range(Some(format!("bytes={first}-{last}").as_bytes()), None, b"", size) {
+            RangeSelection::Partial(part) => prop_assert!(part.eq(named)),
+            RangeSelection::Unsatisfiable => prop_assert!(first <= last && named.is_empty()),
+            RangeSelection::Full => prop_assert!(first > last),
         }
     }
 

@@ -23,7 +23,7 @@ use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
 use crate::http::nar;
-use crate::http::state::Server;
+use crate::http::state::HttpServer;
 use crate::tests::holders;
 use crate::tests::member::Member;
 use crate::tests::world::{Peer, Serving, noise, read};
@@ -133,7 +133,7 @@ impl Member {
         let head = Request::get("/").header(RANGE, range).body(()).unwrap();
         let cache = self.cache("main");
         let wanted = nar::NarTarget { file, path: None };
-        let server = Server::new(&self.services);
+        let server = HttpServer::new(&self.services);
         nar::get(&server, cache, wanted, &head.into_parts().0).await
     }
 }

@@ -28,8 +28,8 @@ use crate::cluster::network::query::{
     PushedByQuery, SecretText, SignRequest,
 };
 use crate::exchange::announced::AnnouncedNar;
-use crate::http::state::Server;
-use crate::http::{Endpoint, Socket};
+use crate::http::state::HttpServer;
+use crate::http::{HttpEndpoint, SocketKind};
 use crate::nix_store::checked::Check;
 use crate::tests::deltas::first_chunk;
 use crate::tests::member::Member;
@@ -193,7 +193,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
 
 /// axum has no list of a router's paths, but `Debug` shows them.
 fn routes(member: &Member) -> BTreeSet<String> {
-    let endpoint = Endpoint::new(&Server::new(&member.services), Socket::Tcp, None);
+    let endpoint = HttpEndpoint::new(&HttpServer::new(&member.services), SocketKind::Tcp, None);
     let shown = format!("{:?}", endpoint.routes);
     let quoted = shown.split('"').skip(1).step_by(2);
     let routes: BTreeSet<String> = quoted

@@ -10,8 +10,8 @@ use tokio::task::spawn_blocking;
 use crate::api::rights::Rights;
 use crate::api::token::TokenRevoke;
 use crate::auth::Caller;
-use crate::http::request::caller;
-use crate::http::state::Server;
+use crate::http::request::authenticate;
+use crate::http::state::HttpServer;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
 use crate::tests::member::{Member, parted};
@@ -45,7 +45,7 @@ impl Member {
 fn holder(at: &Member, token: &str) -> Caller {
     let bearer = format!("Bearer {token}").parse().unwrap();
     let headers = HeaderMap::from_iter([(AUTHORIZATION, bearer)]);
-    caller(&Server::new(&at.services), &headers)
+    authenticate(&HttpServer::new(&at.services), &headers)
 }
 
 fn rights(at: &Member, token: &str, cache: &str) -> Rights {
