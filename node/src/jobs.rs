@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::jobs::attach::Attacher;
-use crate::jobs::gc::collect::{Collector, Maintainer, UsePublisher};
-use crate::jobs::keys::resign::Resigner;
+use crate::jobs::attach::AttachmentLinker;
+use crate::jobs::gc::collect::{PathUseAnnouncer, StoreCollector, StoreMaintainer};
+use crate::jobs::keys::resign::PathResigner;
 use crate::jobs::keys::retire::KeyRetirer;
-use crate::jobs::state::Jobs;
+use crate::jobs::state::JobContext;
 use crate::sys::worker::Workers;
 
 pub(crate) mod attach;
 pub(crate) mod copies;
+pub(crate) mod eviction_guard;
 pub(crate) mod gc;
-pub(crate) mod guard;
 pub(crate) mod history;
 pub(crate) mod keys;
 pub(crate) mod member;
@@ -23,20 +23,20 @@ pub(crate) mod state;
 pub(crate) mod traffic;
 
 /// Starts the jobs that every node runs, whether or not it is in a cluster.
-pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
-    workers.spawn(Collector::new(Arc::clone(jobs)));
-    workers.spawn(UsePublisher {
+pub(crate) fn start(jobs: &Arc<JobContext>, workers: &mut Workers) {
+    workers.spawn(StoreCollector::new(Arc::clone(jobs)));
+    workers.spawn(PathUseAnnouncer {
         jobs: Arc::clone(jobs),
         schedule: Arc::default(),
     });
-    workers.spawn(Maintainer(Arc::clone(&jobs.local)));
+    workers.spawn(StoreMaintainer(Arc::clone(&jobs.local)));
     workers.spawn(traffic::TrafficSaver(Arc::clone(&jobs.local)));
-    workers.spawn(Attacher {
+    workers.spawn(AttachmentLinker {
         jobs: Arc::clone(jobs),
-        rested_at: Instant::now(),
+        next_run_at: Instant::now(),
     });
     workers.spawn(KeyRetirer(Arc::clone(jobs)));
-    workers.spawn(Resigner {
+    workers.spawn(PathResigner {
         jobs: Arc::clone(jobs),
         scans: Default::default(),
     });

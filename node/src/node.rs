@@ -105,7 +105,7 @@ impl Node {
         let (lock, services, first_start) = blocking(move || prepare(config, keys)).await?;
         let http = &services.local.config.http;
         let data = services.local.data.clone();
-        jobs::guard::guard_eviction(&services.jobs);
+        jobs::eviction_guard::install_eviction_guard(&services.jobs);
         if let Some(s3) = services.local.config.s3.clone() {
             let opened = crate::bucket::s3::open(&s3).await?;
             let _ = services.local.bucket.set(opened);

@@ -30,7 +30,7 @@ use crate::config::Config;
 use crate::download::Downloads;
 use crate::durable::check::BucketChecker;
 use crate::fetch_ahead::FetchAhead;
-use crate::jobs::state::Jobs;
+use crate::jobs::state::JobContext;
 use crate::local::Local;
 use crate::metrics::Metrics;
 use crate::resolve::Resolver;
@@ -64,7 +64,7 @@ pub(crate) mod status;
 /// Everything that the operations use. `Node` creates it once, and each request gets it behind an `Arc`.
 pub(crate) struct Services {
     pub(crate) local: Arc<Local>,
-    pub(crate) jobs: Arc<Jobs>,
+    pub(crate) jobs: Arc<JobContext>,
     /// The cluster, while this node is in one.
     pub(crate) cluster: ClusterSlot<Arc<Cluster>>,
     pub(crate) resolver: Arc<Resolver>,
@@ -126,7 +126,7 @@ impl Services {
             upstreams: Arc::new(Upstreams::new(&local, upstream_metrics)),
             cluster: ClusterSlot::default(),
         });
-        let jobs = Arc::new(Jobs::new(Arc::clone(&local)));
+        let jobs = Arc::new(JobContext::new(Arc::clone(&local)));
         Services {
             next_collection: Arc::new(NextCollection::new(Arc::clone(&jobs))),
             jobs,
@@ -188,7 +188,7 @@ impl Services {
             .cluster
             .set(parts.map(|cluster| Arc::new(cluster.for_jobs())));
         if parts.is_none() {
-            self.jobs.history.set_next_of_bucket(None);
+            self.jobs.history.set_next_bucket_run(None);
         }
         let Resolver {
             upstreams,

@@ -21,8 +21,8 @@ use crate::durable::check::{BucketChecker, bucket_failure, collection_failure};
 use crate::durable::collect::journal_cache::JournalCache;
 use crate::durable::collect::run::CollectError;
 use crate::durable::write_behind::BucketUploader;
-use crate::jobs::gc::collect::LOOK_INTERVAL;
-use crate::jobs::gc::retention::Paths;
+use crate::jobs::gc::collect::POLL_INTERVAL;
+use crate::jobs::gc::retention::ExpiredPathSet;
 use crate::jobs::history::GcHistory;
 use crate::sys::clock::until_next_second;
 use crate::sys::log::chain;
@@ -70,7 +70,7 @@ impl BucketCollector {
         if request.dry_run {
             return outcome;
         }
-        self.history.note_bucket(outcome.as_ref());
+        self.history.record_bucket_run(outcome.as_ref());
         let gc = &self.writer.context.local.metrics.gc;
         match &outcome {
             Ok(reply) if reply.stops.is_empty() => gc.bucket_runs.inc(),
@@ -109,7 +109,7 @@ impl BucketCollector {
     pub(crate) async fn dry_run(
         self: &Arc<Self>,
         force: bool,
-        without: Paths,
+        without: ExpiredPathSet,
     ) -> Result<BucketGcReply, Failure> {
         let gone = self.writer.blocking(move |writer| {
             let ClusterContext { local, view, .. } = &writer.context;
@@ -195,7 +195,7 @@ impl Worker for PeriodicCollector {
         let collector = &self.collector;
         let context = &collector.writer.context;
         if !context.is_keeper() {
-            collector.history.set_next_of_bucket(None);
+            collector.history.set_next_bucket_run(None);
             return Ok(until_next_second());
         }
         if Instant::now() >= self.due {
@@ -203,8 +203,8 @@ impl Worker for PeriodicCollector {
             self.due = Instant::now() + context.local.config.gc.interval;
         }
         let pause = self.due.saturating_duration_since(Instant::now());
-        collector.history.set_next_of_bucket(Some(pause));
-        Ok(pause.min(LOOK_INTERVAL))
+        collector.history.set_next_bucket_run(Some(pause));
+        Ok(pause.min(POLL_INTERVAL))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::paths::debug_links;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
-use crate::jobs::state::Jobs;
+use crate::jobs::state::JobContext;
 use crate::local::Local;
 use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
 use crate::local::rows::each_row;
@@ -24,12 +24,12 @@ use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// The worker that calls [`attach_uploads`] after each upload, and hourly. It pauses between runs to limit its CPU use.
-pub(crate) struct Attacher {
-    pub(crate) jobs: Arc<Jobs>,
-    pub(crate) rested_at: Instant,
+pub(crate) struct AttachmentLinker {
+    pub(crate) jobs: Arc<JobContext>,
+    pub(crate) next_run_at: Instant,
 }
 
-impl Worker for Attacher {
+impl Worker for AttachmentLinker {
     type Error = StoreError;
 
     fn name(&self) -> &'static str {
@@ -39,18 +39,19 @@ impl Worker for Attacher {
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let begun = Instant::now();
         attach_uploads(&self.jobs).await?;
-        self.rested_at = Instant::now() + REST_MIN.max(CpuShare::Unhurried.rest(begun.elapsed()));
+        self.next_run_at =
+            Instant::now() + PAUSE_MIN.max(CpuShare::Unhurried.rest(begun.elapsed()));
         Ok(Duration::from_secs(60 * 60))
     }
 
     async fn woken(&mut self) {
         self.jobs.local.unattached.added.notified().await;
-        sleep_until(self.rested_at).await;
+        sleep_until(self.next_run_at).await;
     }
 }
 
 /// Attaches all uploads so far whose paths are known.
-pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
+pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreError> {
     let jobs = Arc::clone(jobs);
     let attached = blocking(move || {
         let unattached = &jobs.local.unattached;
@@ -59,7 +60,7 @@ pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
             return Ok(());
         }
         for cache in jobs.local.caches.snapshot().values() {
-            attach(&jobs, cache, &mut orphans)
+            attach_in_cache(&jobs, cache, &mut orphans)
                 .and_then(|()| announce_debug_links(&jobs, cache, &mut orphans))
                 .inspect_err(|_| unattached.request_search())?;
         }
@@ -70,11 +71,11 @@ pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
 
 /// Deletes the attachments of evicted paths. For shared caches it only requests a sweep, so that other members take the
 /// attachments over first. Blocks.
-pub(crate) fn detach_evicted(jobs: &Jobs) -> Result<(), StoreError> {
+pub(crate) fn detach_evicted(jobs: &JobContext) -> Result<(), StoreError> {
     let store = &jobs.local.store;
     if let Some(cluster) = jobs.cluster.get() {
         cluster
-            .owners
+            .parts
             .promises
             .queue
             .request_sweep(SweepDepth::Store);
@@ -96,14 +97,14 @@ pub(crate) fn detach_evicted(jobs: &Jobs) -> Result<(), StoreError> {
 }
 
 /// Attaches one cache's uploads. Logs that match no path are added to `orphans`, and later runs skip them.
-fn attach(
-    jobs: &Jobs,
+fn attach_in_cache(
+    jobs: &JobContext,
     cache: &Cache,
     orphans: &mut BTreeSet<(u32, String)>,
 ) -> Result<(), StoreError> {
     let local = &*jobs.local;
     let cluster = jobs.cluster.get();
-    let paths = Paths {
+    let paths = PathMatcher {
         local,
         cache,
         announced: match (cache.settings.shared_as, &cluster) {
@@ -113,20 +114,20 @@ fn attach(
     };
     let mut logs = local.store.unattached_keys(&cache.name, LOGS)?;
     logs.retain(|key| !orphans.contains(&(cache.serial, key.clone())));
-    let mut ties = paths.of_realisations()?;
-    ties.extend(paths.of_logs(&mut logs)?);
-    for ties in ties.chunks(TIES_AT_ONCE) {
+    let mut links = paths.match_realisations()?;
+    links.extend(paths.match_logs(&mut logs)?);
+    for links in links.chunks(LINKS_AT_ONCE) {
         let attached = cache
             .lifecycle
-            .while_alive(|| local.store.attach(&cache.name, ties));
+            .while_alive(|| local.store.attach(&cache.name, links));
         attached.transpose()?;
     }
     orphans.extend(logs.into_iter().map(|key| (cache.serial, key)));
     if let Some(cluster) = jobs.cluster.get()
         && let Some(id) = cache.settings.shared_as
     {
-        for (hash, _) in ties {
-            cluster.owners.attachments.record_upload((id, hash));
+        for (hash, _) in links {
+            cluster.parts.attachments.record_upload((id, hash));
         }
     }
     Ok(())
@@ -134,7 +135,7 @@ fn attach(
 
 /// Announces the cache's links to debug information that are not in `done`, and adds them to it.
 fn announce_debug_links(
-    jobs: &Jobs,
+    jobs: &JobContext,
     cache: &Cache,
     done: &mut BTreeSet<(u32, String)>,
 ) -> Result<(), StoreError> {
@@ -146,7 +147,7 @@ fn announce_debug_links(
     let (Some(shared), Some(cluster)) = (shared, jobs.cluster.get()) else {
         return Ok(());
     };
-    let writer = cluster.owners.attachments.writer();
+    let writer = cluster.parts.attachments.writer();
     let mut commit = PendingCommit::default();
     let mut announced = Vec::new();
     for key in local.store.unattached_keys(&cache.name, DEBUG_LINKS)? {
@@ -166,20 +167,20 @@ fn announce_debug_links(
 }
 
 /// Finds the path that an upload belongs to, among a cache's paths on this node and in its cluster.
-struct Paths<'a> {
+struct PathMatcher<'a> {
     local: &'a Local,
     cache: &'a Cache,
     announced: Option<(CacheId, &'a DirectoryView)>,
 }
 
 /// Pairs of a path and the key of an upload that belongs to it.
-type Ties = Vec<(StorePathHash, String)>;
+type AttachmentLinks = Vec<(StorePathHash, String)>;
 
-impl Paths<'_> {
-    fn of_realisations(&self) -> Result<Ties, StoreError> {
+impl PathMatcher<'_> {
+    fn match_realisations(&self) -> Result<AttachmentLinks, StoreError> {
         let store = &self.local.store;
         let name = &self.cache.name;
-        let mut ties = Vec::new();
+        let mut links = Vec::new();
         for prefix in REALISATIONS {
             for key in store.unattached_keys(name, prefix)? {
                 let Some(hash) = store
@@ -192,47 +193,47 @@ impl Paths<'_> {
                     .announced
                     .is_some_and(|(id, view)| view.is_announced(id, &hash));
                 if is_announced || store.listed_path(name, &hash)?.is_some() {
-                    ties.push((hash, key));
+                    links.push((hash, key));
                 }
             }
         }
-        Ok(ties)
+        Ok(links)
     }
 
     /// Finds the path of each build log in `logs`. Only the logs that belong to no path remain in the set.
-    fn of_logs(&self, logs: &mut BTreeSet<String>) -> Result<Ties, StoreError> {
-        let mut ties = Vec::new();
+    fn match_logs(&self, logs: &mut BTreeSet<String>) -> Result<AttachmentLinks, StoreError> {
+        let mut links = Vec::new();
         if !logs.is_empty() {
             each_row(self.local, self.cache, |row| {
-                ties.extend(tie(&row.info, logs));
+                links.extend(match_log(&row.info, logs));
                 Ok(())
             })?;
         }
-        remove_tied(logs, &ties);
+        remove_matched(logs, &links);
         if !logs.is_empty()
             && let Some((id, view)) = self.announced
         {
             let records = view
                 .hashes(id)
                 .filter_map(|hash| view.unverified_path(id, &hash));
-            ties.extend(records.filter_map(|record| tie(&record.info, logs)));
+            links.extend(records.filter_map(|record| match_log(&record.info, logs)));
         }
-        remove_tied(logs, &ties);
-        Ok(ties)
+        remove_matched(logs, &links);
+        Ok(links)
     }
 }
 
-fn tie(info: &PathInfo, logs: &BTreeSet<String>) -> Option<(StorePathHash, String)> {
+fn match_log(info: &PathInfo, logs: &BTreeSet<String>) -> Option<(StorePathHash, String)> {
     let key = info.log_key().filter(|key| logs.contains(key))?;
     Some((*info.path.hash(), key))
 }
 
-fn remove_tied(logs: &mut BTreeSet<String>, ties: &Ties) {
-    for (_, key) in ties {
+fn remove_matched(logs: &mut BTreeSet<String>, links: &AttachmentLinks) {
+    for (_, key) in links {
         logs.remove(key);
     }
 }
 
 /// The minimum pause between runs, so that one scan covers all uploads of a push.
-const REST_MIN: Duration = Duration::from_millis(200);
-const TIES_AT_ONCE: usize = 512;
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const LINKS_AT_ONCE: usize = 512;

@@ -9,42 +9,42 @@ use std::sync::Arc;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::attachments::AttachmentCopier;
-use crate::jobs::copies::census::Census;
-use crate::jobs::copies::follow::PathFollower;
 use crate::jobs::copies::handover::HandoverJob;
-use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::copies::pulled::PulledPaths;
-use crate::jobs::copies::repair::Repair;
-use crate::jobs::copies::scans::Scans;
+use crate::jobs::copies::monitor::ReplicationMonitor;
+use crate::jobs::copies::pulled::PulledPathEvictor;
+use crate::jobs::copies::queue_worker::PathQueueWorker;
+use crate::jobs::copies::repair::CopyRepair;
+use crate::jobs::copies::responder::PromiseResponder;
+use crate::jobs::copies::scans::PathScanWorker;
 
-mod ask;
 pub(crate) mod attachments;
-mod census;
-mod follow;
 mod handover;
 pub(crate) mod leave;
 pub(crate) mod lost;
-pub(crate) mod promiser;
+mod monitor;
 pub(crate) mod pulled;
+mod queue_worker;
 pub(crate) mod repair;
+mod requester;
+pub(crate) mod responder;
 mod scans;
 mod schedule;
 pub(crate) mod shortfalls;
 mod sweep;
 
-pub(crate) fn start(
+pub(crate) fn start_workers(
     tasks: &ClusterTasks,
-    promiser: &Arc<Promiser>,
+    responder: &Arc<PromiseResponder>,
     copier: &Arc<AttachmentCopier>,
     planner: &Arc<PathPlanner>,
 ) {
-    tasks.start_worker(PathFollower::new(planner, promiser, copier));
-    let census = Census::new(Repair::new(planner, promiser), tasks);
-    tasks.start_worker(Scans::new(planner, census));
-    if promiser.context.local.store.usage().size_cap.is_some() {
-        tasks.start_worker(HandoverJob::new(planner, promiser));
+    tasks.start_worker(PathQueueWorker::new(planner, responder, copier));
+    let monitor = ReplicationMonitor::new(CopyRepair::new(planner, responder), tasks);
+    tasks.start_worker(PathScanWorker::new(planner, monitor));
+    if responder.context.local.store.usage().size_cap.is_some() {
+        tasks.start_worker(HandoverJob::new(planner, responder));
     }
-    if promiser.promises.is_temporary {
-        tasks.start_worker(PulledPaths::new(planner));
+    if responder.promises.is_temporary {
+        tasks.start_worker(PulledPathEvictor::new(planner));
     }
 }

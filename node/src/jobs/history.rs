@@ -16,22 +16,22 @@ use crate::sys::log::chain;
 pub(crate) struct GcHistory(Mutex<GcStatus>);
 
 impl GcHistory {
-    pub(super) fn note(&self, outcome: Result<&GcReply, &ExpireError>) {
+    pub(super) fn record_store_run(&self, outcome: Result<&GcReply, &ExpireError>) {
         let GcStatus { last, failed, .. } = &mut *self.0.lock();
         record(last, failed, outcome.cloned().map_err(|error| chain(error)));
     }
 
-    pub(crate) fn note_bucket(&self, outcome: Result<&BucketGcReply, &Failure>) {
+    pub(crate) fn record_bucket_run(&self, outcome: Result<&BucketGcReply, &Failure>) {
         let mut status = self.0.lock();
         let BucketGcStatus { last, failed, .. } = status.bucket.get_or_insert_default();
         record(last, failed, outcome.cloned().map_err(Failure::to_string));
     }
 
-    pub(super) fn set_next(&self, due: Duration) {
+    pub(super) fn set_next_store_run(&self, due: Duration) {
         self.0.lock().next_at = unix_now() + due.as_secs();
     }
 
-    pub(crate) fn set_next_of_bucket(&self, due: Option<Duration>) {
+    pub(crate) fn set_next_bucket_run(&self, due: Option<Duration>) {
         let mut status = self.0.lock();
         match due {
             Some(due) => status.bucket.get_or_insert_default().next_at = unix_now() + due.as_secs(),

@@ -8,12 +8,12 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::start::LogComponents;
 use crate::cluster::tasks::ClusterTasks;
-use crate::jobs::member::announce::{BacklogAnnouncer, ReadAnnouncer};
-use crate::jobs::member::cluster_key::RightsFollower;
+use crate::jobs::member::announce::{BacklogAnnouncer, UnstoredReadAnnouncer};
+use crate::jobs::member::cluster_key::ClusterKeyWorker;
 use crate::jobs::member::contact::ContactAnnouncer;
-use crate::jobs::member::pauses::{PauseAnnouncer, PauseFollower};
-use crate::jobs::member::persist::{MemberSaver, NameSaver};
-use crate::jobs::member::renewal::Renewer;
+use crate::jobs::member::pauses::{PauseAnnouncer, RelayAvoidanceUpdater};
+use crate::jobs::member::persist::{MembershipSaver, PeerNameSaver};
+use crate::jobs::member::renewal::CertificateRenewer;
 
 mod announce;
 pub(crate) mod cluster_key;
@@ -25,19 +25,19 @@ mod renewal;
 pub(crate) fn start(
     tasks: &ClusterTasks,
     context: &ClusterContext,
-    owners: &LogComponents,
+    parts: &LogComponents,
     addresses: &Arc<AddressBook>,
     names: &Arc<NodeNames>,
 ) {
-    let records = &owners.member_records;
-    tasks.start_worker(StepRetrier(Arc::clone(&owners.applier)));
-    tasks.start_worker(MemberSaver::new(owners, addresses));
-    tasks.start_worker(NameSaver::new(records, context, names));
-    tasks.start_worker(BacklogAnnouncer::new(owners));
-    tasks.start_worker(ReadAnnouncer(Arc::clone(&owners.retention)));
-    tasks.start_worker(ContactAnnouncer::new(&owners.writer, context));
+    let records = &parts.member_records;
+    tasks.start_worker(StepRetrier(Arc::clone(&parts.applier)));
+    tasks.start_worker(MembershipSaver::new(parts, addresses));
+    tasks.start_worker(PeerNameSaver::new(records, context, names));
+    tasks.start_worker(BacklogAnnouncer::new(parts));
+    tasks.start_worker(UnstoredReadAnnouncer(Arc::clone(&parts.retention)));
+    tasks.start_worker(ContactAnnouncer::new(&parts.writer, context));
     tasks.start_worker(PauseAnnouncer::new(records, context));
-    tasks.start_worker(PauseFollower::new(context));
-    tasks.start_worker(Renewer::new(records, context));
-    tasks.start_worker(RightsFollower::new(records, context));
+    tasks.start_worker(RelayAvoidanceUpdater::new(context));
+    tasks.start_worker(CertificateRenewer::new(records, context));
+    tasks.start_worker(ClusterKeyWorker::new(records, context));
 }

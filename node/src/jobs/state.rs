@@ -12,7 +12,7 @@ use crate::source::cluster_path::ClusterPaths;
 
 /// The context of the jobs that run for the node's entire life. `cluster` is set only while the node is a member, so a
 /// job reads it anew in each step.
-pub(crate) struct Jobs {
+pub(crate) struct JobContext {
     pub(crate) local: Arc<Local>,
     pub(crate) cluster: ClusterSlot<Arc<JobsCluster>>,
     pub(crate) history: Arc<GcHistory>,
@@ -20,15 +20,15 @@ pub(crate) struct Jobs {
 
 /// The cluster components that these jobs use while the node is a member.
 pub(crate) struct JobsCluster {
-    pub(crate) owners: LogComponents,
+    pub(crate) parts: LogComponents,
     pub(crate) context: ClusterContext,
     pub(crate) paths: Arc<ClusterPaths>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 
-impl Jobs {
-    pub(crate) fn new(local: Arc<Local>) -> Jobs {
-        Jobs {
+impl JobContext {
+    pub(crate) fn new(local: Arc<Local>) -> JobContext {
+        JobContext {
             local,
             cluster: ClusterSlot::default(),
             history: Arc::default(),

@@ -41,10 +41,10 @@ use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::leave::hand_over_attachments;
-use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::copies::repair::Repair;
+use crate::jobs::copies::repair::CopyRepair;
+use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::member;
-use crate::jobs::state::{Jobs, JobsCluster};
+use crate::jobs::state::{JobContext, JobsCluster};
 use crate::local::Local;
 use crate::provider::bucket::BucketProvider;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
@@ -74,7 +74,7 @@ pub(crate) struct Cluster {
     /// The parts that write this node's log or follow the directory, such as the announcer and the retention.
     pub(crate) owners: LogComponents,
     /// Replies to other members' requests to keep a copy of a path.
-    pub(crate) promiser: Arc<Promiser>,
+    pub(crate) promiser: Arc<PromiseResponder>,
     pub(crate) copier: Arc<AttachmentCopier>,
     pub(crate) context: ClusterContext,
     pub(crate) finder: Arc<PathFinder>,
@@ -110,7 +110,7 @@ impl Cluster {
     /// Starts all parts and their tasks, and returns the queues of runtime events, which the caller must handle.
     /// After an error, nothing is left running.
     pub(super) async fn start(
-        jobs: &Jobs,
+        jobs: &JobContext,
         resolver: &Resolver,
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
@@ -206,7 +206,11 @@ impl Cluster {
             builds: Builds::new(local.clone(), context.clone(), names.clone(), nix_stores),
             view: context.view.clone(),
             members: Arc::clone(&parts.member_records.members),
-            promiser: Arc::new(Promiser::new(&parts, Arc::clone(paths), tasks.clone())),
+            promiser: Arc::new(PromiseResponder::new(
+                &parts,
+                Arc::clone(paths),
+                tasks.clone(),
+            )),
             copier: Arc::new(AttachmentCopier::new(
                 parts.attachments.clone(),
                 tasks.clone(),
@@ -250,7 +254,7 @@ impl Cluster {
             &self.addresses,
             &self.names,
         );
-        copies::start(tasks, &self.promiser, &self.copier, &self.owners.planner);
+        copies::start_workers(tasks, &self.promiser, &self.copier, &self.owners.planner);
         tasks.start_worker(OfferAnnouncer::new(&self.providers.nix_store));
         tasks.start_worker(MemberStoreWatcher(Arc::clone(&self.sources.nix_stores)));
         tasks.start_worker(BuildClaimSender::new(&self.builds.exchange));
@@ -305,7 +309,7 @@ impl Cluster {
 
     pub(super) fn for_jobs(&self) -> JobsCluster {
         JobsCluster {
-            owners: self.owners.clone(),
+            parts: self.owners.clone(),
             context: self.context.clone(),
             paths: Arc::clone(self.paths()),
             bucket: self.bucket().cloned(),
@@ -336,8 +340,8 @@ impl Cluster {
     }
 
     /// Before a shutdown, hands newly pushed paths over to the peers and to the bucket's journal.
-    pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<Jobs>) {
-        let repair = Repair::new(&self.owners.planner, &self.promiser);
+    pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
+        let repair = CopyRepair::new(&self.owners.planner, &self.promiser);
         let _ = timeout(STOP_MAX, async {
             log_failure(
                 self.owners

@@ -32,7 +32,7 @@ async fn until_copied(from: &Member, to: &Member) {
     until("all copies", || (0..PATHS).all(is_copied)).await;
     let promises = from.cluster().owners.promises.clone();
     until("all copies to be known", || {
-        find_shortfalls(&promises).lacking == 0
+        find_shortfalls(&promises).missing == 0
     })
     .await;
 }

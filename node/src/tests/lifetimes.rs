@@ -55,7 +55,7 @@ impl Member {
         };
         let expired =
             self.work(move |services| expire(&services.jobs, order, Some(Duration::ZERO)));
-        let held_back = expired.await.unwrap().held_back.into_iter();
+        let held_back = expired.await.unwrap().blocked.into_iter();
         held_back.map(|held| held.why).collect()
     }
 }

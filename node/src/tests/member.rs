@@ -181,7 +181,11 @@ impl Member {
         };
         let asking = async {
             loop {
-                match cluster.promiser.answer(asker.id(), request.clone()).await[0] {
+                match cluster
+                    .promiser
+                    .handle_request(asker.id(), request.clone())
+                    .await[0]
+                {
                     KeepReply::Working => sleep(Duration::from_millis(20)).await,
                     answer => return answer,
                 }

@@ -17,7 +17,7 @@ use crate::caches::SharedCache;
 use crate::caches::publish::Arrival;
 use crate::cluster::network::query::{SignReply, SignRequest};
 use crate::cluster::requests::countersign::with_newest_signature;
-use crate::jobs::keys::resign::{Scan, sign_page};
+use crate::jobs::keys::resign::{ResignScan, sign_page};
 use crate::service::Services;
 use crate::service::caches::manage::{destroy_cache, replace_key};
 use crate::service::push::sign_for_peer::sign_for;
@@ -288,11 +288,11 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
             caches.replace_key(&main, Some(secret), old_until).unwrap()
         };
         // The cluster does not know these keys, so an adoption would take them away.
-        parts.owners.applier.with_adoption_paused(|| {
+        parts.parts.applier.with_adoption_paused(|| {
             rotate("retired", 2, None);
             let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
             caches.retire_keys(&main, u64::MAX).unwrap();
-            let mut position = Scan::new(at_start.public_key().unwrap());
+            let mut position = ResignScan::new(at_start.public_key().unwrap());
             sign_page(
                 &parts,
                 &SharedCache::from_cache(&at_start).unwrap(),

@@ -24,7 +24,7 @@ use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::replica::change_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::tasks::ClusterTasks;
-use crate::jobs::copies::ask::{begin_searches, run_searches};
+use crate::jobs::copies::requester::{begin_searches, run_searches};
 use crate::sys::recent::{Recent, recent};
 
 /// Transfers attachments for the queue worker, for leaving, and on a member's request. It stores only bytes that
@@ -46,11 +46,11 @@ pub(crate) struct AttachmentCopier {
 }
 
 /// An attachment that no member has taken over.
-pub(crate) struct Untaken {
+pub(crate) struct UntransferredAttachment {
     pub(crate) path: PathKey,
     pub(crate) key: String,
     /// Whether a member is fetching it.
-    pub(crate) is_moving: bool,
+    pub(crate) is_in_transfer: bool,
 }
 
 impl AttachmentCopier {
@@ -66,7 +66,7 @@ impl AttachmentCopier {
             planned: Mutex::default(),
             planned_fetches: Semaphore::new(FETCHES_MAX),
             working: Mutex::default(),
-            failed: Mutex::new(recent(FAILED_FOR, WORKING_MAX)),
+            failed: Mutex::new(recent(FAILED_TTL, WORKING_MAX)),
         }
     }
 
@@ -122,14 +122,14 @@ impl AttachmentCopier {
         mut hashes: Vec<StorePathHash>,
     ) -> Result<Vec<StorePathHash>, ShareError> {
         let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
-        let untaken = self.hand_over(&paths, SearchGoal::Evict).await?;
-        hashes.retain(|hash| untaken.iter().all(|untaken| untaken.path != (id, *hash)));
+        let unmoved = self.hand_over(&paths, SearchGoal::Evict).await?;
+        hashes.retain(|hash| unmoved.iter().all(|unmoved| unmoved.path != (id, *hash)));
         if let Some(cache) = self.context.local.caches.find_shared(&id) {
             self.blocking(move |copier| copier.context.local.store.detach(&cache.name, &hashes))
                 .await?;
         }
-        let moving = untaken.iter().filter(|untaken| untaken.is_moving);
-        Ok(moving.map(|untaken| untaken.path.1).collect())
+        let in_transfer = unmoved.iter().filter(|unmoved| unmoved.is_in_transfer);
+        Ok(in_transfer.map(|unmoved| unmoved.path.1).collect())
     }
 
     /// The connected readers of a path's cache, beginning with its pushers.
@@ -193,40 +193,40 @@ impl AttachmentCopier {
         self: &Arc<Self>,
         paths: &[PathKey],
         goal: SearchGoal,
-    ) -> Result<Vec<Untaken>, ShareError> {
+    ) -> Result<Vec<UntransferredAttachment>, ShareError> {
         let paths = paths.to_vec();
         let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
-        let mut untaken = offer.untaken;
+        let mut unmoved = offer.unmoved;
         for (id, offered) in offer.by_cache {
-            for batch in offered.chunks(OFFERED_AT_ONCE) {
-                let builds = batch.iter().map(|(build, _)| *build).collect();
+            for batch in offered.chunks(OFFERED_PER_REQUEST) {
+                let versions = batch.iter().map(|(version, _)| *version).collect();
                 let (members, searches) =
-                    begin_searches(&self.attachments.promises, id, builds, goal).await;
+                    begin_searches(&self.attachments.promises, id, versions, goal).await;
                 let searches = run_searches(searches, batch, |node, items| {
-                    let attachments = items.into_iter().map(|(build, key)| (build.hash, key));
+                    let attachments = items.into_iter().map(|(version, key)| (version.hash, key));
                     let request = AttachmentRequest {
                         cache: id,
                         attachments: attachments.collect(),
                         is_parting: goal == SearchGoal::Leave,
                     };
-                    self.ask(&members, node, request)
+                    self.request_takeover(&members, node, request)
                 });
-                for ((build, key), search) in batch.iter().zip(searches.await) {
+                for ((version, key), search) in batch.iter().zip(searches.await) {
                     if search.successor().is_none() {
-                        untaken.push(Untaken {
-                            path: (id, build.hash),
+                        unmoved.push(UntransferredAttachment {
+                            path: (id, version.hash),
                             key: key.clone(),
-                            is_moving: search.has(KeepReply::Working),
+                            is_in_transfer: search.has(KeepReply::Working),
                         });
                     }
                 }
             }
         }
-        Ok(untaken)
+        Ok(unmoved)
     }
 
     /// Announces the attachments of live paths, and lists them.
-    fn offer(&self, paths: &[PathKey]) -> Result<Offer, ShareError> {
+    fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut live = Vec::new();
         let mut commit = PendingCommit::default();
@@ -239,18 +239,18 @@ impl AttachmentCopier {
             }
         }
         log_failure(commit.wait());
-        let mut offer = Offer::default();
-        for (cache, build) in live {
-            let announced = self.attachments.announced(&cache, &build.hash)?;
-            for blob in local.store.attachments(&cache.name, &build.hash)? {
+        let mut offer = AttachmentOffer::default();
+        for (cache, version) in live {
+            let announced = self.attachments.announced(&cache, &version.hash)?;
+            for blob in local.store.attachments(&cache.name, &version.hash)? {
                 if announced.iter().any(|record| record.key == blob.key) {
                     let of_cache = offer.by_cache.entry(cache.id).or_default();
-                    of_cache.push((build, blob.key));
+                    of_cache.push((version, blob.key));
                 } else {
-                    offer.untaken.push(Untaken {
-                        path: (cache.id, build.hash),
+                    offer.unmoved.push(UntransferredAttachment {
+                        path: (cache.id, version.hash),
                         key: blob.key,
-                        is_moving: false,
+                        is_in_transfer: false,
                     });
                 }
             }
@@ -258,7 +258,7 @@ impl AttachmentCopier {
         Ok(offer)
     }
 
-    async fn ask(
+    async fn request_takeover(
         &self,
         members: &CacheMembers,
         node: NodeId,
@@ -266,40 +266,40 @@ impl AttachmentCopier {
     ) -> Vec<KeepReply> {
         let count = request.attachments.len();
         if members.supports_attachments(node)
-            && let Ok(answers) = self.context.call(node, request).await
-            && answers.len() == count
+            && let Ok(replies) = self.context.call(node, request).await
+            && replies.len() == count
         {
-            return answers;
+            return replies;
         }
         vec![KeepReply::Declined; count]
     }
 
     /// Handles a member's request to take over attachments. It confirms those that are on disk with their records, and
     /// starts to fetch the others. This call blocks.
-    pub(crate) fn answer(
+    pub(crate) fn reply_to_request(
         self: &Arc<Self>,
         from: NodeId,
         request: AttachmentRequest,
     ) -> Result<Vec<KeepReply>, ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
-        let mut answers = vec![KeepReply::Declined; request.attachments.len()];
+        let mut replies = vec![KeepReply::Declined; request.attachments.len()];
         let Some(cache) = local.caches.find_shared(&request.cache) else {
-            return Ok(answers);
+            return Ok(replies);
         };
         if self.attachments.promises.is_leaving() || !view.may_read(from, cache.id) {
-            return Ok(answers);
+            return Ok(replies);
         }
         let takes_any = request.is_parting && local.config.cluster.copies != CopyPolicy::Own;
-        for (answer, (hash, key)) in answers.iter_mut().zip(request.attachments) {
+        for (reply, (hash, key)) in replies.iter_mut().zip(request.attachments) {
             if takes_any || self.attachments.is_promised_here(&cache, &hash)? {
-                *answer = self.take(from, &cache, hash, key)?;
+                *reply = self.take_over(from, &cache, hash, key)?;
             }
         }
         view.sync_logs()?;
-        Ok(answers)
+        Ok(replies)
     }
 
-    fn take(
+    fn take_over(
         self: &Arc<Self>,
         from: NodeId,
         cache: &SharedCache,
@@ -346,15 +346,15 @@ impl HasLogWriter for AttachmentCopier {
 
 /// The attachments to offer to other members, each as its path and key.
 #[derive(Default)]
-struct Offer {
+struct AttachmentOffer {
     by_cache: BTreeMap<CacheId, Vec<(PathVersion, String)>>,
     /// The attachments without a record, which no member could accept.
-    untaken: Vec<Untaken>,
+    unmoved: Vec<UntransferredAttachment>,
 }
 
 const FETCHES_MAX: usize = 4;
 const PLANNED_MAX: usize = 4096;
 const WORKING_MAX: usize = 1024;
 /// This many attachments fit into a request even with the longest keys.
-const OFFERED_AT_ONCE: usize = 64;
-const FAILED_FOR: Duration = Duration::from_secs(15);
+const OFFERED_PER_REQUEST: usize = 64;
+const FAILED_TTL: Duration = Duration::from_secs(15);

@@ -21,8 +21,8 @@ use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::promises::capacity::HandoverRound;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::jobs::copies::ask::Asker;
-use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::copies::requester::PromiseRequester;
+use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::clock::until_next_second;
 use crate::sys::worker::Worker;
 
@@ -30,25 +30,28 @@ use crate::sys::worker::Worker;
 /// only on a node that has a size cap.
 pub(super) struct HandoverJob {
     planner: Arc<PathPlanner>,
-    promiser: Arc<Promiser>,
+    responder: Arc<PromiseResponder>,
     pause: Duration,
 }
 
 impl HandoverJob {
-    pub(super) fn new(planner: &Arc<PathPlanner>, promiser: &Arc<Promiser>) -> HandoverJob {
+    pub(super) fn new(
+        planner: &Arc<PathPlanner>,
+        responder: &Arc<PromiseResponder>,
+    ) -> HandoverJob {
         HandoverJob {
             planner: Arc::clone(planner),
-            promiser: Arc::clone(promiser),
-            pause: LOOK_EVERY,
+            responder: Arc::clone(responder),
+            pause: CHECK_INTERVAL,
         }
     }
 
     /// Hands paths over in the given order, until `excess` bytes are freed or in transfer.
-    async fn hand_over(&self, paths: Vec<Kept>, excess: u64) -> HandoverRound {
+    async fn hand_over(&self, paths: Vec<ProtectedPath>, excess: u64) -> HandoverRound {
         let mut round = HandoverRound::default();
         let mut paths = paths.into_iter().peekable();
         while round.freed_bytes + round.moving_bytes < excess && paths.peek().is_some() {
-            let mut batch: BTreeMap<CacheId, Vec<Kept>> = BTreeMap::new();
+            let mut batch: BTreeMap<CacheId, Vec<ProtectedPath>> = BTreeMap::new();
             let mut len = round.freed_bytes + round.moving_bytes;
             for path in paths.by_ref().take(HASHES_MAX) {
                 len += path.len;
@@ -59,16 +62,17 @@ impl HandoverJob {
             }
             for (id, mut paths) in batch {
                 round.freed_bytes += evict_durable(&self.planner, id, &mut paths).await;
-                paths.retain(|path| path.because == KeptBecause::Promised);
+                paths.retain(|path| path.reason == ProtectionReason::Promised);
                 let lens: BTreeMap<PathVersion, u64> =
-                    paths.iter().map(|path| (path.build, path.len)).collect();
-                let builds = lens.keys().copied().collect();
-                let searched = hand_over_batch(&self.promiser, id, builds, SearchGoal::Evict).await;
-                for (build, search) in searched {
+                    paths.iter().map(|path| (path.version, path.len)).collect();
+                let versions = lens.keys().copied().collect();
+                let searched =
+                    hand_over_batch(&self.responder, id, versions, SearchGoal::Evict).await;
+                for (version, search) in searched {
                     if search.successor_of_handover().is_some() {
-                        round.freed_bytes += lens[&build];
+                        round.freed_bytes += lens[&version];
                     } else if search.has(KeepReply::Working) {
-                        round.moving_bytes += lens[&build];
+                        round.moving_bytes += lens[&version];
                     }
                     // A read-only member cannot be the successor of a writer.
                     round.is_missing_writer |= search.is_missing_writer();
@@ -89,72 +93,72 @@ impl Worker for HandoverJob {
 
     /// Runs one round. Pushes wait for its end, so it wakes them even after an error.
     async fn step(&mut self) -> Result<Duration, StoreError> {
-        let promises = &self.promiser.promises;
-        let space = &promises.capacity;
-        let (excess, paths) = match promises.blocking(due_for_handover).await {
+        let promises = &self.responder.promises;
+        let capacity = &promises.capacity;
+        let (excess, paths) = match promises.blocking(find_handover_candidates).await {
             Ok(Some(due)) => due,
             none_or_error => {
-                space.record_round(HandoverRound::default());
-                space.wake_pushes();
+                capacity.record_round(HandoverRound::default());
+                capacity.wake_pushes();
                 self.pause = until_next_second();
                 return none_or_error.map(|_| self.pause);
             }
         };
         let round = self.hand_over(paths, excess).await;
-        space.invalidate_protected();
-        space.record_round(round);
+        capacity.invalidate_protected();
+        capacity.record_round(round);
         let mut shrunk = Ok(());
         if round.freed_bytes > 0 {
             let shrinking = promises.blocking(|promises| shrink(&promises.context.local.store));
             shrunk = shrinking.await;
         }
-        space.wake_pushes();
+        capacity.wake_pushes();
         self.pause = if round.moving_bytes > 0 {
-            MOVING_PAUSE
+            TRANSFER_PAUSE
         } else if round.freed_bytes > 0 {
-            LOOK_EVERY
+            CHECK_INTERVAL
         } else {
-            (2 * self.pause).clamp(LOOK_EVERY, LOOK_SELDOM)
+            (2 * self.pause).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX)
         };
         shrunk.map(|()| self.pause)
     }
 
     async fn woken(&mut self) {
-        let promises = &self.promiser.promises;
+        let promises = &self.responder.promises;
         promises.capacity.wait_for_push_demand().await;
     }
 }
 
 /// A stored path that this node may not evict.
-struct Kept {
+struct ProtectedPath {
     cache: CacheId,
     /// The path, and which of its NARs is stored.
-    build: PathVersion,
+    version: PathVersion,
     len: u64,
-    because: KeptBecause,
+    reason: ProtectionReason,
 }
 
 #[derive(PartialEq)]
-enum KeptBecause {
+enum ProtectionReason {
     Promised,
     /// The log has no promise of this node to hand over, so the path can be evicted only if the bucket has it.
     MayBeLastCopy,
 }
 
 /// Returns the bytes to free and the paths to choose from, least recently used first, or `None` if nothing is due.
-fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, StoreError> {
+fn find_handover_candidates(
+    promises: &Promises,
+) -> Result<Option<(u64, Vec<ProtectedPath>)>, StoreError> {
     let Promises {
-        context,
-        capacity: space,
-        ..
+        context, capacity, ..
     } = promises;
     let store = &context.local.store;
     // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them.
-    let can_wait = promises.bucket_copies.is_bucket_unreachable() && !space.is_push_waiting();
+    let can_wait = promises.bucket_copies.is_bucket_unreachable() && !capacity.is_push_waiting();
     if can_wait || is_standalone(context) || context.connected().is_empty() {
         return Ok(None);
     }
-    let excess = space.excess_bytes()?;
+    let excess = capacity.excess_bytes()?;
     if excess == 0 {
         return Ok(None);
     }
@@ -166,14 +170,14 @@ fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, Sto
             && let Some(row) = store.path(&name, &hash)?
             && needs_handover(promises, &cache, &row)
         {
-            paths.push(Kept {
+            paths.push(ProtectedPath {
                 cache: cache.id,
-                build: PathVersion::of(&row.info),
+                version: PathVersion::of(&row.info),
                 len: store.nar(&nar)?.map_or(0, |nar| nar.file_size),
-                because: if promises.is_promised(cache.id, &row) {
-                    KeptBecause::Promised
+                reason: if promises.is_promised(cache.id, &row) {
+                    ProtectionReason::Promised
                 } else {
-                    KeptBecause::MayBeLastCopy
+                    ProtectionReason::MayBeLastCopy
                 },
             });
         }
@@ -183,13 +187,17 @@ fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, Sto
 
 /// Removes the paths that are in the bucket from `paths`, and returns their size. They are evicted at once,
 /// because a check of the bucket is valid only for seconds.
-async fn evict_durable(planner: &Arc<PathPlanner>, id: CacheId, paths: &mut Vec<Kept>) -> u64 {
-    let hashes = paths.iter().map(|path| path.build.hash).collect();
+async fn evict_durable(
+    planner: &Arc<PathPlanner>,
+    id: CacheId,
+    paths: &mut Vec<ProtectedPath>,
+) -> u64 {
+    let hashes = paths.iter().map(|path| path.version.hash).collect();
     let confirmed = planner.promises.bucket_copies.confirm(id, hashes).await;
     if confirmed.is_empty() {
         return 0;
     }
-    let durable = paths.extract_if(.., |path| confirmed.contains(&path.build.hash));
+    let durable = paths.extract_if(.., |path| confirmed.contains(&path.version.hash));
     let len = durable.map(|path| path.len).sum();
     let hashes: Vec<StorePathHash> = confirmed.into_iter().collect();
     let evicted = planner.blocking(move |planner| planner.evict(id, &hashes));
@@ -199,23 +207,23 @@ async fn evict_durable(planner: &Arc<PathPlanner>, id: CacheId, paths: &mut Vec<
 /// Requests that members keep `versions`, and withdraws this node's promise for each that finds a successor.
 /// Returns the members' replies for each version, except for those that were already being handed over.
 pub(super) async fn hand_over_batch(
-    promiser: &Arc<Promiser>,
+    responder: &Arc<PromiseResponder>,
     id: CacheId,
-    builds: Vec<PathVersion>,
+    versions: Vec<PathVersion>,
     goal: SearchGoal,
 ) -> Vec<(PathVersion, PromiseSearch)> {
-    let promises = &promiser.promises;
+    let promises = &responder.promises;
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
     // The paths are marked before any request is sent, so that two full members cannot rely on each other.
-    let builds = promises.begin_handover(id, builds);
-    let asker = Asker::new(Arc::clone(promiser), id, goal);
-    let searches = asker.search(&builds).await;
-    let searched: Vec<(PathVersion, PromiseSearch)> = builds.into_iter().zip(searches).collect();
+    let versions = promises.begin_handover(id, versions);
+    let requester = PromiseRequester::new(Arc::clone(responder), id, goal);
+    let searches = requester.search(&versions).await;
+    let searched: Vec<(PathVersion, PromiseSearch)> = versions.into_iter().zip(searches).collect();
     let successors: Vec<_> = searched
         .iter()
-        .map(|(build, search)| (*build, search.successor_of_handover()))
+        .map(|(version, search)| (*version, search.successor_of_handover()))
         .collect();
     let withdrawn = promises.blocking(move |promises| promises.end_handover(&cache, &successors));
     let logged = withdrawn.await;
@@ -231,7 +239,7 @@ fn shrink(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest pause while nothing can be handed over.
-const LOOK_SELDOM: Duration = Duration::from_secs(30);
-const MOVING_PAUSE: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const TRANSFER_PAUSE: Duration = Duration::from_millis(250);

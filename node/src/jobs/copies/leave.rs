@@ -21,14 +21,14 @@ use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::exchange::Exchange;
-use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
-use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::copies::requester::PromiseRequester;
+use crate::jobs::copies::responder::PromiseResponder;
 use crate::local::rows::each_row;
 
 /// How many paths a leaving node has handed over, and how many it could not.
 #[derive(Default)]
-pub(crate) struct HandOver {
+pub(crate) struct LeaveReport {
     /// The paths that no connected member kept before, and that one keeps now.
     pub(crate) handed_off: u64,
     /// The paths that found no successor.
@@ -37,79 +37,86 @@ pub(crate) struct HandOver {
 
 /// A path that needs a successor.
 #[derive(Clone, Copy)]
-struct Duty {
-    build: PathVersion,
+struct PathToTransfer {
+    version: PathVersion,
     /// Whether no connected member has promised it so far.
     is_sole: bool,
 }
 
-type Duties = BTreeMap<CacheId, Vec<Duty>>;
+type CacheTransfers = BTreeMap<CacheId, Vec<PathToTransfer>>;
 
 /// Finds a successor for each path. It gives up at the [`ProgressTimeout`], and counts the paths that remain.
 ///
 /// The caller holds `Promises::leaving`, so this node promises nothing to a member that is leaving too.
 pub(crate) async fn hand_over_all(
-    promiser: &Arc<Promiser>,
+    responder: &Arc<PromiseResponder>,
     announcer: &Arc<PathAnnouncer>,
     exchange: &Exchange,
-) -> Result<HandOver, StoreError> {
-    let promises = &promiser.promises;
-    let mut patience = Patience::new(exchange);
+) -> Result<LeaveReport, StoreError> {
+    let promises = &responder.promises;
+    let mut progress = ProgressTimeout::new(exchange);
     let _ = timeout(RATE_SPAN, promises.writer.written()).await;
     let listing = Arc::clone(announcer);
-    let (mut duties, unrecorded) = promises
-        .blocking(move |promises| duties(promises, &listing))
+    let (mut transfers, unrecorded) = promises
+        .blocking(move |promises| list_transfers(promises, &listing))
         .await?;
     let view = &promises.context.view;
     if view.other_keepers_with_bucket().is_empty() {
         // No other member writes the bucket, so the paths that only the bucket has need a successor too.
         for (id, more) in promises.blocking(only_in_bucket).await {
-            duties.entry(id).or_default().extend(more);
+            transfers.entry(id).or_default().extend(more);
         }
     } else {
-        drop_durable(promises, announcer, &mut duties).await;
+        drop_durable(promises, announcer, &mut transfers).await;
     }
-    patience.renew();
-    let mut outcome = HandOver::default();
-    while !duties.is_empty() && patience.is_left() && !promises.context.connected().is_empty() {
-        for (id, paths) in &mut duties {
-            let asker = Asker::new(Arc::clone(promiser), *id, SearchGoal::Leave);
+    progress.record_progress();
+    let mut report = LeaveReport::default();
+    while !transfers.is_empty()
+        && progress.has_time_left()
+        && !promises.context.connected().is_empty()
+    {
+        for (id, paths) in &mut transfers {
+            let requester = PromiseRequester::new(Arc::clone(responder), *id, SearchGoal::Leave);
             let mut waiting = Vec::new();
             for batch in paths.chunks(HASHES_MAX) {
-                if !patience.is_left() {
+                if !progress.has_time_left() {
                     waiting.extend(batch);
                     continue;
                 }
                 // A successor is of no use until the cluster has the path's record.
-                let (unannounced, announced): (Vec<Duty>, Vec<Duty>) = batch
+                let (unannounced, announced): (Vec<PathToTransfer>, Vec<PathToTransfer>) = batch
                     .iter()
-                    .partition(|duty| announcer.is_pending(*id, &duty.build.hash));
+                    .partition(|transfer| announcer.is_pending(*id, &transfer.version.hash));
                 waiting.extend(unannounced);
-                let builds: Vec<PathVersion> = announced.iter().map(|duty| duty.build).collect();
-                let asked_at = Instant::now();
-                let searches = asker.search(&builds).await;
-                patience.has_timed_out |= asked_at.elapsed() >= REQUEST_DEADLINE;
-                for (duty, search) in announced.into_iter().zip(searches) {
+                let versions: Vec<PathVersion> =
+                    announced.iter().map(|transfer| transfer.version).collect();
+                let requested_at = Instant::now();
+                let searches = requester.search(&versions).await;
+                progress.has_timed_out |= requested_at.elapsed() >= REQUEST_DEADLINE;
+                for (transfer, search) in announced.into_iter().zip(searches) {
                     if search.successor().is_some() {
-                        outcome.handed_off += u64::from(duty.is_sole);
-                        patience.renew();
-                    } else if search.has(KeepReply::Working) || patience.asks_again() {
-                        waiting.push(duty);
+                        report.handed_off += u64::from(transfer.is_sole);
+                        progress.record_progress();
+                    } else if search.has(KeepReply::Working) || progress.should_retry_refusal() {
+                        waiting.push(transfer);
                     } else {
-                        outcome.left += 1;
+                        report.left += 1;
                     }
                 }
             }
             *paths = waiting;
         }
-        duties.retain(|_, paths| !paths.is_empty());
-        if !duties.is_empty() {
+        transfers.retain(|_, paths| !paths.is_empty());
+        if !transfers.is_empty() {
             sleep(PAUSE).await;
         }
     }
-    outcome.left += duties.values().map(|paths| paths.len() as u64).sum::<u64>();
-    outcome.left += announcer.count_unannounceable() + unrecorded;
-    Ok(outcome)
+    report.left += transfers
+        .values()
+        .map(|paths| paths.len() as u64)
+        .sum::<u64>();
+    report.left += announcer.count_unannounceable() + unrecorded;
+    Ok(report)
 }
 
 /// Hands over the attachments of these paths until the [`ProgressTimeout`]. Returns the keys of those that remain.
@@ -118,37 +125,41 @@ pub(crate) async fn hand_over_attachments(
     mut paths: Vec<PathKey>,
     exchange: &Exchange,
 ) -> Result<BTreeSet<String>, ShareError> {
-    let mut patience = Patience::new(exchange);
+    let mut progress = ProgressTimeout::new(exchange);
     let mut refused = BTreeSet::new();
     loop {
-        let untaken = copier.hand_over(&paths, SearchGoal::Leave).await?;
-        let moving: BTreeSet<PathKey> = untaken
+        let unmoved = copier.hand_over(&paths, SearchGoal::Leave).await?;
+        let in_transfer: BTreeSet<PathKey> = unmoved
             .iter()
-            .filter(|untaken| untaken.is_moving)
-            .map(|untaken| untaken.path)
+            .filter(|unmoved| unmoved.is_in_transfer)
+            .map(|unmoved| unmoved.path)
             .collect();
-        if moving.len() < paths.len() {
-            patience.renew();
+        if in_transfer.len() < paths.len() {
+            progress.record_progress();
         }
-        let is_over = moving.is_empty() || !patience.is_left();
-        let ended = untaken
+        let is_over = in_transfer.is_empty() || !progress.has_time_left();
+        let ended = unmoved
             .into_iter()
-            .filter(|untaken| is_over || !moving.contains(&untaken.path));
-        refused.extend(ended.map(|untaken| untaken.key));
+            .filter(|unmoved| is_over || !in_transfer.contains(&unmoved.path));
+        refused.extend(ended.map(|unmoved| unmoved.key));
         if is_over {
             return Ok(refused);
         }
-        paths = moving.into_iter().collect();
+        paths = in_transfer.into_iter().collect();
         sleep(PAUSE).await;
     }
 }
 
 /// Drops the transfers of paths that are found in the bucket.
-async fn drop_durable(promises: &Promises, announcer: &PathAnnouncer, duties: &mut Duties) {
-    for (id, paths) in duties.iter_mut() {
+async fn drop_durable(
+    promises: &Promises,
+    announcer: &PathAnnouncer,
+    transfers: &mut CacheTransfers,
+) {
+    for (id, paths) in transfers.iter_mut() {
         // Each `confirm` stops after some seconds, so a long list takes several calls.
         loop {
-            let hashes = paths.iter().map(|duty| duty.build.hash);
+            let hashes = paths.iter().map(|transfer| transfer.version.hash);
             let announced = hashes
                 .filter(|hash| !announcer.is_pending(*id, hash))
                 .collect();
@@ -156,18 +167,18 @@ async fn drop_durable(promises: &Promises, announcer: &PathAnnouncer, duties: &m
             if confirmed.is_empty() {
                 break;
             }
-            paths.retain(|duty| !confirmed.contains(&duty.build.hash));
+            paths.retain(|transfer| !confirmed.contains(&transfer.version.hash));
         }
     }
-    duties.retain(|_, paths| !paths.is_empty());
+    transfers.retain(|_, paths| !paths.is_empty());
 }
 
 /// Lists the paths that this node's bucket has, but neither this node nor another member.
-fn only_in_bucket(promises: &Promises) -> Duties {
+fn only_in_bucket(promises: &Promises) -> CacheTransfers {
     let context = &promises.context;
-    let mut duties = Duties::new();
+    let mut transfers = CacheTransfers::new();
     if context.view.bucket.get().is_none() {
-        return duties;
+        return transfers;
     }
     for cache in context.local.caches.shared() {
         let id = cache.id;
@@ -181,102 +192,109 @@ fn only_in_bucket(promises: &Promises) -> Duties {
                 && let Some(record) = context.view.path(id, &hash)
                 && !copies.is_upstream(&record.info)
             {
-                duties.entry(id).or_default().push(Duty {
-                    build: PathVersion::of(&record.info),
+                transfers.entry(id).or_default().push(PathToTransfer {
+                    version: PathVersion::of(&record.info),
                     is_sole: true,
                 });
             }
         }
     }
-    duties
+    transfers
 }
 
 /// Lists the stored paths that this node has promised, or that no connected member has. It also counts the promised
 /// paths that no member can take over, because the cluster is missing their record.
-fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64), StoreError> {
+fn list_transfers(
+    promises: &Promises,
+    announcer: &PathAnnouncer,
+) -> Result<(CacheTransfers, u64), StoreError> {
     let context = &promises.context;
     let connected = context.connected();
-    let mut duties = Duties::new();
+    let mut transfers = CacheTransfers::new();
     let mut unrecorded = 0;
     for cache in context.local.caches.shared() {
         let counter = promises.copy_counter(cache.id);
         let members = &counter.members;
         each_row(&context.local, &cache, |row| {
-            let mut build = PathVersion::of(&row.info);
+            let mut version = PathVersion::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
-                || announcer.is_unannounceable(cache.id, &build.hash)
+                || announcer.is_unannounceable(cache.id, &version.hash)
             {
                 return Ok(());
             }
-            let is_noted = announcer.is_pending(cache.id, &build.hash);
+            let is_pending = announcer.is_pending(cache.id, &version.hash);
             let (is_announced, promised_by) = context.view.read(|directory, log| {
-                if !is_noted {
-                    build.nar = members.version_to_copy(directory, log, build.hash, build.nar);
+                if !is_pending {
+                    version.nar =
+                        members.version_to_copy(directory, log, version.hash, version.nar);
                 }
                 let is_announced = directory
-                    .versions(cache.id, build.hash)
-                    .contains(&build.nar);
-                (is_announced, counter.copies(directory, build).promised_by)
+                    .versions(cache.id, version.hash)
+                    .contains(&version.nar);
+                (is_announced, counter.copies(directory, version).promised_by)
             });
-            if !is_noted && !is_announced {
-                let is_removed = context.view.removal_reason(cache.id, &build.hash).is_some();
+            if !is_pending && !is_announced {
+                let is_removed = context
+                    .view
+                    .removal_reason(cache.id, &version.hash)
+                    .is_some();
                 unrecorded += u64::from(!is_removed && promises.is_promised(cache.id, row));
                 return Ok(());
             }
             let is_sole = !promised_by.iter().any(|node| connected.contains(node));
             if is_sole || promises.must_keep(cache.id, row) {
-                let of_cache = duties.entry(cache.id).or_default();
-                of_cache.push(Duty { build, is_sole });
+                let of_cache = transfers.entry(cache.id).or_default();
+                of_cache.push(PathToTransfer { version, is_sole });
             }
             Ok(())
         })?;
     }
-    Ok((duties, unrecorded))
+    Ok((transfers, unrecorded))
 }
 
 /// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA_BYTES`) was sent, and
 /// no link was congested.
-struct Patience<'a> {
+struct ProgressTimeout<'a> {
     exchange: &'a Exchange,
-    begun: Instant,
+    started_at: Instant,
     advanced_at: Instant,
     sent: u64,
     /// Whether a request may have timed out behind this node's own uploads, which looks like a refusal.
     has_timed_out: bool,
 }
 
-impl Patience<'_> {
-    fn new(exchange: &Exchange) -> Patience<'_> {
-        Patience {
+impl ProgressTimeout<'_> {
+    fn new(exchange: &Exchange) -> ProgressTimeout<'_> {
+        ProgressTimeout {
             exchange,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             advanced_at: Instant::now(),
             sent: exchange.traffic().all().sent,
             has_timed_out: false,
         }
     }
 
-    fn renew(&mut self) {
+    fn record_progress(&mut self) {
         self.advanced_at = Instant::now();
     }
 
     /// Whether a refusal may be temporary: the member may be starting, handing the same path over, or waiting for
     /// records that are still in transit.
-    fn asks_again(&self) -> bool {
-        self.begun.elapsed() < ASK_AGAIN_FOR
+    fn should_retry_refusal(&self) -> bool {
+        self.started_at.elapsed() < RETRY_REFUSALS_FOR
             || self.has_timed_out
             || self.exchange.links().is_congested()
     }
 
-    fn is_left(&mut self) -> bool {
+    fn has_time_left(&mut self) -> bool {
         let sent = self.exchange.traffic().all().sent;
         if sent >= self.sent + QUOTA_BYTES || self.exchange.links().is_congested() {
             self.sent = sent;
-            self.renew();
+            self.record_progress();
         }
         self.advanced_at.elapsed() < RATE_SPAN
     }
 }
 
-const ASK_AGAIN_FOR: Duration = Duration::from_secs(2);
+const RETRY_REFUSALS_FOR: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(200);

@@ -23,7 +23,7 @@ pub(crate) fn count_lost(promises: &Promises) {
             if path_if_lost(context, &cache, hash).is_none() {
                 continue;
             }
-            if lost.listed.len() < NAMED_MAX {
+            if lost.listed.len() < LISTED_MAX {
                 lost.listed.push((cache.id, hash));
             } else {
                 lost.unlisted += 1;
@@ -36,16 +36,13 @@ pub(crate) fn count_lost(promises: &Promises) {
 /// The lost paths of the last count, without those that were pushed or removed since.
 pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
     let context = &promises.context;
-    let LostPathList {
-        listed: named,
-        unlisted: unnamed,
-    } = promises.shortage.lost();
+    let LostPathList { listed, unlisted } = promises.shortage.lost();
     // While the logs are catching up, the next segment may show that a member keeps the path.
-    if named.is_empty() || context.view.sync_state() == LogSyncState::CatchingUp {
+    if listed.is_empty() || context.view.sync_state() == LogSyncState::CatchingUp {
         return LostPaths::default();
     }
     let mut paths = Vec::new();
-    for (id, hash) in named {
+    for (id, hash) in listed {
         if let Some(cache) = context.local.caches.find_shared(&id)
             && let Some(path) = path_if_lost(context, &cache, hash)
         {
@@ -54,7 +51,7 @@ pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
         }
     }
     LostPaths {
-        count: paths.len() as u64 + unnamed,
+        count: paths.len() as u64 + unlisted,
         paths,
     }
 }
@@ -96,4 +93,4 @@ fn is_on_a_member(context: &ClusterContext, cache: &SharedCache, hash: StorePath
     })
 }
 
-const NAMED_MAX: usize = 1000;
+const LISTED_MAX: usize = 1000;

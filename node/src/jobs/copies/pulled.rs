@@ -15,21 +15,21 @@ use crate::local::rows::each_row;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// The worker that evicts those paths and then collects garbage. It runs only on the node of a CI job.
-pub(super) struct PulledPaths {
+pub(super) struct PulledPathEvictor {
     planner: Arc<PathPlanner>,
-    garbage: Garbage,
+    garbage: UncollectedGarbage,
 }
 
-impl PulledPaths {
-    pub(super) fn new(planner: &Arc<PathPlanner>) -> PulledPaths {
-        PulledPaths {
+impl PulledPathEvictor {
+    pub(super) fn new(planner: &Arc<PathPlanner>) -> PulledPathEvictor {
+        PulledPathEvictor {
             planner: Arc::clone(planner),
-            garbage: Garbage::default(),
+            garbage: UncollectedGarbage::default(),
         }
     }
 }
 
-impl Worker for PulledPaths {
+impl Worker for PulledPathEvictor {
     type Error = ShareError;
 
     fn name(&self) -> &'static str {
@@ -37,13 +37,13 @@ impl Worker for PulledPaths {
     }
 
     async fn step(&mut self) -> Result<Duration, ShareError> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let store = self.planner.promises.context.local.store.clone();
-        if store.usage().pack_bytes < SLACK_LEN {
+        if store.usage().pack_bytes < COLLECT_LEN_MIN {
             return Ok(PAUSE_MIN);
         }
         let evicted_bytes = self.planner.blocking(evict_pulled).await?;
-        if self.garbage.step(evicted_bytes) {
+        if self.garbage.should_collect(evicted_bytes) {
             let options = CollectionOptions {
                 dry_run: false,
                 full: true,
@@ -52,27 +52,27 @@ impl Worker for PulledPaths {
             let freed_bytes = collection.await?.freed_bytes;
             self.garbage.bytes = self.garbage.bytes.saturating_sub(freed_bytes);
         }
-        Ok(PAUSE_MIN.max(CpuShare::Awaited.rest(begun.elapsed())))
+        Ok(PAUSE_MIN.max(CpuShare::Awaited.rest(started_at.elapsed())))
     }
 }
 
 /// The size of the evicted NARs that no garbage collection has freed yet.
 #[derive(Default)]
-struct Garbage {
+struct UncollectedGarbage {
     bytes: u64,
     steps_since_eviction: u64,
 }
 
-impl Garbage {
+impl UncollectedGarbage {
     /// Records one step, and returns whether to collect now. It retries because a push or download locks packs for a
     /// while. The pauses double because chunks that other paths share are never freed.
-    fn step(&mut self, evicted_bytes: u64) -> bool {
+    fn should_collect(&mut self, evicted_bytes: u64) -> bool {
         if evicted_bytes > 0 {
             self.bytes += evicted_bytes;
             self.steps_since_eviction = 0;
         }
         self.steps_since_eviction += 1;
-        self.bytes >= SLACK_LEN && self.steps_since_eviction.is_power_of_two()
+        self.bytes >= COLLECT_LEN_MIN && self.steps_since_eviction.is_power_of_two()
     }
 }
 
@@ -90,24 +90,24 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
         let counter = planner.promises.copy_counter(cache.id);
         let mut spare = Vec::new();
         each_row(&context.local, cache, |row| {
-            let build = PathVersion::of(&row.info);
+            let version = PathVersion::of(&row.info);
             let is_spare = context.view.with_directory(|directory| {
                 let is_pulled = caches
                     .iter()
                     .filter(|other| other.id != cache.id)
                     .any(|other| {
                         directory
-                            .versions(other.id, build.hash)
-                            .contains(&build.nar)
+                            .versions(other.id, version.hash)
+                            .contains(&version.nar)
                     });
                 is_pulled
-                    && (counter.members.is_kept_by_server(directory, build.hash)
+                    && (counter.members.is_kept_by_server(directory, version.hash)
                         || !counter
                             .members
-                            .needs_copy(&counter.copies(directory, build)))
+                            .needs_copy(&counter.copies(directory, version)))
             });
             if is_spare && let Some(nar) = store.nar(&row.info.nar_hash)? {
-                spare.push((build.hash, nar.file_size));
+                spare.push((version.hash, nar.file_size));
             }
             Ok(())
         })?;
@@ -127,7 +127,7 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
 }
 
 /// Fewer bytes are not worth a collection.
-const SLACK_LEN: u64 = 4 << 20;
+const COLLECT_LEN_MIN: u64 = 4 << 20;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -136,11 +136,11 @@ mod tests {
 
     #[test]
     fn collections_that_free_nothing_become_rare_until_the_next_eviction() {
-        let mut garbage = Garbage::default();
-        assert!(!garbage.step(0));
-        assert!(garbage.step(SLACK_LEN));
-        let in_an_hour = (0..3600).filter(|_| garbage.step(0)).count();
+        let mut garbage = UncollectedGarbage::default();
+        assert!(!garbage.should_collect(0));
+        assert!(garbage.should_collect(COLLECT_LEN_MIN));
+        let in_an_hour = (0..3600).filter(|_| garbage.should_collect(0)).count();
         assert_eq!(in_an_hour, 11);
-        assert!(garbage.step(1));
+        assert!(garbage.should_collect(1));
     }
 }

@@ -21,72 +21,72 @@ use crate::cluster::paths::flush::flush;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::shortage::StuckRepairs;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::jobs::copies::ask::Asker;
-use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::copies::shortfalls::{ByCache, SOLE_MAX, sole_paths};
+use crate::jobs::copies::requester::PromiseRequester;
+use crate::jobs::copies::responder::PromiseResponder;
+use crate::jobs::copies::shortfalls::{PathsByCache, SOLE_MAX, sole_paths};
 
 /// Runs repairs. The replication monitor starts one after a count, and the node runs a short one before it stops.
 #[derive(Clone)]
-pub(crate) struct Repair {
+pub(crate) struct CopyRepair {
     pub(super) planner: Arc<PathPlanner>,
-    promiser: Arc<Promiser>,
+    responder: Arc<PromiseResponder>,
 }
 
 #[derive(Default)]
-pub(super) struct Outcome {
+pub(super) struct RepairResult {
     /// Whether a member is fetching any of the paths.
-    pub(super) is_moving: bool,
+    pub(super) is_in_transfer: bool,
     pub(super) stuck: StuckRepairs,
     pub(super) took: Duration,
 }
 
-impl Repair {
-    pub(crate) fn new(planner: &Arc<PathPlanner>, promiser: &Arc<Promiser>) -> Repair {
-        Repair {
+impl CopyRepair {
+    pub(crate) fn new(planner: &Arc<PathPlanner>, responder: &Arc<PromiseResponder>) -> CopyRepair {
+        CopyRepair {
             planner: Arc::clone(planner),
-            promiser: Arc::clone(promiser),
+            responder: Arc::clone(responder),
         }
     }
 
     /// Repairs the caches in turns, a batch at a time. A long repair slows down while clients use the node.
-    pub(super) async fn run(&self, paths: ByCache) -> Outcome {
-        let begun = Instant::now();
+    pub(super) async fn run(&self, paths: PathsByCache) -> RepairResult {
+        let started_at = Instant::now();
         let is_long = paths.values().any(|hashes| hashes.len() > HASHES_MAX);
         let mut caches = VecDeque::new();
         for (id, hashes) in &paths {
-            caches.push_back((*id, &hashes[..], self.asker(*id)));
+            caches.push_back((*id, &hashes[..], self.requester(*id)));
         }
-        let mut clients = Clients::default();
-        let mut outcome = Outcome::default();
-        while let Some((id, hashes, asker)) = caches.pop_front() {
+        let mut clients = ClientActivity::default();
+        let mut result = RepairResult::default();
+        while let Some((id, hashes, requester)) = caches.pop_front() {
             let requests = self.planner.context.local.metrics.client_requests();
-            let yields = clients.are_active(requests) && is_long;
+            let yields = clients.is_active(requests) && is_long;
             let len_max = if yields { YIELDING_LEN } else { HASHES_MAX };
             let (batch, rest) = hashes.split_at(hashes.len().min(len_max));
-            if self.ask(id, &asker, batch, &mut outcome.stuck).await {
-                outcome.is_moving = true;
+            if self.request(id, &requester, batch, &mut result.stuck).await {
+                result.is_in_transfer = true;
                 if yields {
                     sleep(YIELDING_PAUSE).await;
                 }
             }
             if !rest.is_empty() {
-                caches.push_back((id, rest, asker));
+                caches.push_back((id, rest, requester));
             }
         }
-        outcome.took = begun.elapsed();
-        outcome
+        result.took = started_at.elapsed();
+        result
     }
 
-    fn asker(&self, id: CacheId) -> Asker {
-        Asker::new(Arc::clone(&self.promiser), id, SearchGoal::Repair)
+    fn requester(&self, id: CacheId) -> PromiseRequester {
+        PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair)
     }
 
     /// Plans the paths and requests their copies, leaving other actions to the queue. Returns whether any is in
     /// transfer.
-    async fn ask(
+    async fn request(
         &self,
         id: CacheId,
-        asker: &Asker,
+        requester: &PromiseRequester,
         hashes: &[StorePathHash],
         stuck: &mut StuckRepairs,
     ) -> bool {
@@ -94,81 +94,81 @@ impl Repair {
         let planned = self
             .planner
             .blocking(move |planner| planner.act(id, &hashes, PlanTrigger::Sweep));
-        let mut builds = Vec::new();
+        let mut versions = Vec::new();
         for (hash, action) in planned.await {
             if let PathAction::RequestCopies(nar) = action {
-                builds.push(PathVersion { hash, nar });
+                versions.push(PathVersion { hash, nar });
             }
         }
-        let mut is_moving = false;
-        for builds in builds.chunks(HASHES_MAX) {
-            let searches = asker.search(builds).await;
-            is_moving |= searches.iter().any(|search| search.has(KeepReply::Working));
-            self.count_stuck(id, builds, &searches, stuck).await;
+        let mut is_in_transfer = false;
+        for versions in versions.chunks(HASHES_MAX) {
+            let searches = requester.search(versions).await;
+            is_in_transfer |= searches.iter().any(|search| search.has(KeepReply::Working));
+            self.count_stuck(id, versions, &searches, stuck).await;
         }
-        is_moving
+        is_in_transfer
     }
 
     /// Adds to `stuck` the paths whose search has ended without enough copies, and the reason.
     async fn count_stuck(
         &self,
         id: CacheId,
-        builds: &[PathVersion],
+        versions: &[PathVersion],
         searches: &[PromiseSearch],
         stuck: &mut StuckRepairs,
     ) {
         let keeps_all = self.planner.context.local.config.cluster.copies == CopyPolicy::All;
-        let mut single = Vec::new();
-        let mut without_room = Vec::new();
-        for (build, search) in builds.iter().zip(searches) {
+        let mut single_copy = Vec::new();
+        let mut without_capacity = Vec::new();
+        for (version, search) in versions.iter().zip(searches) {
             if keeps_all && search.reply_of(self.planner.context.me) == Some(KeepReply::NoCapacity)
             {
-                without_room.push(build.hash);
+                without_capacity.push(version.hash);
             }
             if search.is_complete() || search.has(KeepReply::Working) {
                 continue;
             }
-            let because = if search.has(KeepReply::NoCapacity) {
+            let reason = if search.has(KeepReply::NoCapacity) {
                 CopyShortageCause::NoRoom
             } else {
                 CopyShortageCause::NoMember
             };
-            stuck.reason = stuck.reason.max(Some(because));
+            stuck.reason = stuck.reason.max(Some(reason));
             if search.count_promises() <= 1 {
-                single.push(build.hash);
+                single_copy.push(version.hash);
             }
         }
-        if single.is_empty() && without_room.is_empty() {
+        if single_copy.is_empty() && without_capacity.is_empty() {
             return;
         }
         let counted = self.planner.promises.blocking(move |promises| {
             let ClusterContext { local, view, .. } = &promises.context;
             let Some(cache) = local.caches.find_shared(&id) else {
-                return (0, true, without_room.len());
+                return (0, true, without_capacity.len());
             };
             // A path that the bucket or an upstream has is not at risk.
-            single.retain(|hash| {
+            single_copy.retain(|hash| {
                 let row = local.store.path(&cache.name, hash);
                 !view.is_durable(id, *hash)
                     && matches!(row, Ok(Some(row)) if !is_upstream(local, &cache, &row.info))
             });
-            without_room.retain(|hash| {
+            without_capacity.retain(|hash| {
                 let record = view.unverified_path(id, hash);
                 record.is_none_or(|record| !is_upstream(local, &cache, &record.info))
             });
             let members = promises.copy_counter(id).members;
-            let is_on_server = single
+            let is_on_server = single_copy
                 .iter()
                 .all(|hash| members.is_kept_by_server(&view.directory(), *hash));
-            (single.len(), is_on_server, without_room.len())
+            (single_copy.len(), is_on_server, without_capacity.len())
         });
-        let (single, is_on_server, without_room) = counted.await;
-        if single > 0 {
+        let (single_copy, is_on_server, without_capacity) = counted.await;
+        if single_copy > 0 {
             stuck.is_single_on_server =
                 is_on_server && (stuck.single_copy == 0 || stuck.is_single_on_server);
         }
-        stuck.single_copy += single as u64;
-        stuck.without_capacity += without_room as u64;
+        stuck.single_copy += single_copy as u64;
+        stuck.without_capacity += without_capacity as u64;
     }
 
     /// Runs before the node stops. It sends pending announcements, and has members copy the paths that only it has.
@@ -178,13 +178,18 @@ impl Repair {
         } = &*self.planner;
         flush(&promises.writer, context).await;
         while !context.network.peers().is_empty() {
-            let mut is_moving = false;
+            let mut is_in_transfer = false;
             for (id, hashes) in promises.blocking(sole_paths).await {
-                is_moving |= self
-                    .ask(id, &self.asker(id), &hashes, &mut StuckRepairs::default())
+                is_in_transfer |= self
+                    .request(
+                        id,
+                        &self.requester(id),
+                        &hashes,
+                        &mut StuckRepairs::default(),
+                    )
                     .await;
             }
-            if !is_moving {
+            if !is_in_transfer {
                 return;
             }
             sleep(STOP_PAUSE).await;
@@ -213,13 +218,13 @@ impl Repair {
 
 /// Detects whether clients are using the node, from changes in the count of their requests.
 #[derive(Default)]
-struct Clients {
+struct ClientActivity {
     requests: Option<u64>,
     active_until: Option<Instant>,
 }
 
-impl Clients {
-    fn are_active(&mut self, requests: u64) -> bool {
+impl ClientActivity {
+    fn is_active(&mut self, requests: u64) -> bool {
         if self
             .requests
             .replace(requests)

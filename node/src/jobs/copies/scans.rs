@@ -10,33 +10,33 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::jobs::copies::census::Census;
-use crate::jobs::copies::schedule::Schedule;
-use crate::jobs::copies::sweep::Sweeper;
+use crate::jobs::copies::monitor::ReplicationMonitor;
+use crate::jobs::copies::schedule::RepairSchedule;
+use crate::jobs::copies::sweep::StoreSweeper;
 use crate::sys::clock::until_next_second;
 use crate::sys::worker::Worker;
 
 /// The worker that runs both scans in turn, so that only one runs at a time.
-pub(super) struct Scans {
+pub(super) struct PathScanWorker {
     planner: Arc<PathPlanner>,
-    sweeper: Sweeper,
-    census: Census,
+    sweeper: StoreSweeper,
+    monitor: ReplicationMonitor,
     /// This is false until the log is writable.
-    has_begun: bool,
+    has_started: bool,
 }
 
-impl Scans {
-    pub(super) fn new(planner: &Arc<PathPlanner>, census: Census) -> Scans {
-        Scans {
+impl PathScanWorker {
+    pub(super) fn new(planner: &Arc<PathPlanner>, monitor: ReplicationMonitor) -> PathScanWorker {
+        PathScanWorker {
             planner: Arc::clone(planner),
-            sweeper: Sweeper::new(planner),
-            census,
-            has_begun: false,
+            sweeper: StoreSweeper::new(planner),
+            monitor,
+            has_started: false,
         }
     }
 }
 
-impl Worker for Scans {
+impl Worker for PathScanWorker {
     type Error = ShareError;
 
     fn name(&self) -> &'static str {
@@ -44,28 +44,28 @@ impl Worker for Scans {
     }
 
     async fn step(&mut self) -> Result<Duration, ShareError> {
-        if !self.has_begun {
+        if !self.has_started {
             let announcer = &self.planner.announcer;
             announcer.writer.written().await;
             announcer.blocking(PathAnnouncer::review_removals).await;
-            self.census.schedule = Schedule::new();
-            self.has_begun = true;
+            self.monitor.schedule = RepairSchedule::new();
+            self.has_started = true;
         }
         let mut swept = Ok(());
         if let Some(depth) = self.sweeper.take_due() {
             swept = self.sweeper.run(depth).await;
             if depth == SweepDepth::Records {
-                self.census.schedule.bring_forward();
+                self.monitor.schedule.bring_forward();
             }
         }
-        self.census.run_if_due().await;
-        swept.map(|()| until_next_second().min(self.census.schedule.until_count()))
+        self.monitor.run_if_due().await;
+        swept.map(|()| until_next_second().min(self.monitor.schedule.until_count()))
     }
 
     async fn woken(&mut self) {
         tokio::select! {
             () = self.planner.promises.queue.sweep_requested.notified() => {}
-            () = self.census.changed() => {}
+            () = self.monitor.wait_for_change() => {}
         }
     }
 }

@@ -10,11 +10,11 @@ use attic_p2p::ids::NodeId;
 use attic_store::Backoff;
 use tokio::time::Instant;
 
-use crate::jobs::copies::repair::Outcome;
+use crate::jobs::copies::repair::RepairResult;
 use crate::sys::worker::CpuShare;
 
 /// The deadlines of the replication monitor. It does no I/O: the monitor reports each event to it.
-pub(super) struct Schedule {
+pub(super) struct RepairSchedule {
     count_at: Instant,
     repair_at: Instant,
     /// The end of the rest. A change cannot move the count or the repair before this time.
@@ -22,7 +22,7 @@ pub(super) struct Schedule {
     /// The time of the next count during a repair. Such a count only shows progress, and must not slow the copies.
     progress_at: Instant,
     /// The earliest time of the next count of paths without any copy, which is never urgent.
-    losses_at: Instant,
+    loss_count_at: Instant,
     /// The number of consecutive repairs that have achieved nothing. It starts at one.
     failures: u32,
     members: BTreeSet<NodeId>,
@@ -30,15 +30,15 @@ pub(super) struct Schedule {
     hurried_until: Instant,
 }
 
-impl Schedule {
-    pub(super) fn new() -> Schedule {
-        let settled_at = Instant::now() + SETTLE;
-        Schedule {
+impl RepairSchedule {
+    pub(super) fn new() -> RepairSchedule {
+        let settled_at = Instant::now() + SETTLE_DELAY;
+        RepairSchedule {
             count_at: settled_at,
             repair_at: settled_at,
             rested_at: settled_at,
             progress_at: settled_at,
-            losses_at: settled_at,
+            loss_count_at: settled_at,
             failures: 1,
             members: BTreeSet::new(),
             hurried_until: Instant::now(),
@@ -53,12 +53,12 @@ impl Schedule {
         Instant::now() >= self.repair_at
     }
 
-    fn soon(&self) -> Instant {
-        self.rested_at.max(Instant::now() + SETTLE)
+    fn earliest_start(&self) -> Instant {
+        self.rested_at.max(Instant::now() + SETTLE_DELAY)
     }
 
     pub(super) fn bring_forward(&mut self) {
-        let soon = self.soon();
+        let soon = self.earliest_start();
         self.repair_at = self.repair_at.min(soon);
         self.count_at = self.count_at.min(soon);
     }
@@ -79,7 +79,7 @@ impl Schedule {
         self.members = members;
     }
 
-    fn rest(&mut self, share: CpuShare, took: Duration) {
+    fn extend_rest(&mut self, share: CpuShare, took: Duration) {
         let now = Instant::now();
         let rest = if now < self.hurried_until {
             took
@@ -91,43 +91,43 @@ impl Schedule {
 
     pub(super) fn after_count(&mut self, took: Duration) {
         let now = Instant::now();
-        self.rest(CpuShare::Unhurried, took);
-        self.progress_at = now + SETTLE.max(took * 200);
-        self.count_at = now + COUNT_EVERY.max(took * 1000);
+        self.extend_rest(CpuShare::Unhurried, took);
+        self.progress_at = now + SETTLE_DELAY.max(took * 200);
+        self.count_at = now + COUNT_INTERVAL.max(took * 1000);
     }
 
-    pub(super) fn has_rested_for_losses(&self) -> bool {
-        Instant::now() >= self.losses_at
+    pub(super) fn is_loss_count_due(&self) -> bool {
+        Instant::now() >= self.loss_count_at
     }
 
-    pub(super) fn after_losses(&mut self, took: Duration) {
-        self.losses_at = Instant::now() + took * 200;
+    pub(super) fn after_loss_count(&mut self, took: Duration) {
+        self.loss_count_at = Instant::now() + took * 200;
     }
 
     /// Moves the next count forward to the time of the next repair, because a repair starts only after a count.
-    pub(super) fn count_before_repair(&mut self) {
+    pub(super) fn schedule_count_before_repair(&mut self) {
         self.count_at = self.count_at.min(self.repair_at.max(self.rested_at));
     }
 
-    pub(super) fn count_for_progress(&mut self) {
+    pub(super) fn schedule_progress_count(&mut self) {
         self.count_at = self.count_at.min(self.progress_at);
     }
 
-    pub(super) fn after_repair(&mut self, outcome: &Outcome) {
-        self.count_at = self.count_at.min(self.soon());
-        if outcome.is_moving {
-            self.repair_at = Instant::now() + SETTLE;
+    pub(super) fn after_repair(&mut self, result: &RepairResult) {
+        self.count_at = self.count_at.min(self.earliest_start());
+        if result.is_in_transfer {
+            self.repair_at = Instant::now() + SETTLE_DELAY;
             self.failures = 0;
         } else {
             self.repair_at = Instant::now() + RETRY.pause(self.failures);
             self.failures = self.failures.saturating_add(1);
-            self.rest(CpuShare::Awaited, outcome.took);
+            self.extend_rest(CpuShare::Awaited, result.took);
         }
     }
 }
 
 /// This delay gives copies time to arrive, and a new member time to fetch the logs.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 const HURRIED_FOR: Duration = Duration::from_secs(60);
 /// The backoff between repairs that achieve nothing.
 const RETRY: Backoff = Backoff {
@@ -135,7 +135,7 @@ const RETRY: Backoff = Backoff {
     max: Duration::from_secs(5 * 60),
 };
 /// Counts run this often even without events, because promises lapse silently. A large directory gets longer pauses.
-const COUNT_EVERY: Duration = Duration::from_secs(20);
+const COUNT_INTERVAL: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {
@@ -145,14 +145,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn futile_repairs_become_rare_until_something_changes() {
-        let mut schedule = Schedule::new();
+        let mut schedule = RepairSchedule::new();
         for _ in 0..10 {
-            schedule.after_repair(&Outcome::default());
+            schedule.after_repair(&RepairResult::default());
         }
         advance(RETRY.max / 2).await;
         assert!(!schedule.is_repair_due());
         schedule.after_change();
-        advance(SETTLE).await;
+        advance(SETTLE_DELAY).await;
         assert!(schedule.is_repair_due());
     }
 
@@ -160,7 +160,7 @@ mod tests {
     async fn only_a_new_member_ends_the_rest_after_a_long_count() {
         let members = |count| (0..count).map(|id| NodeId::from_bytes([id; 32])).collect();
         let took = Duration::from_secs(3);
-        let mut schedule = Schedule::new();
+        let mut schedule = RepairSchedule::new();
         schedule.set_members(members(1));
         advance(HURRIED_FOR).await;
         schedule.after_count(took);
@@ -169,9 +169,9 @@ mod tests {
         assert_eq!(schedule.until_count(), CpuShare::Unhurried.rest(took));
 
         schedule.set_members(members(2));
-        assert_eq!(schedule.until_count(), SETTLE);
+        assert_eq!(schedule.until_count(), SETTLE_DELAY);
         schedule.after_count(took);
-        schedule.count_before_repair();
+        schedule.schedule_count_before_repair();
         assert_eq!(schedule.until_count(), took);
     }
 }

@@ -16,22 +16,22 @@ use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::promises::shortage::UncopiedPushes;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 
-pub(super) type ByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
+pub(super) type PathsByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
 
 #[derive(Default)]
-pub(crate) struct Shortfalls {
+pub(crate) struct ShortfallSummary {
     /// The number of stored paths that have too few copies.
-    pub(crate) lacking: u64,
+    pub(crate) missing: u64,
     /// The number of paths that this node has not promised although it has `copies = "all"`.
     pub(crate) missed: u64,
     /// The paths for which this node should request a copy from members.
-    pub(super) due: ByCache,
+    pub(super) due: PathsByCache,
     /// This node's pushes that are not yet safe without it, for each cache that needs more than one copy.
-    pub(super) sole: BTreeMap<CacheId, UncopiedPushes>,
+    pub(super) uncopied: BTreeMap<CacheId, UncopiedPushes>,
 }
 
 /// Counts the shortfalls for `status`, and lists those to repair.
-pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
+pub(crate) fn find_shortfalls(promises: &Promises) -> ShortfallSummary {
     // This is read before the scan, because `status` itself checks the pushes that are logged after this position.
     let log_end = promises.context.view.log_end();
     let shared = promises.context.local.caches.shared();
@@ -40,29 +40,29 @@ pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
         .map(|cache| SoleCopyFinder::new(promises, cache))
         .filter(SoleCopyFinder::is_replicated)
         .collect();
-    let mut shortfalls = Shortfalls::default();
-    let mut pushes = ByCache::new();
-    for found in scan(promises) {
-        let Found { cache, build, .. } = found;
-        if found.spread == Spread::SolePush {
-            pushes.entry(cache).or_default().push(build.hash);
+    let mut shortfalls = ShortfallSummary::default();
+    let mut pushes = PathsByCache::new();
+    for found in scan_shortfalls(promises) {
+        let FoundShortfall { cache, version, .. } = found;
+        if found.location == CopyLocation::SolePush {
+            pushes.entry(cache).or_default().push(version.hash);
         }
-        shortfalls.lacking += u64::from(found.is_stored && found.shortfall.is_under_replicated);
+        shortfalls.missing += u64::from(found.is_stored && found.shortfall.is_under_replicated);
         shortfalls.missed += u64::from(found.shortfall.is_missed_here);
         if should_request_copies(&found.shortfall, found.is_stored) {
-            shortfalls.due.entry(cache).or_default().push(build.hash);
+            shortfalls.due.entry(cache).or_default().push(version.hash);
         }
     }
     for copies in caches {
         let only_here = pushes.remove(&copies.cache.id).unwrap_or_default();
-        let sole = sole_pushes(&promises.context, &copies, &only_here, log_end);
-        shortfalls.sole.insert(copies.cache.id, sole);
+        let sole = sample_unreplicated_pushes(&promises.context, &copies, &only_here, log_end);
+        shortfalls.uncopied.insert(copies.cache.id, sole);
     }
     shortfalls
 }
 
 /// Samples the pushes that are only here or on no server, without those that the bucket or an upstream has.
-fn sole_pushes(
+fn sample_unreplicated_pushes(
     context: &ClusterContext,
     copies: &SoleCopyFinder<'_>,
     only_here: &[StorePathHash],
@@ -82,7 +82,7 @@ fn sole_pushes(
     let not_on_server = copies.sample_not_on_server(&pushes);
     let sampled = only_here.paths.iter().chain(&not_on_server.paths);
     UncopiedPushes {
-        listed: sampled.map(|(build, _)| build.hash).collect(),
+        listed: sampled.map(|(version, _)| version.hash).collect(),
         unlisted: only_here.omitted,
         unlisted_not_on_server: not_on_server.omitted,
         servers,
@@ -91,34 +91,37 @@ fn sole_pushes(
 }
 
 /// Lists up to [`SOLE_MAX`] stored paths that have too few copies, and none on a peer or in the bucket.
-pub(super) fn sole_paths(promises: &Promises) -> ByCache {
+pub(super) fn sole_paths(promises: &Promises) -> PathsByCache {
     let view = &promises.context.view;
-    let mut paths = ByCache::new();
+    let mut paths = PathsByCache::new();
     if view.is_only_member() {
         return paths;
     }
-    let sole = scan(promises)
+    let sole = scan_shortfalls(promises)
         .filter(|found| found.is_stored && found.shortfall.is_under_replicated)
-        .filter(|found| found.spread != Spread::OnAnotherMember)
-        .filter(|found| !view.is_durable(found.cache, found.build.hash));
+        .filter(|found| found.location != CopyLocation::OnAnotherMember)
+        .filter(|found| !view.is_durable(found.cache, found.version.hash));
     for found in sole.take(SOLE_MAX) {
-        paths.entry(found.cache).or_default().push(found.build.hash);
+        paths
+            .entry(found.cache)
+            .or_default()
+            .push(found.version.hash);
     }
     paths
 }
 
 /// A path version with a shortfall.
-struct Found {
+struct FoundShortfall {
     cache: CacheId,
-    build: PathVersion,
+    version: PathVersion,
     shortfall: CopyShortfall,
     /// Whether this node stores the version.
     is_stored: bool,
-    spread: Spread,
+    location: CopyLocation,
 }
 
 #[derive(PartialEq)]
-enum Spread {
+enum CopyLocation {
     /// Another member has promised it, or has it and runs a release that logs no promises.
     OnAnotherMember,
     /// No other member keeps it, and it was pushed to this node.
@@ -128,59 +131,60 @@ enum Spread {
 }
 
 /// Reads a page at a time, so that the directory is never locked for long.
-fn scan(promises: &Promises) -> impl Iterator<Item = Found> {
+fn scan_shortfalls(promises: &Promises) -> impl Iterator<Item = FoundShortfall> {
     let caches = promises.context.local.caches.shared();
     caches.into_iter().flat_map(move |cache| {
-        let first = page(promises, &cache, None);
+        let first = scan_page(promises, &cache, None);
         let pages = std::iter::successors(Some(first), move |(_, next)| {
-            next.map(|after| page(promises, &cache, Some(after)))
+            next.map(|after| scan_page(promises, &cache, Some(after)))
         });
         pages.flat_map(|(found, _)| found)
     })
 }
 
 /// Returns the shortfalls in one page of a cache, and the `after` of the next page if there is one.
-fn page(
+fn scan_page(
     promises: &Promises,
     cache: &SharedCache,
     after: Option<StorePathHash>,
-) -> (Vec<Found>, Option<StorePathHash>) {
+) -> (Vec<FoundShortfall>, Option<StorePathHash>) {
     let ClusterContext { local, view, .. } = &promises.context;
     let me = promises.context.me;
     let counter = promises.copy_counter(cache.id);
     let mut page = Vec::new();
     let next = view.read(|directory, log| {
-        directory.scan_paths(cache.id, after, SCAN_PAGE, |hash, nar| {
-            let build = PathVersion { hash, nar };
-            let copies = counter.copies(directory, build);
+        directory.scan_paths(cache.id, after, SCAN_PAGE_LEN, |hash, nar| {
+            let version = PathVersion { hash, nar };
+            let copies = counter.copies(directory, version);
             let Some(shortfall) = counter.members.shortfall(directory, log, &copies) else {
                 return;
             };
-            let spread = if copies.promised_by.iter().any(|node| *node != me)
+            let location = if copies.promised_by.iter().any(|node| *node != me)
                 || counter.members.count_legacy_holders(directory, nar) > 0
             {
-                Spread::OnAnotherMember
+                CopyLocation::OnAnotherMember
             } else if directory.announced_at(me, cache.id, hash).is_some() {
-                Spread::SolePush
+                CopyLocation::SolePush
             } else {
-                Spread::Orphaned
+                CopyLocation::Orphaned
             };
-            page.push(Found {
+            page.push(FoundShortfall {
                 cache: cache.id,
-                build,
+                version,
                 shortfall,
                 is_stored: copies.promised_by.contains(&me),
-                spread,
+                location,
             });
         })
     });
     // A version appears once for each member that has pushed it.
-    page.sort_by_key(|found| found.build);
-    page.dedup_by_key(|found| found.build);
+    page.sort_by_key(|found| found.version);
+    page.dedup_by_key(|found| found.version);
     // A version may be stored without a promise. The disk is read only once the directory is unlocked.
     for found in page.iter_mut().filter(|found| !found.is_stored) {
-        let row = local.store.path(&cache.name, &found.build.hash);
-        found.is_stored = matches!(row, Ok(Some(row)) if PathVersion::of(&row.info) == found.build);
+        let row = local.store.path(&cache.name, &found.version.hash);
+        found.is_stored =
+            matches!(row, Ok(Some(row)) if PathVersion::of(&row.info) == found.version);
     }
     (page, next)
 }
@@ -188,4 +192,4 @@ fn page(
 /// A stopping node has other members fetch its sole copies, and has no time for more than this many.
 pub(super) const SOLE_MAX: usize = 4096;
 /// Pages are short in tests, so that the tests need several.
-const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };
+const SCAN_PAGE_LEN: usize = if cfg!(test) { 16 } else { 512 };

@@ -17,15 +17,15 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::CpuShare;
 
 /// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.
-pub(super) struct Sweeper {
+pub(super) struct StoreSweeper {
     planner: Arc<PathPlanner>,
-    last_seen: Option<StoreState>,
+    last_seen: Option<StoreChangeMarker>,
     last_sweep: LastSweep,
 }
 
 /// Values that reveal a change in the store. The store sends no events, so a difference here triggers a sweep.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct StoreState {
+struct StoreChangeMarker {
     evicted_paths: u64,
     damaged_nars: u64,
     is_being_announced: bool,
@@ -37,19 +37,19 @@ struct LastSweep {
     took: Duration,
 }
 
-impl Sweeper {
-    pub(super) fn new(planner: &Arc<PathPlanner>) -> Sweeper {
-        Sweeper {
+impl StoreSweeper {
+    pub(super) fn new(planner: &Arc<PathPlanner>) -> StoreSweeper {
+        StoreSweeper {
             planner: Arc::clone(planner),
             last_seen: None,
-            last_sweep: LastSweep::ended(Duration::ZERO),
+            last_sweep: LastSweep::ended_now(Duration::ZERO),
         }
     }
 
     /// Returns the depth of the sweep that should run now, if any, and consumes the requests for it.
     pub(super) fn take_due(&mut self) -> Option<SweepDepth> {
         let queue = &self.planner.promises.queue;
-        let state = StoreState::of(&self.planner);
+        let state = StoreChangeMarker::read(&self.planner);
         if self.last_seen.replace(state) != Some(state) {
             queue.request_sweep(SweepDepth::Store);
         }
@@ -63,10 +63,10 @@ impl Sweeper {
     /// Runs a sweep. If it fails, it is requested again.
     pub(super) async fn run(&mut self, depth: SweepDepth) -> Result<(), ShareError> {
         let planner = &self.planner;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let swept = planner.blocking(move |planner| sweep(planner, depth)).await;
         match swept {
-            Ok(()) => self.last_sweep = LastSweep::ended(begun.elapsed()),
+            Ok(()) => self.last_sweep = LastSweep::ended_now(started_at.elapsed()),
             Err(_) => planner.promises.queue.requeue_sweep(depth),
         }
         swept
@@ -83,16 +83,16 @@ fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), ShareError> {
     planner.context.events.send(ClusterEvent::DirectoryApplied);
     planner.promises.withdraw_broken()?;
     // While a newly shared cache is announced page by page, the later pages will announce its NARs.
-    if !StoreState::of(planner).is_being_announced {
+    if !StoreChangeMarker::read(planner).is_being_announced {
         planner.announcer.announce_stored_nars()?;
     }
     planned
 }
 
-impl StoreState {
-    fn of(planner: &PathPlanner) -> StoreState {
+impl StoreChangeMarker {
+    fn read(planner: &PathPlanner) -> StoreChangeMarker {
         let store = &planner.context.local.store;
-        StoreState {
+        StoreChangeMarker {
             evicted_paths: store.evicted_paths(),
             damaged_nars: store.usage().damaged_nars,
             is_being_announced: planner.announcer.estimate_unpaged_paths() > 0,
@@ -101,7 +101,7 @@ impl StoreState {
 }
 
 impl LastSweep {
-    fn ended(took: Duration) -> LastSweep {
+    fn ended_now(took: Duration) -> LastSweep {
         LastSweep {
             ended_at: Instant::now(),
             took,
@@ -128,7 +128,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn removals_wait_less_for_a_sweep_than_evictions() {
         let took = Duration::from_secs(5);
-        let last = LastSweep::ended(took);
+        let last = LastSweep::ended_now(took);
         assert!(!last.has_rested_for(SweepDepth::Records));
         advance(took).await;
         assert!(last.has_rested_for(SweepDepth::Records));

@@ -32,21 +32,21 @@ pub(crate) async fn clock_ahead(
 
 /// Returns the seconds by which this node's clock is ahead of each of a few members. A negative value means behind.
 pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Duration) -> Vec<i64> {
-    let mut some = context.network.peer_ids();
-    some.truncate(PEERS_ASKED_MAX);
+    let mut peers = context.network.peer_ids();
+    peers.truncate(PEERS_QUERIED_MAX);
     context
-        .call_each(&some, ReadClock)
+        .call_each(&peers, ReadClock)
         .take_until(sleep(time_limit))
-        .filter_map(|(_, theirs)| async move {
+        .filter_map(|(_, peer_time)| async move {
             Some(
                 unix_now()
                     .cast_signed()
-                    .saturating_sub_unsigned(theirs.ok()?),
+                    .saturating_sub_unsigned(peer_time.ok()?),
             )
         })
         .collect()
         .await
 }
 
-const PEERS_ASKED_MAX: usize = 5;
+const PEERS_QUERIED_MAX: usize = 5;
 const TIMEOUT: Duration = Duration::from_secs(5);

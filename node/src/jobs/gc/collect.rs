@@ -18,9 +18,9 @@ use crate::jobs::attach::detach_evicted;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::gc::ended_ci_jobs::forget_ended_ci_jobs;
 use crate::jobs::gc::retention::{
-    ExpireOptions, Expired, Paths, TouchSchedule, expire, needs_clock_check,
+    ExpireOptions, ExpiredPathSet, ExpiryReport, UseAnnounceSchedule, expire, needs_clock_check,
 };
-use crate::jobs::state::Jobs;
+use crate::jobs::state::JobContext;
 use crate::local::Local;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
@@ -29,11 +29,11 @@ use crate::sys::worker::{CpuShare, Worker};
 /// `by_turn`, it leaves work on shared caches to the member whose turn it is.
 ///
 /// **Errors**: the store or the log has failed. The work that was finished before the error stays consistent.
-pub(crate) async fn run(
-    jobs: &Arc<Jobs>,
+pub(crate) async fn run_collection(
+    jobs: &Arc<JobContext>,
     options: CollectionOptions,
     by_turn: bool,
-) -> Result<(GcReply, Paths), ExpireError> {
+) -> Result<(GcReply, ExpiredPathSet), ExpireError> {
     let started = Instant::now();
     let dry_run = options.dry_run;
     let outcome = run_steps(jobs, options, ExpireOptions { dry_run, by_turn }).await;
@@ -49,8 +49,8 @@ pub(crate) async fn run(
         }
         let reply = GcReply {
             expired: expired.paths,
-            expiring: expired.later,
-            held_back: expired.held_back,
+            expiring: expired.expiring,
+            held_back: expired.blocked,
             ..gc_reply(&report, options.dry_run, started.elapsed())
         };
         (reply, expired.gone)
@@ -60,16 +60,16 @@ pub(crate) async fn run(
     }
     if !options.dry_run {
         let reply = outcome.as_ref().map(|(reply, _)| reply);
-        jobs.history.note(reply);
+        jobs.history.record_store_run(reply);
     }
     outcome
 }
 
 async fn run_steps(
-    jobs: &Arc<Jobs>,
+    jobs: &Arc<JobContext>,
     options: CollectionOptions,
     expiry: ExpireOptions,
-) -> Result<(Expired, CollectReport), ExpireError> {
+) -> Result<(ExpiryReport, CollectReport), ExpireError> {
     let ahead = if let Some(cluster) = jobs.cluster.get()
         && needs_clock_check(&jobs.local)
     {
@@ -77,19 +77,19 @@ async fn run_steps(
     } else {
         None
     };
-    let expiring = Arc::clone(jobs);
+    let jobs_for_expiry = Arc::clone(jobs);
     let expired = blocking(move || {
         if !expiry.dry_run
-            && let Some(cluster) = expiring.cluster.get()
+            && let Some(cluster) = jobs_for_expiry.cluster.get()
         {
-            cluster.owners.applier.announce_periods()?;
-            cluster.owners.retention.announce_touches(|_, _| true)?;
+            cluster.parts.applier.announce_periods()?;
+            cluster.parts.retention.announce_touches(|_, _| true)?;
         }
-        expire(&expiring, expiry, ahead)
+        expire(&jobs_for_expiry, expiry, ahead)
     });
     let expired = expired.await;
     if let (Ok(expired), Some(cluster), false) = (&expired, jobs.cluster.get(), expiry.dry_run) {
-        until_gone(&jobs.local.store, &cluster.context, expired.gone.clone()).await;
+        wait_until_removed(&jobs.local.store, &cluster.context, expired.gone.clone()).await;
     }
     let jobs = Arc::clone(jobs);
     let done = blocking(move || {
@@ -110,16 +110,16 @@ async fn run_steps(
 
 /// Waits until paths announced as expired are removed locally, so this run frees their space. The
 /// wait is short, because a path that turns out to be needed stays.
-async fn until_gone(store: &Store, context: &ClusterContext, mut paths: Paths) {
-    let deadline = Instant::now() + GONE_WITHIN;
+async fn wait_until_removed(store: &Store, context: &ClusterContext, mut paths: ExpiredPathSet) {
+    let deadline = Instant::now() + REMOVAL_WAIT_MAX;
     let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
     loop {
         let store = store.clone();
-        let looked = blocking(move || {
+        let checked = blocking(move || {
             paths.retain(|(cache, path)| matches!(store.path(cache, path), Ok(Some(_))));
             paths
         });
-        paths = looked.await;
+        paths = checked.await;
         if paths.is_empty() || Instant::now() >= deadline {
             return;
         }
@@ -128,28 +128,28 @@ async fn until_gone(store: &Store, context: &ClusterContext, mut paths: Paths) {
 }
 
 /// The worker that collects the local store every `gc.interval`, and when the store comes near its size cap.
-pub(crate) struct Collector {
-    jobs: Arc<Jobs>,
+pub(crate) struct StoreCollector {
+    jobs: Arc<JobContext>,
     due: Instant,
     /// The bytes above [`CapThreshold::Collection`] after the last run. An early run helps only if the store has grown.
-    left: u64,
+    excess_after_run: u64,
     /// The number of consecutive runs that have left the store above its cap.
     runs_above_cap: u32,
 }
 
-impl Collector {
-    pub(crate) fn new(jobs: Arc<Jobs>) -> Collector {
+impl StoreCollector {
+    pub(crate) fn new(jobs: Arc<JobContext>) -> StoreCollector {
         let due = Instant::now() + jobs.local.config.gc.interval;
-        Collector {
+        StoreCollector {
             jobs,
             due,
-            left: 0,
+            excess_after_run: 0,
             runs_above_cap: 0,
         }
     }
 }
 
-impl Worker for Collector {
+impl Worker for StoreCollector {
     type Error = ExpireError;
 
     fn name(&self) -> &'static str {
@@ -158,9 +158,9 @@ impl Worker for Collector {
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
         let excess = || self.jobs.local.store.bytes_above(CapThreshold::Collection);
-        if Instant::now() >= self.due || excess() > self.left {
+        if Instant::now() >= self.due || excess() > self.excess_after_run {
             let begun = Instant::now();
-            let (reply, _) = run(&self.jobs, CollectionOptions::default(), true).await?;
+            let (reply, _) = run_collection(&self.jobs, CollectionOptions::default(), true).await?;
             tracing::info!(
                 expired_paths = reply.expired.iter().map(|cache| cache.paths).sum::<u64>(),
                 evicted_paths = reply.evicted_paths,
@@ -168,12 +168,12 @@ impl Worker for Collector {
                 freed_bytes = reply.freed_bytes,
                 "collected garbage"
             );
-            self.left = excess();
+            self.excess_after_run = excess();
             let mut pause = self.jobs.local.config.gc.interval;
             // After a cap was lowered, paths become evictable only as members and the bucket confirm their copies.
             if self.jobs.local.store.bytes_above(CapThreshold::Full) > 0 {
                 let rest = CpuShare::Unhurried.rest(begun.elapsed());
-                pause = pause.min(ABOVE_CAP.pause(self.runs_above_cap).max(rest));
+                pause = pause.min(ABOVE_CAP_BACKOFF.pause(self.runs_above_cap).max(rest));
                 self.runs_above_cap = self.runs_above_cap.saturating_add(1);
             } else {
                 self.runs_above_cap = 0;
@@ -181,19 +181,19 @@ impl Worker for Collector {
             self.due = Instant::now() + pause;
         }
         let rest = self.due.saturating_duration_since(Instant::now());
-        self.jobs.history.set_next(rest);
-        Ok(rest.min(LOOK_INTERVAL))
+        self.jobs.history.set_next_store_run(rest);
+        Ok(rest.min(POLL_INTERVAL))
     }
 }
 
 /// The worker that announces which paths were read here, so that they do not expire on other members. It does so at
 /// least hourly for each cache with a retention period, and at once when the period changes.
-pub(crate) struct UsePublisher {
-    pub(crate) jobs: Arc<Jobs>,
-    pub(crate) schedule: Arc<Mutex<TouchSchedule>>,
+pub(crate) struct PathUseAnnouncer {
+    pub(crate) jobs: Arc<JobContext>,
+    pub(crate) schedule: Arc<Mutex<UseAnnounceSchedule>>,
 }
 
-impl Worker for UsePublisher {
+impl Worker for PathUseAnnouncer {
     type Error = ExpireError;
 
     fn name(&self) -> &'static str {
@@ -214,9 +214,9 @@ impl Worker for UsePublisher {
 }
 
 /// The worker that runs the store's pending merges, flushes and measurements.
-pub(crate) struct Maintainer(pub(crate) Arc<Local>);
+pub(crate) struct StoreMaintainer(pub(crate) Arc<Local>);
 
-impl Worker for Maintainer {
+impl Worker for StoreMaintainer {
     type Error = StoreError;
 
     fn name(&self) -> &'static str {
@@ -233,13 +233,13 @@ impl Worker for Maintainer {
             local.store.maintain()
         };
         let more = blocking(maintain).await?;
-        Ok(if more { Duration::ZERO } else { LOOK_INTERVAL })
+        Ok(if more { Duration::ZERO } else { POLL_INTERVAL })
     }
 }
 
-pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(30);
-const GONE_WITHIN: Duration = Duration::from_secs(5);
-const ABOVE_CAP: Backoff = Backoff {
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(5);
+const ABOVE_CAP_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(2),
     max: Duration::from_secs(10 * 60),
 };

@@ -28,13 +28,13 @@ pub(super) async fn forget_ended_ci_jobs(
     cluster: Arc<JobsCluster>,
     by_turn: bool,
 ) -> Result<(), ShareError> {
-    let Ok(key) = cluster.owners.member_records.members.admin_key() else {
+    let Ok(key) = cluster.parts.member_records.members.admin_key() else {
         return Ok(());
     };
-    let writer = Arc::clone(&cluster.owners.writer);
-    let looking = Arc::clone(&cluster);
+    let writer = Arc::clone(&cluster.parts.writer);
+    let cluster_for_scan = Arc::clone(&cluster);
     let mut jobs = writer
-        .blocking(move |_| due_ci_jobs(&looking, now(), by_turn))
+        .blocking(move |_| due_ci_jobs(&cluster_for_scan, now(), by_turn))
         .await;
     if jobs.is_empty() {
         return Ok(());
@@ -48,12 +48,12 @@ pub(super) async fn forget_ended_ci_jobs(
             }
             if ahead.is_none() {
                 // Nothing confirms the clock of the only member, so only time that has certainly passed counts.
-                let certain =
-                    cluster.context.local.store.time_before(CERTAIN_FOR) + CERTAIN_FOR.as_secs();
+                let certain = cluster.context.local.store.time_before(LOG_RETENTION)
+                    + LOG_RETENTION.as_secs();
                 jobs = due_ci_jobs(&cluster, now().min(UnixTime(certain)), by_turn);
             }
             jobs.chunks(EndedJobs::NODES_MAX)
-                .try_for_each(|jobs| forget(&cluster, &key, jobs))
+                .try_for_each(|jobs| forget_jobs(&cluster, &key, jobs))
         })
         .await
 }
@@ -80,17 +80,17 @@ fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeI
     }
 }
 
-fn forget(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<(), ShareError> {
-    let writer = &cluster.owners.writer;
+fn forget_jobs(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<(), ShareError> {
+    let writer = &cluster.parts.writer;
     if writer.is_stuck() {
         return Err(CommitError::TimedOut.into());
     }
-    let (_, repeats) = review(cluster, jobs);
-    repeat(cluster, repeats)?.wait()?;
-    let (nodes, _) = review(cluster, jobs);
+    let (_, repeats) = partition_jobs(cluster, jobs);
+    republish(cluster, repeats)?.wait()?;
+    let (nodes, _) = partition_jobs(cluster, jobs);
     let count = nodes.len();
     if count > 0 {
-        let cluster = cluster.owners.member_records.members.cluster();
+        let cluster = cluster.parts.member_records.members.cluster();
         let signed = Signed::new(EndedJobs { cluster, nodes }, key);
         writer.append(vec![Record::Forget(signed)]).wait()?;
         tracing::info!(count, "dropped the logs of ended CI jobs");
@@ -99,25 +99,25 @@ fn forget(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<()
 }
 
 /// Returns the jobs whose logs can be dropped now, and the records that must be repeated before the others can.
-fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
+fn partition_jobs(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
     let view = &cluster.context.view;
-    let mut inherited = Vec::new();
+    let mut forgettable = Vec::new();
     let mut repeats = RecordsToRepeat::default();
     for &job in jobs {
         match view.read(|directory, log| directory.collect_repeats(log, view.me, job, &mut repeats))
         {
-            Ok(true) => inherited.push(job),
+            Ok(true) => forgettable.push(job),
             Ok(false) => {}
             Err(error) => {
                 tracing::warn!(cause = chain(&error), %job, "the log of an ended CI job stays")
             }
         }
     }
-    (inherited, repeats)
+    (forgettable, repeats)
 }
 
-fn repeat(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<PendingCommit, ShareError> {
-    let writer = &cluster.owners.writer;
+fn republish(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<PendingCommit, ShareError> {
+    let writer = &cluster.parts.writer;
     let caches = &cluster.context.local.caches;
     let mut commit = PendingCommit::default();
     for (id, hash) in repeats.paths {
@@ -133,7 +133,7 @@ fn repeat(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<PendingComm
             continue;
         }
         // The repeat would replace the record of a push that is under way here.
-        if !cluster.owners.announcer.is_pending(id, &hash)
+        if !cluster.parts.announcer.is_pending(id, &hash)
             && let Some(cache) = caches.find_shared(&id)
             && let Ok(records) = path.into_records()
         {
@@ -152,4 +152,4 @@ fn repeat(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<PendingComm
 }
 
 /// How long a job's log stays after its certificate has expired.
-const CERTAIN_FOR: Duration = Duration::from_secs(2 * 24 * 60 * 60);
+const LOG_RETENTION: Duration = Duration::from_secs(2 * 24 * 60 * 60);

@@ -30,7 +30,7 @@ use crate::caches::{Cache, SharedCache};
 use crate::cluster::deletion::{self, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
-use crate::jobs::state::{Jobs, JobsCluster};
+use crate::jobs::state::{JobContext, JobsCluster};
 use crate::local::{Local, period};
 use crate::sys::clock::unix_now;
 
@@ -39,12 +39,12 @@ use crate::sys::clock::unix_now;
 ///
 /// **Errors**: the store or the log has failed. Earlier removals stay in effect.
 pub(crate) fn expire(
-    jobs: &Jobs,
+    jobs: &JobContext,
     options: ExpireOptions,
     ahead: Option<Duration>,
-) -> Result<Expired, ExpireError> {
+) -> Result<ExpiryReport, ExpireError> {
     let store = &jobs.local.store;
-    let mut expired = Expired::default();
+    let mut expired = ExpiryReport::default();
     for cache in jobs.local.caches.snapshot().values() {
         let Some(period) = period(&jobs.local, cache) else {
             continue;
@@ -53,11 +53,11 @@ pub(crate) fn expire(
             (Some(shared), Some(cluster)) => {
                 expire_shared(&cluster, &shared, period, options, ahead)?
             }
-            (Some(_), None) => Outcome::held_back(NO_CLUSTER),
+            (Some(_), None) => CacheExpiry::blocked(NO_CLUSTER),
             (None, _) => {
                 let before = store.time_before(period);
                 let reach = cache.settings.reach();
-                Outcome::expired(if options.dry_run {
+                CacheExpiry::expired(if options.dry_run {
                     store.unused_since(&cache.name, before, reach)?
                 } else {
                     store.expire(&cache.name, before, reach)?
@@ -65,10 +65,12 @@ pub(crate) fn expire(
             }
         };
         let UnusedPaths { paths, later } = outcome.unused;
-        expired.later.extend(expiring(cache, period, &later));
         expired
-            .held_back
-            .extend(outcome.held_back.map(|why| SuspendedExpiry {
+            .expiring
+            .extend(summarize_expiring(cache, period, &later));
+        expired
+            .blocked
+            .extend(outcome.blocked.map(|why| SuspendedExpiry {
                 cache: cache.name.clone(),
                 why,
             }));
@@ -76,7 +78,7 @@ pub(crate) fn expire(
             continue;
         }
         let named = if options.dry_run {
-            names(jobs, cache, &paths)?
+            full_names(jobs, cache, &paths)?
         } else {
             Vec::new()
         };
@@ -101,7 +103,7 @@ pub(crate) fn expires_at(cache: &Cache, period: Duration, used_at: u64) -> u64 {
     end.saturating_add(announce_lag(period).as_secs())
 }
 
-fn expiring(cache: &Cache, period: Duration, last_uses: &[u64]) -> Option<ExpiringPaths> {
+fn summarize_expiring(cache: &Cache, period: Duration, last_uses: &[u64]) -> Option<ExpiringPaths> {
     Some(ExpiringPaths {
         cache: cache.name.clone(),
         paths: last_uses.len() as u64,
@@ -120,12 +122,12 @@ pub(crate) struct ExpireOptions {
 
 /// The result of an expiry run or its dry run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Expired {
+pub(crate) struct ExpiryReport {
     pub(crate) paths: Vec<ExpiredPaths>,
-    pub(crate) later: Vec<ExpiringPaths>,
-    pub(crate) held_back: Vec<SuspendedExpiry>,
+    pub(crate) expiring: Vec<ExpiringPaths>,
+    pub(crate) blocked: Vec<SuspendedExpiry>,
     /// All expired paths, whereas `paths` has a summary for each cache.
-    pub(crate) gone: Paths,
+    pub(crate) gone: ExpiredPathSet,
 }
 
 /// Returns the interval at which reads are published, which is at most an hour.
@@ -144,8 +146,8 @@ fn expires_before(now: u64, period: Duration) -> u64 {
 }
 
 /// Returns the full names of the first [`EXPIRED_LISTED_MAX`] paths, as far as they are known.
-fn names(
-    jobs: &Jobs,
+fn full_names(
+    jobs: &JobContext,
     cache: &Cache,
     paths: &[StorePathHash],
 ) -> Result<Vec<StorePath>, StoreError> {
@@ -174,97 +176,92 @@ pub(crate) fn needs_clock_check(local: &Local) -> bool {
 
 /// The result of expiry for one cache: its unused paths, and the reason if none may expire now.
 #[derive(Default)]
-struct Outcome {
+struct CacheExpiry {
     unused: UnusedPaths,
-    held_back: Option<String>,
+    blocked: Option<String>,
 }
 
-impl Outcome {
-    fn expired(unused: UnusedPaths) -> Outcome {
-        Outcome {
+impl CacheExpiry {
+    fn expired(unused: UnusedPaths) -> CacheExpiry {
+        CacheExpiry {
             unused,
-            held_back: None,
+            blocked: None,
         }
     }
 
-    fn held_back(why: impl ToString) -> Outcome {
-        Outcome {
+    fn blocked(why: impl ToString) -> CacheExpiry {
+        CacheExpiry {
             unused: UnusedPaths::default(),
-            held_back: Some(why.to_string()),
+            blocked: Some(why.to_string()),
         }
     }
 }
 
 /// Records for each cache when its uses were last published, and the retention period at that time.
 #[derive(Default)]
-pub(crate) struct TouchSchedule(BTreeMap<CacheName, (Duration, Instant)>);
+pub(crate) struct UseAnnounceSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 
-impl TouchSchedule {
+impl UseAnnounceSchedule {
     /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
     pub(crate) fn announce_uses(&mut self, cluster: &JobsCluster) -> Result<Duration, ExpireError> {
         let local = &cluster.context.local;
-        cluster.owners.applier.announce_periods()?;
-        let recently = |cache: &Cache, period: Duration| {
-            let (by, at) = *self.0.get(&cache.name)?;
-            (by == period && at.elapsed() < announce_every(period)).then_some(at)
+        cluster.parts.applier.announce_periods()?;
+        let announced_at = |cache: &Cache, period: Duration| {
+            let (announced_period, at) = *self.0.get(&cache.name)?;
+            (announced_period == period && at.elapsed() < announce_every(period)).then_some(at)
         };
         cluster
-            .owners
+            .parts
             .retention
-            .announce_touches(|cache, period| recently(cache, period).is_none())?;
-        let mut rest = HOUR;
+            .announce_touches(|cache, period| announced_at(cache, period).is_none())?;
+        let mut pause = HOUR;
         let mut next = BTreeMap::new();
         for cache in local.caches.shared() {
             if let Some(period) = period(local, &cache) {
-                let at = recently(&cache, period).unwrap_or_else(Instant::now);
-                rest = rest.min(announce_every(period).saturating_sub(at.elapsed()));
+                let at = announced_at(&cache, period).unwrap_or_else(Instant::now);
+                pause = pause.min(announce_every(period).saturating_sub(at.elapsed()));
                 next.insert(cache.name.clone(), (period, at));
             }
         }
         self.0 = next;
-        Ok(rest)
+        Ok(pause)
     }
 }
 
 /// Expires the unused paths of one shared cache, unless it is another node's turn or expiry is blocked.
 fn expire_shared(
-    JobsCluster {
-        owners, context, ..
-    }: &JobsCluster,
+    JobsCluster { parts, context, .. }: &JobsCluster,
     cache: &SharedCache,
     period: Duration,
     options: ExpireOptions,
     ahead: Option<Duration>,
-) -> Result<Outcome, ExpireError> {
+) -> Result<CacheExpiry, ExpireError> {
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
-        return Ok(Outcome::held_back(
+        return Ok(CacheExpiry::blocked(
             deletion::DeletionBlocked::LogsNotCompared,
         ));
     }
     let now = unix_now();
-    if options.by_turn && !is_turn(context, cache.id, now) {
-        return Ok(Outcome::default());
+    if options.by_turn && !is_own_turn(context, cache.id, now) {
+        return Ok(CacheExpiry::default());
     }
-    let (unused, held_back) = match cutoff(context, cache, period, now, ahead) {
-        Ok(before) => (
-            owners.retention.expire(cache, before, options.dry_run),
-            None,
-        ),
+    let (unused, blocked) = match expiry_cutoff(context, cache, period, now, ahead) {
+        Ok(before) => (parts.retention.expire(cache, before, options.dry_run), None),
         // A dry run still tells when the paths are due.
-        Err(why) => (owners.retention.expire(cache, 0, true), Some(why)),
+        Err(why) => (parts.retention.expire(cache, 0, true), Some(why)),
     };
     match unused {
-        Ok(unused) => Ok(Outcome { unused, held_back }),
+        Ok(unused) => Ok(CacheExpiry { unused, blocked }),
         Err(ExpireError::Log(error)) => {
             tracing::warn!(%error, "nothing expires while a log cannot be read");
-            Ok(Outcome::held_back(LOG))
+            Ok(CacheExpiry::blocked(UNREADABLE_LOG))
         }
         Err(error) => Err(error),
     }
 }
 
 /// Returns the time since which a path must have been used to stay, or the reason why this node may expire none now.
-fn cutoff(
+fn expiry_cutoff(
     context: &ClusterContext,
     cache: &SharedCache,
     period: Duration,
@@ -295,7 +292,7 @@ fn cutoff(
 
 /// Returns whether it is this node's turn, among the connected writers, to expire a cache's paths. The turn rotates
 /// daily, so a stuck node does not block expiry for long.
-fn is_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
+fn is_own_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
     let day = (now / DAY.as_secs()).to_le_bytes();
     let turn = [id.as_bytes().as_slice(), &day].concat();
     let writers = context
@@ -307,13 +304,13 @@ fn is_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
 }
 
 /// A set of paths, each with the name of its cache.
-pub(crate) type Paths = HashSet<(CacheName, StorePathHash)>;
+pub(crate) type ExpiredPathSet = HashSet<(CacheName, StorePathHash)>;
 
 const NO_CLUSTER: &str = "it is a cluster's, and this node is not connected to it";
 const READ_ONLY: &str = "this node may not write it";
 const NEW_PERIOD: &str =
     "its retention period is new, and other nodes may not have announced their reads yet";
-const LOG: &str = "a log cannot be read, so the references between paths are unknown";
+const UNREADABLE_LOG: &str = "a log cannot be read, so the references between paths are unknown";
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

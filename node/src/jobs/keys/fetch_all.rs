@@ -19,7 +19,7 @@ pub(crate) async fn fetch_all(
 ) -> Vec<StorePathHash> {
     let fetches = stream::iter(hashes.clone())
         .map(|hash| fetch(paths, cache, hash))
-        .buffer_unordered(AT_ONCE);
+        .buffer_unordered(DOWNLOADS_AT_ONCE);
     fetches.count().await;
     // A size cap may have evicted the first ones meanwhile.
     let store = paths.context.local.store.clone();
@@ -48,4 +48,4 @@ async fn fetch(paths: &Arc<ClusterPaths>, cache: &SharedCache, hash: StorePathHa
     handle.until_stored().await.ok()
 }
 
-const AT_ONCE: usize = 16;
+const DOWNLOADS_AT_ONCE: usize = 16;

@@ -19,45 +19,45 @@ use crate::caches::{Cache, SharedCache};
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::keys::notes::write_notes;
-use crate::jobs::state::{Jobs, JobsCluster};
+use crate::jobs::state::{JobContext, JobsCluster};
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
 use crate::sys::worker::Worker;
 
 /// The worker that signs paths with a cache's new key, one page at a time. It keeps one unfinished scan for each cache.
-pub(crate) struct Resigner {
-    pub(crate) jobs: Arc<Jobs>,
-    pub(crate) scans: BTreeMap<CacheName, Scan>,
+pub(crate) struct PathResigner {
+    pub(crate) jobs: Arc<JobContext>,
+    pub(crate) scans: BTreeMap<CacheName, ResignScan>,
 }
 
 /// The progress of a scan over the paths of one cache.
-pub(crate) struct Scan {
+pub(crate) struct ResignScan {
     /// The key with which the paths are signed.
     key: PublicKey,
-    stage: Stage,
+    stage: ResignStage,
     after: Option<StorePathHash>,
     /// Whether a path was skipped because it may have been pushed here, but is not in the log yet.
     again: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Rows,
-    Notes,
+enum ResignStage {
+    StoredPaths,
+    ClusterPaths,
     Done,
 }
 
-impl Scan {
-    pub(crate) fn new(key: PublicKey) -> Scan {
-        Scan {
+impl ResignScan {
+    pub(crate) fn new(key: PublicKey) -> ResignScan {
+        ResignScan {
             key,
-            stage: Stage::Rows,
+            stage: ResignStage::StoredPaths,
             after: None,
             again: false,
         }
     }
 }
 
-impl Worker for Resigner {
+impl Worker for PathResigner {
     type Error = ShareError;
 
     fn name(&self) -> &'static str {
@@ -70,40 +70,44 @@ impl Worker for Resigner {
         let Some(cluster) = self.jobs.cluster.get() else {
             return Ok(until_next_idle_poll());
         };
-        let mut rest = until_next_second();
+        let mut pause = until_next_second();
         // This node's log is needed to identify the paths pushed here.
         if !cluster.context.view.is_writable() {
-            return Ok(rest);
+            return Ok(pause);
         }
         for cache in self.jobs.local.caches.shared() {
             let Some(key) = due_key(&cache) else { continue };
             let name = cache.name.clone();
             let known = scans.remove(&name).filter(|scan| scan.key == key);
-            let mut scan = known.unwrap_or(Scan::new(key));
-            let parts = Arc::clone(&cluster);
+            let mut scan = known.unwrap_or(ResignScan::new(key));
+            let task_cluster = Arc::clone(&cluster);
             let next = cluster
-                .owners
+                .parts
                 .writer
                 .blocking(move |_| -> Result<_, ShareError> {
-                    if scan.stage == Stage::Rows {
-                        sign_page(&parts, &cache, &mut scan)?;
+                    if scan.stage == ResignStage::StoredPaths {
+                        sign_page(&task_cluster, &cache, &mut scan)?;
                     } else {
-                        note_page(&parts, &cache, &mut scan)?;
+                        write_notes_page(&task_cluster, &cache, &mut scan)?;
                     }
-                    if scan.stage == Stage::Done && !scan.again {
-                        parts.context.local.caches.finish(&cache.name, &scan.key)?;
+                    if scan.stage == ResignStage::Done && !scan.again {
+                        task_cluster
+                            .context
+                            .local
+                            .caches
+                            .finish(&cache.name, &scan.key)?;
                         let key = scan.key.name();
                         tracing::info!(cache = %cache.name, key, "finished re-signing paths");
                     }
                     Ok(scan)
                 });
             let scan = next.await?;
-            if scan.stage != Stage::Done {
-                rest = PAGE_PAUSE;
+            if scan.stage != ResignStage::Done {
+                pause = PAGE_PAUSE;
                 self.scans.insert(name, scan);
             }
         }
-        Ok(rest)
+        Ok(pause)
     }
 }
 
@@ -128,18 +132,18 @@ fn due_key(cache: &Cache) -> Option<PublicKey> {
 pub(crate) fn sign_page(
     cluster: &JobsCluster,
     cache: &SharedCache,
-    scan: &mut Scan,
+    scan: &mut ResignScan,
 ) -> Result<(), ShareError> {
     let local = &cluster.context.local;
     let rows = local.store.paths(&cache.name, scan.after, SIGN_PAGE)?;
     scan.after = rows.last().map(|row| *row.info.path.hash());
     if scan.after.is_none() {
-        scan.stage = Stage::Notes;
+        scan.stage = ResignStage::ClusterPaths;
         // After this barrier, the directory has all pushes that were signed before the key arrived.
-        return Ok(cluster.owners.writer.barrier().wait()?);
+        return Ok(cluster.parts.writer.barrier().wait()?);
     }
     let current = TrustedKeys::new([scan.key.clone()]);
-    let held = held_keys(cache);
+    let former = former_keys(cache);
     let mut due = Vec::new();
     let mut own = Vec::new();
     for row in rows
@@ -149,7 +153,7 @@ pub(crate) fn sign_page(
         let hash = *row.info.path.hash();
         if is_signed(cache, &row.info) {
             due.push(hash);
-        } else if is_by(&held, cache, &row.info) {
+        } else if is_by(&former, cache, &row.info) {
             // The row's contents may differ from the version pushed here.
             let store_dir = &cache.settings.store_dir;
             match cluster.context.view.own_record(cache.id, &hash) {
@@ -162,7 +166,7 @@ pub(crate) fn sign_page(
                 Some(_) => {}
                 None => {
                     scan.again |= cluster
-                        .owners
+                        .parts
                         .announcer
                         .has_own_outbox_entry(cache.id, &hash)
                 }
@@ -171,7 +175,7 @@ pub(crate) fn sign_page(
     }
     let sign_eligible = |cache: &Cache, info: &mut PathInfo| {
         if own.contains(info) {
-            *info = without_signatures(cache, info, held.keys());
+            *info = without_signatures(cache, info, former.keys());
             sign(cache, info);
         } else if is_signed(cache, info) {
             sign(cache, info);
@@ -183,46 +187,48 @@ pub(crate) fn sign_page(
 }
 
 /// Writes the notes for the next page of the cluster's paths, by the rules of [`sign_page`].
-fn note_page(
+fn write_notes_page(
     cluster: &JobsCluster,
     cache: &SharedCache,
-    scan: &mut Scan,
+    scan: &mut ResignScan,
 ) -> Result<(), ShareError> {
     let view = &cluster.context.view;
     let hashes = view.with_directory(|directory| directory.paths(cache.id, scan.after, SIGN_PAGE));
     scan.after = hashes.last().copied();
-    if scan.after.is_none() || !cluster.owners.writer.may_write(cache.id) {
-        scan.stage = Stage::Done;
+    if scan.after.is_none() || !cluster.parts.writer.may_write(cache.id) {
+        scan.stage = ResignStage::Done;
         return Ok(());
     }
-    let is_owner = cluster.owners.configs.is_owner(&cache.id)?;
+    let is_owner = cluster.parts.configs.is_owner(&cache.id)?;
     let current = TrustedKeys::new([scan.key.clone()]);
-    let held = held_keys(cache);
+    let former = former_keys(cache);
     let mut due = Vec::new();
     let mut late = Vec::new();
     for hash in hashes {
-        if !is_owner && !cluster.owners.announcer.is_announced_here(cache.id, &hash) {
+        if !is_owner && !cluster.parts.announcer.is_announced_here(cache.id, &hash) {
             continue;
         }
-        let mut builds: Vec<PathInfo> = view
+        let mut versions: Vec<PathInfo> = view
             .versions(cache.id, &hash)
             .into_iter()
             .map(|record| record.info)
             .collect();
         if let Some(own) = view.own_record(cache.id, &hash)
-            && builds.iter().all(|info| info.nar_hash != own.info.nar_hash)
-            && is_by(&held, cache, &own.info)
+            && versions
+                .iter()
+                .all(|info| info.nar_hash != own.info.nar_hash)
+            && is_by(&former, cache, &own.info)
         {
-            if builds.is_empty() {
+            if versions.is_empty() {
                 late.push(hash);
             }
-            builds.push(own.info);
+            versions.push(own.info);
         }
-        if !builds.iter().all(|info| is_by(&current, cache, info)) {
-            due.extend(builds);
+        if !versions.iter().all(|info| is_by(&current, cache, info)) {
+            due.extend(versions);
         }
     }
-    let writer = &cluster.owners.writer;
+    let writer = &cluster.parts.writer;
     write_notes(writer, view, cache, due).wait()?;
     // Older members read no notes, and got no record of these paths before the key ended.
     if view.has_legacy_member() && !view.may_have_missed_removals() {
@@ -239,7 +245,7 @@ fn note_page(
     Ok(())
 }
 
-fn held_keys(cache: &Cache) -> TrustedKeys {
+fn former_keys(cache: &Cache) -> TrustedKeys {
     let signing = cache.settings.signing.iter();
     TrustedKeys::new(signing.flat_map(|signing| signing.held_keys.clone()))
 }

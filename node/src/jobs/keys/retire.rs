@@ -20,14 +20,14 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::keys::resign::is_by;
-use crate::jobs::state::{Jobs, JobsCluster};
+use crate::jobs::state::{JobContext, JobsCluster};
 use crate::local::Local;
 use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that retires old keys when their time is up.
-pub(crate) struct KeyRetirer(pub(crate) Arc<Jobs>);
+pub(crate) struct KeyRetirer(pub(crate) Arc<JobContext>);
 
 impl Worker for KeyRetirer {
     type Error = ShareError;
@@ -49,7 +49,7 @@ impl Worker for KeyRetirer {
             {
                 continue;
             }
-            match retire(jobs, cache, due, IfUnreachable::Lose).await {
+            match retire_keys(jobs, cache, due, UnreachablePathPolicy::LosePaths).await {
                 Ok(0) | Err(ShareError::NotOwner | ShareError::NoKey) => {}
                 Ok(paths) => {
                     tracing::warn!(cache = %cache.name, paths, "members of an older version lose paths that no connected member has")
@@ -57,40 +57,42 @@ impl Worker for KeyRetirer {
                 Err(error) => return Err(error),
             }
         }
-        let mut ends = caches.values().flat_map(|cache| &cache.settings.retiring);
-        Ok(if ends.any(|old| (now..now + 60).contains(&old.until)) {
-            until_next_second()
-        } else {
-            until_next_idle_poll()
-        })
+        let mut retiring = caches.values().flat_map(|cache| &cache.settings.retiring);
+        Ok(
+            if retiring.any(|old| (now..now + 60).contains(&old.until)) {
+                until_next_second()
+            } else {
+                until_next_idle_poll()
+            },
+        )
     }
 }
 
 /// What to do if older members need a new record of a path, but this node cannot fetch the path to write one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfUnreachable {
+pub(crate) enum UnreachablePathPolicy {
     /// The keys are not retired.
     KeepKeys,
     /// The keys are retired, and older members lose the path until they are upgraded.
-    Lose,
+    LosePaths,
 }
 
 /// Retires old keys of a cache now. Returns the number of paths that older members lose by that, or would lose.
-pub(crate) async fn retire(
-    jobs: &Jobs,
+pub(crate) async fn retire_keys(
+    jobs: &JobContext,
     cache: &Arc<Cache>,
     keys: Vec<PublicKey>,
-    unreachable: IfUnreachable,
+    unreachable: UnreachablePathPolicy,
 ) -> Result<u64, ShareError> {
     let Some(shared) = SharedCache::from_cache(cache) else {
         let local = Arc::clone(&jobs.local);
         let cache = Arc::clone(cache);
-        blocking(move || retire_local(&local, &cache, &keys)).await?;
+        blocking(move || retire_local_keys(&local, &cache, &keys)).await?;
         return Ok(0);
     };
     let cluster = jobs.cluster.get().ok_or(ShareError::NoKey)?;
-    let ending = Arc::new(Ending {
-        lasting: cache
+    let ending = Arc::new(SharedKeyRetirement {
+        remaining_keys: cache
             .own_keys
             .keys()
             .iter()
@@ -101,7 +103,7 @@ pub(crate) async fn retire(
         cluster,
         keys,
     });
-    ending.blocking(Ending::check).await?;
+    ending.blocking(SharedKeyRetirement::check_rights).await?;
     ending.catch_up().await?;
     let mut lost = 0;
     let mut after = None;
@@ -117,24 +119,24 @@ pub(crate) async fn retire(
             lost += ending.renew_page(page).await?;
         }
     }
-    if lost == 0 || unreachable == IfUnreachable::Lose {
-        ending.blocking(Ending::end).await?;
+    if lost == 0 || unreachable == UnreachablePathPolicy::LosePaths {
+        ending.blocking(SharedKeyRetirement::finish).await?;
     }
     Ok(lost)
 }
 
 /// One retirement of `keys` from a shared cache. Its paths must first be signed with one of the `remaining_keys`.
-struct Ending {
+struct SharedKeyRetirement {
     cluster: Arc<JobsCluster>,
     cache: SharedCache,
     keys: Vec<PublicKey>,
-    lasting: TrustedKeys,
+    remaining_keys: TrustedKeys,
 }
 
-impl Ending {
-    fn check(&self) -> Result<(), ShareError> {
-        let owners = &self.cluster.owners;
-        if !owners.configs.is_owner(&self.cache.id)? || !owners.writer.may_write(self.cache.id) {
+impl SharedKeyRetirement {
+    fn check_rights(&self) -> Result<(), ShareError> {
+        let parts = &self.cluster.parts;
+        if !parts.configs.is_owner(&self.cache.id)? || !parts.writer.may_write(self.cache.id) {
             return Err(ShareError::NotOwner);
         }
         if self.cache.secret.as_ref().map(SecretKey::public) != self.cache.public_key() {
@@ -165,12 +167,12 @@ impl Ending {
             view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
         let mut due = Vec::new();
         for hash in &page {
-            let builds = view.versions(self.cache.id, hash);
-            if !builds
+            let versions = view.versions(self.cache.id, hash);
+            if !versions
                 .iter()
-                .all(|record| is_by(&self.lasting, &self.cache, &record.info))
+                .all(|record| is_by(&self.remaining_keys, &self.cache, &record.info))
             {
-                due.extend(builds.into_iter().map(|record| record.info));
+                due.extend(versions.into_iter().map(|record| record.info));
             }
         }
         write_notes(self.writer(), view, &self.cache, due).wait()?;
@@ -199,7 +201,7 @@ impl Ending {
                 .dots(self.cache.id, &hash)
                 .into_iter()
                 .filter_map(|dot| view.path_at(dot));
-            if records.any(|record| is_by(&self.lasting, &self.cache, &record.info)) {
+            if records.any(|record| is_by(&self.remaining_keys, &self.cache, &record.info)) {
                 continue;
             }
             let Some(mut record) =
@@ -230,7 +232,7 @@ impl Ending {
         Ok(left)
     }
 
-    fn end(&self) -> Result<(), ShareError> {
+    fn finish(&self) -> Result<(), ShareError> {
         let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
         let notes = SignatureNotes {
             cache: self.cache.id,
@@ -247,7 +249,7 @@ impl Ending {
             .publisher
             .drop_signatures(&self.cache, &self.keys)?;
         self.cluster
-            .owners
+            .parts
             .applier
             .change_cache(self.cache.id, None, |config| {
                 for key in &self.keys {
@@ -259,14 +261,14 @@ impl Ending {
     }
 }
 
-impl HasLogWriter for Ending {
+impl HasLogWriter for SharedKeyRetirement {
     fn writer(&self) -> &LogWriter {
-        &self.cluster.owners.writer
+        &self.cluster.parts.writer
     }
 }
 
 /// Retires old keys of a cache that is not shared with a cluster. A restart resumes the work. Blocks.
-pub(crate) fn retire_local(
+pub(crate) fn retire_local_keys(
     local: &Local,
     cache: &Cache,
     keys: &[PublicKey],

@@ -26,21 +26,21 @@ pub(super) struct BacklogAnnouncer {
 }
 
 impl BacklogAnnouncer {
-    pub(super) fn new(owners: &LogComponents) -> BacklogAnnouncer {
+    pub(super) fn new(parts: &LogComponents) -> BacklogAnnouncer {
         BacklogAnnouncer {
-            announcer: Arc::clone(&owners.announcer),
-            configs: Arc::clone(&owners.configs),
+            announcer: Arc::clone(&parts.announcer),
+            configs: Arc::clone(&parts.configs),
             retry_at: None,
         }
     }
 
     async fn announce_outbox(&self) -> Result<(), ShareError> {
         let announcer = &self.announcer;
-        let noted = announcer.blocking(PathAnnouncer::backlog).await;
+        let pending = announcer.blocking(PathAnnouncer::backlog).await;
         // Records that are still on their way to the log must not be sent twice.
-        let _ = timeout(WRITTEN_MAX, announcer.writer.written()).await;
+        let _ = timeout(LOG_WAIT_MAX, announcer.writer.written()).await;
         announcer
-            .blocking(move |announcer| announcer.announce_pending(&noted))
+            .blocking(move |announcer| announcer.announce_pending(&pending))
             .await
     }
 }
@@ -56,9 +56,9 @@ impl Worker for BacklogAnnouncer {
         let Some(mut retry_at) = self.retry_at else {
             return Ok(UNTIL_WOKEN);
         };
-        let is_asked = self.announcer.retry_due.notified().now_or_never().is_some();
+        let is_requested = self.announcer.retry_due.notified().now_or_never().is_some();
         let mut announced = Ok(());
-        if is_asked || Instant::now() >= retry_at {
+        if is_requested || Instant::now() >= retry_at {
             announced = self.announce_outbox().await;
             retry_at = Instant::now();
             if announced.is_ok() {
@@ -89,9 +89,9 @@ impl Worker for BacklogAnnouncer {
 
 /// The worker that announces reads of paths that this node does not store. Such reads are recorded only in memory, so
 /// they cannot wait for the periodic announcement.
-pub(super) struct ReadAnnouncer(pub(super) Arc<Retention>);
+pub(super) struct UnstoredReadAnnouncer(pub(super) Arc<Retention>);
 
-impl Worker for ReadAnnouncer {
+impl Worker for UnstoredReadAnnouncer {
     type Error = ExpireError;
 
     fn name(&self) -> &'static str {
@@ -99,7 +99,7 @@ impl Worker for ReadAnnouncer {
     }
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
-        sleep(READS_GATHER_FOR).await;
+        sleep(READS_DEBOUNCE).await;
         self.0.blocking(Retention::announce_unstored_uses).await?;
         Ok(UNTIL_WOKEN)
     }
@@ -109,8 +109,8 @@ impl Worker for ReadAnnouncer {
     }
 }
 
-const READS_GATHER_FOR: Duration = Duration::from_secs(2);
+const READS_DEBOUNCE: Duration = Duration::from_secs(2);
 const RETRY_EVERY: Duration = Duration::from_secs(15);
-const WRITTEN_MAX: Duration = Duration::from_secs(2);
+const LOG_WAIT_MAX: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -21,15 +21,15 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
 /// confirmed that it has the key. It also withdraws the tickets that revoked nodes have used.
-pub(super) struct RightsFollower {
+pub(super) struct ClusterKeyWorker {
     records: Arc<MemberRecords>,
     context: ClusterContext,
     changes: EventSubscription,
 }
 
-impl RightsFollower {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> RightsFollower {
-        RightsFollower {
+impl ClusterKeyWorker {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> ClusterKeyWorker {
+        ClusterKeyWorker {
             records: Arc::clone(records),
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
@@ -37,7 +37,7 @@ impl RightsFollower {
     }
 }
 
-impl Worker for RightsFollower {
+impl Worker for ClusterKeyWorker {
     type Error = ClusterFileError;
 
     fn name(&self) -> &'static str {
@@ -45,7 +45,7 @@ impl Worker for RightsFollower {
     }
 
     async fn step(&mut self) -> Result<Duration, ClusterFileError> {
-        let RightsFollower {
+        let ClusterKeyWorker {
             records, context, ..
         } = &*self;
         let withdrawn = records
@@ -55,9 +55,9 @@ impl Worker for RightsFollower {
             return withdrawn.map(|_| UNTIL_WOKEN);
         };
         match step {
-            ClusterKeyAction::Fetch => fetch(records, context).await?,
-            ClusterKeyAction::Claim => records.blocking(claim).await?,
-            ClusterKeyAction::Release if has_other_holder(context).await => {
+            ClusterKeyAction::Fetch => fetch_cluster_key(records, context).await?,
+            ClusterKeyAction::Claim => records.blocking(claim_admin_rights).await?,
+            ClusterKeyAction::Release if has_other_admin_with_key(context).await => {
                 records
                     .blocking(|records| records.members.release_cluster_key())
                     .await?;
@@ -89,7 +89,7 @@ fn next_step(records: &MemberRecords) -> Option<ClusterKeyAction> {
 }
 
 /// Makes this node an administrator with the key that it has, as after it has founded the cluster.
-fn claim(records: &MemberRecords) -> Result<(), ClusterFileError> {
+fn claim_admin_rights(records: &MemberRecords) -> Result<(), ClusterFileError> {
     if let Some(key) = records.members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
         let rights =
@@ -102,17 +102,17 @@ fn claim(records: &MemberRecords) -> Result<(), ClusterFileError> {
     Ok(())
 }
 
-async fn fetch(
+async fn fetch_cluster_key(
     records: &Arc<MemberRecords>,
     context: &ClusterContext,
 ) -> Result<(), ClusterFileError> {
     // Former administrators are queried too, because one of them may be the only member with the key.
-    let known = records.members.view();
+    let gate_view = records.members.view();
     for node in context
         .network
         .peer_ids()
         .into_iter()
-        .filter(|node| known.rights_of(node).is_some())
+        .filter(|node| gate_view.rights_of(node).is_some())
     {
         if let Ok(Some(text)) = context.call(node, FetchClusterKey).await
             && let Ok(key) = text.0.parse::<ClusterKey>()
@@ -134,7 +134,7 @@ async fn fetch(
 }
 
 /// Returns whether another connected administrator confirms that it has the key.
-pub(crate) async fn has_other_holder(context: &ClusterContext) -> bool {
+pub(crate) async fn has_other_admin_with_key(context: &ClusterContext) -> bool {
     for node in context.view.admins() {
         if node != context.me && is_admin(context, node).await {
             return true;

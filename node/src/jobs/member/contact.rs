@@ -52,8 +52,8 @@ impl Worker for ContactAnnouncer {
         if has_written.await {
             self.writer.written().await;
         }
-        sleep(PAUSE).await;
-        Ok(LOOK_EVERY)
+        sleep(DEBOUNCE).await;
+        Ok(POLL_INTERVAL)
     }
 
     /// A change of peers wakes the worker, because a node that moves to another network reconnects.
@@ -77,5 +77,5 @@ fn due_contact(context: &ClusterContext) -> Option<Record> {
     (last.as_ref() != Some(&contact)).then_some(Record::Contact(contact))
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+const DEBOUNCE: Duration = Duration::from_secs(1);

@@ -60,15 +60,15 @@ impl Worker for PauseAnnouncer {
 }
 
 /// The worker that tells the network which members have requested to be spared as relays.
-pub(super) struct PauseFollower {
+pub(super) struct RelayAvoidanceUpdater {
     context: ClusterContext,
     changes: EventSubscription,
     spared: BTreeSet<NodeId>,
 }
 
-impl PauseFollower {
-    pub(super) fn new(context: &ClusterContext) -> PauseFollower {
-        PauseFollower {
+impl RelayAvoidanceUpdater {
+    pub(super) fn new(context: &ClusterContext) -> RelayAvoidanceUpdater {
+        RelayAvoidanceUpdater {
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
             spared: BTreeSet::new(),
@@ -76,7 +76,7 @@ impl PauseFollower {
     }
 }
 
-impl Worker for PauseFollower {
+impl Worker for RelayAvoidanceUpdater {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {

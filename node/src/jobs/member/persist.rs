@@ -21,17 +21,17 @@ use crate::sys::worker::Worker;
 
 /// The worker that saves peers' addresses and the cluster key's backup. It also keeps this node's certificate, its
 /// heartbeat, and the revocations from handshakes in its log.
-pub(super) struct MemberSaver {
+pub(super) struct MembershipSaver {
     records: Arc<MemberRecords>,
     addresses: Arc<AddressBook>,
     saved: Vec<Multiaddr>,
     has_begun: bool,
 }
 
-impl MemberSaver {
-    pub(super) fn new(owners: &LogComponents, addresses: &Arc<AddressBook>) -> MemberSaver {
-        MemberSaver {
-            records: Arc::clone(&owners.member_records),
+impl MembershipSaver {
+    pub(super) fn new(parts: &LogComponents, addresses: &Arc<AddressBook>) -> MembershipSaver {
+        MembershipSaver {
+            records: Arc::clone(&parts.member_records),
             addresses: Arc::clone(addresses),
             saved: Vec::new(),
             has_begun: false,
@@ -51,7 +51,7 @@ impl MemberSaver {
     }
 }
 
-impl Worker for MemberSaver {
+impl Worker for MembershipSaver {
     type Error = ShareError;
 
     fn name(&self) -> &'static str {
@@ -94,7 +94,7 @@ fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
 }
 
 /// The worker that saves peers' names soon after they connect, as they may be offline when this node restarts.
-pub(super) struct NameSaver {
+pub(super) struct PeerNameSaver {
     records: Arc<MemberRecords>,
     context: ClusterContext,
     names: Arc<NodeNames>,
@@ -104,13 +104,13 @@ pub(super) struct NameSaver {
     unsaved: Option<String>,
 }
 
-impl NameSaver {
+impl PeerNameSaver {
     pub(super) fn new(
         records: &Arc<MemberRecords>,
         context: &ClusterContext,
         names: &Arc<NodeNames>,
-    ) -> NameSaver {
-        NameSaver {
+    ) -> PeerNameSaver {
+        PeerNameSaver {
             records: Arc::clone(records),
             context: context.clone(),
             names: Arc::clone(names),
@@ -121,7 +121,7 @@ impl NameSaver {
     }
 }
 
-impl Worker for NameSaver {
+impl Worker for PeerNameSaver {
     type Error = FileError;
 
     fn name(&self) -> &'static str {

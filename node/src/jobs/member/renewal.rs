@@ -22,7 +22,7 @@ use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that requests a renewal when one is due, and publishes each new certificate in the log.
-pub(super) struct Renewer {
+pub(super) struct CertificateRenewer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
     changes: EventSubscription,
@@ -30,9 +30,12 @@ pub(super) struct Renewer {
     is_renewed: bool,
 }
 
-impl Renewer {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Renewer {
-        Renewer {
+impl CertificateRenewer {
+    pub(super) fn new(
+        records: &Arc<MemberRecords>,
+        context: &ClusterContext,
+    ) -> CertificateRenewer {
+        CertificateRenewer {
             records: Arc::clone(records),
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
@@ -41,7 +44,7 @@ impl Renewer {
     }
 }
 
-impl Worker for Renewer {
+impl Worker for CertificateRenewer {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -58,9 +61,9 @@ impl Worker for Renewer {
         if let Some(certificate) = members.certificate_to_renew()
             && !request(members, &self.context, certificate.encode().into()).await
         {
-            return Ok(ASK_AGAIN_AFTER);
+            return Ok(RETRY_AFTER);
         }
-        Ok(until_due(members))
+        Ok(time_until_check(members))
     }
 
     async fn woken(&mut self) {
@@ -73,14 +76,16 @@ impl Worker for Renewer {
 }
 
 /// Returns the time until the next check. It is capped, because the clock may change.
-fn until_due(members: &Members) -> Duration {
+fn time_until_check(members: &Members) -> Duration {
     let due = members.certificate().filter(|_| !members.is_admin());
     let view = members.view();
     let left = due.map(|certificate| match view.rights_of(&view.node) {
-        Some(rights) if rights.exceeds(certificate.value()) => LOOK_SOON,
+        Some(rights) if rights.exceeds(certificate.value()) => CHECK_PAUSE_MIN,
         _ => certificate.value().renew_after().since(now()),
     });
-    left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
+    left.map_or(CHECK_PAUSE_MAX, |left| {
+        left.clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX)
+    })
 }
 
 /// Requests a renewal from each administrator and peer in turn. Returns whether one has granted it.
@@ -112,7 +117,7 @@ async fn take(members: &Arc<Members>, from: NodeId, renewed: Signed<Certificate>
     true
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(3600);
-const LOOK_SOON: Duration = Duration::from_secs(1);
+const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3600);
+const CHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A failed renewal is retried after this time, or when a new peer connects.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(60);

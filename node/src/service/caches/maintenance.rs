@@ -29,7 +29,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     let options = CollectionOptions { dry_run, full };
     // Spooled downloads are stored first, so that a path that was just served counts as used.
     services.store_downloads().await;
-    let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;
+    let (mut reply, expired) = collect::run_collection(&services.jobs, options, false).await?;
     if !(dry_run && full) {
         services.next_collection.set(dry_run.then(|| reply.clone()));
     }

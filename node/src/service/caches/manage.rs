@@ -12,7 +12,7 @@ use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
 use crate::caches::announce::ClusterLink;
 use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settings};
-use crate::jobs::keys::retire::{IfUnreachable, retire};
+use crate::jobs::keys::retire::{UnreachablePathPolicy, retire_keys};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::with_admins;
@@ -318,11 +318,11 @@ pub(crate) async fn retire_key(
         .blocking(move |services| own_or_alone(services, &checked).map(drop))
         .await?;
     let unreachable = if force {
-        IfUnreachable::Lose
+        UnreachablePathPolicy::LosePaths
     } else {
-        IfUnreachable::KeepKeys
+        UnreachablePathPolicy::KeepKeys
     };
-    match retire(&services.jobs, &cache, keys, unreachable).await? {
+    match retire_keys(&services.jobs, &cache, keys, unreachable).await? {
         paths @ 1.. if !force => Err(Failure::new(
             ErrorKind::Conflict,
             format!(

@@ -25,7 +25,7 @@ use crate::cluster::start::StartReason;
 use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies::leave::{hand_over_all, hand_over_attachments};
 use crate::jobs::copies::lost::{count_lost, lost_paths};
-use crate::jobs::member::cluster_key::has_other_holder;
+use crate::jobs::member::cluster_key::has_other_admin_with_key;
 use crate::local::attachments::LOGS;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -62,7 +62,7 @@ pub(crate) async fn leave(
         return Ok(LeaveReply::default());
     }
     if cluster.members.cluster_key().is_some() {
-        if !request.delete_cluster_key && !has_other_holder(&cluster.context).await {
+        if !request.delete_cluster_key && !has_other_admin_with_key(&cluster.context).await {
             let message = "no other administrator that holds the cluster key is connected: without \
                            it nobody is let in or revoked any more";
             return Err(Failure::new(ErrorKind::HoldsClusterKey, message));

@@ -40,11 +40,13 @@ pub(crate) async fn respond(
         let _ = timeout(STORE_WAIT_MAX, stored).await;
     }
     Some(match query {
-        PeerQuery::Keep(request) => PeerReply::Keep(cluster.promiser.answer(from, request).await),
+        PeerQuery::Keep(request) => {
+            PeerReply::Keep(cluster.promiser.handle_request(from, request).await)
+        }
         PeerQuery::LegacyFetchPaths { cache, hashes } => {
             let answers = cluster
                 .promiser
-                .answer_older(from, (cache, hashes), false)
+                .handle_legacy_request(from, (cache, hashes), false)
                 .await;
             let accepted = answers
                 .iter()
@@ -56,7 +58,7 @@ pub(crate) async fn respond(
         PeerQuery::LegacyPromise { cache, hashes } => {
             let answers = cluster
                 .promiser
-                .answer_older(from, (cache, hashes), true)
+                .handle_legacy_request(from, (cache, hashes), true)
                 .await;
             PeerReply::LegacyPromise(
                 answers
@@ -129,7 +131,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             Some(PeerReply::Blob(cluster.context.blob_for(from, cache, &key)))
         }
         PeerQuery::KeepAttachments(request) => {
-            log_failure(cluster.copier.answer(from, request)).map(PeerReply::Keep)
+            log_failure(cluster.copier.reply_to_request(from, request)).map(PeerReply::Keep)
         }
         PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(admins::key_for(cluster, from))),
         PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),

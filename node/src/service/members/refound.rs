@@ -12,7 +12,7 @@ use crate::caches::CacheError;
 use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::keys::fetch_all::fetch_all;
-use crate::jobs::keys::retire::retire_local;
+use crate::jobs::keys::retire::retire_local_keys;
 use crate::local::Local;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -95,5 +95,5 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
 
 fn replace_keys(local: &Local, name: &CacheName) -> Result<(), CacheError> {
     let cache = local.caches.replace_key(name, None, None)?;
-    retire_local(local, &cache, &cache.settings.old_public_keys)
+    retire_local_keys(local, &cache, &cache.settings.old_public_keys)
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::CapThreshold;
 
-use crate::jobs::gc::collect::LOOK_INTERVAL;
+use crate::jobs::gc::collect::POLL_INTERVAL;
 use crate::service::Services;
 use crate::sys::worker::Worker;
 
@@ -29,6 +29,6 @@ impl Worker for SessionReaper {
         };
         local.metrics.push.sessions_expired.inc_by(expired as u64);
         let often = local.config.push.session_idle / 4;
-        Ok(often.clamp(Duration::from_millis(10), LOOK_INTERVAL))
+        Ok(often.clamp(Duration::from_millis(10), POLL_INTERVAL))
     }
 }

@@ -15,19 +15,19 @@ use crate::api::ErrorKind;
 use crate::api::GcReply;
 use crate::api::failure::Failure;
 use crate::jobs::gc::collect;
-use crate::jobs::state::Jobs;
+use crate::jobs::state::JobContext;
 use crate::sys::task::{blocking, joined, spawn};
 
 /// Runs the dry runs, one at a time, and keeps the last result with its time.
 pub(crate) struct NextCollection {
-    jobs: Arc<Jobs>,
+    jobs: Arc<JobContext>,
     /// Held during a dry run, also when its client has given up.
     running: Arc<tokio::sync::Mutex<()>>,
     last: Mutex<Option<(Instant, GcReply)>>,
 }
 
 impl NextCollection {
-    pub(crate) fn new(jobs: Arc<Jobs>) -> NextCollection {
+    pub(crate) fn new(jobs: Arc<JobContext>) -> NextCollection {
         NextCollection {
             jobs,
             running: Arc::default(),
@@ -75,14 +75,14 @@ impl NextCollection {
         let dry_run = true;
         let full = false;
         let (reply, _) =
-            collect::run(&self.jobs, CollectionOptions { dry_run, full }, false).await?;
+            collect::run_collection(&self.jobs, CollectionOptions { dry_run, full }, false).await?;
         self.set(Some(reply.clone()));
         Ok(reply)
     }
 }
 
 /// Counts the paths that a dry run reads, in the store and in the cluster's directory.
-fn paths(jobs: &Jobs) -> Result<u64, StoreError> {
+fn paths(jobs: &JobContext) -> Result<u64, StoreError> {
     let cluster = jobs.cluster.get();
     let mut paths = cluster.map_or(0, |cluster| cluster.context.view.sizes().0.paths as u64);
     for cache in jobs.local.caches.snapshot().values() {

@@ -38,14 +38,14 @@ fn no_path_expires_before_its_period_is_over() {
 }
 
 /// A node with paths that were pushed long ago and share a NAR.
-struct Old {
+struct OldPathsFixture {
     _dir: tempfile::TempDir,
     node: Node,
     rows: Vec<PathRow>,
 }
 
-impl Old {
-    async fn new() -> Old {
+impl OldPathsFixture {
+    async fn new() -> OldPathsFixture {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data").display().to_string();
         let flags = vec![
@@ -81,7 +81,7 @@ impl Old {
         let rows: Vec<_> = (1..3).map(row).collect();
         store.publish(rows.clone()).unwrap();
         let _dir = dir;
-        Old { _dir, node, rows }
+        OldPathsFixture { _dir, node, rows }
     }
 
     /// Requests a file and returns, per path, whether it now counts as used.
@@ -91,9 +91,9 @@ impl Old {
             "{method} /main/{file} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        assert!(answer.starts_with(b"HTTP/1.1 200"), "{file}");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        assert!(response.starts_with(b"HTTP/1.1 200"), "{file}");
         let store = &self.node.services().local.store;
         let rows = self.rows.iter();
         rows.map(|row| store.accessed_at(row).unwrap() > 1000)
@@ -104,16 +104,16 @@ impl Old {
 /// Nix caches a narinfo for 30 days, so NAR downloads must count as uses.
 #[tokio::test]
 async fn reading_a_nar_is_a_use_of_each_path_that_has_it() {
-    let old = Old::new().await;
-    let nar = NarFile::canonical(&old.rows[0].info.nar_hash).url();
-    let used = old.used_after("GET", "nix-cache-info").await;
+    let fixture = OldPathsFixture::new().await;
+    let nar = NarFile::canonical(&fixture.rows[0].info.nar_hash).url();
+    let used = fixture.used_after("GET", "nix-cache-info").await;
     assert_eq!(used, [false, false]);
-    assert_eq!(old.used_after("GET", &nar).await, [true, true]);
+    assert_eq!(fixture.used_after("GET", &nar).await, [true, true]);
 }
 
 #[tokio::test]
-async fn asking_for_a_narinfo_is_a_use_of_its_path() {
-    let old = Old::new().await;
-    let narinfo = format!("{}.narinfo", old.rows[1].info.path.hash());
-    assert_eq!(old.used_after("HEAD", &narinfo).await, [false, true]);
+async fn requesting_a_narinfo_is_a_use_of_its_path() {
+    let fixture = OldPathsFixture::new().await;
+    let narinfo = format!("{}.narinfo", fixture.rows[1].info.path.hash());
+    assert_eq!(fixture.used_after("HEAD", &narinfo).await, [false, true]);
 }

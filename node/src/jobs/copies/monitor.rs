@@ -17,26 +17,26 @@ use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::lost::count_lost;
-use crate::jobs::copies::repair::{Outcome, Repair};
-use crate::jobs::copies::schedule::Schedule;
-use crate::jobs::copies::shortfalls::{ByCache, find_shortfalls};
+use crate::jobs::copies::repair::{CopyRepair, RepairResult};
+use crate::jobs::copies::schedule::RepairSchedule;
+use crate::jobs::copies::shortfalls::{PathsByCache, find_shortfalls};
 
 /// Runs the counts and repairs for the scan worker in `scans.rs`. At most one repair runs at a time.
-pub(super) struct Census {
-    pub(super) schedule: Schedule,
+pub(super) struct ReplicationMonitor {
+    pub(super) schedule: RepairSchedule,
     promises: Arc<Promises>,
-    repair: Repair,
+    repair: CopyRepair,
     tasks: ClusterTasks,
     peers_changed: EventSubscription,
     copies_changed: EventSubscription,
-    running_repair: Option<oneshot::Receiver<Outcome>>,
+    running_repair: Option<oneshot::Receiver<RepairResult>>,
 }
 
-impl Census {
-    pub(super) fn new(repair: Repair, tasks: &ClusterTasks) -> Census {
+impl ReplicationMonitor {
+    pub(super) fn new(repair: CopyRepair, tasks: &ClusterTasks) -> ReplicationMonitor {
         let events = &repair.planner.context.events;
-        Census {
-            schedule: Schedule::new(),
+        ReplicationMonitor {
+            schedule: RepairSchedule::new(),
             promises: Arc::clone(&repair.planner.promises),
             tasks: tasks.clone(),
             peers_changed: events.subscribe(ClusterEvent::PeersChanged),
@@ -51,7 +51,7 @@ impl Census {
         self.schedule.set_members(members);
         let is_repairing = self.running_repair.is_some();
         if is_repairing {
-            self.schedule.count_for_progress();
+            self.schedule.schedule_progress_count();
         } else if self.promises.queue.take_sweep(SweepDepth::Copies) {
             self.schedule.bring_forward();
         }
@@ -65,18 +65,18 @@ impl Census {
         if self.schedule.is_repair_due() {
             self.start_repair(due);
         } else {
-            self.schedule.count_before_repair();
+            self.schedule.schedule_count_before_repair();
         }
     }
 
     /// Waits for an event that changes the schedule. This is cancel safe.
-    pub(super) async fn changed(&mut self) {
+    pub(super) async fn wait_for_change(&mut self) {
         // Events during a repair are handled after it, because the repair has missed them for some paths.
         if let Some(running) = &mut self.running_repair {
-            let outcome = running.await.unwrap_or_default();
+            let result = running.await.unwrap_or_default();
             self.running_repair = None;
-            self.promises.shortage.set_stuck(outcome.stuck);
-            self.schedule.after_repair(&outcome);
+            self.promises.shortage.set_stuck(result.stuck);
+            self.schedule.after_repair(&result);
         } else {
             tokio::select! {
                 () = self.peers_changed.next() => {}
@@ -87,32 +87,32 @@ impl Census {
     }
 
     /// Updates the counts, and returns the paths to repair. An administrator also counts the paths without any copy.
-    async fn count(&mut self) -> ByCache {
+    async fn count(&mut self) -> PathsByCache {
         let promises = &self.promises;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let found = promises.blocking(find_shortfalls).await;
         promises
             .shortage
-            .set_under_replicated(found.lacking, found.missed);
-        promises.shortage.set_uncopied(found.sole);
-        self.schedule.after_count(begun.elapsed());
+            .set_under_replicated(found.missing, found.missed);
+        promises.shortage.set_uncopied(found.uncopied);
+        self.schedule.after_count(started_at.elapsed());
         let is_admin = promises.writer.keys.members.is_admin();
-        if is_admin && self.schedule.has_rested_for_losses() {
-            let begun = Instant::now();
+        if is_admin && self.schedule.is_loss_count_due() {
+            let started_at = Instant::now();
             promises.blocking(count_lost).await;
-            self.schedule.after_losses(begun.elapsed());
+            self.schedule.after_loss_count(started_at.elapsed());
         }
         found.due
     }
 
-    fn start_repair(&mut self, paths: ByCache) {
-        let (done, outcome) = oneshot::channel();
+    fn start_repair(&mut self, paths: PathsByCache) {
+        let (done, result) = oneshot::channel();
         let repair = self.repair.clone();
         self.tasks.spawn(async move {
             // The node may be stopping.
             let _ = done.send(repair.run(paths).await);
         });
-        self.running_repair = Some(outcome);
+        self.running_repair = Some(result);
     }
 }
 

@@ -9,38 +9,38 @@ use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, EvictPermit, StorePathHash};
 
 use crate::cluster::paths::eviction::eviction_clearance;
-use crate::jobs::state::Jobs;
+use crate::jobs::state::JobContext;
 
 /// Installs the callbacks. The first decides whether a path may be evicted, and if so remembers its last use for
 /// expiry. The second looks in the bucket for the paths that may be evicted only if they are there.
-pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
-    let asked = Arc::downgrade(jobs);
-    let confirming = Arc::downgrade(jobs);
+pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
+    let jobs_for_clearance = Arc::downgrade(jobs);
+    let jobs_for_confirm = Arc::downgrade(jobs);
     jobs.local.store.set_eviction_guard(
         move |cache, hash| {
-            let Some(jobs) = asked.upgrade() else {
+            let Some(jobs) = jobs_for_clearance.upgrade() else {
                 return EvictPermit::Refused;
             };
             let cluster = jobs.cluster.get();
-            let announcer = cluster.as_ref().map(|cluster| &*cluster.owners.announcer);
+            let announcer = cluster.as_ref().map(|cluster| &*cluster.parts.announcer);
             let clearance = eviction_clearance(&jobs.local, announcer, cache, hash);
             if clearance == EvictPermit::Granted
                 && let Some(cluster) = cluster
             {
-                cluster.owners.retention.note_use(cache, hash);
+                cluster.parts.retention.note_use(cache, hash);
             }
             clearance
         },
         move |paths| {
-            if let Some(jobs) = confirming.upgrade() {
-                confirm(&jobs, paths);
+            if let Some(jobs) = jobs_for_confirm.upgrade() {
+                confirm_in_bucket(&jobs, paths);
             }
         },
     );
 }
 
 /// Looks for paths in the bucket, which resolves a [`EvictPermit::Unconfirmed`] for those that it finds. Blocks.
-fn confirm(jobs: &Jobs, paths: Vec<(CacheName, StorePathHash)>) {
+fn confirm_in_bucket(jobs: &JobContext, paths: Vec<(CacheName, StorePathHash)>) {
     let Some(cluster) = jobs.cluster.get() else {
         return;
     };
@@ -53,7 +53,7 @@ fn confirm(jobs: &Jobs, paths: Vec<(CacheName, StorePathHash)>) {
         }
     }
     for (id, hashes) in by_cache {
-        let copies = &cluster.owners.promises.bucket_copies;
+        let copies = &cluster.parts.promises.bucket_copies;
         copies.confirm_blocking(id, hashes);
     }
 }

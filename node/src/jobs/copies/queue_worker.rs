@@ -19,29 +19,29 @@ use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::planner::{PathPlanner, PlanFailure, Remaining};
 use crate::cluster::replica::change_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::handover::hand_over_batch;
-use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::copies::requester::PromiseRequester;
+use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::worker::{CpuShare, UNTIL_WOKEN, Worker};
 
 /// The worker that drains the path queue. A path that is not finished returns to the queue with a growing pause.
-pub(super) struct PathFollower {
+pub(super) struct PathQueueWorker {
     planner: Arc<PathPlanner>,
-    promiser: Arc<Promiser>,
+    responder: Arc<PromiseResponder>,
     copier: Arc<AttachmentCopier>,
     peers_changed: EventSubscription,
     /// The shortest pause before a retry, so that many waiting paths take a small share of the time.
-    rest: Duration,
+    pause_min: Duration,
     /// The paths whose last plan has failed. `status` shows `last_error` until none is left.
     failing: BTreeSet<PathKey>,
     last_error: Option<Arc<ShareError>>,
 }
 
 /// The paths that have to be planned again, each with the backoff to use.
-type Retries = BTreeMap<StorePathHash, &'static Backoff>;
+type RetryBackoffs = BTreeMap<StorePathHash, &'static Backoff>;
 
-impl Worker for PathFollower {
+impl Worker for PathQueueWorker {
     type Error = Arc<ShareError>;
 
     fn name(&self) -> &'static str {
@@ -56,7 +56,7 @@ impl Worker for PathFollower {
             due.entry(id).or_default().insert(hash, failures);
         }
         for (id, failures) in due {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let hashes: Vec<StorePathHash> = failures.keys().copied().collect();
             for hash in &hashes {
                 self.failing.remove(&(id, *hash));
@@ -73,13 +73,13 @@ impl Worker for PathFollower {
             events.send(ClusterEvent::DirectoryApplied);
             if failures.values().any(|count| *count > 0) {
                 let batches = 1 + queue.paths.len() / HASHES_MAX;
-                let round = begun.elapsed() * batches as u32;
-                self.rest = CpuShare::Awaited.rest(round).min(SOON.max);
+                let round = started_at.elapsed() * batches as u32;
+                self.pause_min = CpuShare::Awaited.rest(round).min(SOON.max);
             }
-            for (hash, backoff) in self.carry_out(id, remaining).await {
+            for (hash, backoff) in self.execute_actions(id, remaining).await {
                 let pause = backoff
                     .pause(failures[&hash])
-                    .max(self.rest)
+                    .max(self.pause_min)
                     .min(backoff.max);
                 queue.paths.put_back((id, hash), failures[&hash], pause);
             }
@@ -88,7 +88,7 @@ impl Worker for PathFollower {
             queue.request_sweep(SweepDepth::Records);
         }
         if queue.paths.len() == 0 {
-            self.rest = Duration::ZERO;
+            self.pause_min = Duration::ZERO;
             self.failing.clear();
         }
         match &self.last_error {
@@ -104,38 +104,38 @@ impl Worker for PathFollower {
             () = sleep(paths.until_due().unwrap_or(UNTIL_WOKEN)) => {}
             () = paths.changed() => {}
             () = self.peers_changed.next() => {
-                paths.retry_at(Instant::now() + SOON.first.max(self.rest));
+                paths.retry_at(Instant::now() + SOON.first.max(self.pause_min));
             }
         }
     }
 }
 
-impl PathFollower {
+impl PathQueueWorker {
     pub(super) fn new(
         planner: &Arc<PathPlanner>,
-        promiser: &Arc<Promiser>,
+        responder: &Arc<PromiseResponder>,
         copier: &Arc<AttachmentCopier>,
-    ) -> PathFollower {
-        PathFollower {
+    ) -> PathQueueWorker {
+        PathQueueWorker {
             peers_changed: planner.context.events.subscribe(ClusterEvent::PeersChanged),
             planner: Arc::clone(planner),
-            promiser: Arc::clone(promiser),
+            responder: Arc::clone(responder),
             copier: Arc::clone(copier),
-            rest: Duration::ZERO,
+            pause_min: Duration::ZERO,
             failing: BTreeSet::new(),
             last_error: None,
         }
     }
 
     /// Groups the actions by kind, because one request can name many paths, and executes them.
-    async fn carry_out(&self, id: CacheId, remaining: Remaining) -> Retries {
-        let mut batch = Batch::default();
+    async fn execute_actions(&self, id: CacheId, remaining: Remaining) -> RetryBackoffs {
+        let mut batch = ActionBatch::default();
         let mut unwanted = Vec::new();
-        let mut retries = Retries::new();
+        let mut retries = RetryBackoffs::new();
         for (hash, action) in remaining {
             match action {
                 PathAction::RequestCopies(nar) => {
-                    batch.lacking_copies.push(PathVersion { hash, nar })
+                    batch.missing_copies.push(PathVersion { hash, nar })
                 }
                 PathAction::FetchRival(nar) => batch.rivals.push(PathVersion { hash, nar }),
                 PathAction::HandOver(nar) => unwanted.push(PathVersion { hash, nar }),
@@ -145,7 +145,7 @@ impl PathFollower {
                     let has_started = self.copier.start_fetch((id, hash), records);
                     retries
                         .entry(hash)
-                        .or_insert(if has_started { &SELDOM } else { &SOON });
+                        .or_insert(if has_started { &SLOW_RETRY } else { &SOON });
                 }
                 // The planner does these itself and returns only those that failed. Like `Wait`, they are retried.
                 PathAction::Wait
@@ -158,7 +158,7 @@ impl PathFollower {
                 | PathAction::DeleteAttachments => _ = retries.insert(hash, &SOON),
             }
         }
-        for hash in self.ask_members(id, batch).await {
+        for hash in self.run_requests(id, batch).await {
             retries.insert(hash, &SOON);
         }
         if !unwanted.is_empty() {
@@ -168,12 +168,13 @@ impl PathFollower {
     }
 
     /// Returns the paths that need a retry. Paths that still have too few copies are left to a sweep instead.
-    async fn ask_members(&self, id: CacheId, batch: Batch) -> Vec<StorePathHash> {
+    async fn run_requests(&self, id: CacheId, batch: ActionBatch) -> Vec<StorePathHash> {
         let mut unfinished = Vec::new();
-        if !batch.lacking_copies.is_empty() {
-            let asker = Asker::new(Arc::clone(&self.promiser), id, SearchGoal::Repair);
-            for builds in batch.lacking_copies.chunks(HASHES_MAX) {
-                asker.search(builds).await;
+        if !batch.missing_copies.is_empty() {
+            let requester =
+                PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair);
+            for versions in batch.missing_copies.chunks(HASHES_MAX) {
+                requester.search(versions).await;
             }
             self.planner
                 .promises
@@ -184,31 +185,35 @@ impl PathFollower {
             unfinished.extend(self.copier.announce(id, batch.with_attachments).await);
         }
         if !batch.rivals.is_empty() {
-            unfinished.extend(batch.rivals.iter().map(|build| build.hash));
-            let too_large = self.promiser.fetch_copies(id, batch.rivals).await;
+            unfinished.extend(batch.rivals.iter().map(|version| version.hash));
+            let too_large = self.responder.fetch_copies(id, batch.rivals).await;
             self.planner
                 .blocking(move |planner| planner.act(id, &too_large, PlanTrigger::NoCapacity))
                 .await;
         }
         if !batch.only_attachments.is_empty() {
-            let moving = self.copier.hand_over_and_delete(id, batch.only_attachments);
-            unfinished.extend(log_failure(moving.await).unwrap_or_default());
+            let in_transfer = self.copier.hand_over_and_delete(id, batch.only_attachments);
+            unfinished.extend(log_failure(in_transfer.await).unwrap_or_default());
         }
         unfinished
     }
 
     /// Hands over and evicts versions that this node need not keep. All are planned again, as their attachments remain.
-    async fn hand_over(&self, id: CacheId, builds: Vec<PathVersion>) -> Retries {
-        let mut retries: Retries = builds.iter().map(|build| (build.hash, &SOON)).collect();
+    async fn hand_over(&self, id: CacheId, versions: Vec<PathVersion>) -> RetryBackoffs {
+        let mut retries: RetryBackoffs = versions
+            .iter()
+            .map(|version| (version.hash, &SOON))
+            .collect();
         let mut taken = Vec::new();
-        for (build, search) in hand_over_batch(&self.promiser, id, builds, SearchGoal::Yield).await
+        for (version, search) in
+            hand_over_batch(&self.responder, id, versions, SearchGoal::Yield).await
         {
             if search.successor_of_handover().is_some() {
-                taken.push(build.hash);
+                taken.push(version.hash);
             } else if search.has(KeepReply::Working) {
-                retries.insert(build.hash, &WHILE_MOVING);
+                retries.insert(version.hash, &TRANSFER_RETRY);
             } else if search.successor().is_some() {
-                retries.insert(build.hash, &SELDOM);
+                retries.insert(version.hash, &SLOW_RETRY);
             }
         }
         if !taken.is_empty() {
@@ -223,8 +228,8 @@ impl PathFollower {
 
 /// The paths of one cache, grouped by the action that they need.
 #[derive(Default)]
-struct Batch {
-    lacking_copies: Vec<PathVersion>,
+struct ActionBatch {
+    missing_copies: Vec<PathVersion>,
     rivals: Vec<PathVersion>,
     with_attachments: Vec<StorePathHash>,
     only_attachments: Vec<StorePathHash>,
@@ -236,12 +241,12 @@ const SOON: Backoff = Backoff {
 };
 /// This is for a path that another member is fetching or checking. Its check is valid for only 15 s, so it is polled
 /// often.
-const WHILE_MOVING: Backoff = Backoff {
+const TRANSFER_RETRY: Backoff = Backoff {
     max: Duration::from_secs(2),
     ..SOON
 };
 /// This is for costly attempts, which query every connected member or make one check its copy in vain.
-const SELDOM: Backoff = Backoff {
+const SLOW_RETRY: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(10 * 60),
 };

@@ -20,58 +20,62 @@ use crate::cluster::network::request::{
 };
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::task::blocking;
 
 /// Requests promises for the paths of one cache, during a repair or a handover. During a repair, a member that refuses
 /// all of a large request is skipped for a moment, because a new member declines until it has the logs.
-pub(crate) struct Asker {
-    promiser: Arc<Promiser>,
+pub(crate) struct PromiseRequester {
+    responder: Arc<PromiseResponder>,
     cache: CacheId,
     goal: SearchGoal,
-    refusing: Mutex<BTreeMap<NodeId, (KeepReply, Instant)>>,
+    recent_refusals: Mutex<BTreeMap<NodeId, (KeepReply, Instant)>>,
 }
 
-impl Asker {
-    pub(crate) fn new(promiser: Arc<Promiser>, cache: CacheId, goal: SearchGoal) -> Asker {
-        Asker {
-            promiser,
+impl PromiseRequester {
+    pub(crate) fn new(
+        responder: Arc<PromiseResponder>,
+        cache: CacheId,
+        goal: SearchGoal,
+    ) -> PromiseRequester {
+        PromiseRequester {
+            responder,
             cache,
             goal,
-            refusing: Mutex::default(),
+            recent_refusals: Mutex::default(),
         }
     }
 
     /// Runs the search for each version to its end. `versions` must fit into one request (`HASHES_MAX`).
-    pub(crate) async fn search(&self, builds: &[PathVersion]) -> Vec<PromiseSearch> {
-        let promises = &self.promiser.promises;
+    pub(crate) async fn search(&self, versions: &[PathVersion]) -> Vec<PromiseSearch> {
+        let promises = &self.responder.promises;
         let (members, searches) =
-            begin_searches(promises, self.cache, builds.to_vec(), self.goal).await;
-        run_searches(searches, builds, |node, builds| {
-            self.ask(&members, node, builds)
+            begin_searches(promises, self.cache, versions.to_vec(), self.goal).await;
+        run_searches(searches, versions, |node, versions| {
+            self.request_promises(&members, node, versions)
         })
         .await
     }
 
-    async fn ask(
+    async fn request_promises(
         &self,
         members: &CacheMembers,
         node: NodeId,
-        builds: Vec<PathVersion>,
+        versions: Vec<PathVersion>,
     ) -> Vec<KeepReply> {
-        let count = builds.len();
-        if let Some((answer, at)) = self.refusing.lock().get(&node)
-            && at.elapsed() < REFUSAL_LASTS
+        let count = versions.len();
+        if let Some((reply, at)) = self.recent_refusals.lock().get(&node)
+            && at.elapsed() < REFUSAL_TTL
         {
-            return vec![*answer; count];
+            return vec![*reply; count];
         }
-        let context = &self.promiser.context;
+        let context = &self.responder.context;
         let cache = self.cache;
         let is_handover = self.goal != SearchGoal::Repair;
         // The member that takes over must have the logs up to these positions, or it would miss the paths' records.
         let mut frontiers = Vec::new();
         if is_handover {
-            let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
+            let hashes: Vec<StorePathHash> = versions.iter().map(|version| version.hash).collect();
             let view = context.view.clone();
             frontiers = blocking(move || {
                 view.with_directory(|directory| directory.frontiers(cache, &hashes))
@@ -80,154 +84,156 @@ impl Asker {
         }
         let request = KeepRequest {
             cache,
-            versions: builds,
+            versions,
             is_handover,
             frontiers,
         };
-        let answers = if node == context.me {
-            Some(self.promiser.answer(node, request).await)
+        let replies = if node == context.me {
+            Some(self.responder.handle_request(node, request).await)
         } else if members.is_legacy(node) {
-            self.ask_older(members, node, &request).await
+            self.request_from_legacy(members, node, &request).await
         } else {
             context.call(node, request).await.ok()
         };
-        let answers = answers.filter(|answers| answers.len() == count);
-        tracing::debug!(%node, count, has_answered = answers.is_some(), "asked for promises");
-        let answers = answers.unwrap_or_else(|| vec![KeepReply::Declined; count]);
-        let takes_none = answers
+        let replies = replies.filter(|replies| replies.len() == count);
+        tracing::debug!(%node, count, has_answered = replies.is_some(), "asked for promises");
+        let replies = replies.unwrap_or_else(|| vec![KeepReply::Declined; count]);
+        let takes_none = replies
             .iter()
-            .all(|answer| matches!(answer, KeepReply::NoCapacity | KeepReply::Declined));
+            .all(|reply| matches!(reply, KeepReply::NoCapacity | KeepReply::Declined));
         if !is_handover && count >= LARGE_REQUEST && takes_none {
-            self.refusing
+            self.recent_refusals
                 .lock()
-                .insert(node, (answers[0], Instant::now()));
+                .insert(node, (replies[0], Instant::now()));
         }
-        answers
+        replies
     }
 
     /// Requests that a legacy member confirm the paths that it has, and fetch the others.
-    async fn ask_older(
+    async fn request_from_legacy(
         &self,
         members: &CacheMembers,
         node: NodeId,
         request: &KeepRequest,
     ) -> Option<Vec<KeepReply>> {
-        let Promises { context, older, .. } = &*self.promiser.promises;
+        let Promises { context, older, .. } = &*self.responder.promises;
         let cache = self.cache;
         if request.is_handover && context.call(node, CheckIsLeaving).await == Ok(true) {
             return None;
         }
-        let kept = self.kept_by_older(members, node, &request.versions).await?;
-        let mut answers = Vec::new();
+        let kept = self
+            .kept_by_legacy(members, node, &request.versions)
+            .await?;
+        let mut replies = Vec::new();
         let mut to_fetch = Vec::new();
-        for (place, build) in request.versions.iter().enumerate() {
-            let key = (cache, build.hash);
-            if kept.contains(&build.hash) {
+        for (index, version) in request.versions.iter().enumerate() {
+            let key = (cache, version.hash);
+            if kept.contains(&version.hash) {
                 older.record_confirmed(key, node);
-                answers.push(KeepReply::Promised);
+                replies.push(KeepReply::Promised);
                 continue;
             }
-            answers.push(match older.record_missing(key, node) {
-                Some(ago) if ago < OLDER_FETCH_MAX => KeepReply::Working,
+            replies.push(match older.record_missing(key, node) {
+                Some(ago) if ago < LEGACY_FETCH_MAX => KeepReply::Working,
                 Some(_) => KeepReply::NoCapacity,
                 None => {
-                    to_fetch.push((place, build.hash));
+                    to_fetch.push((index, version.hash));
                     KeepReply::Declined
                 }
             });
         }
         if to_fetch.is_empty() {
-            return Some(answers);
+            return Some(replies);
         }
         let hashes = to_fetch.iter().map(|(_, hash)| *hash).collect();
         if let Ok(accepted @ 1..) = context.call(node, LegacyFetchPaths { cache, hashes }).await {
             // The member accepts paths in order until it is busy. The next sweep requests the rest.
-            for (count, (place, hash)) in to_fetch.into_iter().enumerate() {
+            for (count, (index, hash)) in to_fetch.into_iter().enumerate() {
                 if count < accepted as usize {
                     older.record_fetch_request((cache, hash), node);
                 }
-                answers[place] = KeepReply::Working;
+                replies[index] = KeepReply::Working;
             }
         }
-        Some(answers)
+        Some(replies)
     }
 
     /// A legacy member gives promises only if both sides may write the cache. Otherwise it only lists what it stores.
-    async fn kept_by_older(
+    async fn kept_by_legacy(
         &self,
         members: &CacheMembers,
         node: NodeId,
-        builds: &[PathVersion],
+        versions: &[PathVersion],
     ) -> Option<BTreeSet<StorePathHash>> {
         let cache = self.cache;
-        let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
-        let context = &self.promiser.context;
+        let hashes: Vec<StorePathHash> = versions.iter().map(|version| version.hash).collect();
+        let context = &self.responder.context;
         if members.may_both_write(node) {
             let given = context
                 .call(node, LegacyPromisePaths { cache, hashes })
                 .await
                 .ok()?;
-            let promised = builds.iter().zip(given).filter(|(_, is_given)| *is_given);
-            return Some(promised.map(|(build, _)| build.hash).collect());
+            let promised = versions.iter().zip(given).filter(|(_, is_given)| *is_given);
+            return Some(promised.map(|(version, _)| version.hash).collect());
         }
         let request = ListStoredPaths { cache, hashes };
         let records = context.call(node, request).await.ok()?;
         let stored = records.iter().map(|record| PathVersion::of(&record.info));
-        let wanted = stored.filter(|build| builds.contains(build));
-        Some(wanted.map(|build| build.hash).collect())
+        let requested = stored.filter(|version| versions.contains(version));
+        Some(requested.map(|version| version.hash).collect())
     }
 }
 
 pub(super) async fn begin_searches(
     promises: &Arc<Promises>,
     cache: CacheId,
-    builds: Vec<PathVersion>,
+    versions: Vec<PathVersion>,
     goal: SearchGoal,
 ) -> (CacheMembers, Vec<PromiseSearch>) {
-    let begun = promises.blocking(move |promises| {
+    let started = promises.blocking(move |promises| {
         let counter = promises.copy_counter(cache);
         let mut searches = Vec::new();
-        for build in builds {
+        for version in versions {
             searches.push(promises.context.view.read(|directory, log| {
-                let copies = counter.copies(directory, build);
+                let copies = counter.copies(directory, version);
                 counter.members.start_search(directory, log, &copies, goal)
             }));
         }
         (counter.members, searches)
     });
-    begun.await
+    started.await
 }
 
 /// Runs the search for each item to its end. `send_request` sends one member its items, and returns one reply for each.
-pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<KeepReply>>>(
+pub(super) async fn run_searches<Item: Clone, Replies: Future<Output = Vec<KeepReply>>>(
     mut searches: Vec<PromiseSearch>,
     items: &[Item],
-    ask: impl Fn(NodeId, Vec<Item>) -> Answers,
+    send_request: impl Fn(NodeId, Vec<Item>) -> Replies,
 ) -> Vec<PromiseSearch> {
     loop {
-        let mut places: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (place, search) in searches.iter().enumerate() {
+        let mut indices: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (index, search) in searches.iter().enumerate() {
             for node in search.next_members() {
-                places.entry(node).or_default().push(place);
+                indices.entry(node).or_default().push(index);
             }
         }
-        if places.is_empty() {
+        if indices.is_empty() {
             return searches;
         }
         let mut requests = Vec::new();
-        for (node, places) in &places {
-            let its_items = places.iter().map(|place| items[*place].clone()).collect();
-            requests.push(ask(*node, its_items));
+        for (node, indices) in &indices {
+            let node_items = indices.iter().map(|index| items[*index].clone()).collect();
+            requests.push(send_request(*node, node_items));
         }
-        for ((node, places), answers) in places.into_iter().zip(join_all(requests).await) {
-            for (place, answer) in places.into_iter().zip(answers) {
-                searches[place].record_reply(node, answer);
+        for ((node, indices), replies) in indices.into_iter().zip(join_all(requests).await) {
+            for (index, reply) in indices.into_iter().zip(replies) {
+                searches[index].record_reply(node, reply);
             }
         }
     }
 }
 
 const LARGE_REQUEST: usize = 64;
-const REFUSAL_LASTS: Duration = Duration::from_secs(2);
+const REFUSAL_TTL: Duration = Duration::from_secs(2);
 /// A legacy member that has not confirmed a copy within this time is assumed to have no capacity.
-const OLDER_FETCH_MAX: Duration = Duration::from_secs(20);
+const LEGACY_FETCH_MAX: Duration = Duration::from_secs(20);
