@@ -10,8 +10,8 @@ use std::process::Command;
 use std::{fs, io};
 
 use attic_node_core::nix_store::derivation::{named_outputs, split_outputs};
-pub use attic_node_core::nix_store::input_store::Registration;
-use attic_node_core::nix_store::input_store::{InputStore, ValidPath};
+pub use attic_node_core::nix_store::reader::PathRegistration;
+use attic_node_core::nix_store::reader::{NixStoreReader, ValidPath};
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
@@ -42,7 +42,7 @@ pub struct LocalPath {
     /// path, the name of its NAR in the source cache.
     pub location: PathBuf,
     /// How the path came into the store.
-    pub registration: Registration,
+    pub registration: PathRegistration,
     /// Whether the user named the path, as opposed to it being only a reference of a named one.
     pub is_named: bool,
 }
@@ -53,7 +53,7 @@ impl LocalPath {
         LocalPath {
             info,
             location,
-            registration: Registration::default(),
+            registration: PathRegistration::default(),
             is_named: true,
         }
     }
@@ -149,7 +149,7 @@ pub enum NixError {
     Output(#[from] PathInfoError),
 }
 
-impl InputStore for LocalStore {
+impl NixStoreReader for LocalStore {
     type Error = NixError;
 
     fn store_dir(&self) -> StoreDir {

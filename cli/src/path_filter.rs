@@ -4,7 +4,7 @@
 use attic_node_core::api::name_pattern::{NamePattern, RegexLikePattern};
 use attic_node_core::api::path_filter::{FilterMatch, PathExclusion, PathFilter};
 use attic_node_core::config::size;
-use attic_node_core::nix_store::holds::facts::{Facts, Kind};
+use attic_node_core::nix_store::push_policy::attributes::{PathAttributes, PathKind};
 use attic_store::StorePath;
 use clap::Args;
 use serde::{Deserialize, Serialize};
@@ -125,14 +125,14 @@ pub(crate) fn explain(exclusion: &PathExclusion, name: impl Fn(&StorePath) -> St
 }
 
 /// Why `--packages-only` leaves out a path that no package refers to.
-pub(crate) fn explain_no_package(facts: &Facts) -> String {
+pub(crate) fn explain_no_package(facts: &PathAttributes) -> String {
     match facts.kind {
-        Kind::OtherBuild(_) if facts.is_empty => {
+        PathKind::OtherBuild(_) if facts.is_empty => {
             "it is no package, and was built with a private or quarantined path".to_owned()
         }
-        Kind::OtherBuild(reason) => format!("it is no package, as {}", reason.describe()),
-        Kind::Shell => "it has the variables of a shell".to_owned(),
-        Kind::Source | Kind::Tree | Kind::Package | Kind::Download => {
+        PathKind::OtherBuild(reason) => format!("it is no package, as {}", reason.describe()),
+        PathKind::Shell => "it has the variables of a shell".to_owned(),
+        PathKind::Source | PathKind::Tree | PathKind::Package | PathKind::Download => {
             "no package refers to it".to_owned()
         }
     }

@@ -31,7 +31,7 @@ use std::thread::available_parallelism;
 use attic_node_core::api::path_filter::{PathExclusion, PathFilter};
 use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PushPlan, PushPlanReply};
-use attic_node_core::nix_store::holds::facts::Privacy;
+use attic_node_core::nix_store::push_policy::attributes::PathPrivacy;
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::frame::FrameEncoder;
@@ -291,7 +291,7 @@ impl Plan {
         let found = private::find(&self.client, &self.cache, infos).await?;
         let paths = self.to_send().map(|path| &path.info.path);
         Ok(paths
-            .filter(|path| matches!(found.get(path.hash()), Some(Privacy::Private { .. })))
+            .filter(|path| matches!(found.get(path.hash()), Some(PathPrivacy::Private { .. })))
             .collect())
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use attic_node_core::api::PLAN_PATHS_MAX;
-use attic_node_core::nix_store::holds::facts::Quarantined;
+use attic_node_core::nix_store::push_policy::attributes::QuarantineMatch;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath};
@@ -186,7 +186,9 @@ pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &Plan) -> Result<()> {
 /// Names the quarantined paths that a push brings back.
 pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
     for (path, quarantine) in plan.quarantined() {
-        if Quarantined::of(quarantine, Some(&path.clone().into()), None) == Quarantined::No {
+        if QuarantineMatch::compare(quarantine, Some(&path.clone().into()), None)
+            == QuarantineMatch::No
+        {
             continue;
         }
         ui.warn(format_args!(

@@ -24,7 +24,7 @@ use crate::http::condition::{RangeSelection, is_etag_listed, select_range};
 use crate::http::host::AllowedHosts;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::nix_store::daemon;
-use crate::nix_store::filter::{PathSet, Summary};
+use crate::nix_store::filter::{FilterSummary, PathFilterSet};
 use crate::sys::tls::Certificate;
 
 /// Verifies the input as a token. If it parses as rights, also round-trips a token with them.
@@ -126,10 +126,10 @@ pub fn member_message(bytes: &[u8]) {
 
 /// Reads the summary and the filter of a member's Nix store, and searches an accepted one.
 pub fn path_filter(bytes: &[u8]) {
-    let Ok((summary, filter)) = postcard::take_from_bytes::<Summary>(bytes) else {
+    let Ok((summary, filter)) = postcard::take_from_bytes::<FilterSummary>(bytes) else {
         return;
     };
-    if let Some(set) = PathSet::checked(summary, Bytes::copy_from_slice(filter)) {
+    if let Some(set) = PathFilterSet::from_peer(summary, Bytes::copy_from_slice(filter)) {
         for key in (0..64).chain([u64::MAX]) {
             set.may_contain(key);
         }

@@ -23,7 +23,7 @@ use crate::local::attachments::Unattached;
 use crate::local::removals::Removals;
 use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
-use crate::nix_store::NixStore;
+use crate::nix_store::LocalNixStore;
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
 
@@ -42,7 +42,7 @@ pub(crate) struct Local {
     pub(crate) store: Store,
     pub(crate) caches: Arc<CacheRegistry>,
     pub(crate) privacy: Arc<PrivacyChecker>,
-    pub(crate) nix_store: NixStore,
+    pub(crate) nix_store: LocalNixStore,
     pub(crate) narinfos: Arc<NarinfoMemoryCache>,
     pub(crate) publisher: Publisher,
     pub(crate) removals: Removals,
@@ -76,7 +76,7 @@ impl Local {
             traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
             removals: Removals::new(DataDir::new(&config.data_dir).removed()),
             data: DataDir::new(&config.data_dir),
-            nix_store: NixStore::new(&config, Arc::clone(&privacy)),
+            nix_store: LocalNixStore::new(&config, Arc::clone(&privacy)),
             privacy,
             config,
             identity: RwLock::new(identity),

@@ -20,34 +20,34 @@ use crate::caches::signatures::{check_required, is_signed, may_show, sign};
 use crate::caches::{Cache, CacheRegistry};
 use crate::config::{Config, NixStoreConfig};
 use crate::data_dir::DataDir;
-use crate::nix_store::catalog::Catalog;
-use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
-use crate::nix_store::entry::{Details, store_path};
-use crate::nix_store::holds::local_builds::{LocalJudge, Outlet};
-use crate::nix_store::holds::rules::Verdict;
-use crate::nix_store::input_store::{InputStore, Registration, ValidPath};
-use crate::nix_store::inventory::{Inventory, each_offered};
-use crate::nix_store::rules::{Rules, Scope, withholds};
-use crate::nix_store::scan::Scan;
-use crate::nix_store::shared_builds::SharedBuilds;
-use crate::nix_store::switch::Switch;
+use crate::nix_store::catalog::PathCatalog;
+use crate::nix_store::checks::{CheckLevel, CheckOutcome, PathChecker, VerifiedPath};
+use crate::nix_store::entry::{CatalogRecord, parse_store_path};
+use crate::nix_store::inventory::{OfferInventory, visit_offered};
+use crate::nix_store::push_policy::local_builds::{BuildEvaluator, DeliveryRoute};
+use crate::nix_store::push_policy::rules::PushAction;
+use crate::nix_store::reader::{NixStoreReader, PathRegistration, ValidPath};
+use crate::nix_store::rules::{OfferRules, OfferScope, is_withheld_by_name};
+use crate::nix_store::scan::ScanState;
+use crate::nix_store::shared_builds::SharedBuildFilter;
+use crate::nix_store::switch::SharingSwitch;
 use crate::sys::clock::unix_now;
 
 pub(crate) mod archive;
 mod build_count;
 mod catalog;
-pub(crate) mod checked;
+pub(crate) mod checks;
 pub(crate) mod daemon;
 pub mod database;
 pub mod derivation;
 pub mod dump;
 mod entry;
-mod file_places;
+mod file_offsets;
 pub(crate) mod filter;
-mod gaps;
-pub mod holds;
-pub mod input_store;
 mod inventory;
+mod missing_references;
+pub mod push_policy;
+pub mod reader;
 mod refresh;
 pub(crate) mod rules;
 mod scan;
@@ -56,33 +56,33 @@ mod shared_builds;
 mod switch;
 
 /// This machine's Nix store as a source of NARs and chunks. It decides which paths a cache's readers may get.
-pub(crate) struct NixStore {
-    pub(crate) switch: Switch,
+pub(crate) struct LocalNixStore {
+    pub(crate) switch: SharingSwitch,
     privacy: Arc<PrivacyChecker>,
     config: NixStoreConfig,
     public_keys: TrustedKeys,
-    catalog: Catalog,
-    checks: Checks,
-    builds: SharedBuilds,
-    inventory: RwLock<Arc<Inventory>>,
+    catalog: PathCatalog,
+    checks: PathChecker,
+    builds: SharedBuildFilter,
+    inventory: RwLock<Arc<OfferInventory>>,
     /// The number of local builds in the inventory that are known to be offered.
     offered_builds: AtomicU64,
-    scan: Mutex<Scan>,
+    scan: Mutex<ScanState>,
     /// The current errors. Only the fields `unreadable` and `shut_out` are set.
     errors: Mutex<OwnStoreStatus>,
 }
 
-impl NixStore {
-    pub(crate) fn new(config: &Config, privacy: Arc<PrivacyChecker>) -> NixStore {
+impl LocalNixStore {
+    pub(crate) fn new(config: &Config, privacy: Arc<PrivacyChecker>) -> LocalNixStore {
         let data = DataDir::new(&config.data_dir);
         let config = config.nix_store.clone();
-        NixStore {
-            switch: Switch::open(data.sharing(), &config),
+        LocalNixStore {
+            switch: SharingSwitch::open(data.sharing(), &config),
             privacy,
             public_keys: config.public_keys.iter().cloned().collect(),
-            catalog: Catalog::new(&config.root),
-            checks: Checks::open(data.damaged_store_paths()),
-            builds: SharedBuilds::new(&data),
+            catalog: PathCatalog::new(&config.root),
+            checks: PathChecker::open(data.damaged_store_paths()),
+            builds: SharedBuildFilter::new(&data),
             inventory: RwLock::default(),
             offered_builds: AtomicU64::new(0),
             scan: Mutex::default(),
@@ -91,13 +91,13 @@ impl NixStore {
         }
     }
 
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         self.switch.state() == ShareState::On
     }
 
     /// The offered paths. The inventory is empty unless the store is shared now.
-    pub(crate) fn inventory(&self) -> Arc<Inventory> {
-        if self.is_on() {
+    pub(crate) fn inventory(&self) -> Arc<OfferInventory> {
+        if self.is_shared() {
             Arc::clone(&self.inventory.read())
         } else {
             Arc::default()
@@ -121,31 +121,31 @@ impl NixStore {
         cache: &Cache,
         hashes: &[StorePathHash],
     ) -> Vec<PathInfo> {
-        if hashes.is_empty() || !self.is_on() {
+        if hashes.is_empty() || !self.is_shared() {
             return Vec::new();
         }
         let rules = self.rules(caches);
-        let knowledge = self.privacy.now();
-        let _search = self.catalog.search();
+        let privacy = self.privacy.now();
+        let _guard = self.catalog.keep_open();
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
         valid
             .iter()
-            .filter_map(|details| self.offer(&rules, &knowledge, cache, details))
+            .filter_map(|details| self.offered_info(&rules, &privacy, cache, details))
             .collect()
     }
 
     /// The narinfo of a path, if it is offered to the readers of `cache`. A local build gets the cache's signature.
     ///
     /// The rights of the requesting member do not matter, because it passes the path on to all readers of `cache`.
-    fn offer(
+    fn offered_info(
         &self,
-        rules: &Rules,
-        knowledge: &PrivacySnapshot,
+        rules: &OfferRules,
+        privacy: &PrivacySnapshot,
         cache: &Cache,
-        details: &Details,
+        details: &CatalogRecord,
     ) -> Option<PathInfo> {
         let (path, scopes) = rules.apply(&details.entry, |hash, signers| {
-            knowledge.audience_by_key_names(hash, signers, || details.parse())
+            privacy.audience_by_key_names(hash, signers, || details.parse())
         })?;
         let mut scopes = scopes.into_iter();
         let scope = scopes.find(|scope| scope.covers(cache.settings.shared_as))?;
@@ -153,106 +153,108 @@ impl NixStore {
             return None;
         }
         let mut info = details.parse()?;
-        if !is_for_readers(&knowledge.of_path(&info), cache) {
+        if !is_for_readers(&privacy.of_path(&info), cache) {
             return None;
         }
         if rules.local_builds == Some(scope)
             && rules.is_local_build(&details.entry)
             && check_required(cache, &info).is_ok()
         {
-            if self.holds_back(rules, knowledge, cache, details) {
+            if self.withholds_build(rules, privacy, cache, details) {
                 return None;
             }
             sign(cache, &mut info);
         }
         // The rules compare only key names, and a retired key may have the same name as a valid one.
-        if scope != Scope::AllMembers && cache.settings.public && !has_valid_signature(cache, &info)
+        if scope != OfferScope::AllMembers
+            && cache.settings.public
+            && !has_valid_signature(cache, &info)
         {
             return None;
         }
-        self.trusts(cache, &info).then_some(info)
+        self.may_serve(cache, &info).then_some(info)
     }
 
-    fn holds_back(
+    fn withholds_build(
         &self,
-        rules: &Rules,
-        knowledge: &PrivacySnapshot,
+        rules: &OfferRules,
+        privacy: &PrivacySnapshot,
         cache: &Cache,
-        build: &Details,
+        build: &CatalogRecord,
     ) -> bool {
         let is_offered =
-            |referrer: &Details| self.offer(rules, knowledge, cache, referrer).is_some();
+            |referrer: &CatalogRecord| self.offered_info(rules, privacy, cache, referrer).is_some();
         self.builds.is_left_out(&self.catalog, build, is_offered)
             || self
                 .builds
-                .has_bad_input(&self.catalog, knowledge, cache, build)
+                .has_bad_input(&self.catalog, privacy, cache, build)
     }
 
     /// Applies the push policy to an output that Nix has yet to build. `None` if its inputs cannot be found.
-    pub(crate) fn judge_unbuilt(
+    pub(crate) fn decide_unbuilt(
         &self,
         cache: &Cache,
         output: &StorePath,
-        outlet: Outlet,
-    ) -> Option<Verdict> {
-        let _search = self.catalog.search();
+        route: DeliveryRoute,
+    ) -> Option<PushAction> {
+        let _guard = self.catalog.keep_open();
         let mut info = PathInfo::new(output.clone(), NarHash::of(b""), 0);
         info.deriver = Some(self.catalog.derivation_of(output)?);
-        let registration = Registration {
+        let registration = PathRegistration {
             is_ultimate: true,
             at: None,
         };
-        let judge = LocalJudge {
-            knowledge: &self.privacy.now(),
+        let evaluator = BuildEvaluator {
+            privacy: &self.privacy.now(),
             queue: &self.builds.queue,
             cache,
-            outlet,
+            route,
         };
-        let decision = judge.judge(&self.catalog, ValidPath { info, registration });
-        Some(decision.ok()?.verdict)
+        let decision = evaluator.evaluate(&self.catalog, ValidPath { info, registration });
+        Some(decision.ok()?.action)
     }
 
     /// Reports whether a path is offered to the readers of `cache`, and if not, why.
-    pub(crate) fn explain(
+    pub(crate) fn explain_offer(
         &self,
         caches: &CacheRegistry,
         cache: &Cache,
         hash: &StorePathHash,
     ) -> PathOfferStatus {
-        let _search = self.catalog.search();
+        let _guard = self.catalog.keep_open();
         let Ok(Some(details)) = self.catalog.find(hash) else {
             return PathOfferStatus::Absent;
         };
         let is_private = || {
-            let knowledge = self.privacy.now();
-            let signers = details.entry.signer_names();
-            let by_names = knowledge.audience_by_key_names(hash, &signers, || details.parse());
-            let by_contents = details.parse().map(|info| knowledge.of_path(&info));
-            let is_held_back = || {
+            let privacy = self.privacy.now();
+            let signers = details.entry.key_names();
+            let by_names = privacy.audience_by_key_names(hash, &signers, || details.parse());
+            let by_contents = details.parse().map(|info| privacy.of_path(&info));
+            let is_withheld = || {
                 details.entry.built_here
-                    && self.holds_back(&self.rules(caches), &knowledge, cache, &details)
+                    && self.withholds_build(&self.rules(caches), &privacy, cache, &details)
             };
             [by_names]
                 .iter()
                 .chain(&by_contents)
                 .any(|audience| !is_for_readers(audience, cache))
-                || is_held_back()
+                || is_withheld()
         };
-        if !self.is_on() {
+        if !self.is_shared() {
             PathOfferStatus::NotShared
         } else if self.offered(caches, cache, hash).is_some() {
-            PathOfferStatus::Offered(details.entry.signers())
+            PathOfferStatus::Offered(details.entry.owned_key_names())
         } else if is_private() {
             PathOfferStatus::Excluded
         } else if self.checks.damaged().iter().any(|path| path.hash() == hash) {
             PathOfferStatus::Damaged
         } else {
-            self.rules(caches).reason(&details.entry)
+            self.rules(caches).reason_not_offered(&details.entry)
         }
     }
 
     /// Whether `cache` may serve a path from a Nix store. Both ends of a transfer check this.
-    pub(crate) fn trusts(&self, cache: &Cache, info: &PathInfo) -> bool {
+    pub(crate) fn may_serve(&self, cache: &Cache, info: &PathInfo) -> bool {
         (self.is_publicly_signed(info) || is_signed(cache, info))
             && cache.settings.store_dir == StoreDir::default()
             && may_show(cache, info)
@@ -268,13 +270,13 @@ impl NixStore {
 
     /// Compares a path's files with `info`. It also protects the path from Nix's garbage collector for some seconds, so
     /// call it for each piece.
-    pub(crate) fn check(&self, info: &PathInfo, check: Check) -> Outcome {
+    pub(crate) fn check(&self, info: &PathInfo, check: CheckLevel) -> CheckOutcome {
         self.catalog.protect(&info.path);
         self.checks.check(&self.catalog, info, check)
     }
 
-    pub(crate) fn piece(&self, checked: &Checked, number: u64) -> Option<Vec<u8>> {
-        self.checks.piece(&self.catalog, checked, number)
+    pub(crate) fn read_piece(&self, checked: &VerifiedPath, number: u64) -> Option<Vec<u8>> {
+        self.checks.read_piece(&self.catalog, checked, number)
     }
 
     /// The newest versions of the package of `path` that are offered to the readers of `cache`, newest first.
@@ -291,7 +293,7 @@ impl NixStore {
 
     /// Returns a function that reads chunks by id from `path`, or else from another version of its package. Only an
     /// offered path is used: a writer of `cache` could otherwise read any file whose hash it knows.
-    pub(crate) fn chunks_like(
+    pub(crate) fn chunk_reader_for(
         &self,
         caches: &CacheRegistry,
         cache: &Cache,
@@ -300,23 +302,23 @@ impl NixStore {
         let itself = self.offered(caches, cache, path.hash());
         let info =
             itself.or_else(|| self.offered_family(caches, cache, path).into_iter().next())?;
-        match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info, Check::Size))? {
-            Outcome::Good(checked) => Some(move |id: &ChunkId| checked.chunk(id)),
-            Outcome::Later | Outcome::Unusable => None,
+        match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info, CheckLevel::Size))? {
+            CheckOutcome::Passed(checked) => Some(move |id: &ChunkId| checked.read_chunk(id)),
+            CheckOutcome::Busy | CheckOutcome::Unusable => None,
         }
     }
 
     /// The paths that are offered, or would be if sharing were on. `with_builds` overrides the choice to share builds.
-    pub(crate) fn list(
+    pub(crate) fn list_offered(
         &self,
         caches: &CacheRegistry,
         with_builds: Option<bool>,
     ) -> io::Result<BTreeSet<StorePath>> {
-        let with_builds = with_builds.or(self.switch.builds()) == Some(true);
-        let knowledge = self.privacy.now();
+        let with_builds = with_builds.or(self.switch.shares_builds()) == Some(true);
+        let privacy = self.privacy.now();
         let rules = self.rules_with(caches, with_builds);
-        list(&self.catalog, &self.builds, &rules, |hash, signers| {
-            knowledge.audience_by_key_names(hash, signers, || self.catalog.info(hash))
+        list_offered_paths(&self.catalog, &self.builds, &rules, |hash, signers| {
+            privacy.audience_by_key_names(hash, signers, || self.catalog.info(hash))
         })
     }
 
@@ -326,23 +328,23 @@ impl NixStore {
         &self,
         caches: &CacheRegistry,
         cache: &Cache,
-        wanted: impl Fn(&StorePath) -> bool,
+        is_selected: impl Fn(&StorePath) -> bool,
     ) -> io::Result<Vec<StorePathHash>> {
         let inventory = self.inventory();
         let mut hashes = BTreeSet::new();
-        if let Some(readers) = cache.settings.shared_as.map(Scope::ReadersOf)
+        if let Some(readers) = cache.settings.shared_as.map(OfferScope::ReadersOf)
             && inventory.sets().any(|(scope, _)| scope == readers)
         {
-            let knowledge = self.privacy.now();
+            let privacy = self.privacy.now();
             let audience_of = |hash: &StorePathHash, signers: &[&str]| {
-                knowledge.audience_by_key_names(hash, signers, || self.catalog.info(hash))
+                privacy.audience_by_key_names(hash, signers, || self.catalog.info(hash))
             };
-            each_offered(
+            visit_offered(
                 &self.catalog,
                 &self.rules(caches),
                 audience_of,
                 |path, _, scopes| {
-                    if scopes.contains(&readers) && wanted(&path) {
+                    if scopes.contains(&readers) && is_selected(&path) {
                         hashes.insert(*path.hash());
                     }
                 },
@@ -352,7 +354,7 @@ impl NixStore {
     }
 
     /// Refuses to share builds that this node cannot sign for a cache of the cluster.
-    fn check_builds(&self, caches: &CacheRegistry) -> Result<(), String> {
+    fn check_may_sign_builds(&self, caches: &CacheRegistry) -> Result<(), String> {
         let name = &self.config.local_builds_cache;
         match caches.find(name.as_str()) {
             None => Err(format!(
@@ -367,22 +369,22 @@ impl NixStore {
 
     /// The cache whose readers are currently offered this machine's builds, if any.
     pub(crate) fn builds_cache(&self, caches: &CacheRegistry) -> Option<Arc<Cache>> {
-        let is_offered = self.is_on() && self.errors.lock().unreadable.is_none();
+        let is_offered = self.is_shared() && self.errors.lock().unreadable.is_none();
         let scope = self.rules(caches).local_builds?;
         if !is_offered {
             return None;
         }
         match scope {
-            Scope::ReadersOf(cache) => caches.find_shared(&cache).as_deref().cloned(),
-            Scope::AllMembers => None,
+            OfferScope::ReadersOf(cache) => caches.find_shared(&cache).as_deref().cloned(),
+            OfferScope::AllMembers => None,
         }
     }
 
     /// Whether any of these paths is withheld because of its name.
-    pub(crate) fn withholds(&self, paths: &[StorePath]) -> bool {
+    pub(crate) fn withholds_any(&self, paths: &[StorePath]) -> bool {
         paths
             .iter()
-            .any(|path| withholds(&self.config, path.name()))
+            .any(|path| is_withheld_by_name(&self.config, path.name()))
     }
 
     pub(crate) fn is_valid(&self, path: &StorePath) -> bool {
@@ -392,7 +394,7 @@ impl NixStore {
     /// The paths among these that are valid. The list is empty if the store cannot be read.
     pub(crate) fn valid_among(&self, hashes: &[StorePathHash]) -> Vec<PathInfo> {
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
-        valid.iter().filter_map(Details::parse).collect()
+        valid.iter().filter_map(CatalogRecord::parse).collect()
     }
 
     /// The paths and all that they refer to. `None` unless all of them are valid.
@@ -404,15 +406,15 @@ impl NixStore {
         let closure: Vec<PathInfo> = closure.into_iter().map(|valid| valid.info).collect();
         let valid: BTreeSet<&StorePath> = closure.iter().map(|info| &info.path).collect();
         let references = closure.iter().flat_map(|info| &info.references);
-        let is_whole = paths
+        let is_complete = paths
             .iter()
             .chain(references)
             .all(|path| valid.contains(path));
-        is_whole.then_some(closure)
+        is_complete.then_some(closure)
     }
 
     pub(crate) fn status(&self, caches: &CacheRegistry) -> OwnStoreStatus {
-        let errors = self.is_on().then(|| self.errors.lock().clone());
+        let errors = self.is_shared().then(|| self.errors.lock().clone());
         let offered_builds = self.offered_builds.load(Ordering::Relaxed);
         let inventory = self.inventory();
         let builds = inventory.local_builds.len() as u64;
@@ -421,45 +423,45 @@ impl NixStore {
             pause: self.switch.pause(),
             paths: inventory.len() as u64 - builds.saturating_sub(offered_builds),
             damaged: self.checks.damaged(),
-            builds: self.switch.builds(),
-            cannot_sign: self.check_builds(caches).err(),
+            builds: self.switch.shares_builds(),
+            cannot_sign: self.check_may_sign_builds(caches).err(),
             ..errors.unwrap_or_default()
         }
     }
 
-    fn rules(&self, caches: &CacheRegistry) -> Rules {
-        self.rules_with(caches, self.switch.builds() == Some(true))
+    fn rules(&self, caches: &CacheRegistry) -> OfferRules {
+        self.rules_with(caches, self.switch.shares_builds() == Some(true))
     }
 
     /// Builds the rules from the caches in use. Others are omitted: the rules trust key names, which a tenant chooses.
-    fn rules_with(&self, caches: &CacheRegistry, shares_builds: bool) -> Rules {
+    fn rules_with(&self, caches: &CacheRegistry, shares_builds: bool) -> OfferRules {
         let mut used: Vec<_> = caches.snapshot().values().cloned().collect();
         self.privacy.retain_used(&mut used);
         let name = &self.config.local_builds_cache;
         if shares_builds && used.iter().all(|cache| cache.name != *name) {
             used.extend(caches.find(name.as_str()));
         }
-        Rules::new(&self.config, shares_builds, &used, unix_now())
+        OfferRules::new(&self.config, shares_builds, &used, unix_now())
     }
 }
 
 /// The sharing choices that are saved in this data directory or configured. Only `state` and `builds` are set.
 pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OwnStoreStatus {
-    let switch = Switch::open(data.sharing(), config);
+    let switch = SharingSwitch::open(data.sharing(), config);
     OwnStoreStatus {
         state: switch.state(),
-        builds: switch.builds(),
+        builds: switch.shares_builds(),
         ..OwnStoreStatus::default()
     }
 }
 
 /// The paths that a new node would offer. A running one adds those that its caches have signed.
 pub fn preview(config: &Config, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
-    let builds = SharedBuilds::new(&DataDir::new(&config.data_dir));
+    let builds = SharedBuildFilter::new(&DataDir::new(&config.data_dir));
     let config = &config.nix_store;
-    let mut rules = Rules::new(config, with_builds, [], unix_now());
-    rules.local_builds = with_builds.then_some(Scope::AllMembers);
-    list(&Catalog::new(&config.root), &builds, &rules, |_, _| {
+    let mut rules = OfferRules::new(config, with_builds, [], unix_now());
+    rules.local_builds = with_builds.then_some(OfferScope::AllMembers);
+    list_offered_paths(&PathCatalog::new(&config.root), &builds, &rules, |_, _| {
         Audience::Everybody
     })
 }
@@ -478,22 +480,23 @@ fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-fn list(
-    catalog: &Catalog,
-    builds: &SharedBuilds,
-    rules: &Rules,
+fn list_offered_paths(
+    catalog: &PathCatalog,
+    builds: &SharedBuildFilter,
+    rules: &OfferRules,
     audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
 ) -> io::Result<BTreeSet<StorePath>> {
     let mut paths = BTreeSet::new();
-    each_offered(catalog, rules, audience_of, |path, _, _| {
+    visit_offered(catalog, rules, audience_of, |path, _, _| {
         paths.insert(path);
     })?;
     if rules.local_builds.is_none() {
         return Ok(paths);
     }
-    let _search = catalog.search();
-    let is_listed =
-        |other: &Details| store_path(&other.entry.path).is_some_and(|path| paths.contains(&path));
+    let _guard = catalog.keep_open();
+    let is_listed = |other: &CatalogRecord| {
+        parse_store_path(&other.entry.path).is_some_and(|path| paths.contains(&path))
+    };
     let mut left_out = BTreeSet::new();
     for path in &paths {
         if let Some(build) = catalog.find(path.hash())?

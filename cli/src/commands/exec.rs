@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
 
-use attic_node_core::nix_store::holds::facts::Pusher;
+use attic_node_core::nix_store::push_policy::attributes::PushTool;
 use tokio::process::Command;
 
 use self::private::Reserver;
@@ -31,7 +31,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
         context,
         &args.cache,
         &args.send,
-        Pusher::Job,
+        PushTool::Job,
         observer(ui, false, true),
     )?;
     let store = pusher.judge.store.clone();

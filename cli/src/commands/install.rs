@@ -8,7 +8,7 @@ use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::data_dir::DataDir;
-use attic_node_core::nix_store::holds::local_builds::queue_target;
+use attic_node_core::nix_store::push_policy::local_builds::queue_target;
 use attic_node_core::sys::service_manager::is_launchd;
 use tokio::time::sleep;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_node_core::nix_store::holds::inputs::Inputs;
+use attic_node_core::nix_store::push_policy::inputs::InputGraph;
 use attic_store::{CacheName, StorePath};
 
 use self::selection::{Selection, Unusable, arguments, may_build, select};
@@ -229,7 +229,12 @@ impl Push<'_> {
         // Inputs are reported only if something was sent: a repeated push is no new build, and should cost one request.
         if sends_any && failed.is_empty() {
             builds
-                .report_inputs(&self.client, &args.cache, &self.store, Inputs::default())
+                .report_inputs(
+                    &self.client,
+                    &args.cache,
+                    &self.store,
+                    InputGraph::default(),
+                )
                 .await;
         }
         failed.extend(too_large);

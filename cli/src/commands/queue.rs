@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueuePushTarget;
 use attic_node_core::config::BaseDir;
-use attic_node_core::nix_store::holds::facts::Pusher;
+use attic_node_core::nix_store::push_policy::attributes::PushTool;
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
 use serde_json::json;
@@ -54,7 +54,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     if let Err(error) = queue.set_target(&target) {
         context.ui.warn(chain(&error));
     }
-    let mut pusher = BatchPusher::new(context, &args.cache, &send, Pusher::Queue, observer)?;
+    let mut pusher = BatchPusher::new(context, &args.cache, &send, PushTool::Queue, observer)?;
     pusher.judge.reservations = Some(ExecReservations::of_queue(queue.dir()));
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
@@ -146,7 +146,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let queue = open(context, &args.run.queue)?;
     let observer = observer(&context.ui, args.run.json, true);
     let send = send_args(&queue, &args.run);
-    let mut pusher = BatchPusher::new(context, &args.run.cache, &send, Pusher::Queue, observer)?;
+    let mut pusher = BatchPusher::new(context, &args.run.cache, &send, PushTool::Queue, observer)?;
     pusher.judge.reservations = Some(ExecReservations::of_queue(queue.dir()));
     let ui = &context.ui;
     let cache = &args.run.cache;

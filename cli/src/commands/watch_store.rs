@@ -6,7 +6,7 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use attic_node_core::nix_store::holds::facts::Pusher;
+use attic_node_core::nix_store::push_policy::attributes::PushTool;
 use attic_store::store_path::StorePath;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -33,7 +33,13 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let observer = observer(ui, args.json, false);
     let mut send = args.send.clone();
     args.packages.apply(&mut send.filter);
-    let mut pusher = BatchPusher::new(context, &args.cache, &send, Pusher::StoreWatcher, observer)?;
+    let mut pusher = BatchPusher::new(
+        context,
+        &args.cache,
+        &send,
+        PushTool::StoreWatcher,
+        observer,
+    )?;
     if !pusher.judge.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }

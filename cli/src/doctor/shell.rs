@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::nix_store::derivation::{allows_substitutes, inputs, is_shell};
-use attic_node_core::nix_store::holds::facts::{Facts, Kind};
-use attic_node_core::nix_store::holds::kind::Classifier;
-use attic_node_core::nix_store::input_store::{InputStore, ValidPath};
+use attic_node_core::nix_store::push_policy::attributes::{PathAttributes, PathKind};
+use attic_node_core::nix_store::push_policy::kind::PathClassifier;
+use attic_node_core::nix_store::reader::{NixStoreReader, ValidPath};
 use attic_store::StorePath;
 
 use crate::nix::{Extent, LocalStore, NixError};
@@ -17,7 +17,7 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
     if !is_shell(&text) {
         return None;
     }
-    let mut classifier = Classifier::new(&store);
+    let mut classifier = PathClassifier::new(&store);
     let mut tools = BTreeSet::new();
     let mut seen = BTreeSet::new();
     let mut todo = vec![text];
@@ -25,9 +25,9 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
         for (input, names) in inputs(&text) {
             let input = StorePath::parse_full(&store.store_dir, input).ok()?;
             let text = store.derivation(&input)?;
-            let is_tool = match classifier.of_derivation(&text) {
-                Kind::OtherBuild(reason) => reason.is_uncertain(),
-                kind => kind != Kind::Shell,
+            let is_tool = match classifier.classify_derivation(&text) {
+                PathKind::OtherBuild(reason) => reason.is_uncertain(),
+                kind => kind != PathKind::Shell,
             };
             if is_tool {
                 let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
@@ -47,7 +47,7 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
 }
 
 /// The attributes of a path that was built on this machine and is not a package. `None` for any other path.
-pub(super) fn facts_if_no_package(path: &StorePath) -> Result<Option<Facts>, NixError> {
+pub(super) fn facts_if_no_package(path: &StorePath) -> Result<Option<PathAttributes>, NixError> {
     let store = LocalStore::system();
     let mut found = store.query(&BTreeSet::from([path.clone()]), Extent::Paths)?;
     let Some(valid) = found.paths.pop().map(ValidPath::from) else {
@@ -56,6 +56,6 @@ pub(super) fn facts_if_no_package(path: &StorePath) -> Result<Option<Facts>, Nix
     if valid.built_at().is_none() {
         return Ok(None);
     }
-    let facts = Classifier::new(&store).facts_of(valid);
-    Ok(matches!(facts.kind, Kind::OtherBuild(_) | Kind::Shell).then_some(facts))
+    let facts = PathClassifier::new(&store).attributes_of(valid);
+    Ok(matches!(facts.kind, PathKind::OtherBuild(_) | PathKind::Shell).then_some(facts))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::nix_store::database::{read_closure, read_referrers};
-use attic_node_core::nix_store::input_store::ValidPath;
+use attic_node_core::nix_store::reader::ValidPath;
 use attic_node_core::sys::sqlite;
 use attic_store::{NarHash, StorePath};
 

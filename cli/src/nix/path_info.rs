@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_node_core::nix_store::input_store::Registration;
+use attic_node_core::nix_store::reader::PathRegistration;
 use attic_store::hash::HashError;
 use attic_store::narinfo::{ContentAddress, PathInfo};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
@@ -30,7 +30,7 @@ pub(crate) struct PathInfos {
     /// The valid paths, ordered by path, each once.
     pub(crate) valid: Vec<PathInfo>,
     /// How each came into the store.
-    pub(crate) registrations: BTreeMap<StorePath, Registration>,
+    pub(crate) registrations: BTreeMap<StorePath, PathRegistration>,
     /// Paths that were requested and are not valid, as Nix names them.
     pub(crate) invalid: Vec<String>,
 }
@@ -73,7 +73,7 @@ pub(crate) fn parse(output: &[u8]) -> Result<PathInfos> {
 struct Reader {
     store_dir: Option<StoreDir>,
     valid: Vec<PathInfo>,
-    registrations: BTreeMap<StorePath, Registration>,
+    registrations: BTreeMap<StorePath, PathRegistration>,
     invalid: Vec<String>,
 }
 
@@ -128,7 +128,7 @@ impl Reader {
             info.other_lines
                 .insert(&format!("Provenance: {}", entry["provenance"]));
         }
-        let registration = Registration {
+        let registration = PathRegistration {
             is_ultimate: entry["ultimate"] == true,
             at: entry["registrationTime"].as_u64(),
         };

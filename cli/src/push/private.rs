@@ -6,7 +6,7 @@ use std::path::Path;
 
 use attic_node_core::api::{PrivatePathsReport, PrivateQuery, PrivateReply};
 use attic_node_core::nix_conf::trusted_keys;
-use attic_node_core::nix_store::holds::facts::Privacy;
+use attic_node_core::nix_store::push_policy::attributes::PathPrivacy;
 use attic_store::{CacheName, PathInfo, StorePathHash};
 
 use crate::client::{Client, ClientError};
@@ -16,7 +16,7 @@ pub(crate) async fn find(
     client: &Client,
     cache: &CacheName,
     paths: Vec<PathInfo>,
-) -> Result<BTreeMap<StorePathHash, Privacy>, ClientError> {
+) -> Result<BTreeMap<StorePathHash, PathPrivacy>, ClientError> {
     let mut found = BTreeMap::new();
     for part in parts(paths) {
         let query = PrivateQuery {
@@ -37,10 +37,10 @@ pub(crate) async fn find(
         for info in &query.paths {
             let hash = *info.path.hash();
             if private.contains(&hash) {
-                let is_held = held.contains(&hash);
-                found.insert(hash, Privacy::Private { is_held });
+                let is_stored = held.contains(&hash);
+                found.insert(hash, PathPrivacy::Private { is_stored });
             } else if unknown.contains(&hash) {
-                found.insert(hash, Privacy::Unknown);
+                found.insert(hash, PathPrivacy::Unknown);
             }
         }
     }

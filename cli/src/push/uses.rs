@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::{PLAN_PATHS_MAX, UsedPathsRequest};
-use attic_node_core::nix_store::holds::inputs::Inputs;
+use attic_node_core::nix_store::push_policy::inputs::InputGraph;
 use attic_store::{CacheName, StorePath, StorePathHash};
 use tokio::task::spawn_blocking;
 
@@ -40,7 +40,7 @@ impl Builds {
         client: &Client,
         cache: &CacheName,
         store: &LocalStore,
-        mut inputs: Inputs,
+        mut inputs: InputGraph,
     ) {
         let store = store.clone();
         let used = spawn_blocking(move || inputs.used_by(&store, &self.derivations, &self.pushed));

@@ -172,7 +172,7 @@ fn read_path(
     };
     let read = match nars {
         None => dump_and_check(&path.location, Some(expected), sink)
-            .map(|dumped| dumped.refused)
+            .map(|dumped| dumped.refused_file)
             .map_err(ReadError::Dump),
         Some(nars) => nars
             .read(path, &mut sink)

@@ -15,7 +15,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use attic_node_core::nix_store::holds::facts::Pusher;
+use attic_node_core::nix_store::push_policy::attributes::PushTool;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
@@ -142,7 +142,7 @@ impl Job {
         args: &'a SendArgs,
         observer: Arc<dyn Observer>,
     ) -> Result<BatchPusher<'a>> {
-        let mut pusher = BatchPusher::new(context, &self.cache, args, Pusher::Job, observer)?;
+        let mut pusher = BatchPusher::new(context, &self.cache, args, PushTool::Job, observer)?;
         pusher.judge.reservations = Some(self.dir.reservations());
         pusher.judge.job_start = self.mark;
         pusher.excluded = Some(self.run().excluded);

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PushPlan, PushPlanReply};
-use attic_node_core::nix_store::holds::facts::{Privacy, Push, Pusher};
-use attic_node_core::nix_store::holds::gather::{Answer, Gatherer};
-use attic_node_core::nix_store::holds::inputs::{Input, Inputs};
+use attic_node_core::nix_store::push_policy::attributes::{PathPrivacy, PushOptions, PushTool};
+use attic_node_core::nix_store::push_policy::gather::{InputReader, PathLookup};
+use attic_node_core::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::CacheName;
 use tokio::task::spawn_blocking;
@@ -30,7 +30,7 @@ pub(crate) struct Judge<'a> {
     pub(super) cache: &'a CacheName,
     pub(super) args: &'a SendArgs,
     pub(crate) store: LocalStore,
-    pub(super) pusher: Pusher,
+    pub(super) pusher: PushTool,
     /// Paths among these are pushed by another command.
     pub(crate) reservations: Option<ExecReservations>,
     /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
@@ -53,30 +53,30 @@ impl Judge<'_> {
         let placed = planned.iter().map(|planned| planned.placed(&in_cluster));
         let exclusions = self.args.filter.to_filter().find_exclusions(placed);
         let valid = planned.iter().map(|planned| planned.path.clone().into());
-        let mut inputs = Inputs::of(valid.collect());
-        for (input, Planned { verdict, .. }) in inputs.all.iter_mut().zip(&planned) {
-            let facts = &mut input.facts;
+        let mut inputs = InputGraph::from_paths(valid.collect());
+        for (input, Planned { verdict, .. }) in inputs.paths.iter_mut().zip(&planned) {
+            let facts = &mut input.attributes;
             facts.is_queued = batch.contains_key(&input.path);
             facts.is_missing =
                 !matches!(verdict, SendVerdict::Cached | SendVerdict::Upstream { .. })
                     && (facts.is_queued || !self.args.no_closure);
             facts.is_excluded = facts.is_missing && exclusions.contains_key(&input.path);
         }
-        let push = Push {
-            pusher: self.pusher,
+        let push = PushOptions {
+            command: self.pusher,
             is_public: !reply.is_private,
             packages_only: self.args.filter.packages_only,
         };
-        let mut gatherer = Gatherer::new(inputs, push, UpstreamKeys::for_inputs(&reply));
+        let mut gatherer = InputReader::new(inputs, push, UpstreamKeys::for_inputs(&reply));
         gatherer.reservations.clone_from(&self.reservations);
         for (path, entry) in held_back.iter().chain(batch) {
-            gatherer.remember(path, entry);
+            gatherer.add_queue_entry(path, entry);
         }
-        let round = gatherer.unanswered().iter().collect();
+        let round = gatherer.next_round().iter().collect();
         let mut answers = self.answers(client, round, &reply).await?;
         while !answers.is_empty() {
             gatherer = self.follow(gatherer, answers).await?;
-            answers = self.ask_all(client, gatherer.unanswered()).await?;
+            answers = self.ask_all(client, gatherer.next_round()).await?;
         }
         let mut judgement = Judgement {
             decisions: gatherer.decide(),
@@ -89,11 +89,15 @@ impl Judge<'_> {
         Ok(judgement)
     }
 
-    async fn follow(&self, mut gatherer: Gatherer, answers: Vec<Answer>) -> Result<Gatherer> {
+    async fn follow(
+        &self,
+        mut gatherer: InputReader,
+        answers: Vec<PathLookup>,
+    ) -> Result<InputReader> {
         let store = self.store.clone();
-        let followed = spawn_blocking(move || -> Result<Gatherer, NixError> {
-            gatherer.answer(&store, answers)?;
-            if gatherer.unanswered().is_empty() {
+        let followed = spawn_blocking(move || -> Result<InputReader, NixError> {
+            gatherer.apply_lookups(&store, answers)?;
+            if gatherer.next_round().is_empty() {
                 gatherer.finish(&store)?;
             }
             Ok(gatherer)
@@ -110,11 +114,11 @@ impl Judge<'_> {
         let gatherer = &mut judgement.gatherer;
         let paths = doubts
             .into_iter()
-            .map(|place| (place, gatherer.inputs.all[place].info()));
+            .map(|place| (place, gatherer.inputs.paths[place].info()));
         let found =
             substituters::find_signed(paths.collect(), &gatherer.upstream, &self.store.store_dir);
         for (place, signed) in found.await {
-            gatherer.found_upstream(place);
+            gatherer.record_found_upstream(place);
             if let Some(planned) = judgement.planned.get_mut(place) {
                 for signature in signed.signatures {
                     planned.path.info.add_signature(signature);
@@ -124,7 +128,7 @@ impl Judge<'_> {
         judgement.decisions = gatherer.decide();
     }
 
-    async fn ask_all(&self, client: &Client, round: &[Input]) -> Result<Vec<Answer>> {
+    async fn ask_all(&self, client: &Client, round: &[GatheredPath]) -> Result<Vec<PathLookup>> {
         // A path can be both known and unknown, and a request may name it only once, so there are two requests.
         let (known, unknown) = round.iter().partition(|input| input.valid.is_some());
         let mut known = self.ask(client, known).await?.into_iter();
@@ -136,7 +140,7 @@ impl Judge<'_> {
         Ok(answers.collect())
     }
 
-    async fn ask(&self, client: &Client, round: Vec<&Input>) -> Result<Vec<Answer>> {
+    async fn ask(&self, client: &Client, round: Vec<&GatheredPath>) -> Result<Vec<PathLookup>> {
         if round.is_empty() {
             return Ok(Vec::new());
         }
@@ -154,20 +158,20 @@ impl Judge<'_> {
     async fn answers(
         &self,
         client: &Client,
-        round: Vec<&Input>,
+        round: Vec<&GatheredPath>,
         reply: &PushPlanReply,
-    ) -> Result<Vec<Answer>> {
+    ) -> Result<Vec<PathLookup>> {
         let mut privacy = BTreeMap::new();
         if reply.check_private {
             let infos = round.iter().map(|input| input.info()).collect();
             privacy = private::find(client, self.cache, infos).await?;
         }
         if let Some(start) = self.job_start
-            && privacy.values().any(|found| *found == Privacy::Unknown)
+            && privacy.values().any(|found| *found == PathPrivacy::Unknown)
         {
             let store = self.store.clone();
             for path in spawn_blocking(move || store.made_since(start)).await?? {
-                if privacy.get(path.hash()) == Some(&Privacy::Unknown) {
+                if privacy.get(path.hash()) == Some(&PathPrivacy::Unknown) {
                     privacy.remove(path.hash());
                 }
             }
@@ -177,9 +181,9 @@ impl Judge<'_> {
         for hash in &reply.published {
             unpublished.remove(hash);
         }
-        let answer = |input: &Input| {
+        let answer = |input: &GatheredPath| {
             let hash = input.path.hash();
-            Answer {
+            PathLookup {
                 privacy: privacy.get(hash).copied().unwrap_or_default(),
                 is_published: !unpublished.contains(hash),
                 quarantine: quarantined

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PushPlanReply;
 use attic_node_core::api::path_filter::PathExclusion;
-use attic_node_core::nix_store::holds::facts::{Kind, NoPackageReason};
-use attic_node_core::nix_store::holds::gather::Gatherer;
-use attic_node_core::nix_store::holds::inputs::Input;
-use attic_node_core::nix_store::holds::rules::{Decision, Omission, Verdict, reach};
+use attic_node_core::nix_store::push_policy::attributes::{NoPackageReason, PathKind};
+use attic_node_core::nix_store::push_policy::gather::InputReader;
+use attic_node_core::nix_store::push_policy::inputs::GatheredPath;
+use attic_node_core::nix_store::push_policy::rules::{
+    Omission, PushAction, PushDecision, reachable_from,
+};
 use attic_node_core::push_queue::hold::{Hold, HoldCause};
 use attic_store::{CacheName, StoreDir, StorePath};
 
@@ -19,25 +21,25 @@ pub(super) struct Judgement {
     /// The node's response to a dry run.
     pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<Planned>,
-    pub(super) gatherer: Gatherer,
-    pub(super) decisions: Vec<Decision>,
+    pub(super) gatherer: InputReader,
+    pub(super) decisions: Vec<PushDecision>,
     pub(super) exclusions: BTreeMap<StorePath, PathExclusion>,
 }
 
 impl Judgement {
-    pub(super) fn at(&self, place: usize) -> &Input {
-        &self.gatherer.inputs.all[place]
+    pub(super) fn at(&self, place: usize) -> &GatheredPath {
+        &self.gatherer.inputs.paths[place]
     }
 
     /// Whether the push uploads the path at `index`.
     pub(super) fn uploads(&self, place: usize) -> bool {
-        self.decisions[place].verdict == Verdict::Send && self.at(place).facts.is_missing
+        self.decisions[place].action == PushAction::Send && self.at(place).attributes.is_missing
     }
 
     /// The derivations of the paths that are no packages. Their logs may show secrets.
     pub(super) fn derivations_of_other_builds(&self) -> BTreeSet<StorePath> {
         (0..self.planned.len())
-            .filter(|place| matches!(self.at(*place).facts.kind, Kind::OtherBuild(_)))
+            .filter(|place| matches!(self.at(*place).attributes.kind, PathKind::OtherBuild(_)))
             .filter_map(|place| self.planned[place].path.info.deriver.clone())
             .collect()
     }
@@ -47,18 +49,18 @@ impl Judgement {
     pub(super) fn doubts(&self) -> BTreeSet<usize> {
         let kept_out = (0..self.planned.len()).filter(|place| {
             matches!(
-                self.decisions[*place].verdict,
-                Verdict::HoldBack {
+                self.decisions[*place].action,
+                PushAction::HoldBack {
                     cause: HoldCause::Private,
                     ..
-                } | Verdict::LeaveOut(Omission::UsesPrivate(_))
+                } | PushAction::LeaveOut(Omission::UsesPrivate(_))
             )
         });
         // A private script or profile may be private only by its inputs.
         let is_generated = |place: usize| {
-            let facts = &self.at(place).facts;
+            let facts = &self.at(place).attributes;
             match facts.kind {
-                Kind::OtherBuild(reason) => {
+                PathKind::OtherBuild(reason) => {
                     reason == NoPackageReason::PrefersLocal || facts.is_small_text
                 }
                 _ => false,
@@ -71,7 +73,7 @@ impl Judgement {
             let is_reference = part < self.planned.len();
             if self.is_private_input(part) || (is_reference && self.decisions[part].is_private) {
                 doubts.insert(part);
-                let facts = &self.at(part).facts;
+                let facts = &self.at(part).attributes;
                 if facts.may_be_tooling {
                     doubts.extend(
                         facts
@@ -101,11 +103,11 @@ impl Judgement {
         cache: &CacheName,
         store_dir: &StoreDir,
     ) -> Option<(Hold, String)> {
-        let Verdict::HoldBack {
+        let PushAction::HoldBack {
             cause,
             needed,
             is_input,
-        } = self.decisions[place].verdict
+        } = self.decisions[place].action
         else {
             return None;
         };
@@ -142,11 +144,12 @@ impl Judgement {
         let mut inputs = self.parts([build], |place| !self.is_private_input(place));
         let downloads = self.parts([build], |_| true).into_iter().filter(|place| {
             let input = self.at(*place);
-            input.facts.kind == Kind::Download && input.valid.is_some()
+            input.attributes.kind == PathKind::Download && input.valid.is_some()
         });
         inputs.extend(downloads);
         inputs.retain(|place| self.is_private_input(*place));
-        let is_held = |decision: &&Decision| matches!(decision.verdict, Verdict::HoldBack { .. });
+        let is_held =
+            |decision: &&PushDecision| matches!(decision.action, PushAction::HoldBack { .. });
         if inputs.len() * self.decisions.iter().filter(is_held).count() > NAMED_INPUTS_MAX {
             return None;
         }
@@ -170,13 +173,17 @@ impl Judgement {
 
     /// Why the path at `index` is left out, if the user should be told.
     pub(super) fn explain_omission(&self, place: usize) -> Option<String> {
-        let Verdict::LeaveOut(omission) = self.decisions[place].verdict else {
+        let PushAction::LeaveOut(omission) = self.decisions[place].action else {
             return None;
         };
-        let Input { path, facts, .. } = self.at(place);
+        let GatheredPath {
+            path,
+            attributes: facts,
+            ..
+        } = self.at(place);
         Some(match omission {
             Omission::Excluded => explain(&self.exclusions[path], StorePath::to_string),
-            Omission::Shell if facts.kind == Kind::Shell => explain_no_package(facts),
+            Omission::Shell if facts.kind == PathKind::Shell => explain_no_package(facts),
             Omission::Shell => "it refers to a shell".to_owned(),
             Omission::Tree(tree) => format!(
                 "it records a shell that refers to {}, a source directory of this machine",
@@ -206,8 +213,8 @@ impl Judgement {
         builds: impl IntoIterator<Item = usize>,
         is_followed: impl Fn(usize) -> bool,
     ) -> BTreeSet<usize> {
-        reach(builds, |place| {
-            let facts = &self.at(place).facts;
+        reachable_from(builds, |place| {
+            let facts = &self.at(place).attributes;
             let inputs: &[usize] = if is_followed(place) {
                 &facts.inputs
             } else {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_node_core::nix_store::holds::facts::{Kind, Pusher};
-use attic_node_core::nix_store::holds::rules::{Omission, Verdict};
+use attic_node_core::nix_store::push_policy::attributes::{PathKind, PushTool};
+use attic_node_core::nix_store::push_policy::rules::{Omission, PushAction};
 use attic_node_core::push_queue::DirectInputs;
 use attic_node_core::push_queue::hold::Hold;
 use attic_store::{CacheName, PathInfo, StorePath};
@@ -82,7 +82,7 @@ impl<'a> BatchPusher<'a> {
         context: &'a Context,
         cache: &'a CacheName,
         args: &'a SendArgs,
-        pusher: Pusher,
+        pusher: PushTool,
         observer: Arc<dyn Observer>,
     ) -> Result<BatchPusher<'a>> {
         Ok(BatchPusher {
@@ -297,8 +297,8 @@ impl<'a> BatchPusher<'a> {
         let mut uploads = BTreeSet::new();
         for (place, planned) in judgement.planned.iter().enumerate() {
             let is_renewed = planned.verdict == SendVerdict::Cached
-                && judgement.decisions[place].verdict == Verdict::Send
-                && (judgement.at(place).facts.is_queued || !args.no_closure);
+                && judgement.decisions[place].action == PushAction::Send
+                && (judgement.at(place).attributes.is_queued || !args.no_closure);
             if judgement.uploads(place) {
                 uploads.insert(&planned.path.info.path);
             } else if !is_renewed {
@@ -342,16 +342,16 @@ impl<'a> BatchPusher<'a> {
                     .holds
                     .insert(info.path.clone(), (hold, inputs.collect()));
             } else if let Some(reason) = judgement.explain_omission(place) {
-                unsent.excluded += u64::from(judgement.at(place).facts.is_queued);
+                unsent.excluded += u64::from(judgement.at(place).attributes.is_queued);
                 excluded.push((info.clone(), reason));
                 if self.judge.args.filter.packages_only
-                    && let Verdict::LeaveOut(Omission::NoPackage | Omission::Shell) =
-                        decision.verdict
+                    && let PushAction::LeaveOut(Omission::NoPackage | Omission::Shell) =
+                        decision.action
                 {
                     unsent.stayed.push(info.path.clone());
                 }
-            } else if decision.verdict == Verdict::LeaveOut(Omission::Reserved)
-                && judgement.at(place).facts.kind != Kind::Shell
+            } else if decision.action == PushAction::LeaveOut(Omission::Reserved)
+                && judgement.at(place).attributes.kind != PathKind::Shell
             {
                 unsent.reserved.push(info.path.clone());
             }
@@ -465,7 +465,7 @@ impl<'a> BatchPusher<'a> {
         let judgement = self.judge.judge(&client, closure, &private, batch).await?;
         let discloses = |place: usize| {
             let input = judgement.at(place);
-            input.facts.is_queued
+            input.attributes.is_queued
                 && judgement.uploads(place)
                 && !judgement.reply.in_cluster.contains(input.path.hash())
         };

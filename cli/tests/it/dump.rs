@@ -67,7 +67,7 @@ fn a_tree_too_deep_for_nix_is_detected() {
         let nested = |levels| dir.path().join(vec!["d"; levels].join("/"));
         fs::create_dir_all(nested(levels)).unwrap();
         let dumped = dump_and_check(dir.path(), None, |_| ControlFlow::Continue(())).unwrap();
-        assert_eq!(dumped.refused, wanted.then(|| nested(64)), "{levels}");
+        assert_eq!(dumped.refused_file, wanted.then(|| nested(64)), "{levels}");
     }
 }
 

@@ -19,8 +19,8 @@ use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::local::Local;
-use crate::nix_store::holds::local_builds::Outlet;
-use crate::nix_store::holds::rules::Verdict;
+use crate::nix_store::push_policy::local_builds::DeliveryRoute;
+use crate::nix_store::push_policy::rules::PushAction;
 use crate::push_queue::{has_stopped_worker, may_push_any};
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
@@ -124,7 +124,7 @@ impl OwnBuilds {
             store.switch.state(),
             ShareState::Paused { .. } | ShareState::PausedByHook
         );
-        if is_paused || store.withholds(outputs) {
+        if is_paused || store.withholds_any(outputs) {
             return None;
         }
         let shared = store.builds_cache(caches);
@@ -256,12 +256,12 @@ impl OwnBuilds {
             return false;
         };
         let outlet = if own.is_pushed {
-            Outlet::Queue
+            DeliveryRoute::Queue
         } else {
-            Outlet::SharedStore
+            DeliveryRoute::SharedStore
         };
-        let verdict = store.judge_unbuilt(&own.cache, output, outlet);
-        verdict.is_some_and(|verdict| verdict != Verdict::Send)
+        let verdict = store.decide_unbuilt(&own.cache, output, outlet);
+        verdict.is_some_and(|verdict| verdict != PushAction::Send)
     }
 
     /// Finishes a claim if members can fetch the outputs, and releases it if they never will. Blocks on the disk.

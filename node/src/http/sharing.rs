@@ -107,7 +107,7 @@ async fn offered_paths(
         server
             .local
             .nix_store
-            .list(&server.local.caches, with_builds)
+            .list_offered(&server.local.caches, with_builds)
     })
     .await;
     paths.map(Json).map_err(conflict)

@@ -9,8 +9,8 @@ use attic_store::delta::{BaseRegion, chunk_regions};
 use attic_store::manifest::ManifestEntry;
 use attic_store::{ChunkId, NarReader, PathInfo, Store};
 
-use crate::nix_store::checked::{Check, Checked, Outcome};
-use crate::nix_store::{NixStore, SEARCHED_LEN_MAX};
+use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
+use crate::nix_store::{LocalNixStore, SEARCHED_LEN_MAX};
 
 /// An open base NAR, in the node's store or in the machine's Nix store.
 pub(crate) struct Base {
@@ -22,7 +22,7 @@ pub(crate) struct Base {
 enum BasePlace {
     /// The reader keeps the NAR from being collected.
     Store(NarReader),
-    NixStore(Arc<Checked>),
+    NixStore(Arc<VerifiedPath>),
 }
 
 /// Why a base cannot be opened.
@@ -47,15 +47,15 @@ impl Base {
         Ok(Base::new(info, BasePlace::Store(reader)))
     }
 
-    pub(crate) fn in_nix_store(nix_store: &NixStore, info: &PathInfo) -> Result<Base, NoBase> {
+    pub(crate) fn in_nix_store(nix_store: &LocalNixStore, info: &PathInfo) -> Result<Base, NoBase> {
         if info.nar_size > SEARCHED_LEN_MAX {
             return Err(NoBase::Unusable);
         }
         // Checking the size is enough, because a delta against a damaged base fails its checksum.
-        match nix_store.check(info, Check::Size) {
-            Outcome::Good(checked) => Ok(Base::new(info, BasePlace::NixStore(checked))),
-            Outcome::Later => Err(NoBase::Later),
-            Outcome::Unusable => Err(NoBase::Unusable),
+        match nix_store.check(info, CheckLevel::Size) {
+            CheckOutcome::Passed(checked) => Ok(Base::new(info, BasePlace::NixStore(checked))),
+            CheckOutcome::Busy => Err(NoBase::Later),
+            CheckOutcome::Unusable => Err(NoBase::Unusable),
         }
     }
 
@@ -87,7 +87,7 @@ impl Base {
     }
 
     /// Finds the region that matches a piece of a newer NAR. This needs file names, which only a Nix store knows.
-    pub(crate) fn piece_region(&self, newer: &Checked, number: u64) -> Option<BaseRegion> {
+    pub(crate) fn piece_region(&self, newer: &VerifiedPath, number: u64) -> Option<BaseRegion> {
         match &self.place {
             BasePlace::NixStore(checked) => newer.region_in(checked, number),
             BasePlace::Store(_) => None,

@@ -18,7 +18,7 @@ impl Local {
         lease: &Lease,
         ids: &[ChunkId],
     ) -> Option<()> {
-        let started = self.nix_store.is_on().then(Instant::now)?;
+        let started = self.nix_store.is_shared().then(Instant::now)?;
         let missing = ids.iter().zip(self.store.missing(lease, ids).ok()?);
         let missing: Vec<_> = missing
             .filter_map(|(id, is_missing)| is_missing.then_some(id))
@@ -26,7 +26,7 @@ impl Local {
         if missing.len() < MISSING_MIN {
             return None;
         }
-        let find = self.nix_store.chunks_like(&self.caches, cache, path)?;
+        let find = self.nix_store.chunk_reader_for(&self.caches, cache, path)?;
         // The store compresses each chunk itself, on all processors.
         let mut encoder = FrameEncoder::uncompressed();
         let in_time = |_: &_| started.elapsed() < TIME_MAX;

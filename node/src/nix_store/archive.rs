@@ -12,7 +12,7 @@ use attic_store::frame::checksum;
 use attic_store::{NarHash, Sha256};
 
 use crate::nix_store::dump::{DumpError, dump_framing};
-use crate::nix_store::file_places::FilePlaces;
+use crate::nix_store::file_offsets::FileOffsets;
 
 /// Members exchange a NAR in pieces of this length; only the last is shorter.
 pub(crate) const PIECE_LEN: u64 = 512 << 10;
@@ -24,99 +24,99 @@ pub(crate) fn piece_range(number: u64, nar_size: u64) -> Range<u64> {
 
 /// Maps each byte range of a NAR to a file or to the framing in between. It takes about 300 bytes for each file.
 #[derive(Default)]
-pub(super) struct Archive {
+pub(super) struct NarFileMap {
     root: PathBuf,
     /// Each segment with its range in the NAR, in order and without gaps.
-    parts: Vec<(Range<u64>, Part)>,
+    parts: Vec<(Range<u64>, NarSegment)>,
     /// A checksum of each piece, once the NAR is hashed. They detect a file that is corrupted later.
-    checks: Option<Vec<u64>>,
+    checksums: Option<Vec<u64>>,
     pub(super) len: u64,
 }
 
-enum Part {
+enum NarSegment {
     Framing(Vec<u8>),
     Contents(PathBuf),
 }
 
-impl Archive {
+impl NarFileMap {
     /// Lists the files below `root`, and reads none. `nar_size` is as for [`dump_framing`].
-    pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<Archive, DumpError> {
-        let archive = RefCell::new(Archive {
+    pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<NarFileMap, DumpError> {
+        let file_map = RefCell::new(NarFileMap {
             root: root.to_owned(),
-            ..Archive::default()
+            ..NarFileMap::default()
         });
         dump_framing(
             root,
             nar_size,
-            &mut |framing| archive.borrow_mut().push_framing(framing),
+            &mut |framing| file_map.borrow_mut().push_framing(framing),
             &mut |file, len| {
-                archive
+                file_map
                     .borrow_mut()
-                    .push(Part::Contents(file.to_owned()), len)
+                    .push(NarSegment::Contents(file.to_owned()), len)
             },
         )?;
-        Ok(archive.into_inner())
+        Ok(file_map.into_inner())
     }
 
     fn push_framing(&mut self, bytes: &[u8]) {
-        if let Some((place, Part::Framing(framing))) = self.parts.last_mut() {
+        if let Some((span, NarSegment::Framing(framing))) = self.parts.last_mut() {
             framing.extend_from_slice(bytes);
             self.len += bytes.len() as u64;
-            place.end = self.len;
+            span.end = self.len;
         } else {
-            self.push(Part::Framing(bytes.to_vec()), bytes.len() as u64);
+            self.push(NarSegment::Framing(bytes.to_vec()), bytes.len() as u64);
         }
     }
 
-    fn push(&mut self, part: Part, len: u64) {
+    fn push(&mut self, part: NarSegment, len: u64) {
         self.parts.push((self.len..self.len + len, part));
         self.len += len;
     }
 
     /// Reads all files to compute the NAR's hash, and records the checksum of each piece.
-    pub(super) fn hash(&mut self) -> io::Result<NarHash> {
+    pub(super) fn compute_hash(&mut self) -> io::Result<NarHash> {
         let mut hasher = Sha256::default();
-        let mut checks = Vec::new();
-        for number in self.pieces() {
+        let mut checksums = Vec::new();
+        for number in self.piece_numbers() {
             let piece = self.read(piece_range(number, self.len))?;
             hasher.update(&piece);
-            checks.push(checksum(&piece));
+            checksums.push(checksum(&piece));
         }
-        self.checks = Some(checks);
+        self.checksums = Some(checksums);
         Ok(NarHash::from_bytes(hasher.finish()))
     }
 
     pub(super) fn is_hashed(&self) -> bool {
-        self.checks.is_some()
+        self.checksums.is_some()
     }
 
     /// The approximate memory that this map takes.
-    pub(super) fn weight(&self) -> usize {
-        self.parts.len() * PART_WEIGHT + self.checks.as_deref().map_or(0, size_of_val)
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.parts.len() * PART_MEMORY_BYTES + self.checksums.as_deref().map_or(0, size_of_val)
     }
 
-    pub(super) fn file_places(&self) -> FilePlaces {
-        FilePlaces::new(self.parts.iter().filter_map(|(place, part)| match part {
-            Part::Framing(_) => None,
-            Part::Contents(file) => {
+    pub(super) fn file_offsets(&self) -> FileOffsets {
+        FileOffsets::new(self.parts.iter().filter_map(|(span, part)| match part {
+            NarSegment::Framing(_) => None,
+            NarSegment::Contents(file) => {
                 let below_root = file.strip_prefix(&self.root).ok()?;
-                Some((below_root.as_os_str().as_bytes(), place.clone()))
+                Some((below_root.as_os_str().as_bytes(), span.clone()))
             }
         }))
     }
 
-    pub(super) fn pieces(&self) -> Range<u64> {
+    pub(super) fn piece_numbers(&self) -> Range<u64> {
         0..self.len.div_ceil(PIECE_LEN)
     }
 
     /// Reads one piece. `None` if the files cannot be read, or have changed since they were hashed.
-    pub(super) fn piece(&self, number: u64) -> Option<Vec<u8>> {
-        if !self.pieces().contains(&number) {
+    pub(super) fn read_piece(&self, number: u64) -> Option<Vec<u8>> {
+        if !self.piece_numbers().contains(&number) {
             return None;
         }
         let bytes = self.read(piece_range(number, self.len)).ok()?;
-        match &self.checks {
-            Some(checks) if checks[number as usize] != checksum(&bytes) => None,
+        match &self.checksums {
+            Some(checksums) if checksums[number as usize] != checksum(&bytes) => None,
             Some(_) | None => Some(bytes),
         }
     }
@@ -124,18 +124,18 @@ impl Archive {
     /// Reads a range of the NAR without verifying it. The caller must check the bytes.
     pub(super) fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        let index = |place: u64| self.parts.partition_point(|(part, _)| part.end <= place);
+        let index = |offset: u64| self.parts.partition_point(|(part, _)| part.end <= offset);
         let parts = self.parts[index(range.start)..].iter();
-        for (place, part) in parts.take_while(|(place, _)| place.start < range.end) {
-            let start = place.start.max(range.start);
-            let end = place.end.min(range.end);
+        for (span, part) in parts.take_while(|(span, _)| span.start < range.end) {
+            let start = span.start.max(range.start);
+            let end = span.end.min(range.end);
             let into = &mut bytes[(start - range.start) as usize..(end - range.start) as usize];
-            let offset = start - place.start;
+            let offset = start - span.start;
             match part {
-                Part::Framing(framing) => {
+                NarSegment::Framing(framing) => {
                     into.copy_from_slice(&framing[offset as usize..][..into.len()])
                 }
-                Part::Contents(file) => File::open(file)?.read_exact_at(into, offset)?,
+                NarSegment::Contents(file) => File::open(file)?.read_exact_at(into, offset)?,
             }
         }
         Ok(bytes)
@@ -143,7 +143,7 @@ impl Archive {
 }
 
 /// The memory for one segment, including its share of the [`FileOffsets`].
-const PART_WEIGHT: usize = 200;
+const PART_MEMORY_BYTES: usize = 200;
 
 #[cfg(test)]
 mod tests {
@@ -168,16 +168,16 @@ mod tests {
                 ControlFlow::Continue(())
             };
             dump(dir.path(), None, sink).unwrap();
-            let mut archive = Archive::list(dir.path(), None).unwrap();
-            let pieces: Vec<_> = archive
-                .pieces()
-                .map(|number| archive.piece(number).unwrap())
+            let mut file_map = NarFileMap::list(dir.path(), None).unwrap();
+            let piece_numbers: Vec<_> = file_map
+                .piece_numbers()
+                .map(|number| file_map.read_piece(number).unwrap())
                 .collect();
-            assert!(pieces.concat() == nar, "{len}");
-            assert_eq!(archive.hash().unwrap(), NarHash::of(&nar), "{len}");
-            assert_eq!(archive.piece(archive.pieces().end), None);
+            assert!(piece_numbers.concat() == nar, "{len}");
+            assert_eq!(file_map.compute_hash().unwrap(), NarHash::of(&nar), "{len}");
+            assert_eq!(file_map.read_piece(file_map.piece_numbers().end), None);
             fs::write(dir.path().join("a"), vec![8; len]).unwrap();
-            assert_eq!(archive.piece(0), None);
+            assert_eq!(file_map.read_piece(0), None);
         }
     }
 }

@@ -7,35 +7,39 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::caches::CacheRegistry;
-use crate::nix_store::NixStore;
-use crate::nix_store::holds::local_builds::is_packages_only;
-use crate::nix_store::scan::BuildCount;
-use crate::nix_store::shared_builds::InputsVersion;
+use crate::nix_store::LocalNixStore;
+use crate::nix_store::push_policy::local_builds::is_packages_only;
+use crate::nix_store::scan::OfferedBuildCount;
+use crate::nix_store::shared_builds::PolicyStateVersion;
 
-impl NixStore {
+impl LocalNixStore {
     /// Evaluates builds for at most [`STEP_MAX`] and updates the count. Builds that are still pending do not count.
-    pub(super) fn count_offered_builds(&self, count: &mut BuildCount, caches: &CacheRegistry) {
+    pub(super) fn count_offered_builds(
+        &self,
+        count: &mut OfferedBuildCount,
+        caches: &CacheRegistry,
+    ) {
         if let Some(cache) = self.builds_cache(caches)
             && let Some(id) = cache.settings.shared_as
         {
-            let inputs = InputsVersion::of(&self.privacy.now(), id);
+            let inputs = PolicyStateVersion::new(&self.privacy.now(), id);
             let version = Some((inputs, is_packages_only(&self.builds.queue)));
             if count.version != version {
                 count.version = version;
-                let judged = std::mem::take(&mut count.is_offered);
-                count.unjudged.extend(judged.into_keys());
+                let evaluated = std::mem::take(&mut count.is_offered);
+                count.pending.extend(evaluated.into_keys());
             }
-            let _search = self.catalog.search();
+            let _guard = self.catalog.keep_open();
             let started = Instant::now();
             while started.elapsed() < STEP_MAX
-                && let Some(build) = count.unjudged.pop_first()
+                && let Some(build) = count.pending.pop_first()
             {
                 let info = self.offered(caches, &cache, &build);
                 count.is_offered.insert(build, info.is_some());
                 // A withheld build is offered as soon as an offered one refers to it.
                 for reference in info.iter().flat_map(|info| &info.references) {
                     if count.is_offered.get(reference.hash()) == Some(&false) {
-                        count.unjudged.insert(*reference.hash());
+                        count.pending.insert(*reference.hash());
                     }
                 }
             }

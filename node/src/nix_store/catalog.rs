@@ -10,19 +10,19 @@ use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::Connection;
 
-use crate::nix_store::daemon::Daemon;
+use crate::nix_store::daemon::NixDaemon;
 use crate::nix_store::database;
-use crate::nix_store::entry::{CatalogEntry, Details, closure, store_path};
-use crate::nix_store::input_store::{InputStore, ValidPath};
-use crate::nix_store::session::Session;
+use crate::nix_store::entry::{CatalogEntry, CatalogRecord, closure, parse_store_path};
+use crate::nix_store::reader::{NixStoreReader, ValidPath};
+use crate::nix_store::session::DaemonSession;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
 use crate::sys::stamp::Stamp;
 
-pub(super) struct Catalog {
+pub(super) struct PathCatalog {
     root: PathBuf,
-    database: Mutex<Database>,
-    session: Mutex<Session>,
+    database: Mutex<DatabaseSlot>,
+    session: Mutex<DaemonSession>,
     /// Entries from the daemon that a visitor has marked as final. They are cached, since each takes a request.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
 }
@@ -30,20 +30,20 @@ pub(super) struct Catalog {
 /// The one connection to the database. There must be no second one: closing any descriptor of a file drops all locks
 /// that the process has on that file.
 #[derive(Default)]
-struct Database {
+struct DatabaseSlot {
     /// The connection, and the version when it was opened. Without a write-ahead log, it would not see changes.
-    connection: Option<(Connection, Version)>,
-    searches: usize,
+    connection: Option<(Connection, CatalogVersion)>,
+    guard_count: usize,
 }
 
 /// Keeps the database open between queries, since each opening may read a write-ahead log of 160 MB.
-pub(super) struct Search<'a>(&'a Mutex<Database>);
+pub(super) struct ConnectionGuard<'a>(&'a Mutex<DatabaseSlot>);
 
-impl Drop for Search<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         let mut database = self.0.lock();
-        database.searches -= 1;
-        if database.searches == 0 {
+        database.guard_count -= 1;
+        if database.guard_count == 0 {
             database.connection = None;
         }
     }
@@ -52,7 +52,7 @@ impl Drop for Search<'_> {
 /// A value that changes when paths are added or deleted, and when they are signed if
 /// [`PathCatalog::notices_signatures`].
 #[derive(PartialEq)]
-pub(super) struct Version {
+pub(super) struct CatalogVersion {
     store: Stamp,
     database: Stamp,
     /// The length and modification time of the write-ahead log, unless it is empty. A [`FileStamp`] would change
@@ -62,12 +62,12 @@ pub(super) struct Version {
 
 /// A visitor's result: whether it needs to see signatures that the path gets later, or the entry may be cached.
 #[derive(PartialEq)]
-pub(super) enum Visited {
+pub(super) enum VisitResult {
     Final,
     Revisit,
 }
 
-impl InputStore for Catalog {
+impl NixStoreReader for PathCatalog {
     type Error = io::Error;
 
     fn store_dir(&self) -> StoreDir {
@@ -80,34 +80,34 @@ impl InputStore for Catalog {
     }
 
     fn location(&self, path: &StorePath) -> PathBuf {
-        Catalog::location(self, path)
+        PathCatalog::location(self, path)
     }
 
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> io::Result<BTreeSet<StorePath>> {
-        let _search = self.search();
+        let _guard = self.keep_open();
         let mut referrers = BTreeSet::new();
         for path in paths {
             let path = path.full(&StoreDir::default());
             let found = self
                 .read(|database| database::referrers(database, &path))
                 .or_else(|_| self.request(|daemon| daemon.referrers(&path)))?;
-            referrers.extend(found.iter().filter_map(|path| store_path(path)));
+            referrers.extend(found.iter().filter_map(|path| parse_store_path(path)));
         }
         Ok(referrers)
     }
 
     fn closure(&self, paths: &BTreeSet<StorePath>) -> io::Result<Vec<ValidPath>> {
-        let _search = self.search();
+        let _guard = self.keep_open();
         closure(paths, |hashes| self.find_all(hashes))
     }
 }
 
-impl Catalog {
-    pub(super) fn new(root: &Path) -> Catalog {
-        Catalog {
+impl PathCatalog {
+    pub(super) fn new(root: &Path) -> PathCatalog {
+        PathCatalog {
             root: root.to_owned(),
             database: Mutex::default(),
-            session: Mutex::new(Session::new(root.join(SOCKET))),
+            session: Mutex::new(DaemonSession::new(root.join(SOCKET))),
             final_entries: Mutex::default(),
         }
     }
@@ -116,14 +116,14 @@ impl Catalog {
         self.root.join(format!("nix/store/{path}"))
     }
 
-    pub(super) fn version(&self) -> Version {
+    pub(super) fn version(&self) -> CatalogVersion {
         let log = self
             .root
             .join(DATABASE_LOG)
             .metadata()
             .ok()
             .filter(|log| log.len() > 0);
-        Version {
+        CatalogVersion {
             store: Stamp::of(&self.root.join("nix/store")),
             database: Stamp::of(&self.root.join(DATABASE)),
             log: log.and_then(|log| Some((log.len(), log.modified().ok()?))),
@@ -135,12 +135,12 @@ impl Catalog {
         self.root.join(DATABASE).exists()
     }
 
-    pub(super) fn search(&self) -> Search<'_> {
-        self.database.lock().searches += 1;
-        Search(&self.database)
+    pub(super) fn keep_open(&self) -> ConnectionGuard<'_> {
+        self.database.lock().guard_count += 1;
+        ConnectionGuard(&self.database)
     }
 
-    pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<Details>> {
+    pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<CatalogRecord>> {
         Ok(self.find_all(&[*hash])?.pop())
     }
 
@@ -150,8 +150,8 @@ impl Catalog {
     }
 
     /// The given paths that are valid. Prefer this to `find`: opening the database costs more than a query.
-    pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<Details>> {
-        let from_daemon = |daemon: &mut Daemon| {
+    pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<CatalogRecord>> {
+        let from_daemon = |daemon: &mut NixDaemon| {
             hashes
                 .iter()
                 .filter_map(|hash| daemon.find(hash).transpose())
@@ -167,15 +167,18 @@ impl Catalog {
         let derivations = self
             .read(|database| database::derivations_of(database, &output))
             .or_else(|_| self.request(|daemon| daemon.derivations_of(&output)));
-        store_path(derivations.ok()?.first()?)
+        parse_store_path(derivations.ok()?.first()?)
     }
 
     /// Visits every path except derivations at least once. Other threads can look up paths meanwhile.
-    pub(super) fn each(&self, visit: &mut dyn FnMut(&CatalogEntry) -> Visited) -> io::Result<()> {
-        let _search = self.search();
+    pub(super) fn each(
+        &self,
+        visit: &mut dyn FnMut(&CatalogEntry) -> VisitResult,
+    ) -> io::Result<()> {
+        let _guard = self.keep_open();
         let mut after = 0;
         loop {
-            match self.read(|database| database::page(database, after)) {
+            match self.read(|database| database::read_page(database, after)) {
                 Ok(page) if page.is_empty() => return Ok(()),
                 Ok(page) => {
                     for (id, entry) in page {
@@ -188,21 +191,24 @@ impl Catalog {
         }
     }
 
-    fn each_from_daemon(&self, visit: &mut dyn FnMut(&CatalogEntry) -> Visited) -> io::Result<()> {
+    fn each_from_daemon(
+        &self,
+        visit: &mut dyn FnMut(&CatalogEntry) -> VisitResult,
+    ) -> io::Result<()> {
         // The daemon caches its replies for as long as a connection lasts, so a new one is needed.
         self.session.lock().close();
         let mut final_entries = self.final_entries.lock();
-        let paths = self.request(Daemon::all_paths)?.into_iter();
+        let paths = self.request(NixDaemon::all_paths)?.into_iter();
         let mut before = std::mem::take(&mut *final_entries);
         for path in paths.filter(|path| !path.ends_with(".drv")) {
             let entry = match before.remove(&path) {
                 None => self
-                    .request(|daemon| daemon.details(path))?
+                    .request(|daemon| daemon.query_details(path))?
                     .map(|details| details.entry),
                 known => known,
             };
             if let Some(entry) = entry
-                && visit(&entry) == Visited::Final
+                && visit(&entry) == VisitResult::Final
             {
                 final_entries.insert(entry.path.clone(), entry);
             }
@@ -215,12 +221,12 @@ impl Catalog {
         self.session.lock().protect(path.full(&StoreDir::default()));
     }
 
-    pub(super) fn is_shut_out(&self) -> bool {
-        self.session.lock().is_shut_out()
+    pub(super) fn is_denied_by_daemon(&self) -> bool {
+        self.session.lock().is_denied()
     }
 
     pub(super) fn tidy_session(&self) {
-        self.session.lock().tidy();
+        self.session.lock().close_if_idle();
     }
 
     pub(super) fn release_session(&self) {
@@ -238,7 +244,7 @@ impl Catalog {
         };
         let read = opened.and_then(|connection| {
             let rows = query(&connection).map_err(|error| chain(&error))?;
-            if database.searches > 0 {
+            if database.guard_count > 0 {
                 database.connection = Some((connection, version));
             }
             Ok(rows)
@@ -247,7 +253,7 @@ impl Catalog {
         read.map_err(|cause| io::Error::other(format!("read {}: {cause}", file.display())))
     }
 
-    fn request<T>(&self, request: impl FnOnce(&mut Daemon) -> io::Result<T>) -> io::Result<T> {
+    fn request<T>(&self, request: impl FnOnce(&mut NixDaemon) -> io::Result<T>) -> io::Result<T> {
         self.session.lock().request(request)
     }
 }
@@ -267,15 +273,15 @@ mod tests {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         let write = |sql| Connection::open(&file).unwrap().execute_batch(sql).unwrap();
         write("PRAGMA journal_mode = wal; CREATE TABLE first (id)");
-        let catalog = Catalog::new(root.path());
+        let catalog = PathCatalog::new(root.path());
         let run = |sql| catalog.read(|database| database.execute_batch(sql)).is_ok();
 
-        let search = catalog.search();
+        let keep_open = catalog.keep_open();
         assert!(run("ATTACH ':memory:' AS mark"));
         assert!(run("DETACH mark"));
         write("CREATE TABLE second (id)");
         assert!(run("SELECT * FROM second; ATTACH ':memory:' AS mark"));
-        drop(search);
+        drop(keep_open);
         assert!(!run("DETACH mark"));
     }
 }

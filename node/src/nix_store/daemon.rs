@@ -11,17 +11,17 @@ use std::time::Duration;
 use attic_store::StorePathHash;
 use attic_store::nix_wire::{NixWireReader, WireMessage};
 
-use crate::nix_store::entry::{CatalogEntry, Details};
+use crate::nix_store::entry::{CatalogEntry, CatalogRecord};
 
 /// A connection to the Nix daemon. It must not be used after an error.
-pub(super) struct Daemon<S = UnixStream>(NixWireReader<BufReader<S>>);
+pub(super) struct NixDaemon<S = UnixStream>(NixWireReader<BufReader<S>>);
 
-impl Daemon {
-    pub(super) fn connect(socket: &Path) -> io::Result<Daemon> {
+impl NixDaemon {
+    pub(super) fn connect(socket: &Path) -> io::Result<NixDaemon> {
         let stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        Daemon::greet(stream)
+        NixDaemon::handshake(stream)
     }
 
     /// Returns when the daemon's worker has exited, so that a process that waits for the worker's
@@ -32,9 +32,9 @@ impl Daemon {
     }
 }
 
-impl<S: Read + Write> Daemon<S> {
-    fn greet(stream: S) -> io::Result<Daemon<S>> {
-        let mut daemon = Daemon(NixWireReader::new(BufReader::new(stream), TEXT_LEN_MAX));
+impl<S: Read + Write> NixDaemon<S> {
+    fn handshake(stream: S) -> io::Result<NixDaemon<S>> {
+        let mut daemon = NixDaemon(NixWireReader::new(BufReader::new(stream), TEXT_LEN_MAX));
         daemon.send(WireMessage::default().number(CLIENT_MAGIC))?;
         if daemon.0.read_number()? != DAEMON_MAGIC {
             return Err(io::Error::other("not a Nix daemon"));
@@ -64,15 +64,15 @@ impl<S: Read + Write> Daemon<S> {
         self.0.read_texts()
     }
 
-    pub(super) fn find(&mut self, hash: &StorePathHash) -> io::Result<Option<Details>> {
+    pub(super) fn find(&mut self, hash: &StorePathHash) -> io::Result<Option<CatalogRecord>> {
         self.call(QUERY_PATH_FROM_HASH_PART, &hash.to_string())?;
         match self.0.read_text()? {
             path if path.is_empty() => Ok(None),
-            path => self.details(path),
+            path => self.query_details(path),
         }
     }
 
-    pub(super) fn details(&mut self, path: String) -> io::Result<Option<Details>> {
+    pub(super) fn query_details(&mut self, path: String) -> io::Result<Option<CatalogRecord>> {
         self.call(QUERY_PATH_INFO, &path)?;
         if self.0.read_number()? == 0 {
             return Ok(None);
@@ -88,7 +88,7 @@ impl<S: Read + Write> Daemon<S> {
             signatures: self.0.read_texts()?.join(" "),
             content_address: self.0.read_text()?,
         };
-        Ok(Some(Details {
+        Ok(Some(CatalogRecord {
             entry,
             nar_hash,
             nar_size,
@@ -132,15 +132,15 @@ impl<S: Read + Write> Daemon<S> {
 /// it got.
 #[cfg(feature = "testing")]
 pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<attic_store::PathInfo>> {
-    struct Replay<'a>(&'a [u8]);
+    struct ReplayStream<'a>(&'a [u8]);
 
-    impl Read for Replay<'_> {
+    impl Read for ReplayStream<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             self.0.read(buffer)
         }
     }
 
-    impl Write for Replay<'_> {
+    impl Write for ReplayStream<'_> {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             Ok(bytes.len())
         }
@@ -150,7 +150,7 @@ pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<attic_store::PathInfo>
         }
     }
 
-    let mut daemon = Daemon::greet(Replay(replies))?;
+    let mut daemon = NixDaemon::handshake(ReplayStream(replies))?;
     daemon.all_paths()?;
     daemon.add_temp_root("")?;
     let details = daemon.find(&StorePathHash::from_bytes([0; 20]))?;

@@ -7,18 +7,18 @@ use std::path::Path;
 use attic_store::{StorePath, StorePathHash};
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 
-use crate::nix_store::entry::{CatalogEntry, Details, closure};
-use crate::nix_store::input_store::ValidPath;
+use crate::nix_store::entry::{CatalogEntry, CatalogRecord, closure};
+use crate::nix_store::reader::ValidPath;
 use crate::sys::sqlite;
 use crate::sys::stamp::Stamp;
 
 /// The valid paths among these and all that they refer to. Returns `None` if the file cannot be read, or has columns
 /// that this code does not know. The caller should then run Nix instead. Blocks on the disk.
 pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<ValidPath>> {
-    read(file, |database| {
+    read_consistently(file, |database| {
         let all = database.prepare("SELECT * FROM ValidPaths").ok()?;
         // Determinate Nix adds a column with a path's provenance, which would be lost here.
-        if all.column_count() != COLUMNS {
+        if all.column_count() != KNOWN_COLUMN_COUNT {
             return None;
         }
         let find_all = |hashes: &[StorePathHash]| find(database, hashes).map_err(io::Error::other);
@@ -28,7 +28,7 @@ pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<Vali
 
 /// Like [`read_closure`], but returns the paths that refer to one of these. All paths include the store directory.
 pub fn read_referrers(file: &Path, paths: &[String]) -> Option<Vec<String>> {
-    read(file, |database| {
+    read_consistently(file, |database| {
         let mut found = Vec::new();
         for path in paths {
             found.extend(referrers(database, path).ok()?);
@@ -37,7 +37,7 @@ pub fn read_referrers(file: &Path, paths: &[String]) -> Option<Vec<String>> {
     })
 }
 
-fn read<T>(file: &Path, query: impl FnOnce(&Connection) -> Option<T>) -> Option<T> {
+fn read_consistently<T>(file: &Path, query: impl FnOnce(&Connection) -> Option<T>) -> Option<T> {
     let before = Stamp::of(file);
     let database = sqlite::open(file).ok()?;
     database.execute_batch("BEGIN").ok()?;
@@ -66,27 +66,27 @@ pub(super) fn derivations_of(database: &Connection, output: &str) -> Result<Vec<
 }
 
 /// The next 4,096 paths after the row id `after`, with their ids. Derivations are never offered, and are left out.
-pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, CatalogEntry)>> {
+pub(super) fn read_page(database: &Connection, after: i64) -> Result<Vec<(i64, CatalogEntry)>> {
     let query = format!(
-        "SELECT {ENTRY} FROM ValidPaths WHERE id > ? AND substr(path, -4) <> '.drv' ORDER BY id LIMIT 4096"
+        "SELECT {ENTRY_COLUMNS} FROM ValidPaths WHERE id > ? AND substr(path, -4) <> '.drv' ORDER BY id LIMIT 4096"
     );
     database
         .prepare(&query)?
-        .query_map([after], entry)?
+        .query_map([after], parse_entry)?
         .collect()
 }
 
 /// The given paths that are valid.
-pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Vec<Details>> {
+pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Vec<CatalogRecord>> {
     // A range uses the index of `path`; "." follows "-".
     let query = format!(
-        "SELECT {ENTRY}, hash, ifnull(narSize, 0), ifnull(deriver, ''), registrationTime FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
+        "SELECT {ENTRY_COLUMNS}, hash, ifnull(narSize, 0), ifnull(deriver, ''), registrationTime FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
     );
     let mut references = database
         .prepare("SELECT path FROM Refs JOIN ValidPaths ON reference = id WHERE referrer = ?")?;
     let mut details = |row: &Row| {
-        let (id, entry) = entry(row)?;
-        Ok(Details {
+        let (id, entry) = parse_entry(row)?;
+        Ok(CatalogRecord {
             entry,
             nar_hash: row.get(5)?,
             nar_size: row.get::<_, i64>(6)?.unsigned_abs(),
@@ -106,7 +106,7 @@ pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Ve
     Ok(found)
 }
 
-fn entry(row: &Row) -> Result<(i64, CatalogEntry)> {
+fn parse_entry(row: &Row) -> Result<(i64, CatalogEntry)> {
     let entry = CatalogEntry {
         path: row.get(1)?,
         built_here: row.get(2)?,
@@ -116,5 +116,5 @@ fn entry(row: &Row) -> Result<(i64, CatalogEntry)> {
     Ok((row.get(0)?, entry))
 }
 
-const COLUMNS: usize = 9;
-const ENTRY: &str = "id, path, ifnull(ultimate, 0), ifnull(sigs, ''), ifnull(ca, '')";
+const KNOWN_COLUMN_COUNT: usize = 9;
+const ENTRY_COLUMNS: &str = "id, path, ifnull(ultimate, 0), ifnull(sigs, ''), ifnull(ca, '')";

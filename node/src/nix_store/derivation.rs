@@ -61,7 +61,7 @@ pub fn is_shell(derivation: &str) -> bool {
 }
 
 /// The output path of a fixed-output derivation, that is, a download. `None` for any other derivation.
-pub(super) fn download(derivation: &str) -> Option<&str> {
+pub(super) fn fixed_output_path(derivation: &str) -> Option<&str> {
     let [_, path, _, hash] = output_fields(derivation).pop()?;
     (!path.is_empty() && !hash.is_empty()).then_some(path)
 }
@@ -252,7 +252,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn only_the_list_of_outputs_counts_whatever_the_variables_hold(
+        fn only_the_list_of_outputs_counts_whatever_the_variables_contain(
             paths in prop::collection::vec("/nix/store/[a-z0-9+._?=-]{1,20}", 1..4),
             value in prop::collection::vec(
                 prop_oneof![".{0,9}", Just(r#"("allowSubstitutes","")"#.to_owned()), r#"[\]\["\\(),]"#],

@@ -47,7 +47,7 @@ pub enum DumpError {
 }
 
 impl DumpError {
-    pub(super) fn unread(path: &Path, source: io::Error) -> DumpError {
+    pub(super) fn read_error(path: &Path, source: io::Error) -> DumpError {
         let path = path.to_owned();
         DumpError::Read { path, source }
     }
@@ -55,11 +55,11 @@ impl DumpError {
 
 /// A tree whose NAR was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dumped {
+pub struct DumpSummary {
     /// Bytes of the NAR.
     pub len: u64,
     /// A file that makes Nix refuse to unpack the NAR: nested too deeply, or with too long a name.
-    pub refused: Option<PathBuf>,
+    pub refused_file: Option<PathBuf>,
 }
 
 /// Streams the NAR of `root` to `sink` and returns its length in bytes.
@@ -81,8 +81,8 @@ pub fn dump_and_check(
     root: &Path,
     nar_size: Option<u64>,
     sink: impl FnMut(&[u8]) -> ControlFlow<()>,
-) -> Result<Dumped, DumpError> {
-    walk(root, nar_size, sink, Contents::Read(vec![0; READ_LEN]))
+) -> Result<DumpSummary, DumpError> {
+    walk(root, nar_size, sink, ContentsMode::Read(vec![0; READ_LEN]))
 }
 
 /// Like [`dump`], but opens no file. Instead of writing a file's contents, it calls `skipped` with its path and length.
@@ -96,50 +96,50 @@ pub(super) fn dump_framing(
         sink(bytes);
         ControlFlow::Continue(())
     };
-    Ok(walk(root, nar_size, sink, Contents::Skip(skipped))?.len)
+    Ok(walk(root, nar_size, sink, ContentsMode::Skip(skipped))?.len)
 }
 
 fn walk(
     root: &Path,
     nar_size: Option<u64>,
     mut sink: impl FnMut(&[u8]) -> ControlFlow<()>,
-    contents: Contents<'_>,
-) -> Result<Dumped, DumpError> {
+    contents: ContentsMode<'_>,
+) -> Result<DumpSummary, DumpError> {
     let stopped = Cell::new(false);
     let writer = NarWriter::new(|bytes: &[u8]| {
         if !stopped.get() {
             stopped.set(sink(bytes).is_break());
         }
     });
-    Walk {
+    TreeWalk {
         writer,
         root,
         case_hack: nar_size.map_or(CaseHack::Off, |nar_size| CaseHack::Unknown { nar_size }),
         path: root.to_owned(),
-        open: Vec::new(),
-        refused: None,
+        open_dirs: Vec::new(),
+        refused_file: None,
         stopped: &stopped,
         contents,
     }
     .run()
 }
 
-struct Walk<'a, 'c, S> {
+struct TreeWalk<'a, 'c, S> {
     writer: NarWriter<S>,
     root: &'a Path,
     case_hack: CaseHack,
     /// The node being written.
     path: PathBuf,
     /// For each directory above it, the names not yet written.
-    open: Vec<vec::IntoIter<OsString>>,
+    open_dirs: Vec<vec::IntoIter<OsString>>,
     /// See [`DumpSummary::refused_file`].
-    refused: Option<PathBuf>,
+    refused_file: Option<PathBuf>,
     stopped: &'a Cell<bool>,
-    contents: Contents<'c>,
+    contents: ContentsMode<'c>,
 }
 
 /// A walk either reads the contents of files, or skips them.
-enum Contents<'c> {
+enum ContentsMode<'c> {
     /// The contents are read through this buffer.
     Read(Vec<u8>),
     Skip(&'c mut dyn FnMut(&Path, u64)),
@@ -155,48 +155,49 @@ enum CaseHack {
     On,
 }
 
-impl<S: FnMut(&[u8])> Walk<'_, '_, S> {
-    fn run(mut self) -> Result<Dumped, DumpError> {
-        self.node()?;
-        while let Some(names) = self.open.last_mut() {
+impl<S: FnMut(&[u8])> TreeWalk<'_, '_, S> {
+    fn run(mut self) -> Result<DumpSummary, DumpError> {
+        self.write_node()?;
+        while let Some(names) = self.open_dirs.last_mut() {
             if let Some(name) = names.next() {
                 self.path.push(&name);
-                if self.refused.is_none()
-                    && (self.open.len() >= DEPTH_MAX || name.len() > NAME_LEN_MAX)
+                if self.refused_file.is_none()
+                    && (self.open_dirs.len() >= DEPTH_MAX || name.len() > NAME_LEN_MAX)
                 {
-                    self.refused = Some(self.path.clone());
+                    self.refused_file = Some(self.path.clone());
                 }
-                let begun = self.writer.entry(self.case_hack.archived(&name));
-                begun.map_err(|source| self.unwritable(source))?;
-                self.node()?;
+                let begun = self.writer.entry(self.case_hack.name_in_nar(&name));
+                begun.map_err(|source| self.write_error(source))?;
+                self.write_node()?;
             } else {
-                self.open.pop();
+                self.open_dirs.pop();
                 let ended = self.writer.directory_end();
-                ended.map_err(|source| self.unwritable(source))?;
+                ended.map_err(|source| self.write_error(source))?;
                 self.path.pop();
             }
         }
         let path = self.path;
-        let refused = self.refused;
+        let refused_file = self.refused_file;
         let finished = self.writer.finish();
         let len = finished.map_err(|source| DumpError::Unwritable(path, source))?;
-        Ok(Dumped { len, refused })
+        Ok(DumpSummary { len, refused_file })
     }
 
     /// Writes a file or link and pops it from the path, or opens a directory.
-    fn node(&mut self) -> Result<(), DumpError> {
+    fn write_node(&mut self) -> Result<(), DumpError> {
         if self.stopped.get() {
             return Err(DumpError::Stopped);
         }
-        let metadata = fs::symlink_metadata(&self.path).map_err(|source| self.unread(source))?;
+        let metadata =
+            fs::symlink_metadata(&self.path).map_err(|source| self.read_error(source))?;
         let kind = metadata.file_type();
         if kind.is_dir() {
-            return self.directory();
+            return self.begin_directory();
         }
         if kind.is_file() {
-            self.file(&metadata)?;
+            self.write_file(&metadata)?;
         } else if kind.is_symlink() {
-            self.link()?;
+            self.write_link()?;
         } else {
             return Err(DumpError::Unsupported(self.path.clone(), describe(kind)));
         }
@@ -204,52 +205,52 @@ impl<S: FnMut(&[u8])> Walk<'_, '_, S> {
         Ok(())
     }
 
-    fn directory(&mut self) -> Result<(), DumpError> {
-        let mut names = names_in(&self.path).map_err(|source| self.unread(source))?;
+    fn begin_directory(&mut self) -> Result<(), DumpError> {
+        let mut names = names_in(&self.path).map_err(|source| self.read_error(source))?;
         if let CaseHack::Unknown { nar_size } = self.case_hack
             && names.iter().any(|name| before_suffix(name).is_some())
         {
-            self.case_hack = CaseHack::of(self.root, nar_size)?;
+            self.case_hack = CaseHack::detect(self.root, nar_size)?;
         }
         let case_hack = self.case_hack;
-        names.sort_unstable_by(|a, b| case_hack.archived(a).cmp(case_hack.archived(b)));
+        names.sort_unstable_by(|a, b| case_hack.name_in_nar(a).cmp(case_hack.name_in_nar(b)));
         let begun = self.writer.directory_begin();
-        begun.map_err(|source| self.unwritable(source))?;
-        self.open.push(names.into_iter());
+        begun.map_err(|source| self.write_error(source))?;
+        self.open_dirs.push(names.into_iter());
         Ok(())
     }
 
-    fn link(&mut self) -> Result<(), DumpError> {
-        let target = fs::read_link(&self.path).map_err(|source| self.unread(source))?;
+    fn write_link(&mut self) -> Result<(), DumpError> {
+        let target = fs::read_link(&self.path).map_err(|source| self.read_error(source))?;
         let written = self.writer.symlink(target.as_os_str().as_bytes());
-        written.map_err(|source| self.unwritable(source))
+        written.map_err(|source| self.write_error(source))
     }
 
-    fn file(&mut self, metadata: &Metadata) -> Result<(), DumpError> {
+    fn write_file(&mut self, metadata: &Metadata) -> Result<(), DumpError> {
         let path = &self.path;
-        let unread = |source| DumpError::unread(path, source);
-        let unwritable = |source| DumpError::Unwritable(path.clone(), source);
+        let read_error = |source| DumpError::read_error(path, source);
+        let write_error = |source| DumpError::Unwritable(path.clone(), source);
         let is_executable = metadata.permissions().mode() & OWNER_EXECUTE != 0;
         let mut left = metadata.len();
         self.writer
             .regular(is_executable, left)
-            .map_err(unwritable)?;
+            .map_err(write_error)?;
         let buffer = match &mut self.contents {
-            Contents::Read(buffer) => buffer,
-            Contents::Skip(_) if left == 0 => return Ok(()),
-            Contents::Skip(skipped) => {
+            ContentsMode::Read(buffer) => buffer,
+            ContentsMode::Skip(_) if left == 0 => return Ok(()),
+            ContentsMode::Skip(skipped) => {
                 skipped(path, left);
-                return self.writer.skip_contents().map_err(unwritable);
+                return self.writer.skip_contents().map_err(write_error);
             }
         };
-        let mut file = File::open(path).map_err(unread)?;
+        let mut file = File::open(path).map_err(read_error)?;
         loop {
-            let len = match file.read(buffer).map_err(unread)? {
+            let len = match file.read(buffer).map_err(read_error)? {
                 0 if left == 0 => return Ok(()),
                 len if (1..=left).contains(&(len as u64)) => len,
                 _ => return Err(DumpError::Changed(path.clone())),
             };
-            self.writer.contents(&buffer[..len]).map_err(unwritable)?;
+            self.writer.contents(&buffer[..len]).map_err(write_error)?;
             if self.stopped.get() {
                 return Err(DumpError::Stopped);
             }
@@ -257,18 +258,18 @@ impl<S: FnMut(&[u8])> Walk<'_, '_, S> {
         }
     }
 
-    fn unread(&self, source: io::Error) -> DumpError {
-        DumpError::unread(&self.path, source)
+    fn read_error(&self, source: io::Error) -> DumpError {
+        DumpError::read_error(&self.path, source)
     }
 
-    fn unwritable(&self, source: NarWriteError) -> DumpError {
+    fn write_error(&self, source: NarWriteError) -> DumpError {
         DumpError::Unwritable(self.path.clone(), source)
     }
 }
 
 impl CaseHack {
     /// Decides by listing the entire tree. The suffix is longer than a name's padding, so it changes the NAR's size.
-    fn of(root: &Path, nar_size: u64) -> Result<CaseHack, DumpError> {
+    fn detect(root: &Path, nar_size: u64) -> Result<CaseHack, DumpError> {
         if dump_framing(root, None, &mut |_| {}, &mut |_, _| {})? == nar_size {
             Ok(CaseHack::Off)
         } else {
@@ -277,7 +278,7 @@ impl CaseHack {
     }
 
     /// The name that a file has in the NAR.
-    fn archived(self, name: &OsStr) -> &[u8] {
+    fn name_in_nar(self, name: &OsStr) -> &[u8] {
         match self {
             CaseHack::On => before_suffix(name).unwrap_or(name.as_bytes()),
             CaseHack::Off | CaseHack::Unknown { .. } => name.as_bytes(),

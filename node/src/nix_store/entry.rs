@@ -5,7 +5,7 @@ use std::{io, mem};
 
 use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 
-use crate::nix_store::input_store::{Registration, ValidPath};
+use crate::nix_store::reader::{PathRegistration, ValidPath};
 
 /// The fields that decide whether a path is offered.
 #[derive(Clone, Debug, Default)]
@@ -20,21 +20,21 @@ pub(super) struct CatalogEntry {
 
 impl CatalogEntry {
     /// The names of the keys that have signed the path.
-    pub(super) fn signer_names(&self) -> Vec<&str> {
+    pub(super) fn key_names(&self) -> Vec<&str> {
         self.signatures
             .split(' ')
             .filter_map(|text| Some(text.split_once(':')?.0))
             .collect()
     }
 
-    pub(super) fn signers(&self) -> Vec<String> {
-        self.signer_names().into_iter().map(str::to_owned).collect()
+    pub(super) fn owned_key_names(&self) -> Vec<String> {
+        self.key_names().into_iter().map(str::to_owned).collect()
     }
 }
 
 /// All fields of a narinfo.
 #[derive(Clone)]
-pub(super) struct Details {
+pub(super) struct CatalogRecord {
     pub(super) entry: CatalogEntry,
     pub(super) nar_hash: String,
     pub(super) nar_size: u64,
@@ -44,11 +44,11 @@ pub(super) struct Details {
     pub(super) registered_at: u64,
 }
 
-impl Details {
+impl CatalogRecord {
     pub(super) fn to_valid(&self) -> Option<ValidPath> {
         Some(ValidPath {
             info: self.parse()?,
-            registration: Registration {
+            registration: PathRegistration {
                 is_ultimate: self.entry.built_here,
                 at: Some(self.registered_at),
             },
@@ -57,13 +57,13 @@ impl Details {
 
     pub(super) fn parse(&self) -> Option<PathInfo> {
         let signatures = self.entry.signatures.split(' ');
-        let references = self.references.iter().map(|path| store_path(path));
+        let references = self.references.iter().map(|path| parse_store_path(path));
         Some(PathInfo {
-            path: store_path(&self.entry.path)?,
+            path: parse_store_path(&self.entry.path)?,
             nar_hash: self.nar_hash.parse().ok()?,
             nar_size: self.nar_size,
             references: references.collect::<Option<_>>()?,
-            deriver: store_path(&self.deriver),
+            deriver: parse_store_path(&self.deriver),
             ca: self.entry.content_address.parse().ok(),
             signatures: signatures.filter_map(|text| text.parse().ok()).collect(),
             other_lines: Default::default(),
@@ -74,7 +74,7 @@ impl Details {
 /// The valid paths among these, and all that they refer to.
 pub(super) fn closure(
     paths: &BTreeSet<StorePath>,
-    find_all: impl Fn(&[StorePathHash]) -> io::Result<Vec<Details>>,
+    find_all: impl Fn(&[StorePathHash]) -> io::Result<Vec<CatalogRecord>>,
 ) -> io::Result<Vec<ValidPath>> {
     let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
     let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
@@ -90,6 +90,6 @@ pub(super) fn closure(
     Ok(closure)
 }
 
-pub(super) fn store_path(full: &str) -> Option<StorePath> {
+pub(super) fn parse_store_path(full: &str) -> Option<StorePath> {
     StorePath::parse_full(&StoreDir::default(), full).ok()
 }

@@ -10,7 +10,7 @@ use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef}
 
 /// The hash and length of a filter, and the keys in which a set differs from it. The lists are sorted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Summary {
+pub(crate) struct FilterSummary {
     pub(crate) filter: [u8; 32],
     pub(crate) filter_len: u32,
     added: Vec<u64>,
@@ -18,31 +18,31 @@ pub(crate) struct Summary {
 }
 
 #[derive(Clone)]
-pub(crate) struct PathSet {
-    summary: Summary,
+pub(crate) struct PathFilterSet {
+    summary: FilterSummary,
     /// **Shape**: a seed of 8 bytes; the length of a segment, its mask, and the length of all
     /// segments but two, 4 bytes each; a byte for each slot. Little-endian.
     filter: Bytes,
 }
 
-impl PathSet {
+impl PathFilterSet {
     /// Builds a new filter. `keys` must be sorted and without duplicates.
-    pub(super) fn new(keys: &[u64]) -> Option<PathSet> {
+    pub(super) fn new(keys: &[u64]) -> Option<PathFilterSet> {
         let built = BinaryFuse8::try_from(keys).ok()?;
         let mut filter = [&[0; HEAD_LEN], built.dma_fingerprints()].concat();
         built.dma_copy_descriptor_to(&mut filter);
-        let summary = Summary {
+        let summary = FilterSummary {
             filter: blake3::hash(&filter).into(),
             filter_len: filter.len().try_into().ok()?,
             added: Vec::new(),
             removed: Vec::new(),
         };
         let filter = filter.into();
-        Some(PathSet { summary, filter })
+        Some(PathFilterSet { summary, filter })
     }
 
     /// Represents `keys` as changes to this filter, which was built from `base`. `None` if there are too many changes.
-    pub(super) fn amended(&self, base: &[u64], keys: &[u64]) -> Option<PathSet> {
+    pub(super) fn with_changes(&self, base: &[u64], keys: &[u64]) -> Option<PathFilterSet> {
         let only_in = |one: &[u64], other: &[u64]| {
             let only: Vec<u64> = one
                 .iter()
@@ -51,17 +51,17 @@ impl PathSet {
                 .collect();
             (only.len() <= CHANGES_MAX).then_some(only)
         };
-        let summary = Summary {
+        let summary = FilterSummary {
             added: only_in(keys, base)?,
             removed: only_in(base, keys)?,
             ..self.summary
         };
         let filter = self.filter.clone();
-        Some(PathSet { summary, filter })
+        Some(PathFilterSet { summary, filter })
     }
 
     /// Validates a set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
-    pub(crate) fn checked(summary: Summary, filter: Bytes) -> Option<PathSet> {
+    pub(crate) fn from_peer(summary: FilterSummary, filter: Bytes) -> Option<PathFilterSet> {
         let word = |at: usize| filter.get(at..)?.first_chunk().copied();
         let number = |at| word(at).map(u32::from_le_bytes).map(u64::from);
         let segment = number(8)?;
@@ -72,10 +72,10 @@ impl PathSet {
             && starts > 0
             && starts.is_multiple_of(segment)
             && starts + 2 * segment == (filter.len() - HEAD_LEN) as u64;
-        fits.then_some(PathSet { summary, filter })
+        fits.then_some(PathFilterSet { summary, filter })
     }
 
-    pub(crate) fn summary(&self) -> &Summary {
+    pub(crate) fn summary(&self) -> &FilterSummary {
         &self.summary
     }
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn twenty_stores_of_100_000_paths_take_less_than_4_mb() {
-        let set = PathSet::new(&(0..100_000).collect::<Vec<_>>()).unwrap();
+        let set = PathFilterSet::new(&(0..100_000).collect::<Vec<_>>()).unwrap();
         println!("twenty filters take {} bytes", 20 * set.filter.len());
         assert!(20 * set.filter.len() < 4_000_000);
         assert!((0..100_000).all(|key| set.may_contain(key)));
@@ -116,19 +116,23 @@ mod tests {
     #[test]
     fn few_changes_need_no_new_filter() {
         let base: Vec<u64> = (0..1000).collect();
-        let set = PathSet::new(&base).unwrap();
+        let set = PathFilterSet::new(&base).unwrap();
         let next = set
-            .amended(&base, &(100..1100).collect::<Vec<_>>())
+            .with_changes(&base, &(100..1100).collect::<Vec<_>>())
             .unwrap();
         assert!((0..1100).all(|key| next.may_contain(key) == (key >= 100)));
-        assert!(set.amended(&base, &(0..2000).collect::<Vec<_>>()).is_none());
+        assert!(
+            set.with_changes(&base, &(0..2000).collect::<Vec<_>>())
+                .is_none()
+        );
     }
 
     #[test]
     fn only_filters_with_fitting_lengths_are_accepted() {
         for len in 1..200 {
-            let PathSet { summary, filter } = PathSet::new(&(0..len).collect::<Vec<_>>()).unwrap();
-            let accepts = |filter| PathSet::checked(summary.clone(), filter).is_some();
+            let PathFilterSet { summary, filter } =
+                PathFilterSet::new(&(0..len).collect::<Vec<_>>()).unwrap();
+            let accepts = |filter| PathFilterSet::from_peer(summary.clone(), filter).is_some();
             assert!(accepts(filter.clone()));
             assert!((0..filter.len()).all(|end| !accepts(filter.slice(..end))));
             for bit in 64..8 * HEAD_LEN {

@@ -10,42 +10,42 @@ use attic_store::{StorePath, StorePathHash};
 use crate::caches::audience::Audience;
 use crate::caches::privacy::PrivacySnapshot;
 use crate::caches::private_history::short_hash;
-use crate::nix_store::catalog::{Catalog, Visited};
+use crate::nix_store::catalog::{PathCatalog, VisitResult};
 use crate::nix_store::entry::CatalogEntry;
-use crate::nix_store::filter::PathSet;
-use crate::nix_store::rules::{Rules, Scope};
+use crate::nix_store::filter::PathFilterSet;
+use crate::nix_store::rules::{OfferRules, OfferScope};
 
 #[derive(Default)]
-pub(crate) struct Inventory {
+pub(crate) struct OfferInventory {
     /// For each group of members, its set of paths and the keys from which the set's filter was built.
-    sets: BTreeMap<Scope, (PathSet, Arc<[u64]>)>,
+    sets: BTreeMap<OfferScope, (PathFilterSet, Arc<[u64]>)>,
     /// All offered paths, sorted by [`StorePath::family`], and in each family from old to new.
     paths: Vec<(u64, StorePathHash)>,
     /// The local builds among these. Each is withheld on request, unless an automatic push would send it.
     pub(super) local_builds: BTreeSet<StorePathHash>,
 }
 
-impl Inventory {
+impl OfferInventory {
     /// Builds a new inventory from the store. A filter is reused if few of its paths have changed and none has become
     /// private: the old filter still has such a path, and the list of changes would name it.
-    pub(super) fn renewed(
+    pub(super) fn rebuilt(
         &self,
-        catalog: &Catalog,
-        rules: &Rules,
-        knowledge: &PrivacySnapshot,
-    ) -> io::Result<Inventory> {
-        let mut keys = BTreeMap::<Scope, Vec<u64>>::new();
+        catalog: &PathCatalog,
+        rules: &OfferRules,
+        privacy: &PrivacySnapshot,
+    ) -> io::Result<OfferInventory> {
+        let mut keys = BTreeMap::<OfferScope, Vec<u64>>::new();
         let mut paths = Vec::new();
         let mut local_builds = BTreeSet::new();
         let mut restricted = BTreeSet::new();
-        let audience_of = |hash: &StorePathHash, signers: &[&str]| {
-            let audience = knowledge.audience_by_key_names(hash, signers, || catalog.info(hash));
+        let audience_of = |hash: &StorePathHash, key_names: &[&str]| {
+            let audience = privacy.audience_by_key_names(hash, key_names, || catalog.info(hash));
             if audience != Audience::Everybody {
                 restricted.insert(short_hash(hash));
             }
             audience
         };
-        each_offered(catalog, rules, audience_of, |path, entry, scopes| {
+        visit_offered(catalog, rules, audience_of, |path, entry, scopes| {
             if rules.is_local_build(entry) && scopes.iter().eq(&rules.local_builds) {
                 local_builds.insert(*path.hash());
             }
@@ -62,19 +62,19 @@ impl Inventory {
             keys.dedup();
             let has_become_private = |key: &u64| {
                 keys.binary_search(key).is_err()
-                    && (restricted.contains(key) || knowledge.was_private(*key))
+                    && (restricted.contains(key) || privacy.was_private(*key))
             };
             let old = self
                 .sets
                 .get(&scope)
                 .filter(|(_, base)| !base.iter().any(has_become_private));
-            let amended =
-                old.and_then(|(set, base)| Some((set.amended(base, &keys)?, Arc::clone(base))));
-            let set = amended.or_else(|| Some((PathSet::new(&keys)?, keys.into())))?;
+            let amended = old
+                .and_then(|(set, base)| Some((set.with_changes(base, &keys)?, Arc::clone(base))));
+            let set = amended.or_else(|| Some((PathFilterSet::new(&keys)?, keys.into())))?;
             Some((scope, set))
         });
         let sets = sets.collect();
-        Ok(Inventory {
+        Ok(OfferInventory {
             sets,
             paths,
             local_builds,
@@ -86,7 +86,7 @@ impl Inventory {
             .any(|(_, set)| set.may_contain(short_hash(hash)))
     }
 
-    pub(crate) fn sets(&self) -> impl Iterator<Item = (Scope, &PathSet)> {
+    pub(crate) fn sets(&self) -> impl Iterator<Item = (OfferScope, &PathFilterSet)> {
         self.sets.iter().map(|(scope, (set, _))| (*scope, set))
     }
 
@@ -96,31 +96,31 @@ impl Inventory {
 
     /// The offered versions of the package of `path`, from new to old.
     pub(super) fn family(&self, path: &StorePath) -> impl Iterator<Item = StorePathHash> {
-        let wanted = path.family();
-        let end = self.paths.partition_point(|(family, _)| *family <= wanted);
+        let target = path.family();
+        let end = self.paths.partition_point(|(family, _)| *family <= target);
         let newest_first = self.paths[..end].iter().rev();
-        let builds = newest_first.take_while(move |(family, _)| *family == wanted);
-        builds.map(|(_, hash)| *hash)
+        let versions = newest_first.take_while(move |(family, _)| *family == target);
+        versions.map(|(_, hash)| *hash)
     }
 }
 
 /// Visits each path that `rules` offer, at least once.
-pub(super) fn each_offered(
-    catalog: &Catalog,
-    rules: &Rules,
+pub(super) fn visit_offered(
+    catalog: &PathCatalog,
+    rules: &OfferRules,
     mut audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
-    mut visit: impl FnMut(StorePath, &CatalogEntry, &BTreeSet<Scope>),
+    mut visit: impl FnMut(StorePath, &CatalogEntry, &BTreeSet<OfferScope>),
 ) -> io::Result<()> {
     catalog.each(&mut |entry| {
         let Some((path, scopes)) = rules.apply(entry, &mut audience_of) else {
-            return Visited::Revisit;
+            return VisitResult::Revisit;
         };
         visit(path, entry, &scopes);
         // Another signature may offer a path to more members.
-        if scopes.contains(&Scope::AllMembers) {
-            Visited::Final
+        if scopes.contains(&OfferScope::AllMembers) {
+            VisitResult::Final
         } else {
-            Visited::Revisit
+            VisitResult::Revisit
         }
     })
 }

@@ -12,49 +12,49 @@ use crate::api::diagnosis::PathOfferStatus;
 use crate::caches::audience::Audience;
 use crate::caches::{Cache, samples};
 use crate::config::NixStoreConfig;
-use crate::nix_store::entry::{CatalogEntry, store_path};
+use crate::nix_store::entry::{CatalogEntry, parse_store_path};
 
 /// The members that may fetch a path and know of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Scope {
+pub(crate) enum OfferScope {
     AllMembers,
     ReadersOf(CacheId),
 }
 
-impl Scope {
+impl OfferScope {
     pub(crate) fn covers(self, cache: Option<CacheId>) -> bool {
-        self == Scope::AllMembers || cache.map(Scope::ReadersOf) == Some(self)
+        self == OfferScope::AllMembers || cache.map(OfferScope::ReadersOf) == Some(self)
     }
 }
 
 /// Offers a path to all members if a public key has signed it, and to a cache's readers if that cache's key has.
 #[derive(Clone, PartialEq)]
-pub(super) struct Rules {
+pub(super) struct OfferRules {
     config: NixStoreConfig,
     /// The keys of the cluster's caches; of a public one, only those that are valid.
-    cache_keys: Vec<(PublicKey, Scope)>,
+    cache_keys: Vec<(PublicKey, OfferScope)>,
     /// If there are any, a build is shared only with a signature by one of them.
     required_keys: Vec<PublicKey>,
     /// The members to whom local builds are offered, if they are shared.
-    pub(super) local_builds: Option<Scope>,
+    pub(super) local_builds: Option<OfferScope>,
 }
 
-impl Rules {
+impl OfferRules {
     /// `now` is in seconds since 1970.
     pub(super) fn new<'a>(
         config: &NixStoreConfig,
         shares_builds: bool,
         caches: impl IntoIterator<Item = &'a Arc<Cache>>,
         now: u64,
-    ) -> Rules {
-        let mut rules = Rules {
+    ) -> OfferRules {
+        let mut rules = OfferRules {
             config: config.clone(),
             cache_keys: Vec::new(),
             required_keys: Vec::new(),
             local_builds: None,
         };
         for cache in caches {
-            let Some(scope) = cache.settings.shared_as.map(Scope::ReadersOf) else {
+            let Some(scope) = cache.settings.shared_as.map(OfferScope::ReadersOf) else {
                 continue;
             };
             let keys = if cache.settings.public {
@@ -79,17 +79,17 @@ impl Rules {
         &self,
         entry: &CatalogEntry,
         audience_of: impl FnOnce(&StorePathHash, &[&str]) -> Audience,
-    ) -> Option<(StorePath, BTreeSet<Scope>)> {
-        let signers = entry.signer_names();
-        let has_signed = |key: &PublicKey| signers.contains(&key.name());
-        let mut scopes: BTreeSet<Scope> = self
+    ) -> Option<(StorePath, BTreeSet<OfferScope>)> {
+        let key_names = entry.key_names();
+        let has_signed = |key: &PublicKey| key_names.contains(&key.name());
+        let mut scopes: BTreeSet<OfferScope> = self
             .cache_keys
             .iter()
             .filter(|(key, _)| has_signed(key))
             .map(|(_, scope)| *scope)
             .collect();
         if self.config.public_keys.iter().any(has_signed) {
-            scopes.insert(Scope::AllMembers);
+            scopes.insert(OfferScope::AllMembers);
         }
         let may_sign = self.required_keys.is_empty() || self.required_keys.iter().any(has_signed);
         if may_sign && self.is_local_build(entry) {
@@ -98,29 +98,30 @@ impl Rules {
         if scopes.is_empty() {
             return None;
         }
-        let path = store_path(&entry.path)?;
-        if withholds(&self.config, path.name()) {
+        let path = parse_store_path(&entry.path)?;
+        if is_withheld_by_name(&self.config, path.name()) {
             return None;
         }
-        let audience = audience_of(path.hash(), &signers);
+        let audience = audience_of(path.hash(), &key_names);
         scopes.retain(|scope| match scope {
-            Scope::AllMembers => audience == Audience::Everybody,
-            Scope::ReadersOf(cache) => audience.includes(*cache),
+            OfferScope::AllMembers => audience == Audience::Everybody,
+            OfferScope::ReadersOf(cache) => audience.includes(*cache),
         });
-        if scopes.contains(&Scope::AllMembers) {
-            scopes = BTreeSet::from([Scope::AllMembers]);
+        if scopes.contains(&OfferScope::AllMembers) {
+            scopes = BTreeSet::from([OfferScope::AllMembers]);
         }
         (!scopes.is_empty()).then_some((path, scopes))
     }
 
     /// Why [`OfferRules::apply`] does not offer a path that is not private.
-    pub(super) fn reason(&self, entry: &CatalogEntry) -> PathOfferStatus {
-        let name = store_path(&entry.path)
+    pub(super) fn reason_not_offered(&self, entry: &CatalogEntry) -> PathOfferStatus {
+        let name = parse_store_path(&entry.path)
             .map(|path| path.name().to_owned())
             .unwrap_or_default();
-        let signers = entry.signers();
+        let key_names = entry.owned_key_names();
         let is_download = entry.built_here && !entry.content_address.is_empty();
-        let is_added = !entry.built_here && signers.is_empty() && !entry.content_address.is_empty();
+        let is_added =
+            !entry.built_here && key_names.is_empty() && !entry.content_address.is_empty();
         if is_excluded(&self.config, &name) {
             PathOfferStatus::Excluded
         } else if !self.config.share_sources && (is_download || is_added || is_source(&name)) {
@@ -128,7 +129,7 @@ impl Rules {
         } else if entry.built_here {
             PathOfferStatus::LocalBuild
         } else {
-            PathOfferStatus::UnknownKeys(signers)
+            PathOfferStatus::UnknownKeys(key_names)
         }
     }
 
@@ -140,7 +141,7 @@ impl Rules {
 }
 
 /// Whether a path is not offered because of its name.
-pub(super) fn withholds(config: &NixStoreConfig, name: &str) -> bool {
+pub(super) fn is_withheld_by_name(config: &NixStoreConfig, name: &str) -> bool {
     is_excluded(config, name) || (!config.share_sources && is_source(name))
 }
 
@@ -154,11 +155,11 @@ fn is_excluded(config: &NixStoreConfig, name: &str) -> bool {
 }
 
 fn is_source(name: &str) -> bool {
-    SOURCES
+    SOURCE_PATTERNS
         .iter()
         .any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
 }
 
-const SOURCES: [&str; 7] = [
+const SOURCE_PATTERNS: [&str; 7] = [
     "source", "*-source", "*.tar", "*.tar.*", "*.tgz", "*.zip", "*.patch",
 ];

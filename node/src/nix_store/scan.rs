@@ -6,41 +6,41 @@ use std::time::{Duration, Instant};
 use attic_store::StorePathHash;
 
 use crate::caches::privacy::PrivacyVersion;
-use crate::nix_store::catalog::Version;
-use crate::nix_store::rules::Rules;
-use crate::nix_store::shared_builds::InputsVersion;
+use crate::nix_store::catalog::CatalogVersion;
+use crate::nix_store::rules::OfferRules;
+use crate::nix_store::shared_builds::PolicyStateVersion;
 
 #[derive(Default)]
-pub(super) struct Scan {
-    pub(super) seen: Option<Seen>,
+pub(super) struct ScanState {
+    pub(super) seen: Option<ScanRecord>,
     pub(super) paused_until: Option<Instant>,
     pub(super) probed_at: Option<Instant>,
-    pub(super) build_count: BuildCount,
+    pub(super) build_count: OfferedBuildCount,
 }
 
 /// Which local builds members can fetch, as far as they have been evaluated.
 #[derive(Default)]
-pub(super) struct BuildCount {
+pub(super) struct OfferedBuildCount {
     /// The state for which the results are valid, and whether `--packages-only` was set.
-    pub(super) version: Option<(InputsVersion, bool)>,
+    pub(super) version: Option<(PolicyStateVersion, bool)>,
     pub(super) is_offered: BTreeMap<StorePathHash, bool>,
-    pub(super) unjudged: BTreeSet<StorePathHash>,
+    pub(super) pending: BTreeSet<StorePathHash>,
 }
 
-impl BuildCount {
+impl OfferedBuildCount {
     /// Takes the builds of a new inventory. If one was deleted, all are evaluated again, since it may have been the
     /// referrer or the `src` of another.
     pub(super) fn set_builds(&mut self, builds: &BTreeSet<StorePathHash>) {
         if self.is_offered.keys().any(|build| !builds.contains(build)) {
             self.is_offered.clear();
         }
-        self.unjudged = builds.clone();
-        self.unjudged
+        self.pending = builds.clone();
+        self.pending
             .retain(|build| !self.is_offered.contains_key(build));
     }
 }
 
-impl Scan {
+impl ScanState {
     pub(super) fn is_probe_due(&self) -> bool {
         self.probed_at
             .is_none_or(|at| at.elapsed() >= PROBE_INTERVAL)
@@ -54,23 +54,23 @@ impl Scan {
 /// The state of the store, the rules and the private paths that the inventory reflects.
 #[derive(PartialEq)]
 pub(super) struct ScanInputs {
-    pub(super) catalog: Version,
-    pub(super) rules: Rules,
+    pub(super) catalog: CatalogVersion,
+    pub(super) rules: OfferRules,
     pub(super) privacy: PrivacyVersion,
 }
 
 /// The times of the first and the last scan that had the same inputs.
-pub(super) struct Seen {
+pub(super) struct ScanRecord {
     pub(super) inputs: ScanInputs,
-    pub(super) first: Instant,
-    pub(super) last: Instant,
+    pub(super) first_at: Instant,
+    pub(super) last_at: Instant,
 }
 
-impl Seen {
+impl ScanRecord {
     /// Whether to scan again for new signatures. Most paths are signed soon after they were added, so the interval
     /// grows while the store stays the same.
     pub(super) fn is_stale(&self) -> bool {
-        self.last.elapsed() >= ((self.last - self.first) / 2).min(POLL_INTERVAL_MAX)
+        self.last_at.elapsed() >= ((self.last_at - self.first_at) / 2).min(POLL_INTERVAL_MAX)
     }
 }
 

@@ -11,21 +11,21 @@ use std::io::ErrorKind::{ConnectionRefused, InvalidInput, NotFound};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::nix_store::daemon::Daemon;
+use crate::nix_store::daemon::NixDaemon;
 
-pub(super) struct Session {
+pub(super) struct DaemonSession {
     socket: PathBuf,
     /// The connection, and when it was opened.
-    connection: Option<(Daemon, Instant)>,
+    connection: Option<(NixDaemon, Instant)>,
     /// Paths that are protected from Nix's collector, with the time of their last use.
     roots: HashMap<String, Instant>,
     /// Whether the daemon accepted the last connection.
     is_admitted: bool,
 }
 
-impl Session {
-    pub(super) fn new(socket: PathBuf) -> Session {
-        Session {
+impl DaemonSession {
+    pub(super) fn new(socket: PathBuf) -> DaemonSession {
+        DaemonSession {
             socket,
             connection: None,
             roots: HashMap::new(),
@@ -36,20 +36,20 @@ impl Session {
     /// Runs a request, and connects if necessary. The connection stays open until `close_if_idle` or an error.
     pub(super) fn request<T>(
         &mut self,
-        request: impl FnOnce(&mut Daemon) -> io::Result<T>,
+        request: impl FnOnce(&mut NixDaemon) -> io::Result<T>,
     ) -> io::Result<T> {
         if self.is_old() {
             self.close();
         }
         let (mut daemon, opened) = self.connection.take().map_or_else(|| self.open(), Ok)?;
-        let answer = request(&mut daemon)?;
+        let reply = request(&mut daemon)?;
         self.connection = Some((daemon, opened));
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Whether there is a daemon that refuses this user. A daemon that has accepted a connection is not tested again,
     /// since it logs each one.
-    pub(super) fn is_shut_out(&mut self) -> bool {
+    pub(super) fn is_denied(&mut self) -> bool {
         let is_refusal =
             |error: io::Error| ![NotFound, ConnectionRefused, InvalidInput].contains(&error.kind());
         !self.is_admitted && self.request(|_| Ok(())).is_err_and(is_refusal)
@@ -63,7 +63,7 @@ impl Session {
     }
 
     /// Closes the connection, unless it protects paths that are in use. In that case it is replaced when it is old.
-    pub(super) fn tidy(&mut self) {
+    pub(super) fn close_if_idle(&mut self) {
         self.roots.retain(|_, used| used.elapsed() < ROOT_IDLE_MAX);
         if self.roots.is_empty() {
             self.close();
@@ -85,8 +85,8 @@ impl Session {
         }
     }
 
-    fn open(&mut self) -> io::Result<(Daemon, Instant)> {
-        let connected = Daemon::connect(&self.socket);
+    fn open(&mut self) -> io::Result<(NixDaemon, Instant)> {
+        let connected = NixDaemon::connect(&self.socket);
         self.is_admitted = connected.is_ok();
         let mut daemon = connected?;
         for path in self.roots.keys() {

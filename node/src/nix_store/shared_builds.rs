@@ -12,51 +12,51 @@ use parking_lot::Mutex;
 use crate::caches::Cache;
 use crate::caches::privacy::{PrivacySnapshot, PrivacyVersion};
 use crate::data_dir::DataDir;
-use crate::nix_store::catalog::Catalog;
-use crate::nix_store::entry::Details;
-use crate::nix_store::holds::local_builds::{LocalJudge, Outlet, judge_kind};
-use crate::nix_store::holds::rules::{Omission, Verdict};
-use crate::nix_store::input_store::InputStore;
+use crate::nix_store::catalog::PathCatalog;
+use crate::nix_store::entry::CatalogRecord;
+use crate::nix_store::push_policy::local_builds::{BuildEvaluator, DeliveryRoute, evaluate_kind};
+use crate::nix_store::push_policy::rules::{Omission, PushAction};
+use crate::nix_store::reader::NixStoreReader;
 
-pub(super) struct SharedBuilds {
+pub(super) struct SharedBuildFilter {
     /// The directory of the service's queue.
     pub(super) queue: PathBuf,
-    judged: Mutex<Judged>,
+    clean_builds: Mutex<CleanBuildCache>,
 }
 
 /// The builds that were found to have no bad input. They are cached, since one transfer takes several requests.
 #[derive(Default)]
-struct Judged {
-    version: Option<InputsVersion>,
+struct CleanBuildCache {
+    version: Option<PolicyStateVersion>,
     /// Each build with the time of its registration, since Nix may build it again from other inputs.
     clean: BTreeSet<(StorePathHash, u64)>,
 }
 
 /// A value that changes whenever an input may have become private or quarantined.
 #[derive(PartialEq)]
-pub(super) struct InputsVersion {
+pub(super) struct PolicyStateVersion {
     cache: CacheId,
     privacy: PrivacyVersion,
     quarantine_times: Vec<u64>,
 }
 
-impl InputsVersion {
-    pub(super) fn of(knowledge: &PrivacySnapshot, cache: CacheId) -> InputsVersion {
-        let cluster = knowledge.cluster.as_ref();
-        InputsVersion {
+impl PolicyStateVersion {
+    pub(super) fn new(privacy: &PrivacySnapshot, cache: CacheId) -> PolicyStateVersion {
+        let cluster = privacy.cluster.as_ref();
+        PolicyStateVersion {
             cache,
-            privacy: knowledge.version.clone(),
+            privacy: privacy.version.clone(),
             quarantine_times: cluster
                 .map_or_else(Vec::new, |cluster| cluster.quarantine_times(cache)),
         }
     }
 }
 
-impl SharedBuilds {
-    pub(super) fn new(data: &DataDir) -> SharedBuilds {
-        SharedBuilds {
+impl SharedBuildFilter {
+    pub(super) fn new(data: &DataDir) -> SharedBuildFilter {
+        SharedBuildFilter {
             queue: data.queue(),
-            judged: Mutex::default(),
+            clean_builds: Mutex::default(),
         }
     }
 
@@ -64,36 +64,38 @@ impl SharedBuilds {
     /// the store cannot be read.
     pub(super) fn is_left_out(
         &self,
-        catalog: &Catalog,
-        build: &Details,
-        is_offered: impl Fn(&Details) -> bool,
+        catalog: &PathCatalog,
+        build: &CatalogRecord,
+        is_offered: impl Fn(&CatalogRecord) -> bool,
     ) -> bool {
-        !self.is_wanted(catalog, build, is_offered).unwrap_or(false)
+        !self.is_pushed(catalog, build, is_offered).unwrap_or(false)
     }
 
-    fn is_wanted(
+    fn is_pushed(
         &self,
-        catalog: &Catalog,
-        build: &Details,
-        is_offered: impl Fn(&Details) -> bool,
+        catalog: &PathCatalog,
+        build: &CatalogRecord,
+        is_offered: impl Fn(&CatalogRecord) -> bool,
     ) -> io::Result<bool> {
         let mut seen = BTreeSet::new();
         let mut todo = vec![build.clone()];
         while let Some(details) = todo.pop() {
             let valid = details.to_valid().ok_or(io::ErrorKind::InvalidData)?;
             let path = valid.info.path.clone();
-            match judge_kind(catalog, &self.queue, valid)? {
-                Verdict::Send if details.entry.path == build.entry.path || is_offered(&details) => {
+            match evaluate_kind(catalog, &self.queue, valid)? {
+                PushAction::Send
+                    if details.entry.path == build.entry.path || is_offered(&details) =>
+                {
                     return Ok(true);
                 }
-                Verdict::LeaveOut(Omission::NoPackage | Omission::OfShell) => {
+                PushAction::LeaveOut(Omission::NoPackage | Omission::OfShell) => {
                     for referrer in catalog.referrers(&BTreeSet::from([path]))? {
                         if seen.insert(*referrer.hash()) {
                             todo.extend(catalog.find(referrer.hash())?);
                         }
                     }
                 }
-                Verdict::Send | Verdict::LeaveOut(_) | Verdict::HoldBack { .. } => {}
+                PushAction::Send | PushAction::LeaveOut(_) | PushAction::HoldBack { .. } => {}
             }
         }
         Ok(false)
@@ -102,16 +104,16 @@ impl SharedBuilds {
     /// Whether a build was made with a quarantined path, or one that not all readers of the cache may see.
     pub(super) fn has_bad_input(
         &self,
-        catalog: &Catalog,
-        knowledge: &PrivacySnapshot,
+        catalog: &PathCatalog,
+        privacy: &PrivacySnapshot,
         cache: &Cache,
-        build: &Details,
+        build: &CatalogRecord,
     ) -> bool {
         let Some(id) = cache.settings.shared_as else {
             return false;
         };
-        let version = InputsVersion::of(knowledge, id);
-        if !knowledge.has_private_caches() && version.quarantine_times.is_empty() {
+        let version = PolicyStateVersion::new(privacy, id);
+        if !privacy.has_private_caches() && version.quarantine_times.is_empty() {
             return false;
         }
         let Some(valid) = build.to_valid() else {
@@ -120,31 +122,31 @@ impl SharedBuilds {
         let key = (*valid.info.path.hash(), build.registered_at);
         let version = Some(version);
         {
-            let judged = self.judged.lock();
-            if judged.version == version && judged.clean.contains(&key) {
+            let clean_builds = self.clean_builds.lock();
+            if clean_builds.version == version && clean_builds.clean.contains(&key) {
                 return false;
             }
         }
-        let judge = LocalJudge {
-            knowledge,
+        let evaluator = BuildEvaluator {
+            privacy,
             cache,
             queue: &self.queue,
-            outlet: Outlet::SharedStore,
+            route: DeliveryRoute::SharedStore,
         };
-        if !judge
-            .judge(catalog, valid)
+        if !evaluator
+            .evaluate(catalog, valid)
             .is_ok_and(|decision| decision.bad_inputs.is_empty())
         {
             return true;
         }
-        let mut judged = self.judged.lock();
-        if judged.version != version || judged.clean.len() >= JUDGED_MAX {
-            judged.version = version;
-            judged.clean.clear();
+        let mut clean_builds = self.clean_builds.lock();
+        if clean_builds.version != version || clean_builds.clean.len() >= CLEAN_BUILDS_MAX {
+            clean_builds.version = version;
+            clean_builds.clean.clear();
         }
-        judged.clean.insert(key);
+        clean_builds.clean.insert(key);
         false
     }
 }
 
-const JUDGED_MAX: usize = 4096;
+const CLEAN_BUILDS_MAX: usize = 4096;

@@ -16,18 +16,18 @@ use crate::config::NixStoreConfig;
 use crate::sys::clock::unix_now;
 use crate::sys::file::{Secrecy, read_file, replace_file};
 
-pub(crate) struct Switch {
+pub(crate) struct SharingSwitch {
     file: PathBuf,
     /// `nix-store.share`, which overrides the saved choice.
     configured: Option<bool>,
     /// `nix-store.share-local-builds`.
-    always_builds: bool,
-    saved: RwLock<Saved>,
+    always_shares_builds: bool,
+    saved: RwLock<SavedSharingChoice>,
     paused_by_hook: AtomicBool,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
-struct Saved {
+struct SavedSharingChoice {
     share: Option<bool>,
     #[serde(default)]
     builds: Option<bool>,
@@ -35,16 +35,16 @@ struct Saved {
     until: Option<u64>,
 }
 
-impl Switch {
+impl SharingSwitch {
     /// Loads the saved choice. A damaged file counts as no choice, which shares nothing.
-    pub(super) fn open(file: PathBuf, config: &NixStoreConfig) -> Switch {
+    pub(super) fn open(file: PathBuf, config: &NixStoreConfig) -> SharingSwitch {
         let saved = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
-        Switch {
+        SharingSwitch {
             file,
             configured: config.share,
-            always_builds: config.share_local_builds,
+            always_shares_builds: config.share_local_builds,
             saved: RwLock::new(saved.unwrap_or_default()),
             paused_by_hook: AtomicBool::new(false),
         }
@@ -75,8 +75,8 @@ impl Switch {
     }
 
     /// Whether local builds are shared too; `None` if the operator has not decided yet.
-    pub(crate) fn builds(&self) -> Option<bool> {
-        self.always_builds
+    pub(crate) fn shares_builds(&self) -> Option<bool> {
+        self.always_shares_builds
             .then_some(true)
             .or(self.saved.read().builds)
     }
@@ -91,7 +91,7 @@ impl Switch {
                 return Err(Failure::new(ErrorKind::Conflict, message));
             }
             ShareChange::Share(share) => next.share = Some(share),
-            ShareChange::Builds(false) if self.always_builds => {
+            ShareChange::Builds(false) if self.always_shares_builds => {
                 let message =
                     "the configuration sets nix-store.share-local-builds = true: change it there";
                 return Err(Failure::new(ErrorKind::Conflict, message));
@@ -111,7 +111,7 @@ impl Switch {
 
     /// Runs `nix-store.pause-when`. Only the exit code 1 lets sharing go on, so a broken command
     /// does not drain a battery unnoticed.
-    pub(super) fn run_hook(&self, command: &str) {
+    pub(super) fn run_pause_command(&self, command: &str) {
         self.paused_by_hook
             .store(exit_code(command) != Some(1), Ordering::Relaxed);
     }

@@ -23,9 +23,9 @@ use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::local::base::NoBase;
 use crate::nix_store::archive::piece_range;
-use crate::nix_store::checked::{Check, Checked, Outcome};
-use crate::nix_store::filter::{PathSet, Summary};
-use crate::nix_store::rules::Scope;
+use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
+use crate::nix_store::filter::{FilterSummary, PathFilterSet};
+use crate::nix_store::rules::OfferScope;
 use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::compression::{LevelTuner, compress};
 use crate::provider::nix_store::narinfos::{Grant, Narinfos, PathsRequest};
@@ -86,7 +86,7 @@ pub(crate) struct NixStoreProvider {
 }
 
 /// The offer that each connected member was last notified of, and when.
-type Announced = BTreeMap<NodeId, (Vec<(Scope, Summary)>, Instant)>;
+type Announced = BTreeMap<NodeId, (Vec<(OfferScope, FilterSummary)>, Instant)>;
 
 /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
 pub(crate) struct OfferAnnouncer {
@@ -118,7 +118,7 @@ impl Worker for OfferAnnouncer {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        if !self.announced.is_empty() || self.provider.local.nix_store.is_on() {
+        if !self.announced.is_empty() || self.provider.local.nix_store.is_shared() {
             let before = std::mem::take(&mut self.announced);
             self.announced = self
                 .provider
@@ -138,7 +138,7 @@ struct PieceRequest {
     grant: Grant,
     nar: NarHash,
     number: u64,
-    check: Check,
+    check: CheckLevel,
     offer: Option<DeltaOffer>,
     takes_any_region: bool,
 }
@@ -147,7 +147,7 @@ struct PieceRequest {
 struct Piece {
     member: NodeId,
     plain: Bytes,
-    passed: Check,
+    passed: CheckLevel,
     is_of_small_nar: bool,
     /// The region of the offered base that has the same files.
     region: Option<BaseRegion>,
@@ -241,13 +241,12 @@ impl NixStoreProvider {
             }
             StoreQuery::Hash { cache, hash, nar } => {
                 let provider = Arc::clone(self);
-                let reply =
-                    blocking(
-                        move || match provider.open((from, cache, hash), nar, Check::Hash) {
-                            Ok(_) => StoreReply::Intact,
-                            Err(reply) => reply,
-                        },
-                    );
+                let reply = blocking(move || {
+                    match provider.open((from, cache, hash), nar, CheckLevel::Hash) {
+                        Ok(_) => StoreReply::Intact,
+                        Err(reply) => reply,
+                    }
+                });
                 or_later(reply).await
             }
             query => {
@@ -309,15 +308,20 @@ impl NixStoreProvider {
     }
 
     /// Checks that the member may have the NAR and that it passes `check`. The error is the reply. This blocks.
-    fn open(&self, grant: Grant, nar: NarHash, check: Check) -> Result<Arc<Checked>, StoreReply> {
+    fn open(
+        &self,
+        grant: Grant,
+        nar: NarHash,
+        check: CheckLevel,
+    ) -> Result<Arc<VerifiedPath>, StoreReply> {
         let info = self.narinfos.granted(grant);
         let Some(info) = info.filter(|info| info.nar_hash == nar) else {
             return Err(StoreReply::Unavailable);
         };
         match self.local.nix_store.check(&info, check) {
-            Outcome::Good(checked) => Ok(checked),
-            Outcome::Later => Err(StoreReply::RetryLater),
-            Outcome::Unusable => Err(StoreReply::Unavailable),
+            CheckOutcome::Passed(checked) => Ok(checked),
+            CheckOutcome::Busy => Err(StoreReply::RetryLater),
+            CheckOutcome::Unusable => Err(StoreReply::Unavailable),
         }
     }
 
@@ -335,11 +339,11 @@ impl NixStoreProvider {
                 Err(NoBase::Unusable) => {}
             }
         }
-        let plain = self.local.nix_store.piece(&checked, request.number);
+        let plain = self.local.nix_store.read_piece(&checked, request.number);
         Ok(Piece {
             member,
             plain: plain.ok_or(StoreReply::Unavailable)?.into(),
-            passed: checked.passed(),
+            passed: checked.passed_level(),
             is_of_small_nar: checked.info.nar_size <= SMALL_LEN_MAX,
             region,
         })
@@ -370,8 +374,8 @@ impl NixStoreProvider {
         pace.prepared(asked_at, now);
         paces.keep(piece.member, pace, 1, now);
         match piece.passed {
-            Check::Size => StoreReply::Unhashed(frame.into()),
-            Check::Hash => StoreReply::Bytes(frame.into()),
+            CheckLevel::Size => StoreReply::Unhashed(frame.into()),
+            CheckLevel::Hash => StoreReply::Bytes(frame.into()),
         }
     }
 
@@ -401,7 +405,7 @@ impl NixStoreProvider {
 
     fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> PathOfferStatus {
         let local = &self.local;
-        if !local.nix_store.is_on() {
+        if !local.nix_store.is_shared() {
             return PathOfferStatus::NotShared;
         }
         if is_barred_from_stores(&self.context.view, id, &hash) {
@@ -414,23 +418,23 @@ impl NixStoreProvider {
         local
             .caches
             .find_shared(&id)
-            .map(|cache| local.nix_store.explain(&local.caches, &cache, &hash))
+            .map(|cache| local.nix_store.explain_offer(&local.caches, &cache, &hash))
             .filter(|offer| *offer != PathOfferStatus::Excluded)
             .unwrap_or_default()
     }
 
-    fn summaries(&self, member: NodeId) -> Vec<(Scope, Summary)> {
+    fn summaries(&self, member: NodeId) -> Vec<(OfferScope, FilterSummary)> {
         self.sets_for(member)
             .into_iter()
             .map(|(scope, set)| (scope, set.summary().clone()))
             .collect()
     }
 
-    fn sets_for(&self, member: NodeId) -> Vec<(Scope, PathSet)> {
+    fn sets_for(&self, member: NodeId) -> Vec<(OfferScope, PathFilterSet)> {
         let inventory = self.local.nix_store.inventory();
         let visible = inventory.sets().filter(|(scope, _)| match scope {
-            Scope::AllMembers => true,
-            Scope::ReadersOf(cache) => self.context.view.may_read(member, *cache),
+            OfferScope::AllMembers => true,
+            OfferScope::ReadersOf(cache) => self.context.view.may_read(member, *cache),
         });
         visible.map(|(scope, set)| (scope, set.clone())).collect()
     }

@@ -39,7 +39,7 @@ use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, WithheldByte
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::metrics::Origin;
-use crate::nix_store::checked::Check;
+use crate::nix_store::checks::CheckLevel;
 use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::link::StoreLink;
 use crate::source::nix_stores::member::MemberStore;
@@ -217,8 +217,9 @@ impl NixStores {
         }
         let id = cache.settings.shared_as?;
         let members = self.candidates(id, hash, scope).await;
-        let is_trusted =
-            |info: &PathInfo| *info.path.hash() == hash && self.local.nix_store.trusts(cache, info);
+        let is_trusted = |info: &PathInfo| {
+            *info.path.hash() == hash && self.local.nix_store.may_serve(cache, info)
+        };
         let is_wanted = |info: &PathInfo| nar.is_none_or(|nar| nar == info.nar_hash);
         let mut found = members
             .iter()
@@ -387,8 +388,8 @@ impl RemoteNar for NixStoreNar {
         let members = self.members.clone();
         let bases = Arc::clone(&self.bases);
         let mut check = first_check(info.nar_size);
-        if check == Check::Hash && self.local.nix_store.is_publicly_signed(&info) {
-            check = Check::Size;
+        if check == CheckLevel::Hash && self.local.nix_store.is_publicly_signed(&info) {
+            check = CheckLevel::Size;
         }
         Box::new(PieceTransfer::new(self.id, info, members, bases, check))
     }
@@ -421,10 +422,10 @@ pub(super) fn holdback(nar_size: u64) -> WithheldBytes {
 
 /// Returns the check that the sharer must make before it sends a NAR. Wrong bytes from Nix's last substituter fail a
 /// build, so either the sharer or this node hashes the NAR before Nix gets any.
-pub(super) fn first_check(nar_size: u64) -> Check {
+pub(super) fn first_check(nar_size: u64) -> CheckLevel {
     match holdback(nar_size) {
-        WithheldBytes::Everything => Check::Size,
-        WithheldBytes::NarEnd | WithheldBytes::RangeEnd => Check::Hash,
+        WithheldBytes::Everything => CheckLevel::Size,
+        WithheldBytes::NarEnd | WithheldBytes::RangeEnd => CheckLevel::Hash,
     }
 }
 

@@ -23,7 +23,7 @@ use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding};
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::nix_store::archive::PIECE_LEN;
-use crate::nix_store::checked::{Check, Outcome};
+use crate::nix_store::checks::{CheckLevel, CheckOutcome};
 use crate::source::nix_stores::{FIRST_BYTES_MAX, first_check, holdback};
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::task::blocking;
@@ -113,7 +113,7 @@ impl RemoteNar for OwnNar {
 #[derive(Clone)]
 struct OwnTransfer {
     nar: Arc<OwnNar>,
-    check: Check,
+    check: CheckLevel,
 }
 
 impl NarTransfer for OwnTransfer {
@@ -140,8 +140,8 @@ impl NarTransfer for OwnTransfer {
 
     /// Requests a second run after a wrong NAR, so that the Nix store hashes the path and records the damage.
     fn on_failure(&mut self, error: &DownloadError) -> bool {
-        let check = std::mem::replace(&mut self.check, Check::Hash);
-        check == Check::Size && matches!(error, DownloadError::WrongNar)
+        let check = std::mem::replace(&mut self.check, CheckLevel::Hash);
+        check == CheckLevel::Size && matches!(error, DownloadError::WrongNar)
     }
 }
 
@@ -150,9 +150,9 @@ impl OwnTransfer {
     fn read(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
         let nix_store = &self.nar.local.nix_store;
         let plain = match nix_store.check(&self.nar.info, self.check) {
-            Outcome::Good(checked) => nix_store.piece(&checked, number),
-            Outcome::Later => return Ok(None),
-            Outcome::Unusable => None,
+            CheckOutcome::Passed(checked) => nix_store.read_piece(&checked, number),
+            CheckOutcome::Busy => return Ok(None),
+            CheckOutcome::Unusable => None,
         };
         let Some(plain) = plain else {
             return Err(DownloadError::unavailable("the path is damaged or gone"));

@@ -20,7 +20,7 @@ use crate::cluster::network::query::{
 use crate::fuzz;
 use crate::http::condition::{RangeSelection, select_range};
 use crate::http::host::AllowedHosts;
-use crate::nix_store::checked::Check;
+use crate::nix_store::checks::CheckLevel;
 use crate::sys::tls::Certificate;
 
 /// Overwrites up to three bytes, and sometimes cuts the end off.
@@ -60,7 +60,7 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                 hash,
                 nar,
                 piece: number,
-                check: Check::Size,
+                check: CheckLevel::Size,
                 takes_any_region: false,
                 base: None,
             }),
@@ -69,7 +69,7 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                 hash,
                 nar,
                 piece: number,
-                check: Check::Hash,
+                check: CheckLevel::Hash,
                 takes_any_region: true,
                 base: Some((
                     DeltaBaseId { path: hash, nar },
@@ -226,7 +226,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
         hash,
         nar,
         piece: 7,
-        check: Check::Hash,
+        check: CheckLevel::Hash,
         takes_any_region: false,
         base,
     };

@@ -30,7 +30,7 @@ use crate::cluster::network::query::{
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::HttpServer;
 use crate::http::{HttpEndpoint, SocketKind};
-use crate::nix_store::checked::Check;
+use crate::nix_store::checks::CheckLevel;
 use crate::tests::deltas::first_chunk;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, path_info, until};
@@ -476,7 +476,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<PeerQuery> {
             hash,
             nar,
             piece: 0,
-            check: Check::Size,
+            check: CheckLevel::Size,
             takes_any_region: false,
             base: None,
         }),
@@ -485,7 +485,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<PeerQuery> {
             hash,
             nar,
             piece: 0,
-            check: Check::Hash,
+            check: CheckLevel::Hash,
             takes_any_region: true,
             base: Some((
                 secret.as_base(),

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::diagnosis::PathOfferStatus;
-use crate::nix_store::checked::Check;
-use crate::nix_store::filter::Summary;
-use crate::nix_store::rules::Scope;
+use crate::nix_store::checks::CheckLevel;
+use crate::nix_store::filter::FilterSummary;
+use crate::nix_store::rules::OfferScope;
 
 /// A request about a shared Nix store. Variants are encoded by position, so their order must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(crate) enum StoreQuery {
     Changed,
     /// Requests summaries of the sets of paths that are offered to the sender.
     Offer,
-    /// Requests a part of the filter that a [`Summary`] names.
+    /// Requests a part of the filter that a [`FilterSummary`] names.
     Filter { name: [u8; 32], piece: u64 },
     /// Requests a path's `PathInfo`, as JSON.
     Path { cache: CacheId, hash: StorePathHash },
@@ -36,7 +36,7 @@ pub(crate) enum StoreQuery {
         base: Option<(DeltaBaseId, BaseRegion)>,
         /// [`CheckLevel::Size`] allows the reply [`StoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
-        check: Check,
+        check: CheckLevel,
         /// If this is set, the reply may be [`StoreReply::RegionDelta`].
         #[serde(default, deserialize_with = "or_default")]
         takes_any_region: bool,
@@ -64,7 +64,7 @@ pub(crate) enum StoreReply {
     Unavailable,
     /// The sharer is still reading its store, or has reached its upload limit.
     RetryLater,
-    Offer(Vec<(Scope, Summary)>),
+    Offer(Vec<(OfferScope, FilterSummary)>),
     Bytes(Bytes),
     Explanation(PathOfferStatus),
     /// A piece of a NAR, as a delta against the query's region.

@@ -402,7 +402,7 @@ mod tests {
 
     use super::*;
     use crate::api::diagnosis::PathOfferStatus;
-    use crate::nix_store::checked::Check;
+    use crate::nix_store::checks::CheckLevel;
 
     #[test]
     fn queries_round_trip_and_long_lists_are_refused() {
@@ -568,7 +568,7 @@ mod tests {
             nar,
             piece: 5,
             base: None,
-            check: Check::Hash,
+            check: CheckLevel::Hash,
             takes_any_region: true,
         };
         let paths = StoreQuery::Paths {

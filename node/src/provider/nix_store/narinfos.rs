@@ -119,7 +119,7 @@ impl Narinfos {
         cache: CacheId,
         hashes: &[StorePathHash],
     ) -> Vec<Arc<PathInfo>> {
-        if hashes.is_empty() || !self.context.local.nix_store.is_on() {
+        if hashes.is_empty() || !self.context.local.nix_store.is_shared() {
             return Vec::new();
         }
         let now = Instant::now();

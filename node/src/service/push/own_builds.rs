@@ -20,7 +20,7 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::sole_copies::{SAMPLE_LEN, SoleCopyFinder};
 use crate::nix_conf::installed::{RECORD, is_push_off};
 use crate::nix_conf::system_conf_dir;
-use crate::nix_store::holds::local_builds;
+use crate::nix_store::push_policy::local_builds;
 use crate::push_queue::{QueueEntry, QueueHealth, roots, stayed};
 use crate::service::Services;
 use crate::service::cluster::Cluster;

@@ -16,7 +16,7 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::metrics::Origin;
-use crate::nix_store::holds::local_builds::is_packages_only;
+use crate::nix_store::push_policy::local_builds::is_packages_only;
 use crate::push_queue::stayed;
 use crate::resolve::OwnPaths;
 use crate::service::Services;
@@ -41,7 +41,7 @@ pub(crate) async fn diagnose(
     let (row, mut own_store) = blocking(move || {
         (
             local.store.path(&here.name, &hash),
-            local.nix_store.explain(&local.caches, &here, &hash),
+            local.nix_store.explain_offer(&local.caches, &here, &hash),
         )
     })
     .await;

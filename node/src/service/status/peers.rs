@@ -68,7 +68,7 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
         state: PeerState::Connected,
         admin: cluster.members.is_admin(),
         is_self: true,
-        shares_store: services.local.nix_store.is_on(),
+        shares_store: services.local.nix_store.is_shared(),
         not_dialed: false,
         ..view(&cluster, cluster.context.me, &entries, services.started_at)
     })

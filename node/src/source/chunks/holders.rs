@@ -200,7 +200,7 @@ impl Holders for ClusterHolders {
     }
 
     fn seed(&self, nar: &AnnouncedNar, lease: &Lease, chunks: &[ChunkId]) {
-        if self.local.nix_store.is_on()
+        if self.local.nix_store.is_shared()
             && let Some(cache) = self.local.caches.find_shared(&nar.cache)
             && let Some(path) = self.path_of(nar)
         {

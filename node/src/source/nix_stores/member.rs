@@ -13,8 +13,8 @@ use tokio::sync::Notify;
 use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::PIECE_LEN;
-use crate::nix_store::filter::{PathSet, Summary};
-use crate::nix_store::rules::Scope;
+use crate::nix_store::filter::{FilterSummary, PathFilterSet};
+use crate::nix_store::rules::OfferScope;
 use crate::source::nix_stores::link::StoreLink;
 use crate::source::nix_stores::lookups::Lookups;
 
@@ -29,7 +29,7 @@ pub(super) struct MemberStore {
 
 #[derive(Default)]
 struct MemberStoreState {
-    sets: Vec<(Scope, PathSet)>,
+    sets: Vec<(OfferScope, PathFilterSet)>,
     refreshed_at: Option<Instant>,
     is_refreshing: bool,
     is_stale: bool,
@@ -126,7 +126,7 @@ impl MemberStore {
         }
     }
 
-    async fn fetch_sets(&self) -> Option<Vec<(Scope, PathSet)>> {
+    async fn fetch_sets(&self) -> Option<Vec<(OfferScope, PathFilterSet)>> {
         let StoreReply::Offer(offer) = self.link.send(StoreQuery::Offer).await? else {
             return None;
         };
@@ -135,15 +135,15 @@ impl MemberStore {
         for (scope, summary) in offer.into_iter().take(SETS_MAX) {
             room = room.checked_sub(summary.filter_len)?;
             let filter = self.filter(&summary).await?;
-            sets.push((scope, PathSet::checked(summary, filter)?));
+            sets.push((scope, PathFilterSet::from_peer(summary, filter)?));
         }
         Some(sets)
     }
 
     /// Returns a filter, and fetches it from the member unless it is known already.
-    async fn filter(&self, summary: &Summary) -> Option<Bytes> {
+    async fn filter(&self, summary: &FilterSummary) -> Option<Bytes> {
         let name = summary.filter;
-        let known = |(_, set): &(_, PathSet)| set.filter(&name);
+        let known = |(_, set): &(_, PathFilterSet)| set.filter(&name);
         if let Some(filter) = self.state.lock().sets.iter().find_map(known) {
             return Some(filter);
         }

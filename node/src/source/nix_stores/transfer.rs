@@ -30,7 +30,7 @@ use crate::download::error::DownloadError;
 use crate::download::remote::NarTransfer;
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
-use crate::nix_store::checked::Check;
+use crate::nix_store::checks::CheckLevel;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::later::{self, Later};
@@ -49,7 +49,7 @@ pub(super) struct PieceTransfer {
     senders: BTreeMap<NodeId, Arc<MemberStore>>,
     runs: usize,
     bases: Arc<PieceBases>,
-    first_check: Check,
+    first_check: CheckLevel,
     /// The fetcher of the current run.
     fetcher: Option<Arc<PieceFetcher>>,
 }
@@ -60,7 +60,7 @@ impl PieceTransfer {
         info: PathInfo,
         members: Vec<Arc<MemberStore>>,
         bases: Arc<PieceBases>,
-        first_check: Check,
+        first_check: CheckLevel,
     ) -> Self {
         PieceTransfer {
             cache,
@@ -85,7 +85,7 @@ impl PieceTransfer {
         let check = if is_first && !is_suspect {
             self.first_check
         } else {
-            Check::Hash
+            CheckLevel::Hash
         };
         let ranked = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
@@ -372,7 +372,7 @@ impl PieceFetcher {
         let is_unhashed = match reply {
             Some(StoreReply::Unhashed(_)) => true,
             // A delta does not say how its sender has checked the path.
-            Some(StoreReply::Delta(_) | StoreReply::RegionDelta(..)) => check == Check::Size,
+            Some(StoreReply::Delta(_) | StoreReply::RegionDelta(..)) => check == CheckLevel::Size,
             Some(_) | None => false,
         };
         if is_unhashed && !self.unhashed.admit(&peer).await {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::download::spec::WithheldBytes;
-use crate::nix_store::checked::Check;
+use crate::nix_store::checks::CheckLevel;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::spawn;
 
@@ -23,7 +23,7 @@ use crate::sys::task::spawn;
 pub(super) struct UnhashedSenders {
     nar: NarHash,
     query: StoreQuery,
-    check: Check,
+    check: CheckLevel,
     holdback: WithheldBytes,
     started_at: Instant,
     senders: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
@@ -34,7 +34,7 @@ impl UnhashedSenders {
     pub(super) fn new(
         cache: CacheId,
         info: &PathInfo,
-        check: Check,
+        check: CheckLevel,
         holdback: WithheldBytes,
     ) -> UnhashedSenders {
         let hash = *info.path.hash();
@@ -55,9 +55,9 @@ impl UnhashedSenders {
     }
 
     /// Returns the check to request. A suspected member must hash every path, so it cannot claim damage twice.
-    pub(super) fn check_for(&self, member: &MemberStore) -> Check {
+    pub(super) fn check_for(&self, member: &MemberStore) -> CheckLevel {
         if self.is_overdue() || member.suspected_of().is_some() {
-            Check::Hash
+            CheckLevel::Hash
         } else {
             self.check
         }
@@ -67,7 +67,7 @@ impl UnhashedSenders {
     pub(super) async fn admit(&self, member: &Arc<MemberStore>) -> bool {
         {
             let mut senders = self.senders.lock();
-            if self.check_for(member) == Check::Size {
+            if self.check_for(member) == CheckLevel::Size {
                 senders.insert(member.link.node, Arc::clone(member));
                 return true;
             }

@@ -13,7 +13,7 @@ use super::VAULT;
 use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
-use crate::nix_store::filter::{PathSet, Summary};
+use crate::nix_store::filter::{FilterSummary, PathFilterSet};
 use crate::tests::member::Member;
 use crate::tests::world::soon;
 
@@ -55,7 +55,7 @@ impl Outsider {
         let mut ticks = interval(Duration::from_millis(50));
         let newest = newest.each_ref().map(|info| *info.path.hash());
         let is_current =
-            |set: &PathSet| newest.iter().all(|hash| set.may_contain(short_hash(hash)));
+            |set: &PathFilterSet| newest.iter().all(|hash| set.may_contain(short_hash(hash)));
         let current = async {
             loop {
                 ticks.tick().await;
@@ -73,7 +73,8 @@ impl Outsider {
                 changes.extend(keys.as_array().unwrap().iter().filter_map(Value::as_u64));
             }
             let filter = set.filter(&set.summary().filter).unwrap();
-            let bare = PathSet::checked(serde_json::from_value(summary).unwrap(), filter).unwrap();
+            let bare =
+                PathFilterSet::from_peer(serde_json::from_value(summary).unwrap(), filter).unwrap();
             for group in groups {
                 let keys = group.each_ref().map(|info| short_hash(info.path.hash()));
                 let is_named = keys.iter().any(|key| changes.contains(key));
@@ -93,19 +94,19 @@ impl Outsider {
     }
 
     /// `None` if the offer has changed meanwhile.
-    async fn filters(&self, member: &Member) -> Option<Vec<PathSet>> {
+    async fn filters(&self, member: &Member) -> Option<Vec<PathFilterSet>> {
         let StoreReply::Offer(summaries) = self.ask_store(member, StoreQuery::Offer).await? else {
             return None;
         };
         let mut sets = Vec::new();
         for (_, summary) in summaries {
             let filter = self.filter(member, &summary).await?;
-            sets.push(PathSet::checked(summary, filter)?);
+            sets.push(PathFilterSet::from_peer(summary, filter)?);
         }
         Some(sets)
     }
 
-    async fn filter(&self, member: &Member, summary: &Summary) -> Option<Bytes> {
+    async fn filter(&self, member: &Member, summary: &FilterSummary) -> Option<Bytes> {
         let name = summary.filter;
         match self
             .ask_store(member, StoreQuery::Filter { name, piece: 0 })

@@ -247,7 +247,7 @@ impl Team {
         let offered = local
             .nix_store
             .offered(&local.caches, &main, self.open.path.hash());
-        let listed = local.nix_store.list(&local.caches, None).unwrap();
+        let listed = local.nix_store.list_offered(&local.caches, None).unwrap();
         assert_eq!(held.is_empty(), offered.is_some());
         assert!(offered.is_none() || listed.contains(&self.open.path));
         !held.is_empty()
@@ -348,7 +348,7 @@ async fn a_tenants_cache_makes_a_path_private_where_it_has_her_signature() {
     team.stores[1].sign(&mut team.open, &key);
     assert!(team.protects_open_path().await);
     let local = &team.laptop.services.local;
-    let listed = local.nix_store.list(&local.caches, None).unwrap();
+    let listed = local.nix_store.list_offered(&local.caches, None).unwrap();
     assert!(!listed.contains(&team.open.path));
 }
 

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use attic_store::StorePath;
 
 use crate::nix_store::derivation::{
-    download, inputs, named_outputs, prefers_local, sources, src_values,
+    fixed_output_path, inputs, named_outputs, prefers_local, sources, src_values,
 };
-use crate::nix_store::holds::facts::NoPackageReason;
-use crate::nix_store::input_store::{InputStore, ValidPath};
+use crate::nix_store::push_policy::attributes::NoPackageReason;
+use crate::nix_store::reader::{NixStoreReader, ValidPath};
 
 /// Checks the derivations of one store, and remembers what it has read there.
-pub(super) struct PackageCheck<'a, S> {
+pub(super) struct PackageDetector<'a, S> {
     store: &'a S,
     /// The result of every query of the store; `None` for a path that is not valid.
     known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
@@ -32,10 +32,10 @@ enum InputOrigin {
     Unknown,
 }
 
-impl<'a, S: InputStore> PackageCheck<'a, S> {
+impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
     /// `known` has earlier replies of the store, since a query may have to run Nix.
     pub(super) fn new(store: &'a S, known: BTreeMap<StorePath, Option<Arc<ValidPath>>>) -> Self {
-        PackageCheck { store, known }
+        PackageDetector { store, known }
     }
 
     /// Succeeds if the derivation builds a package. It must not be a download.
@@ -99,7 +99,7 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
         for (input, _) in inputs(derivation) {
             if let Some(input) = self.parse(input)
                 && let Some(text) = self.store.derivation(&input)
-                && let Some(output) = download(&text)
+                && let Some(output) = fixed_output_path(&text)
             {
                 paths.extend(self.parse(output));
             }
@@ -148,8 +148,8 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
     }
 
     /// Splits a file's path in the store into its store path and the rest.
-    fn split<'b>(&self, place: &'b str) -> Option<(StorePath, &'b str)> {
-        let in_store = place
+    fn split<'b>(&self, path: &'b str) -> Option<(StorePath, &'b str)> {
+        let in_store = path
             .strip_prefix(self.store.store_dir().as_str())?
             .strip_prefix('/')?;
         let (name, subpath) = in_store.split_once('/').unwrap_or((in_store, ""));
@@ -164,7 +164,7 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
 impl InputOrigin {
     fn of_build(derivation: Option<String>) -> InputOrigin {
         match derivation {
-            Some(text) if download(&text).is_some() => InputOrigin::Download,
+            Some(text) if fixed_output_path(&text).is_some() => InputOrigin::Download,
             Some(text) => InputOrigin::Build(text),
             None => InputOrigin::Unknown,
         }

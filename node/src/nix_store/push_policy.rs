@@ -11,7 +11,7 @@
 //! | [`rebuilt`] | distinguishes a new build from quarantined contents |
 //! | [`local_builds`] | runs the policy inside the node, for builds of its own machine |
 
-pub mod facts;
+pub mod attributes;
 pub mod gather;
 pub mod inputs;
 pub mod kind;

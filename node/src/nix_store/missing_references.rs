@@ -9,10 +9,10 @@ use attic_store::{Store, StorePath};
 use crate::api::diagnosis::PathOfferStatus;
 use crate::api::sharing::MissingReference;
 use crate::caches::CacheRegistry;
-use crate::nix_store::NixStore;
-use crate::nix_store::catalog::Visited;
+use crate::nix_store::LocalNixStore;
+use crate::nix_store::catalog::VisitResult;
 
-impl NixStore {
+impl LocalNixStore {
     /// The references of the newest builds that are neither offered nor in the cache.
     pub(crate) fn missing_references(
         &self,
@@ -23,15 +23,15 @@ impl NixStore {
         let Some(cache) = caches.find(self.config.local_builds_cache.as_str()) else {
             return Ok(Vec::new());
         };
-        if !self.is_on() || rules.local_builds.is_none() {
+        if !self.is_shared() || rules.local_builds.is_none() {
             return Ok(Vec::new());
         }
-        let _search = self.catalog.search();
-        let knowledge = self.privacy.now();
+        let _guard = self.catalog.keep_open();
+        let privacy = self.privacy.now();
         let mut newest = VecDeque::new();
         self.catalog.each(&mut |entry| {
             let offered = rules.apply(entry, |hash, signers| {
-                knowledge.audience_by_key_names(hash, signers, || self.catalog.info(hash))
+                privacy.audience_by_key_names(hash, signers, || self.catalog.info(hash))
             });
             if let Some((path, _)) = offered
                 && entry.built_here
@@ -39,18 +39,19 @@ impl NixStore {
                 newest.push_back(path);
             }
             newest.drain(..newest.len().saturating_sub(BUILDS_MAX));
-            Visited::Revisit
+            VisitResult::Revisit
         })?;
         let mut referrers = BTreeMap::<StorePath, StorePath>::new();
         for build in newest {
             let details = self.catalog.find(build.hash())?;
-            let info = details.and_then(|details| self.offer(&rules, &knowledge, &cache, &details));
+            let info =
+                details.and_then(|details| self.offered_info(&rules, &privacy, &cache, &details));
             let references = info.into_iter().flat_map(|info| info.references);
             referrers.extend(references.map(|reference| (reference, build.clone())));
         }
         let missing = referrers.into_iter().filter_map(|(reference, build)| {
             let is_cached = matches!(store.path(&cache.name, reference.hash()), Ok(Some(_)));
-            match self.explain(caches, &cache, reference.hash()) {
+            match self.explain_offer(caches, &cache, reference.hash()) {
                 PathOfferStatus::Offered(_) => None,
                 offer => (!is_cached).then_some(MissingReference {
                     build,

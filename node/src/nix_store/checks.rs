@@ -16,10 +16,10 @@ use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
-use crate::nix_store::archive::{Archive, piece_range};
-use crate::nix_store::catalog::Catalog;
+use crate::nix_store::archive::{NarFileMap, piece_range};
+use crate::nix_store::catalog::PathCatalog;
 use crate::nix_store::dump::DumpError;
-use crate::nix_store::file_places::FilePlaces;
+use crate::nix_store::file_offsets::FileOffsets;
 use crate::sys::file::{Secrecy, read_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::recent::{Bounds, Recent};
@@ -27,7 +27,7 @@ use crate::sys::stamp::Stamp;
 
 /// How closely a path is compared with Nix's record of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Check {
+pub(crate) enum CheckLevel {
     /// Compares only the size, and reads no file. That is enough if the bytes are verified later.
     Size,
     #[default]
@@ -35,11 +35,11 @@ pub(crate) enum Check {
 }
 
 /// A path whose files have passed a check, and whose NAR can now be read.
-pub(crate) struct Checked {
+pub(crate) struct VerifiedPath {
     pub(crate) info: PathInfo,
-    archive: Archive,
+    file_map: NarFileMap,
     chunks: OnceLock<HashMap<ChunkId, ChunkSpan>>,
-    files: OnceLock<FilePlaces>,
+    files: OnceLock<FileOffsets>,
 }
 
 /// Where a chunk first occurs in the NAR.
@@ -48,183 +48,199 @@ struct ChunkSpan {
     is_repeated: bool,
 }
 
-impl Checked {
+impl VerifiedPath {
     /// `None` if the files differ from `info`.
-    fn open(location: &Path, info: &PathInfo, check: Check) -> Result<Option<Checked>, DumpError> {
-        let mut archive = Archive::list(location, Some(info.nar_size))?;
-        if archive.len != info.nar_size {
+    fn open(
+        location: &Path,
+        info: &PathInfo,
+        check: CheckLevel,
+    ) -> Result<Option<VerifiedPath>, DumpError> {
+        let mut file_map = NarFileMap::list(location, Some(info.nar_size))?;
+        if file_map.len != info.nar_size {
             return Ok(None);
         }
-        let unread = |source| DumpError::unread(location, source);
-        if check == Check::Hash && archive.hash().map_err(unread)? != info.nar_hash {
+        let read_error = |source| DumpError::read_error(location, source);
+        if check == CheckLevel::Hash
+            && file_map.compute_hash().map_err(read_error)? != info.nar_hash
+        {
             return Ok(None);
         }
-        Ok(Some(Checked {
+        Ok(Some(VerifiedPath {
             info: info.clone(),
-            archive,
+            file_map,
             chunks: OnceLock::new(),
             files: OnceLock::new(),
         }))
     }
 
-    pub(crate) fn passed(&self) -> Check {
-        if self.archive.is_hashed() {
-            Check::Hash
+    pub(crate) fn passed_level(&self) -> CheckLevel {
+        if self.file_map.is_hashed() {
+            CheckLevel::Hash
         } else {
-            Check::Size
+            CheckLevel::Size
         }
     }
 
-    pub(super) fn chunk(&self, id: &ChunkId) -> Option<Vec<u8>> {
-        let bytes = self.read(self.place(id)?.range.clone())?;
+    pub(super) fn read_chunk(&self, id: &ChunkId) -> Option<Vec<u8>> {
+        let bytes = self.read(self.chunk_span(id)?.range.clone())?;
         (ChunkId::of(&bytes) == *id).then_some(bytes)
     }
 
     /// The offset of a chunk that occurs once.
     pub(crate) fn offset_of(&self, id: &ChunkId) -> Option<u64> {
-        let place = self.place(id)?;
-        (!place.is_repeated).then_some(place.range.start)
+        let span = self.chunk_span(id)?;
+        (!span.is_repeated).then_some(span.range.start)
     }
 
     /// The region of `base`, an older version, that has the files of piece `number`. `None` if it has none of them.
-    pub(crate) fn region_in(&self, base: &Checked, number: u64) -> Option<BaseRegion> {
-        let piece = piece_range(number, self.archive.len);
+    pub(crate) fn region_in(&self, base: &VerifiedPath, number: u64) -> Option<BaseRegion> {
+        let piece = piece_range(number, self.file_map.len);
         let len = piece.end - piece.start;
         let start = self.files().start_in(base.files(), piece)?;
         // `start` is already an offset in the base, so this only adds the margins.
-        let size = base.archive.len;
+        let size = base.file_map.len;
         Some(scaled_region(start..start + len, size, size))
     }
 
-    fn files(&self) -> &FilePlaces {
-        self.files.get_or_init(|| self.archive.file_places())
+    fn files(&self) -> &FileOffsets {
+        self.files.get_or_init(|| self.file_map.file_offsets())
     }
 
     /// Reads a range of the NAR without verifying it. The caller must check the bytes.
     pub(crate) fn read(&self, range: Range<u64>) -> Option<Vec<u8>> {
-        self.archive.read(range).ok()
+        self.file_map.read(range).ok()
     }
 
     /// Finds a chunk in the NAR. The first call cuts the entire NAR into chunks.
-    fn place(&self, id: &ChunkId) -> Option<&ChunkSpan> {
-        self.chunks.get_or_init(|| self.cut()).get(id)
+    fn chunk_span(&self, id: &ChunkId) -> Option<&ChunkSpan> {
+        self.chunks.get_or_init(|| self.cut_into_chunks()).get(id)
     }
 
     /// The approximate memory that this value takes, including the spans of its chunks.
-    fn weight(&self) -> usize {
-        1024 + self.archive.weight() + (self.info.nar_size >> 10) as usize
+    fn memory_bytes(&self) -> usize {
+        1024 + self.file_map.memory_bytes() + (self.info.nar_size >> 10) as usize
     }
 
-    fn cut(&self) -> HashMap<ChunkId, ChunkSpan> {
-        let mut places = HashMap::<ChunkId, ChunkSpan>::new();
-        let mut at = 0;
-        let mut note = |chunk: &[u8]| {
-            let start = at;
-            at += chunk.len() as u64;
-            places
+    fn cut_into_chunks(&self) -> HashMap<ChunkId, ChunkSpan> {
+        let mut spans = HashMap::<ChunkId, ChunkSpan>::new();
+        let mut offset = 0;
+        let mut record_chunk = |chunk: &[u8]| {
+            let start = offset;
+            offset += chunk.len() as u64;
+            spans
                 .entry(ChunkId::of(chunk))
-                .and_modify(|place| place.is_repeated = true)
+                .and_modify(|span| span.is_repeated = true)
                 .or_insert(ChunkSpan {
-                    range: start..at,
+                    range: start..offset,
                     is_repeated: false,
                 });
         };
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
-        let numbers = self.archive.pieces();
-        for piece in numbers.map_while(|number| self.archive.piece(number)) {
-            chunker.push(&piece, &mut note);
+        let numbers = self.file_map.piece_numbers();
+        for piece in numbers.map_while(|number| self.file_map.read_piece(number)) {
+            chunker.push(&piece, &mut record_chunk);
         }
-        chunker.finish(&mut note);
-        places
+        chunker.finish(&mut record_chunk);
+        spans
     }
 }
 
-pub(crate) enum Outcome {
-    Good(Arc<Checked>),
+pub(crate) enum CheckOutcome {
+    Passed(Arc<VerifiedPath>),
     /// Another thread is checking this path, or too many checks are running. Try again later.
-    Later,
+    Busy,
     /// The path is damaged, gone or unreadable.
     Unusable,
 }
 
 /// Runs the checks, one at a time for each path, and remembers which paths have passed and which are damaged.
-pub(super) struct Checks {
+pub(super) struct PathChecker {
     /// The file that lists the damaged paths. Without it, each could break another download after a restart.
     file: PathBuf,
-    state: Mutex<ChecksState>,
+    state: Mutex<PathCheckerState>,
     check_ended: Condvar,
 }
 
-struct ChecksState {
+struct PathCheckerState {
     running: Vec<StorePathHash>,
-    good: Recent<StorePathHash, Arc<Checked>>,
+    passed: Recent<StorePathHash, Arc<VerifiedPath>>,
     /// Each damaged path with its stamp. A repair replaces the path, which changes the stamp.
     damaged: BTreeMap<StorePath, Stamp>,
 }
 
-impl ChecksState {
+impl PathCheckerState {
     /// Caches a path that has passed, as the most recently used entry.
-    fn keep(&mut self, checked: Arc<Checked>) -> Outcome {
+    fn keep(&mut self, checked: Arc<VerifiedPath>) -> CheckOutcome {
         // The weight is capped, because even a huge path must stay cached while it is read.
-        let weight = checked.weight().min(GOOD.weight_max / 16);
+        let weight = checked.memory_bytes().min(PASSED_LIMITS.weight_max / 16);
         let hash = *checked.info.path.hash();
-        self.good
+        self.passed
             .keep(hash, Arc::clone(&checked), weight, Instant::now());
-        Outcome::Good(checked)
+        CheckOutcome::Passed(checked)
     }
 }
 
-impl Checks {
-    pub(super) fn open(file: PathBuf) -> Checks {
+impl PathChecker {
+    pub(super) fn open(file: PathBuf) -> PathChecker {
         let damaged = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
-        let state = ChecksState {
+        let state = PathCheckerState {
             running: Vec::new(),
-            good: Recent::new(GOOD),
+            passed: Recent::new(PASSED_LIMITS),
             damaged: damaged.unwrap_or_default(),
         };
-        Checks {
+        PathChecker {
             file,
             state: Mutex::new(state),
             check_ended: Condvar::new(),
         }
     }
 
-    pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo, check: Check) -> Outcome {
+    pub(super) fn check(
+        &self,
+        catalog: &PathCatalog,
+        info: &PathInfo,
+        check: CheckLevel,
+    ) -> CheckOutcome {
         let hash = *info.path.hash();
         let mut state = self.state.lock();
         // The pieces of a NAR are requested together, and waiting for a check is usually faster than a retry.
-        let is_running = |state: &mut ChecksState| state.running.contains(&hash);
+        let is_running = |state: &mut PathCheckerState| state.running.contains(&hash);
         self.check_ended
             .wait_while_for(&mut state, is_running, WAIT_MAX);
-        if let Some(checked) = state.good.find(&hash, Instant::now()).cloned()
+        if let Some(checked) = state.passed.find(&hash, Instant::now()).cloned()
             && checked.info.nar_hash == info.nar_hash
-            && checked.passed() >= check
+            && checked.passed_level() >= check
         {
             return state.keep(checked);
         }
         if state.damaged.contains_key(&info.path) {
-            return Outcome::Unusable;
+            return CheckOutcome::Unusable;
         }
         if state.running.contains(&hash) || state.running.len() == RUNNING_MAX {
-            return Outcome::Later;
+            return CheckOutcome::Busy;
         }
         state.running.push(hash);
-        state.good.forget(&hash);
+        state.passed.forget(&hash);
         drop(state);
 
-        let checked = self.scan(catalog, info, check).map(Arc::new);
+        let checked = self.check_files(catalog, info, check).map(Arc::new);
         let mut state = self.state.lock();
         state.running.retain(|running| *running != hash);
         self.check_ended.notify_all();
-        checked.map_or(Outcome::Unusable, |checked| state.keep(checked))
+        checked.map_or(CheckOutcome::Unusable, |checked| state.keep(checked))
     }
 
-    fn scan(&self, catalog: &Catalog, info: &PathInfo, check: Check) -> Option<Checked> {
+    fn check_files(
+        &self,
+        catalog: &PathCatalog,
+        info: &PathInfo,
+        check: CheckLevel,
+    ) -> Option<VerifiedPath> {
         let path = &info.path;
         let location = catalog.location(&info.path);
-        match Checked::open(&location, info, check) {
+        match VerifiedPath::open(&location, info, check) {
             Ok(Some(checked)) => return Some(checked),
             Err(DumpError::Read { source, .. }) if source.kind() != ErrorKind::NotFound => {
                 tracing::warn!(%path, %source, "read a path of the Nix store");
@@ -235,14 +251,14 @@ impl Checks {
                 tracing::error!(
                     "the Nix store is damaged: run `sudo nix-store --repair-path /nix/store/{path}`"
                 );
-                self.note_damage(path, Stamp::of(&location));
+                self.record_damage(path, Stamp::of(&location));
             }
         }
         None
     }
 
     /// Records and saves a damaged path. The entry may stay in the file after a repair, since the stamp then differs.
-    fn note_damage(&self, path: &StorePath, stamp: Stamp) {
+    fn record_damage(&self, path: &StorePath, stamp: Stamp) {
         let mut state = self.state.lock();
         state.damaged.insert(path.clone(), stamp);
         let text = serde_json::to_string(&state.damaged).expect("a store path is a text");
@@ -255,16 +271,16 @@ impl Checks {
     }
 
     /// Reads one piece. If it is unreadable or fails its checksum, the entire path is hashed again.
-    pub(super) fn piece(
+    pub(super) fn read_piece(
         &self,
-        catalog: &Catalog,
-        checked: &Checked,
+        catalog: &PathCatalog,
+        checked: &VerifiedPath,
         number: u64,
     ) -> Option<Vec<u8>> {
-        let piece = checked.archive.piece(number);
-        if piece.is_none() && checked.archive.pieces().contains(&number) {
-            self.state.lock().good.forget(checked.info.path.hash());
-            self.check(catalog, &checked.info, Check::Hash);
+        let piece = checked.file_map.read_piece(number);
+        if piece.is_none() && checked.file_map.piece_numbers().contains(&number) {
+            self.state.lock().passed.forget(checked.info.path.hash());
+            self.check(catalog, &checked.info, CheckLevel::Hash);
         }
         piece
     }
@@ -277,7 +293,7 @@ impl Checks {
         self.state.lock().damaged.keys().cloned().collect()
     }
 
-    pub(super) fn tidy(&self, catalog: &Catalog) {
+    pub(super) fn forget_repaired(&self, catalog: &PathCatalog) {
         self.state
             .lock()
             .damaged
@@ -287,7 +303,7 @@ impl Checks {
 
 const RUNNING_MAX: usize = 16;
 const WAIT_MAX: Duration = Duration::from_millis(100);
-const GOOD: Bounds = Bounds {
+const PASSED_LIMITS: Bounds = Bounds {
     ttl: Duration::from_secs(24 * 3600),
     len_max: 16 << 10,
     weight_max: 32 << 20,

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::nix_store::holds::facts::{
-    Facts, Kind, NoPackageReason, Privacy, Push, Pusher, Quarantined,
+use crate::nix_store::push_policy::attributes::{
+    NoPackageReason, PathAttributes, PathKind, PathPrivacy, PushOptions, PushTool, QuarantineMatch,
 };
 use crate::push_queue::hold::HoldCause;
 
@@ -15,9 +15,9 @@ mod tests;
 
 /// The result of the policy for one path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Decision {
+pub struct PushDecision {
     /// What the push does with the path.
-    pub verdict: Verdict,
+    pub action: PushAction,
     /// The quarantined and private paths that it was built with, up to 32.
     pub bad_inputs: Vec<usize>,
     /// Whether the path itself counts as private.
@@ -29,7 +29,7 @@ pub struct Decision {
 
 /// A push sends a path, leaves it out, or holds it back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PushAction {
     /// The path is uploaded, unless the cache has it.
     #[default]
     Send,
@@ -72,8 +72,8 @@ pub enum Omission {
 }
 
 /// Returns a decision for each of the paths.
-pub fn decide(paths: &[Facts], push: Push) -> Vec<Decision> {
-    let mut graph = Graph::of(paths, push);
+pub fn decide(paths: &[PathAttributes], push: PushOptions) -> Vec<PushDecision> {
+    let mut graph = DecisionGraph::new(paths, push);
     graph.find_tooling();
     graph.leave_out();
     graph.hold_back();
@@ -82,33 +82,33 @@ pub fn decide(paths: &[Facts], push: Push) -> Vec<Decision> {
 }
 
 /// The paths of a push with their reverse edges. Each pass of [`decide`] refines `decisions`.
-struct Graph<'a> {
-    paths: &'a [Facts],
-    push: Push,
+struct DecisionGraph<'a> {
+    paths: &'a [PathAttributes],
+    push: PushOptions,
     /// For each path, those that refer to it.
     referrers: Vec<Vec<usize>>,
     /// For each path, those that were built with it.
     users: Vec<Vec<usize>>,
-    decisions: Vec<Decision>,
+    decisions: Vec<PushDecision>,
 }
 
-impl Graph<'_> {
-    fn of(paths: &[Facts], push: Push) -> Graph<'_> {
+impl DecisionGraph<'_> {
+    fn new(paths: &[PathAttributes], push: PushOptions) -> DecisionGraph<'_> {
         let mut referrers = vec![Vec::new(); paths.len()];
         let mut users = referrers.clone();
-        for (place, path) in paths.iter().enumerate() {
+        for (index, path) in paths.iter().enumerate() {
             for reference in &path.references {
-                referrers[*reference].push(place);
+                referrers[*reference].push(index);
             }
             for input in &path.inputs {
-                users[*input].push(place);
+                users[*input].push(index);
             }
         }
-        let undecided = |path: &Facts| Decision {
+        let undecided = |path: &PathAttributes| PushDecision {
             is_private: path.is_private(push),
-            ..Decision::default()
+            ..PushDecision::default()
         };
-        Graph {
+        DecisionGraph {
             decisions: paths.iter().map(undecided).collect(),
             paths,
             push,
@@ -119,59 +119,61 @@ impl Graph<'_> {
 
     fn find_tooling(&mut self) {
         let paths = self.paths;
-        let is_unpublished = |place: usize| !paths[place].is_public();
+        let is_unpublished = |index: usize| !paths[index].is_public();
         let others = (0..paths.len())
-            .filter(|place| is_unpublished(*place) && !paths[*place].may_be_tooling);
-        let ruled_out = reach(others, |place| {
-            let next = self.referrers[place].iter().chain(&self.users[place]);
+            .filter(|index| is_unpublished(*index) && !paths[*index].may_be_tooling);
+        let ruled_out = reachable_from(others, |index| {
+            let next = self.referrers[index].iter().chain(&self.users[index]);
             next.filter(|next| is_unpublished(**next))
         });
-        for (place, decision) in self.decisions.iter_mut().enumerate() {
-            decision.is_tooling = paths[place].may_be_tooling && !ruled_out.contains(&place);
+        for (index, decision) in self.decisions.iter_mut().enumerate() {
+            decision.is_tooling = paths[index].may_be_tooling && !ruled_out.contains(&index);
         }
     }
 
     fn leave_out(&mut self) {
         let paths = self.paths;
         let mut referrers = VecDeque::new();
-        for (place, path) in paths.iter().enumerate() {
+        for (index, path) in paths.iter().enumerate() {
             let omission = if let Some(omission) = self.omission_of_shell(path) {
-                let verdict = Verdict::LeaveOut(omission);
-                referrers.extend(self.referrers[place].iter().map(|next| (*next, verdict)));
+                let action = PushAction::LeaveOut(omission);
+                referrers.extend(self.referrers[index].iter().map(|next| (*next, action)));
                 omission
             } else if path.is_excluded {
                 Omission::Excluded
-            } else if path.quarantined != Quarantined::No && !path.is_harmful() {
+            } else if path.quarantined != QuarantineMatch::No && !path.is_quarantine_effective() {
                 Omission::Upstream
             } else {
                 continue;
             };
-            self.decisions[place].verdict = Verdict::LeaveOut(omission);
+            self.decisions[index].action = PushAction::LeaveOut(omission);
         }
-        self.spread(referrers);
+        self.propagate(referrers);
     }
 
-    fn omission_of_shell(&self, path: &Facts) -> Option<Omission> {
-        if path.kind != Kind::Shell {
+    fn omission_of_shell(&self, path: &PathAttributes) -> Option<Omission> {
+        if path.kind != PathKind::Shell {
             None
-        } else if self.push.pusher == Pusher::Job {
-            self.own_tree(path).map(Omission::Tree)
+        } else if self.push.command == PushTool::Job {
+            self.unpublished_tree(path).map(Omission::Tree)
         } else {
             Some(Omission::Shell)
         }
     }
 
     /// Finds an unpublished source tree that a shell names, perhaps through a file such as `builtins.toFile` makes.
-    fn own_tree(&self, shell: &Facts) -> Option<usize> {
+    fn unpublished_tree(&self, shell: &PathAttributes) -> Option<usize> {
         let paths = self.paths;
         let named = shell.references.iter().chain(&shell.inputs).copied();
-        let reached = reach(named, |place| {
-            let references = paths[place].references.iter();
-            references.take_while(move |_| matches!(paths[place].kind, Kind::Source | Kind::Shell))
+        let reached = reachable_from(named, |index| {
+            let references = paths[index].references.iter();
+            references.take_while(move |_| {
+                matches!(paths[index].kind, PathKind::Source | PathKind::Shell)
+            })
         });
-        reached.into_iter().find(|place| {
-            let path = &paths[*place];
-            path.kind == Kind::Tree && !path.is_signed && !path.is_source_of_upstream
+        reached.into_iter().find(|index| {
+            let path = &paths[*index];
+            path.kind == PathKind::Tree && !path.is_signed && !path.is_source_of_upstream
         })
     }
 
@@ -182,26 +184,26 @@ impl Graph<'_> {
             HoldCause::Private,
             HoldCause::Unknown,
         ] {
-            let held = (0..self.paths.len())
-                .filter(|place| self.paths[*place].cause(self.push) == Some(cause))
-                .map(|place| (place, hold(cause, place, false)));
-            self.spread(held.collect());
+            let held_back = (0..self.paths.len())
+                .filter(|index| self.paths[*index].hold_back_cause(self.push) == Some(cause))
+                .map(|index| (index, hold_back_action(cause, index, false)));
+            self.propagate(held_back.collect());
         }
         let built_with = self.find_bad_inputs();
-        self.spread(built_with);
+        self.propagate(built_with);
     }
 
     /// Fills in [`PushDecision::bad_inputs`], and returns the builds that are held back because of them.
-    fn find_bad_inputs(&mut self) -> VecDeque<(usize, Verdict)> {
+    fn find_bad_inputs(&mut self) -> VecDeque<(usize, PushAction)> {
         let mut bad: Vec<(usize, HoldCause)> = (0..self.paths.len())
-            .filter_map(|place| Some((place, self.cause_as_input(place)?)))
+            .filter_map(|index| Some((index, self.cause_as_input(index)?)))
             .collect();
         bad.sort_by_key(|(_, cause)| *cause != HoldCause::Quarantined);
-        let mut holds = VecDeque::new();
+        let mut held_back = VecDeque::new();
         // How many bad inputs each path has passed on.
         let mut counts = vec![0; self.paths.len()];
         for (input, cause) in bad {
-            let parts = reach([input], |part| {
+            let parts = reachable_from([input], |part| {
                 let next = self.referrers[part].iter().chain(&self.users[part]);
                 next.filter(|next| counts[**next] < BAD_INPUTS_MAX)
             });
@@ -211,34 +213,34 @@ impl Graph<'_> {
                 if bad_inputs.len() < BAD_INPUTS_MAX {
                     bad_inputs.push(input);
                 }
-                if cause == HoldCause::Quarantined || self.push.pusher != Pusher::Job {
-                    holds.push_back((*build, hold(cause, input, true)));
+                if cause == HoldCause::Quarantined || self.push.command != PushTool::Job {
+                    held_back.push_back((*build, hold_back_action(cause, input, true)));
                 }
             }
             for part in parts {
                 counts[part] += 1;
             }
         }
-        holds
+        held_back
     }
 
     /// Why a path that was built with this one must not be sent.
-    fn cause_as_input(&self, place: usize) -> Option<HoldCause> {
-        let path = &self.paths[place];
-        match path.cause(self.push)? {
+    fn cause_as_input(&self, index: usize) -> Option<HoldCause> {
+        let path = &self.paths[index];
+        match path.hold_back_cause(self.push)? {
             HoldCause::Quarantined => Some(HoldCause::Quarantined),
-            _ if self.decisions[place].is_tooling => None,
-            HoldCause::Unknown if !path.was_held_for => None,
+            _ if self.decisions[index].is_tooling => None,
+            HoldCause::Unknown if !path.has_blocked_build => None,
             cause => Some(cause),
         }
     }
 
     /// Assigns each action to its path, if that is missing and would be sent, and then to the path's referrers.
-    fn spread(&mut self, mut todo: VecDeque<(usize, Verdict)>) {
-        while let Some((place, verdict)) = todo.pop_front() {
-            if self.paths[place].is_missing && self.decisions[place].verdict == Verdict::Send {
-                self.decisions[place].verdict = verdict;
-                todo.extend(self.referrers[place].iter().map(|next| (*next, verdict)));
+    fn propagate(&mut self, mut todo: VecDeque<(usize, PushAction)>) {
+        while let Some((index, action)) = todo.pop_front() {
+            if self.paths[index].is_missing && self.decisions[index].action == PushAction::Send {
+                self.decisions[index].action = action;
+                todo.extend(self.referrers[index].iter().map(|next| (*next, action)));
             }
         }
     }
@@ -246,88 +248,91 @@ impl Graph<'_> {
     /// Leaves out the paths that nothing needs. If a path is not sent, its packages still are, but not its sources.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
-        let verdict = |place: usize| self.decisions[place].verdict;
+        let action = |index: usize| self.decisions[index].action;
         let unless_needed = self.omissions_unless_needed();
-        let stands_alone = |place: &usize| unless_needed[*place].is_none();
+        let is_sent_alone = |index: &usize| unless_needed[*index].is_none();
         let roots = (0..paths.len())
-            .filter(|place| paths[*place].is_queued && self.left_to_other_cache(*place).is_none());
-        let required = reach(roots.clone().filter(stands_alone), |place| {
-            let references = paths[place].references.iter();
-            references.take_while(move |_| !matches!(verdict(place), Verdict::LeaveOut(_)))
+            .filter(|index| paths[*index].is_queued && self.left_to_other_cache(*index).is_none());
+        let required = reachable_from(roots.clone().filter(is_sent_alone), |index| {
+            let references = paths[index].references.iter();
+            references.take_while(move |_| !matches!(action(index), PushAction::LeaveOut(_)))
         });
-        let closure = reach(roots, |place| paths[place].references.iter());
-        let wanted = reach(closure.into_iter().filter(stands_alone), |place| {
-            let references = paths[place].references.iter();
-            references.take_while(move |_| verdict(place) == Verdict::Send)
-        });
-        for (place, path) in paths.iter().enumerate() {
-            let is_needed = match self.decisions[place].verdict {
-                Verdict::HoldBack { .. } => required.contains(&place),
-                Verdict::Send | Verdict::LeaveOut(_) => wanted.contains(&place),
+        let closure = reachable_from(roots, |index| paths[index].references.iter());
+        let reachable_by_sent =
+            reachable_from(closure.into_iter().filter(is_sent_alone), |index| {
+                let references = paths[index].references.iter();
+                references.take_while(move |_| action(index) == PushAction::Send)
+            });
+        for (index, path) in paths.iter().enumerate() {
+            let is_needed = match self.decisions[index].action {
+                PushAction::HoldBack { .. } => required.contains(&index),
+                PushAction::Send | PushAction::LeaveOut(_) => reachable_by_sent.contains(&index),
             };
             if is_needed {
                 continue;
             }
-            let omission = match self.left_to_other_cache(place).or(unless_needed[place]) {
+            let omission = match self.left_to_other_cache(index).or(unless_needed[index]) {
                 Some(omission) if path.is_queued => omission,
                 Some(_) | None => Omission::Unneeded,
             };
-            self.decisions[place].verdict = Verdict::LeaveOut(omission);
+            self.decisions[index].action = PushAction::LeaveOut(omission);
         }
     }
 
     /// For each path, the reason to leave it out unless a sent path refers to it. `None` if it is sent by itself.
     fn omissions_unless_needed(&self) -> Vec<Option<Omission>> {
         let paths = self.paths;
-        let Push {
-            pusher,
+        let PushOptions {
+            command,
             packages_only,
             ..
         } = self.push;
-        let shells = (0..paths.len())
-            .filter(|place| paths[*place].kind == Kind::Shell || paths[*place].is_of_shell);
-        let of_shells = reach(shells, |place| {
-            let references = paths[place].references.iter();
+        let shells = (0..paths.len()).filter(|index| {
+            paths[*index].kind == PathKind::Shell || paths[*index].is_used_by_shell
+        });
+        let of_shells = reachable_from(shells, |index| {
+            let references = paths[index].references.iter();
             references.filter(|next| paths[**next].stays_with_shell())
         });
-        let omission = |(place, path): (usize, &Facts)| match path.kind {
-            Kind::Package | Kind::Download | Kind::Shell => None,
-            Kind::Source | Kind::Tree => {
+        let omission = |(index, path): (usize, &PathAttributes)| match path.kind {
+            PathKind::Package | PathKind::Download | PathKind::Shell => None,
+            PathKind::Source | PathKind::Tree => {
                 // `watch-store` sees a source before the shell that names it.
-                let is_meant = path.is_queued && (pusher != Pusher::StoreWatcher || path.is_signed);
-                if is_meant {
+                let is_intended =
+                    path.is_queued && (command != PushTool::StoreWatcher || path.is_signed);
+                if is_intended {
                     packages_only.then_some(Omission::NoPackage)
                 } else {
                     Some(Omission::Unneeded)
                 }
             }
-            Kind::OtherBuild(_) if pusher == Pusher::Job => None,
-            Kind::OtherBuild(_) if packages_only => {
+            PathKind::OtherBuild(_) if command == PushTool::Job => None,
+            PathKind::OtherBuild(_) if packages_only => {
                 // The result of a test reveals nothing, and spares others the test.
-                let is_sent = path.is_empty && !self.is_held_back(place);
+                let is_sent = path.is_empty && !self.is_held_back(index);
                 (!is_sent).then_some(Omission::NoPackage)
             }
-            Kind::OtherBuild(_) if of_shells.contains(&place) => Some(Omission::OfShell),
-            Kind::OtherBuild(_) => self.private_tool_of(place).map(Omission::UsesPrivate),
+            PathKind::OtherBuild(_) if of_shells.contains(&index) => Some(Omission::OfShell),
+            PathKind::OtherBuild(_) => self.private_tool_of(index).map(Omission::UsesPrivate),
         };
         paths.iter().enumerate().map(omission).collect()
     }
 
-    fn is_held_back(&self, place: usize) -> bool {
-        matches!(self.decisions[place].verdict, Verdict::HoldBack { .. })
+    fn is_held_back(&self, index: usize) -> bool {
+        matches!(self.decisions[index].action, PushAction::HoldBack { .. })
     }
 
     /// The private path that a script or a profile uses. For a profile, an input counts too: it keeps no reference to a
     /// package of which it links nothing.
-    fn private_tool_of(&self, place: usize) -> Option<usize> {
-        let path = &self.paths[place];
-        let prefers_local = path.kind == Kind::OtherBuild(NoPackageReason::PrefersLocal);
-        match self.decisions[place].verdict {
-            Verdict::HoldBack {
+    fn private_tool_of(&self, index: usize) -> Option<usize> {
+        let path = &self.paths[index];
+        let prefers_local = path.kind == PathKind::OtherBuild(NoPackageReason::PrefersLocal);
+        match self.decisions[index].action {
+            PushAction::HoldBack {
                 cause: HoldCause::Private,
                 needed,
                 is_input,
-            } if needed != place && (prefers_local || (path.is_small_text && !is_input)) => {
+            } if needed != index && (prefers_local || (path.is_small_text && !is_input)) => {
                 Some(needed)
             }
             _ => None,
@@ -335,11 +340,11 @@ impl Graph<'_> {
     }
 
     /// Why neither a queued path nor its closure is sent, unless another path needs it.
-    fn left_to_other_cache(&self, place: usize) -> Option<Omission> {
-        let path = &self.paths[place];
-        let decision = &self.decisions[place];
-        let is_held = path.privacy == Privacy::Private { is_held: true };
-        let is_dropped = decision.is_tooling || (is_held && self.push.pusher != Pusher::Job);
+    fn left_to_other_cache(&self, index: usize) -> Option<Omission> {
+        let path = &self.paths[index];
+        let decision = &self.decisions[index];
+        let is_stored = path.privacy == PathPrivacy::Private { is_stored: true };
+        let is_dropped = decision.is_tooling || (is_stored && self.push.command != PushTool::Job);
         if path.is_reserved {
             Some(Omission::Reserved)
         } else if decision.is_private && is_dropped {
@@ -350,23 +355,27 @@ impl Graph<'_> {
     }
 }
 
-impl Facts {
+impl PathAttributes {
     /// Whether the path is left out if only a shell names it. A remote builder has no derivations by which to
     /// distinguish a shell's files from its tools, so it decides by their contents.
     pub(super) fn stays_with_shell(&self) -> bool {
         match self.kind {
-            Kind::OtherBuild(reason) => !reason.is_uncertain() || self.is_small_text,
-            Kind::Package | Kind::Source | Kind::Tree | Kind::Download | Kind::Shell => false,
+            PathKind::OtherBuild(reason) => !reason.is_uncertain() || self.is_small_text,
+            PathKind::Package
+            | PathKind::Source
+            | PathKind::Tree
+            | PathKind::Download
+            | PathKind::Shell => false,
         }
     }
 
     /// Why the path itself must not be sent.
-    fn cause(&self, push: Push) -> Option<HoldCause> {
-        if self.is_harmful() {
+    fn hold_back_cause(&self, push: PushOptions) -> Option<HoldCause> {
+        if self.is_quarantine_effective() {
             Some(HoldCause::Quarantined)
         } else if self.is_private(push) {
             Some(HoldCause::Private)
-        } else if self.privacy == Privacy::Unknown && !self.is_source_of_upstream {
+        } else if self.privacy == PathPrivacy::Unknown && !self.is_source_of_upstream {
             Some(HoldCause::Unknown)
         } else {
             None
@@ -374,32 +383,36 @@ impl Facts {
     }
 
     /// Whether the path counts as private. A reserved build does even before its `exec` has pushed it.
-    fn is_private(&self, push: Push) -> bool {
-        let awaits_private_push =
-            self.is_reserved && !self.is_published && push.is_public && push.pusher != Pusher::Job;
-        let is_private = matches!(self.privacy, Privacy::Private { .. }) || awaits_private_push;
+    fn is_private(&self, push: PushOptions) -> bool {
+        let awaits_private_push = self.is_reserved
+            && !self.is_published
+            && push.is_public
+            && push.command != PushTool::Job;
+        let is_private = matches!(self.privacy, PathPrivacy::Private { .. }) || awaits_private_push;
         is_private && !self.is_source_of_upstream
     }
 
     /// Whether a public cache or an upstream has it.
     fn is_public(&self) -> bool {
-        let is_private = matches!(self.privacy, Privacy::Private { .. });
+        let is_private = matches!(self.privacy, PathPrivacy::Private { .. });
         self.is_source_of_upstream
             || self.is_signed_by_upstream
             || (self.is_published && !is_private)
     }
 
-    fn is_harmful(&self) -> bool {
+    fn is_quarantine_effective(&self) -> bool {
         match self.quarantined {
-            Quarantined::No => false,
-            Quarantined::OtherBytes => !self.is_source_of_upstream && !self.is_signed_by_upstream,
-            Quarantined::TheseBytes => !self.is_source_of_upstream,
+            QuarantineMatch::No => false,
+            QuarantineMatch::OtherBytes => {
+                !self.is_source_of_upstream && !self.is_signed_by_upstream
+            }
+            QuarantineMatch::TheseBytes => !self.is_source_of_upstream,
         }
     }
 }
 
-fn hold(cause: HoldCause, needed: usize, is_input: bool) -> Verdict {
-    Verdict::HoldBack {
+fn hold_back_action(cause: HoldCause, needed: usize, is_input: bool) -> PushAction {
+    PushAction::HoldBack {
         cause,
         needed,
         is_input,
@@ -407,15 +420,15 @@ fn hold(cause: HoldCause, needed: usize, is_input: bool) -> Verdict {
 }
 
 /// The `starts`, and all indices that `next` leads to from them.
-pub fn reach<'a, Next: Iterator<Item = &'a usize>>(
+pub fn reachable_from<'a, Next: Iterator<Item = &'a usize>>(
     starts: impl IntoIterator<Item = usize>,
     next: impl Fn(usize) -> Next,
 ) -> BTreeSet<usize> {
     let mut reached = BTreeSet::new();
     let mut todo: Vec<usize> = starts.into_iter().collect();
-    while let Some(place) = todo.pop() {
-        if reached.insert(place) {
-            todo.extend(next(place));
+    while let Some(index) = todo.pop() {
+        if reached.insert(index) {
+            todo.extend(next(index));
         }
     }
     reached

@@ -9,13 +9,13 @@ use attic_store::{NarHash, PathInfo, StorePath};
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::nix_store::derivation::{inputs, named_outputs, prefers_local, sources};
-use crate::nix_store::holds::facts::Facts;
-use crate::nix_store::input_store::{InputStore, ValidPath};
+use crate::nix_store::push_policy::attributes::PathAttributes;
+use crate::nix_store::reader::{NixStoreReader, ValidPath};
 use crate::push_queue::DirectInputs;
 
 /// A path of a push, or one that it was made with.
 #[derive(Debug)]
-pub struct Input {
+pub struct GatheredPath {
     /// The path.
     pub path: StorePath,
     /// `None` if the contents that were used are unknown, since Nix has deleted or replaced them.
@@ -23,7 +23,7 @@ pub struct Input {
     /// The derivation through which another build has named this path as an input.
     pub derivation: Option<StorePath>,
     /// The attributes that are gathered so far.
-    pub facts: Facts,
+    pub attributes: PathAttributes,
     /// Whether [`PathAttributes::inputs`] is complete.
     pub(super) are_inputs_known: bool,
     /// When the contents were built or, if they are unknown, first used. `None` if that was on another machine.
@@ -32,20 +32,20 @@ pub struct Input {
 
 /// The paths of a push, and their inputs as far as they were followed.
 #[derive(Debug, Default)]
-pub struct Inputs {
+pub struct InputGraph {
     /// The paths, which refer to each other by index. Those of the push come first, in their order.
-    pub all: Vec<Input>,
+    pub paths: Vec<GatheredPath>,
     /// The index of each path, by the path and by whether its contents are known.
-    places: BTreeMap<(StorePath, bool), usize>,
+    indices: BTreeMap<(StorePath, bool), usize>,
     /// The result of every query of the store; `None` for a path that is not valid.
     pub(super) known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
     /// The outputs of the derivations that were read as inputs, by their names.
     outputs: BTreeMap<StorePath, BTreeMap<String, StorePath>>,
     /// The inputs that the queue has saved for builds that are held back. They are used if the derivation is gone.
-    pub(super) remembered: BTreeMap<StorePath, DirectInputs>,
+    pub(super) saved_inputs: BTreeMap<StorePath, DirectInputs>,
 }
 
-impl Input {
+impl GatheredPath {
     /// The NAR hash. Unknown contents get a hash that no build has, so that no clean build vouches for them.
     pub fn nar_hash(&self) -> NarHash {
         let valid = self.valid.as_ref();
@@ -62,7 +62,7 @@ impl Input {
 
     pub(super) fn is_from(&self, upstream: &UpstreamKeys) -> bool {
         let valid = self.valid.as_ref();
-        valid.is_some_and(|valid| valid.is_fetched_with(|name| upstream.has_name(name)))
+        valid.is_some_and(|valid| valid.is_fetched_with_key(|name| upstream.has_name(name)))
     }
 
     pub(super) fn derivations(&self) -> impl Iterator<Item = &StorePath> {
@@ -70,23 +70,23 @@ impl Input {
         deriver.chain(&self.derivation)
     }
 
-    pub(super) fn derivation_text(&self, store: &impl InputStore) -> Option<String> {
+    pub(super) fn derivation_text(&self, store: &impl NixStoreReader) -> Option<String> {
         self.derivations().find_map(|path| store.derivation(path))
     }
 }
 
-impl Inputs {
+impl InputGraph {
     /// Begins with the paths of a push. References to other paths are ignored.
-    pub fn of(paths: Vec<ValidPath>) -> Inputs {
-        let mut inputs = Inputs::default();
+    pub fn from_paths(paths: Vec<ValidPath>) -> InputGraph {
+        let mut inputs = InputGraph::default();
         let paths: Vec<Arc<ValidPath>> = paths.into_iter().map(Arc::new).collect();
         for valid in &paths {
             let known = Some(Arc::clone(valid));
-            inputs.place_of(valid.info.path.clone(), known, None);
+            inputs.index_or_insert(valid.info.path.clone(), known, None);
         }
-        for (input, valid) in inputs.all.iter_mut().zip(paths) {
-            let place = |path: &StorePath| inputs.places.get(&(path.clone(), true)).copied();
-            input.facts.references = valid.info.references.iter().filter_map(place).collect();
+        for (input, valid) in inputs.paths.iter_mut().zip(paths) {
+            let index = |path: &StorePath| inputs.indices.get(&(path.clone(), true)).copied();
+            input.attributes.references = valid.info.references.iter().filter_map(index).collect();
             inputs.known.insert(input.path.clone(), Some(valid));
         }
         inputs
@@ -98,14 +98,15 @@ impl Inputs {
     /// An input with unknown contents can never be found to be published, so its own inputs are followed at once. The
     /// exception is one that only a build on another machine has used, and that cannot be tooling: this store never
     /// needed it.
-    pub(super) fn follow<S: InputStore>(
+    pub(super) fn follow_inputs<S: NixStoreReader>(
         &mut self,
         store: &S,
         round: Range<usize>,
     ) -> Result<Range<usize>, S::Error> {
-        let first = self.all.len();
-        let is_open = |input: &Input| input.valid.is_some() && !input.facts.is_published;
-        let is_followed_at_once = |input: &Input| {
+        let first = self.paths.len();
+        let is_open =
+            |input: &GatheredPath| input.valid.is_some() && !input.attributes.is_published;
+        let is_followed_at_once = |input: &GatheredPath| {
             let is_local = || {
                 input
                     .derivation_text(store)
@@ -113,37 +114,37 @@ impl Inputs {
             };
             input.valid.is_none() && (input.built_at.is_some() || is_local())
         };
-        let mut places: Vec<usize> = round.filter(|place| is_open(&self.all[*place])).collect();
-        while !places.is_empty() {
+        let mut indices: Vec<usize> = round.filter(|index| is_open(&self.paths[*index])).collect();
+        while !indices.is_empty() {
             let mut needs = Vec::new();
-            for place in places {
-                let input = &self.all[place];
+            for index in indices {
+                let input = &self.paths[index];
                 let direct = match input.derivation_text(store) {
                     Some(text) => {
-                        let direct = self.direct(store, &text);
-                        self.all[place].are_inputs_known = has_all_outputs(&direct, &text);
+                        let direct = self.direct_inputs(store, &text);
+                        self.paths[index].are_inputs_known = has_all_outputs(&direct, &text);
                         Some(direct)
                     }
-                    None => self.remembered.get(&input.path).cloned(),
+                    None => self.saved_inputs.get(&input.path).cloned(),
                 };
-                needs.push((place, direct.unwrap_or_default()));
+                needs.push((index, direct.unwrap_or_default()));
             }
             self.load(store, needs.iter().flat_map(|(_, direct)| direct.keys()))?;
-            let round = self.all.len();
+            let round = self.paths.len();
             for (user, direct) in needs {
                 for (path, derivation) in direct {
-                    self.add(user, path, derivation);
+                    self.add_input(user, path, derivation);
                 }
             }
-            places = (round..self.all.len())
-                .filter(|place| is_followed_at_once(&self.all[*place]))
+            indices = (round..self.paths.len())
+                .filter(|index| is_followed_at_once(&self.paths[*index]))
                 .collect();
         }
-        Ok(first..self.all.len())
+        Ok(first..self.paths.len())
     }
 
     /// The direct inputs of derivations, and all that those refer to.
-    pub fn used_by<S: InputStore>(
+    pub fn used_by<S: NixStoreReader>(
         &mut self,
         store: &S,
         derivations: &BTreeSet<StorePath>,
@@ -151,7 +152,7 @@ impl Inputs {
     ) -> Result<BTreeSet<StorePath>, S::Error> {
         let mut used = BTreeSet::new();
         for text in derivations.iter().filter_map(|path| store.derivation(path)) {
-            used.extend(self.direct(store, &text).into_keys());
+            used.extend(self.direct_inputs(store, &text).into_keys());
         }
         used.retain(|path| !except.contains(path));
         self.load(store, used.iter())?;
@@ -165,7 +166,7 @@ impl Inputs {
         Ok(used)
     }
 
-    fn direct(&mut self, store: &impl InputStore, derivation: &str) -> DirectInputs {
+    fn direct_inputs(&mut self, store: &impl NixStoreReader, derivation: &str) -> DirectInputs {
         let store_dir = store.store_dir();
         let parse = |path: &str| StorePath::parse_full(&store_dir, path).ok();
         let mut direct: DirectInputs = sources(derivation)
@@ -190,7 +191,7 @@ impl Inputs {
         direct
     }
 
-    fn load<'a, S: InputStore>(
+    fn load<'a, S: NixStoreReader>(
         &mut self,
         store: &S,
         paths: impl Iterator<Item = &'a StorePath>,
@@ -212,47 +213,47 @@ impl Inputs {
     }
 
     /// Adds an input of the build at `user`, and its runtime closure.
-    fn add(&mut self, user: usize, path: StorePath, derivation: Option<StorePath>) {
-        let used_at = self.all[user].built_at;
+    fn add_input(&mut self, user: usize, path: StorePath, derivation: Option<StorePath>) {
+        let used_at = self.paths[user].built_at;
         let is_replaced = |valid: &ValidPath| {
             valid.info.ca.is_none() && used_at.is_some() && valid.registration.at > used_at
         };
         let valid = self.known.get(&path).cloned().flatten();
         let valid = valid.filter(|valid| !is_replaced(valid));
-        let mut next = self.all.len();
-        let place = self.place_of(path, valid, used_at);
-        self.all[user].facts.inputs.push(place);
-        let input = &mut self.all[place];
+        let mut next = self.paths.len();
+        let index = self.index_or_insert(path, valid, used_at);
+        self.paths[user].attributes.inputs.push(index);
+        let input = &mut self.paths[index];
         input.derivation = input.derivation.take().or(derivation);
-        while let Some(input) = self.all.get(next) {
+        while let Some(input) = self.paths.get(next) {
             let valid = input.valid.clone();
             for reference in valid.iter().flat_map(|valid| &valid.info.references) {
                 let valid = self.known.get(reference).cloned().flatten();
-                let place = self.place_of(reference.clone(), valid, used_at);
-                self.all[next].facts.references.push(place);
+                let index = self.index_or_insert(reference.clone(), valid, used_at);
+                self.paths[next].attributes.references.push(index);
             }
             next += 1;
         }
     }
 
     /// Returns the index of a path, and adds the path if it is new.
-    fn place_of(
+    fn index_or_insert(
         &mut self,
         path: StorePath,
         valid: Option<Arc<ValidPath>>,
         used_at: Option<u64>,
     ) -> usize {
         let key = (path.clone(), valid.is_some());
-        *self.places.entry(key).or_insert_with(|| {
-            self.all.push(Input {
-                facts: Facts::default(),
+        *self.indices.entry(key).or_insert_with(|| {
+            self.paths.push(GatheredPath {
+                attributes: PathAttributes::default(),
                 are_inputs_known: false,
                 derivation: None,
                 built_at: valid.as_ref().map_or(used_at, |valid| valid.built_at()),
                 path,
                 valid,
             });
-            self.all.len() - 1
+            self.paths.len() - 1
         })
     }
 }
@@ -274,7 +275,7 @@ mod tests {
     use attic_store::{StoreDir, StorePathHash};
 
     use super::*;
-    use crate::nix_store::input_store::Registration;
+    use crate::nix_store::reader::PathRegistration;
 
     #[derive(Default)]
     struct FakeStore {
@@ -282,7 +283,7 @@ mod tests {
         valid: BTreeMap<StorePath, ValidPath>,
     }
 
-    impl InputStore for FakeStore {
+    impl NixStoreReader for FakeStore {
         type Error = Infallible;
 
         fn store_dir(&self) -> StoreDir {
@@ -332,7 +333,7 @@ mod tests {
                 signatures: Default::default(),
                 other_lines: Default::default(),
             };
-            let registration = Registration {
+            let registration = PathRegistration {
                 is_ultimate: true,
                 at: Some(at),
             };
@@ -342,16 +343,16 @@ mod tests {
 
         /// The inputs of `app`, with `?` after those whose contents are unknown.
         fn inputs_of_app(&self, published: &[&str]) -> String {
-            let mut inputs = Inputs::of(vec![self.valid[&path("app")].clone()]);
+            let mut inputs = InputGraph::from_paths(vec![self.valid[&path("app")].clone()]);
             let mut names = BTreeSet::new();
             let mut round = 0..1;
             while !round.is_empty() {
-                let Ok(next) = inputs.follow(self, round);
+                let Ok(next) = inputs.follow_inputs(self, round);
                 round = next;
-                for input in &mut inputs.all[round.clone()] {
+                for input in &mut inputs.paths[round.clone()] {
                     let doubt = if input.valid.is_some() { "" } else { "?" };
                     names.insert(format!("{}{doubt}", input.path.name()));
-                    input.facts.is_published = published.contains(&input.path.name());
+                    input.attributes.is_published = published.contains(&input.path.name());
                 }
             }
             Vec::from_iter(names).join(" ")

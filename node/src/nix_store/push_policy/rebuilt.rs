@@ -2,22 +2,24 @@
 //! Automatic pushes hold back the former and send the latter.
 
 use crate::api::quarantine::Quarantine;
-use crate::nix_store::holds::facts::Quarantined;
-use crate::nix_store::input_store::ValidPath;
+use crate::nix_store::push_policy::attributes::QuarantineMatch;
+use crate::nix_store::reader::ValidPath;
 use crate::push_queue::QueueEntry;
 use crate::push_queue::hold::HoldCause;
 
-impl Quarantined {
+impl QuarantineMatch {
     /// Compares this machine's copy with a quarantine. `entry` is the path's entry in the push queue, if it has one.
-    pub fn of(
+    pub fn compare(
         quarantine: Quarantine,
         valid: Option<&ValidPath>,
         entry: Option<&QueueEntry>,
-    ) -> Quarantined {
+    ) -> QuarantineMatch {
         match valid {
-            Some(valid) if is_built_since(valid, entry, quarantine) => Quarantined::No,
-            Some(_) if quarantine.is_of_these_contents == Some(false) => Quarantined::OtherBytes,
-            Some(_) | None => Quarantined::TheseBytes,
+            Some(valid) if is_built_since(valid, entry, quarantine) => QuarantineMatch::No,
+            Some(_) if quarantine.is_of_these_contents == Some(false) => {
+                QuarantineMatch::OtherBytes
+            }
+            Some(_) | None => QuarantineMatch::TheseBytes,
         }
     }
 }
@@ -52,14 +54,14 @@ mod tests {
     use attic_store::{NarHash, PathInfo, SecretKey, StorePath};
 
     use super::*;
-    use crate::nix_store::input_store::Registration;
+    use crate::nix_store::reader::PathRegistration;
     use crate::push_queue::hold::Hold;
 
     #[test]
     fn only_a_build_from_after_the_quarantine_is_new() {
         let path: StorePath = format!("{:032}-a", 0).parse().unwrap();
         let stored = |is_ultimate, at| ValidPath {
-            registration: Registration {
+            registration: PathRegistration {
                 is_ultimate,
                 at: Some(at),
             },

@@ -3,7 +3,7 @@
 
 /// The command that pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pusher {
+pub enum PushTool {
     /// The service, or `queue`.
     Queue,
     /// `watch-store`, which queues sources too.
@@ -14,9 +14,9 @@ pub enum Pusher {
 
 /// The properties of a push that apply to all of its paths.
 #[derive(Clone, Copy, Debug)]
-pub struct Push {
+pub struct PushOptions {
     /// The command that pushes.
-    pub pusher: Pusher,
+    pub command: PushTool,
     /// Whether the cache is public.
     pub is_public: bool,
     /// Whether `--packages-only` is set.
@@ -25,13 +25,13 @@ pub struct Push {
 
 /// All that the policy knows about one path. The default is a public path that the cache has.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub struct PathAttributes {
     /// The paths that it refers to.
     pub references: Vec<usize>,
     /// The paths that it was built with. Empty if it is published.
     pub inputs: Vec<usize>,
     /// The sort of path.
-    pub kind: Kind,
+    pub kind: PathKind,
     /// Whether it consists of at most 128 KiB of text and links.
     pub is_small_text: bool,
     /// Whether it is an empty file or directory without references, as the result of a test is.
@@ -39,13 +39,13 @@ pub struct Facts {
     /// Whether it is small text with known inputs. It then counts as tooling, such as a setup hook, if those allow.
     pub may_be_tooling: bool,
     /// Whether the derivation of a shell names it, perhaps through other builds that are not packages.
-    pub is_of_shell: bool,
+    pub is_used_by_shell: bool,
     /// Whether it has a signature. A source without one has never left this machine.
     pub is_signed: bool,
     /// Whether it comes from a private cache.
-    pub privacy: Privacy,
+    pub privacy: PathPrivacy,
     /// Whether the cache has quarantined it.
-    pub quarantined: Quarantined,
+    pub quarantined: QuarantineMatch,
     /// Whether it is in the batch, and not only needed by such a path.
     pub is_queued: bool,
     /// Whether the push would have to upload it.
@@ -57,7 +57,7 @@ pub struct Facts {
     /// Whether it was built by a command that pushes it by itself.
     pub is_reserved: bool,
     /// Whether an earlier attempt has held a build back because of this input.
-    pub was_held_for: bool,
+    pub has_blocked_build: bool,
     /// Whether it has a public upstream's verified signature.
     pub is_signed_by_upstream: bool,
     /// Whether a path with that signature refers to it, and its contents match its name.
@@ -66,7 +66,7 @@ pub struct Facts {
 
 /// The sorts of paths that have rules of their own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Kind {
+pub enum PathKind {
     /// A build whose `src` or `srcs` is source code, and that Nix does not prefer to run locally.
     #[default]
     Package,
@@ -121,7 +121,7 @@ impl NoPackageReason {
 
 /// Whether a path comes from a private cache, according to the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Privacy {
+pub enum PathPrivacy {
     /// The cache's readers may see it.
     #[default]
     Public,
@@ -130,13 +130,13 @@ pub enum Privacy {
     /// A private cache has stored or signed it.
     Private {
         /// Whether such a cache has it now.
-        is_held: bool,
+        is_stored: bool,
     },
 }
 
 /// Whether this machine's copy of a path has the contents that were quarantined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Quarantined {
+pub enum QuarantineMatch {
     /// There is no quarantine, or Nix has built the path again since.
     #[default]
     No,

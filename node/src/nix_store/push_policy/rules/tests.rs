@@ -3,7 +3,7 @@
 //! A situation lists paths, separated by `;`. Each has a name and then words for its attributes: `>x` refers to x, and
 //! `+x` was built with x. A path is missing from the cache unless it is `cached` or `upstream`.
 
-use super::Pusher::{Job, Queue, StoreWatcher};
+use super::PushTool::{Job, Queue, StoreWatcher};
 use super::*;
 
 #[test]
@@ -234,7 +234,7 @@ fn a_laptop_sends_only_the_packages_of_a_shell() {
 
 #[test]
 fn with_packages_only_any_other_path_goes_only_with_a_sent_package() {
-    let push = Push {
+    let push = PushOptions {
         packages_only: true,
         ..push_by(Queue)
     };
@@ -274,7 +274,7 @@ fn with_packages_only_any_other_path_goes_only_with_a_sent_package() {
 
 #[test]
 fn with_packages_only_an_empty_output_is_sent_unless_it_would_be_held_back() {
-    let push = Push {
+    let push = PushOptions {
         packages_only: true,
         ..push_by(Queue)
     };
@@ -401,47 +401,50 @@ fn a_quarantined_input_is_found_among_any_number_of_private_ones() {
 }
 
 #[track_caller]
-fn check(rows: &[(Pusher, &str, &str)]) {
-    for (pusher, situation, expected) in rows {
+fn check(rows: &[(PushTool, &str, &str)]) {
+    for (command, situation, expected) in rows {
         assert_eq!(
-            outcome(push_by(*pusher), situation),
+            outcome(push_by(*command), situation),
             *expected,
             "{situation}"
         );
     }
 }
 
-fn push_by(pusher: Pusher) -> Push {
-    Push {
-        pusher,
+fn push_by(command: PushTool) -> PushOptions {
+    PushOptions {
+        command,
         is_public: true,
         packages_only: false,
     }
 }
 
 /// Describes the actions, except for paths that the cache has or that nothing needs.
-fn outcome(push: Push, situation: &str) -> String {
+fn outcome(push: PushOptions, situation: &str) -> String {
     let lines: Vec<Vec<&str>> = situation
         .split(';')
         .map(|line| line.split_whitespace().collect())
         .collect();
     let names: Vec<&str> = lines.iter().map(|words| words[0]).collect();
-    let paths: Vec<Facts> = lines.iter().map(|words| facts(words, &names)).collect();
-    let mut verdicts = Vec::new();
-    for (place, decision) in decide(&paths, push).into_iter().enumerate() {
-        let verdict = match decision.verdict {
-            Verdict::Send if !paths[place].is_missing => continue,
-            Verdict::LeaveOut(Omission::Unneeded) => continue,
-            Verdict::Send => match decision.bad_inputs.first() {
+    let paths: Vec<PathAttributes> = lines
+        .iter()
+        .map(|words| parse_attributes(words, &names))
+        .collect();
+    let mut actions = Vec::new();
+    for (index, decision) in decide(&paths, push).into_iter().enumerate() {
+        let action = match decision.action {
+            PushAction::Send if !paths[index].is_missing => continue,
+            PushAction::LeaveOut(Omission::Unneeded) => continue,
+            PushAction::Send => match decision.bad_inputs.first() {
                 Some(input) => format!("sent(+{})", names[*input]),
                 None => "sent".to_owned(),
             },
-            Verdict::LeaveOut(Omission::Tree(tree)) => format!("Tree({})", names[tree]),
-            Verdict::LeaveOut(Omission::UsesPrivate(tool)) => {
+            PushAction::LeaveOut(Omission::Tree(tree)) => format!("Tree({})", names[tree]),
+            PushAction::LeaveOut(Omission::UsesPrivate(tool)) => {
                 format!("UsesPrivate({})", names[tool])
             }
-            Verdict::LeaveOut(omission) => format!("{omission:?}"),
-            Verdict::HoldBack {
+            PushAction::LeaveOut(omission) => format!("{omission:?}"),
+            PushAction::HoldBack {
                 cause,
                 needed,
                 is_input,
@@ -450,52 +453,54 @@ fn outcome(push: Push, situation: &str) -> String {
                 format!("{cause:?}({mark}{})", names[needed])
             }
         };
-        verdicts.push(format!("{} {verdict}", names[place]));
+        actions.push(format!("{} {action}", names[index]));
     }
-    verdicts.join(", ")
+    actions.join(", ")
 }
 
-fn facts(words: &[&str], names: &[&str]) -> Facts {
-    let place = |name: &str| names.iter().position(|known| *known == name).unwrap();
-    let mut facts = Facts::default();
+fn parse_attributes(words: &[&str], names: &[&str]) -> PathAttributes {
+    let index_of = |name: &str| names.iter().position(|known| *known == name).unwrap();
+    let mut attributes = PathAttributes::default();
     for word in &words[1..] {
         match *word {
-            "queued" => facts.is_queued = true,
-            "cached" => facts.is_published = true,
-            "upstream" => facts.is_signed_by_upstream = true,
-            "of-upstream" => facts.is_source_of_upstream = true,
-            "excluded" => facts.is_excluded = true,
-            "reserved" => facts.is_reserved = true,
-            "held-for" => facts.was_held_for = true,
-            "source" => facts.kind = Kind::Source,
-            "tree" => facts.kind = Kind::Tree,
-            "download" => facts.kind = Kind::Download,
-            "no-src" => facts.kind = Kind::OtherBuild(NoPackageReason::NoSrc),
-            "local" => facts.kind = Kind::OtherBuild(NoPackageReason::PrefersLocal),
-            "remote" => facts.kind = Kind::OtherBuild(NoPackageReason::MissingDerivation),
+            "queued" => attributes.is_queued = true,
+            "cached" => attributes.is_published = true,
+            "upstream" => attributes.is_signed_by_upstream = true,
+            "of-upstream" => attributes.is_source_of_upstream = true,
+            "excluded" => attributes.is_excluded = true,
+            "reserved" => attributes.is_reserved = true,
+            "held-for" => attributes.has_blocked_build = true,
+            "source" => attributes.kind = PathKind::Source,
+            "tree" => attributes.kind = PathKind::Tree,
+            "download" => attributes.kind = PathKind::Download,
+            "no-src" => attributes.kind = PathKind::OtherBuild(NoPackageReason::NoSrc),
+            "local" => attributes.kind = PathKind::OtherBuild(NoPackageReason::PrefersLocal),
+            "remote" => attributes.kind = PathKind::OtherBuild(NoPackageReason::MissingDerivation),
             "generated" | "script" => {
-                facts.kind = Kind::OtherBuild(NoPackageReason::NoSrc);
-                facts.is_small_text = true;
-                facts.may_be_tooling = *word == "script";
+                attributes.kind = PathKind::OtherBuild(NoPackageReason::NoSrc);
+                attributes.is_small_text = true;
+                attributes.may_be_tooling = *word == "script";
             }
             "text" => {
-                facts.is_small_text = true;
-                facts.may_be_tooling = true;
+                attributes.is_small_text = true;
+                attributes.may_be_tooling = true;
             }
-            "empty" => facts.is_empty = true,
-            "of-shell" => facts.is_of_shell = true,
-            "fetched" => facts.is_signed = true,
-            "shell" => facts.kind = Kind::Shell,
-            "unknown" => facts.privacy = Privacy::Unknown,
-            "held" => facts.privacy = Privacy::Private { is_held: true },
-            "was-private" => facts.privacy = Privacy::Private { is_held: false },
-            "quarantined" => facts.quarantined = Quarantined::TheseBytes,
-            "other-bytes" => facts.quarantined = Quarantined::OtherBytes,
-            _ if word.starts_with('>') => facts.references.push(place(&word[1..])),
-            _ => facts.inputs.push(place(word.strip_prefix('+').unwrap())),
+            "empty" => attributes.is_empty = true,
+            "of-shell" => attributes.is_used_by_shell = true,
+            "fetched" => attributes.is_signed = true,
+            "shell" => attributes.kind = PathKind::Shell,
+            "unknown" => attributes.privacy = PathPrivacy::Unknown,
+            "held" => attributes.privacy = PathPrivacy::Private { is_stored: true },
+            "was-private" => attributes.privacy = PathPrivacy::Private { is_stored: false },
+            "quarantined" => attributes.quarantined = QuarantineMatch::TheseBytes,
+            "other-bytes" => attributes.quarantined = QuarantineMatch::OtherBytes,
+            _ if word.starts_with('>') => attributes.references.push(index_of(&word[1..])),
+            _ => attributes
+                .inputs
+                .push(index_of(word.strip_prefix('+').unwrap())),
         }
     }
-    facts.is_published |= facts.is_signed_by_upstream;
-    facts.is_missing = !facts.is_published;
-    facts
+    attributes.is_published |= attributes.is_signed_by_upstream;
+    attributes.is_missing = !attributes.is_published;
+    attributes
 }

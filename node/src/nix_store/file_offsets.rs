@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
 /// The byte range of each non-empty file in one NAR.
-pub(super) struct FilePlaces {
+pub(super) struct FileOffsets {
     /// The files in the order of the NAR.
     files: Vec<(FileKey, Range<u64>)>,
     by_key: HashMap<FileKey, usize>,
@@ -16,38 +16,41 @@ pub(super) struct FilePlaces {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct FileKey {
     /// A hash of its path without digits, since many names have the version in them.
-    name: u64,
+    name_hash: u64,
     /// The number of earlier files with that hash.
     rank: u32,
 }
 
-impl FilePlaces {
+impl FileOffsets {
     /// Takes the path of each file below the root, and the range of its contents in the NAR.
-    pub(super) fn new<'a>(files: impl Iterator<Item = (&'a [u8], Range<u64>)>) -> FilePlaces {
-        let mut places = FilePlaces {
+    pub(super) fn new<'a>(files: impl Iterator<Item = (&'a [u8], Range<u64>)>) -> FileOffsets {
+        let mut offsets = FileOffsets {
             files: Vec::new(),
             by_key: HashMap::new(),
         };
         let mut counts = HashMap::<u64, u32>::new();
-        for (path, place) in files.filter(|(_, place)| !place.is_empty()) {
+        for (path, range) in files.filter(|(_, range)| !range.is_empty()) {
             let mut hasher = DefaultHasher::new();
             for byte in path.iter().filter(|byte| !byte.is_ascii_digit()) {
                 byte.hash(&mut hasher);
             }
-            let name = hasher.finish();
-            let count = counts.entry(name).or_default();
-            let key = FileKey { name, rank: *count };
+            let name_hash = hasher.finish();
+            let count = counts.entry(name_hash).or_default();
+            let key = FileKey {
+                name_hash,
+                rank: *count,
+            };
             *count += 1;
-            places.by_key.insert(key, places.files.len());
-            places.files.push((key, place));
+            offsets.by_key.insert(key, offsets.files.len());
+            offsets.files.push((key, range));
         }
-        places
+        offsets
     }
 
     /// Where `piece` would begin in `base`. `None` if the base has none of its files.
     ///
     /// Of the files that both have, the one with the most bytes in the piece decides.
-    pub(super) fn start_in(&self, base: &FilePlaces, piece: Range<u64>) -> Option<u64> {
+    pub(super) fn start_in(&self, base: &FileOffsets, piece: Range<u64>) -> Option<u64> {
         let overlap = |file: &Range<u64>| file.start.max(piece.start)..file.end.min(piece.end);
         let first = self
             .files
@@ -72,23 +75,23 @@ mod tests {
     use super::*;
 
     /// Files with these lengths, without gaps.
-    fn places(files: &[(&str, u64)]) -> FilePlaces {
+    fn offsets(files: &[(&str, u64)]) -> FileOffsets {
         let mut end = 0;
-        FilePlaces::new(files.iter().map(|(name, len)| {
+        FileOffsets::new(files.iter().map(|(name_hash, len)| {
             end += len;
-            (name.as_bytes(), end - len..end)
+            (name_hash.as_bytes(), end - len..end)
         }))
     }
 
     #[test]
     fn a_piece_is_found_by_its_files_whatever_has_grown_before_it() {
-        let old = places(&[
+        let old = offsets(&[
             ("bin", 100),
             ("1.sql", 50),
             ("2.sql", 50),
             ("lib-1.9.so", 400),
         ]);
-        let new = places(&[
+        let new = offsets(&[
             ("added", 1000),
             ("bin", 200),
             ("empty", 0),

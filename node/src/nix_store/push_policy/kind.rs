@@ -7,75 +7,77 @@ use std::{fs, io};
 
 use attic_store::{PathInfo, StorePath};
 
-use crate::nix_store::derivation::{download, inputs, is_shell, prefers_local};
-use crate::nix_store::holds::facts::{Facts, Kind, NoPackageReason};
-use crate::nix_store::holds::inputs::{Input, Inputs};
-use crate::nix_store::holds::package::{PackageCheck, is_directory};
-use crate::nix_store::input_store::{InputStore, ValidPath};
+use crate::nix_store::derivation::{fixed_output_path, inputs, is_shell, prefers_local};
+use crate::nix_store::push_policy::attributes::{NoPackageReason, PathAttributes, PathKind};
+use crate::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
+use crate::nix_store::push_policy::package::{PackageDetector, is_directory};
+use crate::nix_store::reader::{NixStoreReader, ValidPath};
 
 /// Classifies the paths of one Nix store.
-pub struct Classifier<'a, S> {
+pub struct PathClassifier<'a, S> {
     store: &'a S,
-    packages: PackageCheck<'a, S>,
+    packages: PackageDetector<'a, S>,
 }
 
-impl<'a, S: InputStore> Classifier<'a, S> {
+impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
     /// Creates a classifier without reading anything yet.
     pub fn new(store: &'a S) -> Self {
-        Classifier::for_inputs(store, &Inputs::default())
+        PathClassifier::for_inputs(store, &InputGraph::default())
     }
 
     /// Creates a classifier that does not query the store again for the paths that `inputs` has loaded.
-    pub(super) fn for_inputs(store: &'a S, inputs: &Inputs) -> Self {
-        Classifier {
+    pub(super) fn for_inputs(store: &'a S, inputs: &InputGraph) -> Self {
+        PathClassifier {
             store,
-            packages: PackageCheck::new(store, inputs.known.clone()),
+            packages: PackageDetector::new(store, inputs.known.clone()),
         }
     }
 
     /// Sets the kind of a path, and the attributes that depend on its files.
-    pub(super) fn classify(&mut self, input: &mut Input) {
+    pub(super) fn classify(&mut self, input: &mut GatheredPath) {
         let text = input.derivation_text(self.store);
         let valid = input.valid.as_deref();
         let is_text = match valid {
             Some(valid) => self.is_small_text(&valid.info),
             // Nix has collected the path. If it blocked a build before that, it was not tooling.
-            None => text.as_deref().is_some_and(prefers_local) && !input.facts.was_held_for,
+            None => {
+                text.as_deref().is_some_and(prefers_local) && !input.attributes.has_blocked_build
+            }
         };
         let kind = match (valid, &text) {
-            (Some(valid), _) if self.has_build_variables(&valid.info) => Kind::Shell,
-            (_, Some(text)) => self.of_derivation(text),
-            (Some(valid), None) => self.without_derivation(valid),
-            (None, None) => Kind::OtherBuild(NoPackageReason::MissingDerivation),
+            (Some(valid), _) if self.has_build_variables(&valid.info) => PathKind::Shell,
+            (_, Some(text)) => self.classify_derivation(text),
+            (Some(valid), None) => self.classify_without_derivation(valid),
+            (None, None) => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
         };
-        input.facts.kind = kind;
-        input.facts.is_small_text = is_text;
-        input.facts.is_empty = valid.is_some_and(|valid| self.is_empty(&valid.info));
-        input.facts.may_be_tooling = match kind {
-            Kind::Source => is_text,
-            Kind::Package | Kind::OtherBuild(_) => is_text && input.are_inputs_known,
-            Kind::Tree | Kind::Download | Kind::Shell => false,
+        input.attributes.kind = kind;
+        input.attributes.is_small_text = is_text;
+        input.attributes.is_empty = valid.is_some_and(|valid| self.is_empty(&valid.info));
+        input.attributes.may_be_tooling = match kind {
+            PathKind::Source => is_text,
+            PathKind::Package | PathKind::OtherBuild(_) => is_text && input.are_inputs_known,
+            PathKind::Tree | PathKind::Download | PathKind::Shell => false,
         };
     }
 
     /// The kind of a valid path, and the attributes that depend on its files.
-    pub fn facts_of(&mut self, valid: ValidPath) -> Facts {
-        let mut input = Inputs::of(vec![valid]).all.swap_remove(0);
+    pub fn attributes_of(&mut self, valid: ValidPath) -> PathAttributes {
+        let mut input = InputGraph::from_paths(vec![valid]).paths.swap_remove(0);
         self.classify(&mut input);
-        input.facts
+        input.attributes
     }
 
     /// The kind of all outputs of a derivation, whether they are built or not.
-    pub fn of_derivation(&mut self, derivation: &str) -> Kind {
+    pub fn classify_derivation(&mut self, derivation: &str) -> PathKind {
         if is_shell(derivation) {
-            return Kind::Shell;
+            return PathKind::Shell;
         }
-        if download(derivation).is_some() {
-            return Kind::Download;
+        if fixed_output_path(derivation).is_some() {
+            return PathKind::Download;
         }
         match self.packages.check(derivation) {
-            Ok(()) => Kind::Package,
-            Err(reason) => Kind::OtherBuild(reason),
+            Ok(()) => PathKind::Package,
+            Err(reason) => PathKind::OtherBuild(reason),
         }
     }
 
@@ -95,17 +97,17 @@ impl<'a, S: InputStore> Classifier<'a, S> {
             round.clear();
             for user in users {
                 let text = self.store.derivation(&user).unwrap_or_default();
-                match self.of_derivation(&text) {
-                    Kind::Shell => todo.extend(self.input_derivations(&text)),
-                    Kind::OtherBuild(reason) if !reason.is_uncertain() => {
+                match self.classify_derivation(&text) {
+                    PathKind::Shell => todo.extend(self.input_derivations(&text)),
+                    PathKind::OtherBuild(reason) if !reason.is_uncertain() => {
                         inputs_of.insert(user.clone(), self.input_derivations(&text));
                         round.insert(user);
                     }
-                    Kind::OtherBuild(_)
-                    | Kind::Package
-                    | Kind::Download
-                    | Kind::Source
-                    | Kind::Tree => {}
+                    PathKind::OtherBuild(_)
+                    | PathKind::Package
+                    | PathKind::Download
+                    | PathKind::Source
+                    | PathKind::Tree => {}
                 }
             }
         }
@@ -119,15 +121,17 @@ impl<'a, S: InputStore> Classifier<'a, S> {
 
     /// Classifies a source, or a build whose derivation is missing from this store. Without the derivation, a download
     /// cannot be distinguished from the output of a content-addressed derivation.
-    fn without_derivation(&self, valid: &ValidPath) -> Kind {
+    fn classify_without_derivation(&self, valid: &ValidPath) -> PathKind {
         let is_directory = is_directory(&self.store.location(&valid.info.path));
         let is_addressed = valid.is_content_addressed(&self.store.store_dir());
         match &valid.info.deriver {
-            None if is_addressed && is_directory => Kind::Tree,
-            None if is_addressed => Kind::Source,
+            None if is_addressed && is_directory => PathKind::Tree,
+            None if is_addressed => PathKind::Source,
             // `nix develop` names its derivation this way. Other outputs with such a name are directories.
-            Some(deriver) if deriver.name().ends_with("-env.drv") && !is_directory => Kind::Shell,
-            _ => Kind::OtherBuild(NoPackageReason::MissingDerivation),
+            Some(deriver) if deriver.name().ends_with("-env.drv") && !is_directory => {
+                PathKind::Shell
+            }
+            _ => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
         }
     }
 

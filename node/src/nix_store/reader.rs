@@ -7,7 +7,7 @@ use attic_store::{NarHash, PathInfo, StoreDir, StorePath, StorePathHash};
 
 /// How a path came into a Nix store. The default means that this is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Registration {
+pub struct PathRegistration {
     /// Whether this store's Nix has built it.
     pub is_ultimate: bool,
     /// When it became valid, in seconds since 1970.
@@ -20,11 +20,11 @@ pub struct ValidPath {
     /// Metadata from Nix's database.
     pub info: PathInfo,
     /// How it came there.
-    pub registration: Registration,
+    pub registration: PathRegistration,
 }
 
 /// Reads derivations and valid paths from the Nix store in which the builds were made. Its methods block.
-pub trait InputStore {
+pub trait NixStoreReader {
     /// The store cannot be read.
     type Error;
 
@@ -47,9 +47,10 @@ pub trait InputStore {
 impl ValidPath {
     /// Whether Nix has fetched the path with a signature whose key name `is_accepted`. Nix has verified that signature,
     /// and doing so again for a thousand inputs would slow each push.
-    pub fn is_fetched_with(&self, is_meant: impl Fn(&str) -> bool) -> bool {
+    pub fn is_fetched_with_key(&self, is_accepted: impl Fn(&str) -> bool) -> bool {
         let mut signatures = self.info.signatures.iter();
-        !self.registration.is_ultimate && signatures.any(|signature| is_meant(signature.key_name()))
+        !self.registration.is_ultimate
+            && signatures.any(|signature| is_accepted(signature.key_name()))
     }
 
     /// Whether no other contents could have this path. Nix takes the content address of a signed

@@ -1,0 +1,204 @@
+//! Gathers the [`PathAttributes`] of the paths of an automatic push and of their build inputs. Blocks on the Nix store.
+//!
+//! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
+//! [`PathLookup`] for each. The inputs of the paths that are not published yet make the next round.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use attic_store::StorePath;
+
+use crate::api::path_filter::UpstreamKeys;
+use crate::api::quarantine::Quarantine;
+use crate::nix_store::push_policy::attributes::{
+    PathAttributes, PathKind, PathPrivacy, PushOptions, PushTool, QuarantineMatch,
+};
+use crate::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
+use crate::nix_store::push_policy::kind::PathClassifier;
+use crate::nix_store::push_policy::rules::{PushDecision, decide};
+use crate::nix_store::reader::NixStoreReader;
+use crate::push_queue::QueueEntry;
+use crate::push_queue::reservations::ExecReservations;
+
+/// What the node knows about one path.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PathLookup {
+    /// Whether it comes from a private cache.
+    pub privacy: PathPrivacy,
+    /// Whether the cache or an upstream has these contents.
+    pub is_published: bool,
+    /// Its quarantine in the cache.
+    pub quarantine: Option<Quarantine>,
+}
+
+/// Collects the attributes for one push. Call `apply_lookups` until `next_round` is empty, then `finish` and `decide`.
+pub struct InputReader {
+    /// The paths, with their attributes.
+    pub inputs: InputGraph,
+    /// The keys of the public upstreams.
+    pub upstream: UpstreamKeys,
+    /// The builds that another command will push.
+    pub reservations: Option<ExecReservations>,
+    push: PushOptions,
+    /// The paths at smaller indices are the closure of the push. The rest are only build inputs.
+    closure_len: usize,
+    next_round: Range<usize>,
+    entries: BTreeMap<StorePath, QueueEntry>,
+}
+
+impl InputReader {
+    /// `inputs` has the closure of the push, and says which paths are queued, missing and excluded.
+    pub fn new(inputs: InputGraph, push: PushOptions, upstream: UpstreamKeys) -> InputReader {
+        InputReader {
+            closure_len: inputs.paths.len(),
+            next_round: 0..inputs.paths.len(),
+            reservations: None,
+            entries: BTreeMap::new(),
+            inputs,
+            upstream,
+            push,
+        }
+    }
+
+    /// Adds what earlier attempts have found out about a path in the queue.
+    pub fn add_queue_entry(&mut self, path: &StorePath, entry: &QueueEntry) {
+        self.inputs
+            .saved_inputs
+            .insert(path.clone(), entry.held_for.clone());
+        self.entries.insert(path.clone(), entry.clone());
+    }
+
+    /// The paths to look up at the node. The list is empty once all inputs are found.
+    pub fn next_round(&self) -> &[GatheredPath] {
+        &self.inputs.paths[self.next_round.clone()]
+    }
+
+    /// Takes one lookup for each path of the [current round](Self::next_round), and finds the next round.
+    pub fn apply_lookups<S: NixStoreReader>(
+        &mut self,
+        store: &S,
+        lookups: Vec<PathLookup>,
+    ) -> Result<(), S::Error> {
+        let round = self.next_round.clone();
+        for (input, lookup) in self.inputs.paths[round.clone()].iter_mut().zip(lookups) {
+            input.attributes.privacy = lookup.privacy;
+            input.attributes.is_published = lookup.is_published || input.is_from(&self.upstream);
+            if let Some(quarantine) = lookup.quarantine {
+                let entry = if input.attributes.is_queued {
+                    self.entries.get(&input.path)
+                } else {
+                    None
+                };
+                input.attributes.quarantined =
+                    QuarantineMatch::compare(quarantine, input.valid.as_deref(), entry);
+            }
+            if let Some(reservations) = &self.reservations {
+                let is_reserved = reservations.covers(&input.path, input.derivations().next());
+                input.attributes.is_reserved = is_reserved;
+            }
+        }
+        self.next_round = self.inputs.follow_inputs(store, round)?;
+        Ok(())
+    }
+
+    /// Adds the attributes that come from the Nix store. Call it after the last round.
+    pub fn finish<S: NixStoreReader>(&mut self, store: &S) -> Result<(), S::Error> {
+        let blocking_inputs: BTreeSet<&StorePath> = self
+            .entries
+            .values()
+            .flat_map(|entry| entry.held_for.keys())
+            .collect();
+        let mut classifier = PathClassifier::for_inputs(store, &self.inputs);
+        for (index, input) in self.inputs.paths.iter_mut().enumerate() {
+            let valid = input.valid.as_ref();
+            input.attributes.is_signed =
+                valid.is_some_and(|valid| !valid.info.signatures.is_empty());
+            input.attributes.has_blocked_build = blocking_inputs.contains(&input.path);
+            // Most paths are published packages, and reading them would slow each push.
+            let is_only_input = index >= self.closure_len && input.derivations().next().is_some();
+            let may_skip =
+                input.is_from(&self.upstream) || (is_only_input && input.attributes.is_published);
+            if !may_skip {
+                classifier.classify(input);
+            }
+        }
+        if self.push.command != PushTool::Job && !self.push.packages_only {
+            self.find_files_of_shells(store, classifier)?;
+        }
+        self.verify_upstream_signatures(store);
+        Ok(())
+    }
+
+    /// Records that a public upstream has signed the path at `index`, with these contents if they are known.
+    pub fn record_found_upstream(&mut self, index: usize) {
+        let input = &mut self.inputs.paths[index];
+        input.attributes.privacy = PathPrivacy::Public;
+        input.attributes.is_published = true;
+        if input.valid.is_some() {
+            input.attributes.inputs.clear();
+        }
+    }
+
+    /// Returns a decision for each of the paths.
+    pub fn decide(&self) -> Vec<PushDecision> {
+        let attributes: Vec<PathAttributes> = self
+            .inputs
+            .paths
+            .iter()
+            .map(|input| input.attributes.clone())
+            .collect();
+        decide(&attributes, self.push)
+    }
+
+    fn find_files_of_shells<S: NixStoreReader>(
+        &mut self,
+        store: &S,
+        mut classifier: PathClassifier<S>,
+    ) -> Result<(), S::Error> {
+        let closure = &mut self.inputs.paths[..self.closure_len];
+        let derivations = closure
+            .iter()
+            .filter(|input| input.attributes.stays_with_shell() && input.attributes.is_queued)
+            .flat_map(GatheredPath::derivations)
+            .filter(|derivation| store.location(derivation).exists());
+        let named = classifier.named_by_shells(derivations.cloned().collect())?;
+        for input in closure {
+            let is_named = input.derivations().any(|path| named.contains(path));
+            input.attributes.is_used_by_shell = is_named;
+        }
+        Ok(())
+    }
+
+    /// Verifies the upstream signatures that may change a decision. Verifying all would slow each push.
+    fn verify_upstream_signatures(&mut self, store: &impl NixStoreReader) {
+        let store_dir = store.store_dir();
+        let all = &mut self.inputs.paths;
+        let is_suspect = |attributes: &PathAttributes| {
+            attributes.privacy != PathPrivacy::Public
+                || attributes.quarantined != QuarantineMatch::No
+                || attributes.is_reserved
+                || !attributes.is_published
+                || attributes.kind == PathKind::Tree
+        };
+        for index in 0..all.len() {
+            let mut references = all[index].attributes.references.clone();
+            references.retain(|reference| *reference != index);
+            if let Some(valid) = &all[index].valid
+                && all[index].attributes.is_signed
+                && references
+                    .iter()
+                    .chain([&index])
+                    .any(|index| is_suspect(&all[*index].attributes))
+                && !matches!(all[index].attributes.privacy, PathPrivacy::Private { .. })
+                && self.upstream.has_signed(&valid.info, &store_dir)
+            {
+                all[index].attributes.is_signed_by_upstream = true;
+                for reference in references {
+                    let valid = all[reference].valid.as_ref();
+                    all[reference].attributes.is_source_of_upstream =
+                        valid.is_some_and(|valid| valid.is_content_addressed(&store_dir));
+                }
+            }
+        }
+    }
+}
