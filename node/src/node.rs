@@ -31,7 +31,7 @@ use crate::node::listeners::{LateOpener, ListenAddress, ListenerBinding, SocketP
 use crate::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
 use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
-use crate::service::members::declared::{Declared, close_private_caches};
+use crate::service::members::declared_config::{ConfigApplier, make_declared_caches_private};
 use crate::service::members::membership::resume;
 use crate::service::push::session_reaper::SessionReaper;
 use crate::service::status::stalls::LogWatcher;
@@ -184,7 +184,7 @@ impl Node {
         node.workers.spawn(upstreams.priority_fetcher());
         resume(&services).await?;
         drop(membership);
-        let declared = Declared(Arc::clone(&services));
+        let declared = ConfigApplier(Arc::clone(&services));
         // Without a cluster to wait for, the caches exist when the node is reported as ready.
         if local.config.cluster.ticket_file.is_some() || !declared.apply().await {
             node.workers.spawn(declared);
@@ -349,7 +349,7 @@ fn prepare(
 
     let services = Services::new(config, identity, store, caches, authenticator, tokens);
     // Caches that are declared private must be so before the first request.
-    close_private_caches(&services.local)?;
+    make_declared_caches_private(&services.local)?;
     Ok((lock, Arc::new(services), first_start))
 }
 

@@ -35,15 +35,15 @@ use crate::local::Local;
 use crate::metrics::Metrics;
 use crate::resolve::Resolver;
 use crate::service::cluster::Cluster;
-use crate::service::state::fetches::Fetches;
-use crate::service::state::log_waits::LogWaits;
-use crate::service::state::next_collection::NextCollection;
-use crate::service::state::probes::Probes;
+use crate::service::state::fetches::RecentFetches;
+use crate::service::state::gc_preview::GcPreview;
+use crate::service::state::health_reports::PeerHealthReports;
+use crate::service::state::log_waits::LogStallTracker;
+use crate::service::state::probes::HealthProbes;
 use crate::service::state::progress::ProgressBoard;
-use crate::service::state::pusher_downloads::PusherDownloads;
+use crate::service::state::push_sessions::PushSessionTable;
 use crate::service::state::recent_pushes::RecentPushes;
-use crate::service::state::sessions::Sessions;
-use crate::service::state::verdicts::Verdicts;
+use crate::service::state::upstream_downloads::UpstreamPathDownloads;
 use crate::source::upstream::Upstreams;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
@@ -73,19 +73,19 @@ pub(crate) struct Services {
     pub(crate) bucket_checker: Arc<BucketChecker>,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
-    pub(crate) fetches: Fetches,
-    verdicts: Verdicts,
-    probes: Probes,
-    log_waits: Mutex<LogWaits>,
-    pub(crate) next_collection: Arc<NextCollection>,
-    pub(crate) pusher_downloads: Arc<PusherDownloads>,
-    pub(crate) sessions: Sessions,
+    pub(crate) fetches: RecentFetches,
+    health_reports: PeerHealthReports,
+    probes: HealthProbes,
+    log_stalls: Mutex<LogStallTracker>,
+    pub(crate) gc_preview: Arc<GcPreview>,
+    pub(crate) upstream_downloads: Arc<UpstreamPathDownloads>,
+    pub(crate) sessions: PushSessionTable,
     pub(crate) authenticator: Authenticator,
     /// Tokens issued or revoked on this node.
     pub(crate) tokens: TokenStore,
-    pub(crate) providers: Providers,
+    pub(crate) oidc_providers: Providers,
     /// Records the paths pushed by each token subject.
-    pub(crate) pushers: Pushers,
+    pub(crate) push_log: Pushers,
     /// Individually uploaded paths, and their references, recently announced to the cluster.
     pub(crate) recently_announced: Mutex<Recent<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
@@ -128,27 +128,27 @@ impl Services {
         });
         let jobs = Arc::new(JobContext::new(Arc::clone(&local)));
         Services {
-            next_collection: Arc::new(NextCollection::new(Arc::clone(&jobs))),
+            gc_preview: Arc::new(GcPreview::new(Arc::clone(&jobs))),
             jobs,
             cluster: ClusterSlot::default(),
             fetch_ahead: FetchAhead::new(Arc::clone(&resolver)),
             worker_failures: Failures::default(),
-            pusher_downloads: Arc::new(PusherDownloads::new(Arc::clone(&resolver))),
+            upstream_downloads: Arc::new(UpstreamPathDownloads::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),
             progress: ProgressBoard::default(),
             recent_pushes: RecentPushes::default(),
-            fetches: Fetches::new(),
-            verdicts: Verdicts::default(),
-            probes: Probes::default(),
-            log_waits: Mutex::default(),
-            sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
+            fetches: RecentFetches::new(),
+            health_reports: PeerHealthReports::default(),
+            probes: HealthProbes::default(),
+            log_stalls: Mutex::default(),
+            sessions: PushSessionTable::new(config.push.sessions_max, config.push.session_idle),
             authenticator,
             tokens,
-            providers: Providers::new(&config.oidc, config.proxies()),
-            pushers: Pushers::new(local.data.pushers()),
+            oidc_providers: Providers::new(&config.oidc, config.proxies()),
+            push_log: Pushers::new(local.data.pushers()),
             recently_announced: Mutex::new(Recent::new(Bounds {
-                ttl: ANNOUNCED_FOR,
+                ttl: REANNOUNCE_INTERVAL,
                 len_max: ANNOUNCED_MAX,
                 weight_max: ANNOUNCED_MAX,
             })),
@@ -253,7 +253,7 @@ impl Services {
     }
 
     /// Hands promised paths over to other members if a push of `len` bytes needs their space. This call blocks.
-    pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
+    pub(crate) fn free_space_for(&self, len: u64) -> Result<(), StoreError> {
         match self.cluster.get() {
             Some(cluster) if len > 0 => cluster.owners.promises.capacity.make_space(len),
             Some(_) | None => Ok(()),
@@ -287,13 +287,13 @@ impl Services {
     }
 
     /// Returns the cache with its cluster-wide id, and the cluster. Returns `None` for a local cache.
-    fn shared(&self, cache: &Cache) -> Option<(SharedCache, Arc<Cluster>)> {
+    fn as_shared(&self, cache: &Cache) -> Option<(SharedCache, Arc<Cluster>)> {
         let shared = self.local.caches.find_shared(&cache.settings.shared_as?)?;
         Some((shared, self.cluster.get()?))
     }
 
     /// Like `as_shared`, but during startup waits until membership is known.
-    pub(crate) async fn shared_once_started(
+    pub(crate) async fn as_shared_once_started(
         &self,
         cache: &Cache,
     ) -> Option<(CacheId, Arc<Cluster>)> {
@@ -302,8 +302,8 @@ impl Services {
     }
 
     /// Looks a path up in the cluster's directory.
-    fn announced(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
-        let (shared, cluster) = self.shared(cache)?;
+    fn announced_path(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
+        let (shared, cluster) = self.as_shared(cache)?;
         Some(cluster.view.path(shared.id, hash)?.info)
     }
 
@@ -327,7 +327,7 @@ impl Services {
         let here = self.local.store.path(&cache.name, hash)?;
         Ok(here
             .map(|row| row.info)
-            .or_else(|| self.announced(cache, hash)))
+            .or_else(|| self.announced_path(cache, hash)))
     }
 
     /// The URL of a cache for Nix on this machine: loopback, if the node listens on all addresses.
@@ -341,5 +341,5 @@ impl Services {
 }
 
 /// Minimum time between announcements of an individually uploaded path.
-const ANNOUNCED_FOR: Duration = Duration::from_secs(10 * 60);
+const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const ANNOUNCED_MAX: usize = 1 << 16;

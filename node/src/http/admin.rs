@@ -32,16 +32,16 @@ use crate::http::request::{
 };
 use crate::http::state::HttpServer;
 use crate::http::{attic_nar, bucket, builds, cluster, insight, members, push, sharing, tokens};
-use crate::service::caches::listing::Listing;
+use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
-    create_cache, destroy_cache, may_not_mark, older_writers, patch_cache, replace_key,
-    shared_to_write,
+    create_cache, destroy_cache, older_writers, patch_cache, replace_key, shared_to_write,
+    tenant_mark_refusal,
 };
 use crate::service::caches::pinning::{self, pin_view};
 use crate::service::caches::remove::remove_paths;
 use crate::service::caches::{maintenance, manage, pushed_by, pushers};
 use crate::service::errors::try_blocking;
-use crate::service::state::probes::Freshness;
+use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::{overview, usage};
 use crate::sys::task::blocking;
 
@@ -143,7 +143,7 @@ fn check_caller(
     match is_allowed {
         Some(true) => Ok(()),
         None if has_token() => Err(Failure::new(ErrorKind::Forbidden, ONLY_ADMIN)),
-        Some(false) | None => services.admitted(caller),
+        Some(false) | None => services.require_admin_token(caller),
     }
 }
 
@@ -204,16 +204,16 @@ async fn status(
     query: Query<StatusQuery>,
 ) -> Json<NodeStatus> {
     if *caller != Caller::Admin {
-        return Json(overview::for_guest(
-            overview::node(&server.services, Freshness::Recent).await,
+        return Json(overview::redact_for_guest(
+            overview::node_status(&server.services, ProbeFreshness::Recent).await,
         ));
     }
     let freshness = if query.recent {
-        Freshness::Recent
+        ProbeFreshness::Recent
     } else {
-        Freshness::Current
+        ProbeFreshness::Current
     };
-    Json(overview::node(&server.services, freshness).await)
+    Json(overview::node_status(&server.services, freshness).await)
 }
 
 async fn list(server: AppState, caller: Extension<Caller>) -> Json<Vec<CacheView>> {
@@ -241,7 +241,7 @@ async fn create(
     let name = new.name;
     let settings = new.settings;
     if !server.services.rights(&caller, name.as_str()).create {
-        server.services.admitted(&caller)?;
+        server.services.require_admin_token(&caller)?;
     }
     // The right to create covers the initial settings.
     check_settings(&Rights::ALL, &caller, &settings)?;
@@ -264,7 +264,7 @@ async fn patch(
     let patch: CachePatch = server.read_json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
     if patch.tenant.is_some() && !caller.may_create_any_name() {
-        return Err(may_not_mark());
+        return Err(tenant_mark_refusal());
     }
     let name = parse_name(&name)?;
     try_blocking(move || {
@@ -351,7 +351,7 @@ async fn paths(
     server.services.store_downloads().await;
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
     let page = try_blocking(move || {
-        let listing = Listing::new(&server.services, &cache);
+        let listing = PathLister::new(&server.services, &cache);
         Ok(listing.page(page.after, limit, page.elsewhere, page.only)?)
     });
     Ok(Json(page.await?))
@@ -380,7 +380,7 @@ async fn remove(
         && !is_dry_run
         && (!reply.removed.is_empty() || (reply.absent_quarantined && !reply.absent.is_empty()))
     {
-        reply.unheard = cluster.is_unheard().await;
+        reply.unheard = cluster.is_log_undelivered().await;
     }
     Ok(Json(reply))
 }
@@ -392,7 +392,7 @@ async fn pushed_by(
 ) -> ApiResult<PushedByReply> {
     let PushedByRequest { subject } = server.read_json(request).await?;
     let cache = server.cache(&name)?;
-    let reply = pushed_by::find(&server.services, cache, subject);
+    let reply = pushed_by::find_pushed_paths(&server.services, cache, subject);
     Ok(Json(reply.await?))
 }
 
@@ -409,7 +409,7 @@ async fn pushed_by_member(
 ) -> ApiResult<MemberPushes> {
     let cache = server.cache(&name)?;
     let node = node.parse().map_err(Failure::bad_request)?;
-    let may_be_incomplete = match server.services.shared_once_started(&cache).await {
+    let may_be_incomplete = match server.services.as_shared_once_started(&cache).await {
         Some((_, cluster)) => !cluster.catch_up().await,
         None => false,
     };
@@ -476,7 +476,7 @@ struct UsageQuery {
 
 async fn usage(server: AppState, query: Query<UsageQuery>) -> ApiResult<UsageReply> {
     server.services.store_downloads().await;
-    let usage = blocking(move || usage::of_node(&server.services, query.reasons));
+    let usage = blocking(move || usage::node_usage(&server.services, query.reasons));
     Ok(Json(usage.await?))
 }
 

@@ -35,7 +35,7 @@ use crate::http::request::{AppState, authenticate, parse_name};
 use crate::http::state::{HttpServer, acquire};
 use crate::service::caches::manage::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::errors::try_blocking;
-use crate::service::push::signing::Publishing;
+use crate::service::push::signing::PublishProgress;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -207,7 +207,7 @@ async fn upload_path(
         .await
         .into_iter()
         .collect();
-    published.inspect_err(|_| server.services.refused())?;
+    published.inspect_err(|_| server.services.count_refused_path())?;
     let metrics = &server.local.metrics.push;
     let nar_size = imported.nar_size;
     metrics.paths.inc();
@@ -270,7 +270,7 @@ fn store_path(
     path: UploadedPath,
     nar_len: Option<u64>,
     body: &mut dyn Read,
-) -> Result<(ImportedNar, Publishing), Failure> {
+) -> Result<(ImportedNar, PublishProgress), Failure> {
     let mut info = path_info(&path, &cache.settings.store_dir)?;
     drop_invalid_signatures(cache, &mut info);
     if nar_len.is_some_and(|len| len != info.nar_size) {
@@ -278,7 +278,7 @@ fn store_path(
     }
     let services = &server.services;
     let store = &server.local.store;
-    services.make_room(info.nar_size)?;
+    services.free_space_for(info.nar_size)?;
     store.check_fits(info.nar_size)?;
     server.local.publisher.check_quota(cache, from_ref(&info))?;
     let lease = store.lease();

@@ -17,7 +17,7 @@ use crate::http::state::HttpServer;
 use crate::http::stored_nar::StoredNarReader;
 use crate::metrics::Origin;
 use crate::resolve::delivery::NarReader;
-use crate::service::savings::Fetch;
+use crate::service::savings::TrackedFetch;
 use crate::sys::log::chain;
 
 pub(crate) struct Body {
@@ -54,7 +54,7 @@ impl Body {
         server: &Arc<HttpServer>,
         reader: NarBody,
         len: u64,
-        fetch: Option<Fetch>,
+        fetch: Option<TrackedFetch>,
     ) -> Body {
         let start = (Arc::clone(server), reader, len, fetch);
         let blocks =
@@ -65,7 +65,7 @@ impl Body {
                 server.count_sent(origin, &block);
                 let left = left - block.len() as u64;
                 if let Some(fetch) = &mut fetch {
-                    fetch.note_origin(origin);
+                    fetch.record_origin(origin);
                 }
                 if let Some(fetch) = fetch.take_if(|_| left == 0) {
                     fetch.complete();

@@ -12,7 +12,7 @@ use crate::durable::check::no_bucket;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
-use crate::service::members::adopt::adopt_bucket;
+use crate::service::members::adopt_bucket::adopt_bucket;
 use crate::service::members::recovery;
 use crate::service::status::overview::current;
 

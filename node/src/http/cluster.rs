@@ -15,9 +15,9 @@ use crate::api::cluster::{
 use crate::api::tickets::{TicketRevokeReply, TicketView};
 use crate::http::request::{ApiResult, AppState, CreatedResult};
 use crate::http::state::HttpServer;
-use crate::service::members::{joining, membership, tickets, withdrawals};
-use crate::service::status::peers::{own_view, views};
-use crate::service::status::{overview, verdicts};
+use crate::service::members::{joining, membership, ticket_withdrawals, tickets};
+use crate::service::status::peers::{own_view, peer_views};
+use crate::service::status::{health_reports, overview};
 use crate::sys::task::blocking;
 
 pub(crate) fn routes() -> Router<Arc<HttpServer>> {
@@ -46,13 +46,15 @@ async fn invite(server: AppState, request: Request) -> CreatedResult<InviteReply
 
 async fn list_tickets(server: AppState) -> ApiResult<Vec<TicketView>> {
     let cluster = server.services.require_cluster()?;
-    Ok(Json(blocking(move || withdrawals::list(&cluster)).await?))
+    Ok(Json(
+        blocking(move || ticket_withdrawals::list(&cluster)).await?,
+    ))
 }
 
 async fn revoke_ticket(server: AppState, request: Request) -> ApiResult<TicketRevokeReply> {
     let which = server.read_json(request).await?;
     Ok(Json(
-        withdrawals::withdraw(server.services.require_cluster()?, &which).await?,
+        ticket_withdrawals::withdraw(server.services.require_cluster()?, &which).await?,
     ))
 }
 
@@ -66,7 +68,7 @@ async fn leave(server: AppState, Json(request): Json<LeaveRequest>) -> ApiResult
 }
 
 async fn show(server: AppState) -> ApiResult<ClusterView> {
-    Ok(Json(overview::cluster(&server.services).await?))
+    Ok(Json(overview::cluster_view(&server.services).await?))
 }
 
 async fn revoke(server: AppState, Path(node): Path<String>) -> ApiResult<RevokeReply> {
@@ -85,11 +87,11 @@ async fn peers(server: AppState, query: Query<PeersQuery>) -> Json<Vec<PeerView>
     let all = query.all;
     let list = server.services.blocking(move |services| {
         let own = all.then(|| own_view(services)).flatten();
-        own.into_iter().chain(views(services)).collect()
+        own.into_iter().chain(peer_views(services)).collect()
     });
     let mut peers: Vec<PeerView> = list.await;
     if query.verdicts {
-        verdicts::add_to(&server.services, &mut peers).await;
+        health_reports::add_reports(&server.services, &mut peers).await;
     }
     Json(peers)
 }

@@ -22,9 +22,9 @@ use crate::http::client::own_paths;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::caches::{browse, lifetime};
-use crate::service::state::probes::Freshness;
+use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::about;
-use crate::service::status::diagnosis::{diagnose, is_outsider, not_with_team};
+use crate::service::status::diagnosis::{diagnose, find_unreplicated, is_outsider};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -58,11 +58,11 @@ async fn about(
     query: Query<InsightQuery>,
 ) -> ApiResult<NodeSummary> {
     let freshness = if query.clock {
-        Freshness::Current
+        ProbeFreshness::Current
     } else {
-        Freshness::Recent
+        ProbeFreshness::Recent
     };
-    let about = about::about(&server.services, &caller, freshness);
+    let about = about::describe_node(&server.services, &caller, freshness);
     Ok(Json(about.await?))
 }
 
@@ -95,7 +95,7 @@ async fn report(
     Path((name, hash)): Path<(String, StorePathHash)>,
 ) -> ApiResult<PathReport> {
     let cache = server.cache(&name)?;
-    blocking(move || browse::report(&server.services, &caller, &cache, hash).map(Json)).await
+    blocking(move || browse::describe_path(&server.services, &caller, &cache, hash).map(Json)).await
 }
 
 async fn lifetimes(
@@ -104,7 +104,7 @@ async fn lifetimes(
     name: Path<String>,
 ) -> ApiResult<Lifetimes> {
     let cache = server.cache(&name)?;
-    blocking(move || lifetime::of_all_paths(&server.services, &caller, &cache).map(Json)).await
+    blocking(move || lifetime::all_lifetimes(&server.services, &caller, &cache).map(Json)).await
 }
 
 async fn diagnosis(
@@ -118,7 +118,7 @@ async fn diagnosis(
     let services = &server.services;
     let mut found = diagnose(services, &caller, cache.clone(), hash, own_paths(&head)).await?;
     if !query.brief {
-        found.only_here = not_with_team(services, &caller, cache, hash, &found).await;
+        found.only_here = find_unreplicated(services, &caller, cache, hash, &found).await;
     }
     Ok(Json(found))
 }
@@ -130,7 +130,8 @@ async fn namesakes(
 ) -> ApiResult<Vec<SameNamePath>> {
     let cache = server.cache(&name)?;
     let hides_pushers = is_outsider(&caller, &cache);
-    let mut found = blocking(move || browse::namesakes(&server.services, &cache, &path)).await?;
+    let mut found =
+        blocking(move || browse::find_same_name(&server.services, &cache, &path)).await?;
     if hides_pushers {
         for namesake in &mut found {
             namesake.pushed_by = None;
@@ -149,7 +150,7 @@ async fn traffic(server: AppState) -> Json<Vec<HourlyTraffic>> {
 }
 
 async fn next_collection(server: AppState) -> ApiResult<GcReply> {
-    server.services.next_collection.get().await.map(Json)
+    server.services.gc_preview.get().await.map(Json)
 }
 
 async fn progress(server: AppState) -> Json<OperationProgress> {

@@ -27,7 +27,7 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
 
 async fn add_admin(server: AppState, Path(node): Path<String>) -> ApiResult<RightsReply> {
     Ok(Json(
-        admins::add(&server.services.require_cluster()?, &node).await?,
+        admins::add_admin(&server.services.require_cluster()?, &node).await?,
     ))
 }
 
@@ -57,7 +57,7 @@ async fn show_backup(server: AppState) -> ApiResult<BackupText> {
 }
 
 async fn record_backup(server: AppState) -> ApiResult<EmptyBody> {
-    backup::note_backup(&*server.services.require_cluster()?).await?;
+    backup::announce_backup(&*server.services.require_cluster()?).await?;
     Ok(Json(EmptyBody {}))
 }
 

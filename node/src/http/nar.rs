@@ -38,7 +38,7 @@ use crate::http::state::HttpServer;
 use crate::http::stored_nar::{NarRepair, StoredNarReader, read_stored};
 use crate::metrics::Origin;
 use crate::resolve::{NarQuery, ResolvedNar, StartedDownload};
-use crate::service::savings::Fetch;
+use crate::service::savings::TrackedFetch;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -145,7 +145,12 @@ impl NarRequest<'_> {
     }
 
     /// Returns a record for the statistics of fetches, if the client is Nix and this range completes its fetch.
-    fn fetch_of(&self, range: &Range<u64>, len: u64, info: Option<PathInfo>) -> Option<Fetch> {
+    fn fetch_of(
+        &self,
+        range: &Range<u64>,
+        len: u64,
+        info: Option<PathInfo>,
+    ) -> Option<TrackedFetch> {
         let services = &self.server.services;
         let client = NixRequest::from_head(self.head)?.ip();
         let nar = NarHash::from_bytes(self.file.hash);
@@ -153,14 +158,14 @@ impl NarRequest<'_> {
             && services
                 .fetches
                 .begin(client, nar, range.start, Instant::now());
-        completes.then(|| Fetch {
+        completes.then(|| TrackedFetch {
             services: Arc::clone(services),
             cache: Arc::clone(self.cache),
             client,
             nar,
             named: self.path,
             info,
-            outside: None,
+            external_origin: None,
         })
     }
 
@@ -178,7 +183,7 @@ impl NarRequest<'_> {
             Some(range) => {
                 let mut fetch = self.fetch_of(&range, served.len, None);
                 if let Some(fetch) = &mut fetch {
-                    fetch.note_origin(origin);
+                    fetch.record_origin(origin);
                 }
                 self.open_body(hash, encoding, range, fetch).await
             }
@@ -202,7 +207,7 @@ impl NarRequest<'_> {
         nar_hash: NarHash,
         encoding: NarEncoding,
         Range { start, end }: Range<u64>,
-        fetch: Option<Fetch>,
+        fetch: Option<TrackedFetch>,
     ) -> Result<Option<Body>, StoreError> {
         let len_max = self.server.block_len();
         let first = self.server.read("nar", move |store| {

@@ -150,7 +150,7 @@ async fn from_source(
         session.narinfo_served(cache, &path);
     }
     if origin == Origin::Upstream && may_push() {
-        server.services.pusher_downloads.start(cache, path);
+        server.services.upstream_downloads.start(cache, path);
     }
     let rendered = NarinfoText::new(narinfo.print(&cache.settings.store_dir));
     Some(counted(server, cache, &rendered, &head.headers, origin))

@@ -60,7 +60,7 @@ pub(crate) async fn pin(
 ) -> Response<Body> {
     let services = Arc::clone(&server.services);
     if cache.settings.shared_as.is_some()
-        && let Some((_, cluster)) = services.shared_once_started(&cache).await
+        && let Some((_, cluster)) = services.as_shared_once_started(&cache).await
     {
         // The logs must be in sync first, or a machine that deploys at boot would get an outdated pin.
         cluster.finder.sync.wait().await;
@@ -136,7 +136,7 @@ async fn signed_trace(
 
 /// An object from the cluster, or else a build log or a realisation from an upstream. It is not stored.
 async fn remote_blob(server: &HttpServer, cache: &Cache, key: &BlobKey) -> Option<(Bytes, Origin)> {
-    let shared = server.services.shared_once_started(cache).await;
+    let shared = server.services.as_shared_once_started(cache).await;
     if key.kind == BlobKind::DebugInfo {
         let (id, cluster) = shared?;
         let key = key.store_key();

@@ -14,8 +14,8 @@ use crate::http::request::AppState;
 use crate::http::state::HttpServer;
 use crate::metrics::cluster::ClusterValues;
 use crate::prerequisites::unmet_prerequisites;
-use crate::service::status::overview::{brief, current};
-use crate::service::status::stalls::Stalls;
+use crate::service::status::overview::{cluster_summary, current};
+use crate::service::status::stalls::StalledWork;
 
 /// The routes, without a prefix.
 pub(crate) fn routes() -> Router<Arc<HttpServer>> {
@@ -80,7 +80,9 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     }
     let sessions = i64::try_from(server.services.sessions.len()).unwrap_or(i64::MAX);
     server.local.metrics.push.sessions.set(sessions);
-    Stalls::find(&server.services).await.measure(metrics);
+    StalledWork::find(&server.services)
+        .await
+        .update_metrics(metrics);
     let unmet = server
         .services
         .blocking(|services| unmet_prerequisites(&services.local.config))
@@ -93,7 +95,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
         .as_ref()
         .and_then(|cluster| cluster.context.persistent_peers_offline())
         .or_else(|| {
-            brief(&server.services)
+            cluster_summary(&server.services)
                 .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))
         });
     server.local.metrics.members_away.set(away.unwrap_or(0));

@@ -31,15 +31,15 @@ use crate::cluster::requests::countersign::reach_signer;
 use crate::http::request::{ApiResult, AppState, authenticate};
 use crate::http::state::{HttpServer, acquire};
 use crate::service::caches::manage::find_cache;
-use crate::service::push::commit::Committer;
-use crate::service::push::own_builds::awaited;
+use crate::service::push::commit::PushCommitter;
+use crate::service::push::own_builds::find_awaited;
 use crate::service::push::plan::{
     self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
 };
 use crate::service::push::private::find_private;
-use crate::service::push::servers::PATIENCE;
-use crate::service::push::uses::note_uses;
-use crate::service::state::sessions::Session;
+use crate::service::push::servers::SERVER_WAIT;
+use crate::service::push::uses::record_uses;
+use crate::service::state::push_sessions::Session;
 use crate::service::status::diagnosis::is_outsider;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
@@ -63,7 +63,7 @@ pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
 async fn admit(server: AppState, mut request: Request, next: Next) -> Response {
     let caller = authenticate(&server, request.headers());
     if !matches!(caller, Caller::Token(_))
-        && let Err(failure) = server.services.admitted(&caller)
+        && let Err(failure) = server.services.require_admin_token(&caller)
     {
         return failure.into_response();
     }
@@ -110,7 +110,7 @@ fn check_push_right(server: &HttpServer, caller: &Caller, name: &CacheName) -> R
         return Ok(());
     }
     let message = match caller {
-        Caller::Token(token) if server.services.seems_revoked(token) => "the token was revoked",
+        Caller::Token(token) if server.services.may_be_revoked(token) => "the token was revoked",
         _ => "the token does not allow pushing to this cache",
     };
     Err(Failure::new(ErrorKind::Forbidden, message))
@@ -141,7 +141,7 @@ async fn plan(
         None
     };
     let services = Arc::clone(&server.services);
-    blocking(move || plan::plan(&services, &caller, &cache, &plan).map(Json)).await
+    blocking(move || plan::plan_push(&services, &caller, &cache, &plan).map(Json)).await
 }
 
 async fn query_private_paths(
@@ -173,8 +173,8 @@ async fn check_own_copies(
     check_push_right(&server, &caller, &query.cache)?;
     let cache = find_cache(&server.services, &query.cache)?;
     let hides_members = is_outsider(&caller, &cache);
-    let findings = blocking(move || awaited(&server.services, &cache, query.paths.as_deref()));
-    let mut builds = findings.await?.ask_servers(PATIENCE).await;
+    let findings = blocking(move || find_awaited(&server.services, &cache, query.paths.as_deref()));
+    let mut builds = findings.await?.query_servers(SERVER_WAIT).await;
     if hides_members {
         builds.hide_names();
     }
@@ -189,7 +189,7 @@ async fn report_uses(
     let uses: UsedPathsRequest = server.read_json_within(request, body_max(&server)).await?;
     check_count("list", uses.paths.len())?;
     check_push_right(&server, &caller, &uses.cache)?;
-    blocking(move || note_uses(&server.services, &caller, &uses.paths)).await?;
+    blocking(move || record_uses(&server.services, &caller, &uses.paths)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -272,7 +272,7 @@ async fn put_chunk_list(
 ) -> Result<StatusCode, Failure> {
     let path: StorePathHash = path.parse().map_err(Failure::bad_request)?;
     let body = server.read_bytes(request, body_max(&server)).await?;
-    session.list(path, part.from, &parse_ids(&body)?)?;
+    session.set_chunk_list(path, part.from, &parse_ids(&body)?)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -311,7 +311,7 @@ async fn commit(
         let message = format!("a commit of more than {COMMIT_PATHS_MAX} paths");
         return Err(Failure::new(ErrorKind::TooLarge, message));
     }
-    let committer = Committer {
+    let committer = PushCommitter {
         services: Arc::clone(&server.services),
         cache: find_cache(&server.services, &session.cache)?,
         session: Arc::clone(&session),
@@ -327,15 +327,15 @@ async fn commit(
     let assembled = blocking(move || {
         let _lock = lock;
         let assembled = assembler.assemble_all(commit.paths, &chunk_lists);
-        assembler.session.used(Instant::now());
+        assembler.session.touch(Instant::now());
         assembled.map_err(|failure| flag_if_full(&assembler.services, &assembler.session, failure))
     });
     let (checked, publication) = assembled.await?;
     // Signing on a peer can take a long time.
     drop(permit);
     let published = server.services.finish_push(publication).await;
-    session.used(Instant::now());
-    let results = committer.conclude(checked, published);
+    session.touch(Instant::now());
+    let results = committer.merge_results(checked, published);
     let results = results.map_err(|failure| flag_if_full(&server.services, &session, failure))?;
     Ok(Json(CommitReply { results }))
 }

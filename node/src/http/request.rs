@@ -74,7 +74,7 @@ pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
 pub(crate) fn authenticate(server: &HttpServer, headers: &HeaderMap) -> Caller {
     let presented = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let caller = server.services.authenticator.authenticate(presented);
-    server.services.issuer_rights(caller)
+    server.services.reject_foreign_issuer(caller)
 }
 
 const JSON_LEN_MAX: u64 = 1 << 20;

@@ -20,7 +20,7 @@ use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::push_queue::reservations::ExecReservations;
-use crate::service::status::overview::sharing_for_guest;
+use crate::service::status::overview::redact_sharing;
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<HttpServer>> {
@@ -76,7 +76,7 @@ async fn show(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus
     Json(if *caller == Caller::Admin {
         status
     } else {
-        sharing_for_guest(status)
+        redact_sharing(status)
     })
 }
 

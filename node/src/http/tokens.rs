@@ -89,7 +89,7 @@ async fn exchange(server: AppState, request: Request) -> ApiResult<TokenCreateRe
             "the token grants no rights on this node",
         )
     };
-    let verified = server.services.providers.verify(token.trim()).await;
+    let verified = server.services.oidc_providers.verify(token.trim()).await;
     let verified = verified.map_err(|error| refused(&chain(&error)))?;
     if verified.subject.len() > SUBJECT_LEN_MAX {
         return Err(refused("its subject is too long"));
@@ -114,7 +114,7 @@ async fn pull_only(server: AppState, caller: Extension<Caller>) -> ApiResult<Der
     for serial in 0..=u8::MAX {
         let token = derive_pull_only(&identity, parent, serial).map_err(Failure::internal)?;
         if let Caller::Token(derived) = services.authenticator.identify(token.as_bytes())
-            && (!services.seems_revoked(&derived) || services.seems_revoked(parent))
+            && (!services.may_be_revoked(&derived) || services.may_be_revoked(parent))
         {
             return Ok(Json(DerivedTokenReply { token }));
         }
@@ -134,7 +134,7 @@ async fn inspect(server: AppState, request: Request) -> ApiResult<TokenReport> {
         caches: Default::default(),
     };
     let caller = server.services.authenticator.identify(text.as_bytes());
-    match server.services.issuer_rights(caller) {
+    match server.services.reject_foreign_issuer(caller) {
         Caller::Admin => report.subject = Some("admin of this node".to_owned()),
         Caller::Token(token) => {
             report.refused_because = server.services.revocation_reason(&token).map(str::to_owned);

@@ -49,7 +49,7 @@ pub(crate) async fn put(
     let caller = authenticate(server, &head.headers);
     let cache = RequestTarget::parse(head.uri.path()).map_or("", |target| target.cache);
     if !server.services.rights(&caller, cache).push {
-        server.services.admitted(&caller)?;
+        server.services.require_admin_token(&caller)?;
     }
     let target = RequestTarget::parse(name).ok_or_else(no_such_object)?;
     let cache = server
@@ -204,7 +204,7 @@ async fn put_narinfo(
     {
         received = publish(Some(nar)).await;
     }
-    let publication = received.inspect_err(|_| services.refused())?;
+    let publication = received.inspect_err(|_| services.count_refused_path())?;
     // Signing on a peer can take a long time.
     drop(permit);
     let published: Result<(), _> = services
@@ -212,7 +212,7 @@ async fn put_narinfo(
         .await
         .into_iter()
         .collect();
-    published.inspect_err(|_| services.refused())?;
+    published.inspect_err(|_| services.count_refused_path())?;
     let announced = services.blocking(move |services| {
         services.reannounce_references(&caller, &cache, hash, references)
     });
@@ -235,7 +235,7 @@ async fn put_nar(
     }
     if let Some(len) = content_length(&head.headers) {
         let fits = server.services.blocking(move |services| {
-            services.make_room(len)?;
+            services.free_space_for(len)?;
             services.local.store.check_fits(len)
         });
         fits.await?;

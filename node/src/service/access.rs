@@ -65,7 +65,7 @@ impl Services {
     }
 
     /// Whether any node revoked the token. For error messages only, not for access decisions.
-    pub(crate) fn seems_revoked(&self, token: &Token) -> bool {
+    pub(crate) fn may_be_revoked(&self, token: &Token) -> bool {
         let cluster = self.cluster.get();
         let elsewhere = |cluster: Arc<Cluster>| revokers(token, &cluster).next().is_some();
         self.tokens.has_revoked(token) || cluster.is_some_and(elsewhere)
@@ -93,7 +93,7 @@ impl Services {
     }
 
     /// Turns the caller into an invalid one if a non-member issued its token, since anyone can generate a node key.
-    pub(crate) fn issuer_rights(&self, caller: Caller) -> Caller {
+    pub(crate) fn reject_foreign_issuer(&self, caller: Caller) -> Caller {
         if let Caller::Token(token) = &caller
             && !self.other_issuers(token).all(|issuer| {
                 self.cluster
@@ -107,11 +107,11 @@ impl Services {
     }
 
     /// Refuses everybody but the admin.
-    pub(crate) fn admitted(&self, caller: &Caller) -> Result<(), Failure> {
+    pub(crate) fn require_admin_token(&self, caller: &Caller) -> Result<(), Failure> {
         let (kind, message) = match caller {
             Caller::Admin => return Ok(()),
             Caller::Anonymous => (ErrorKind::Unauthorized, "this needs a token that allows it"),
-            Caller::Token(token) if self.seems_revoked(token) => {
+            Caller::Token(token) if self.may_be_revoked(token) => {
                 (ErrorKind::Forbidden, "the token was revoked")
             }
             Caller::Token(_) => (ErrorKind::Forbidden, "the token does not allow this"),
@@ -127,9 +127,9 @@ impl Services {
 /// Whether a node is in the cluster with a certificate that admits it.
 fn is_member(node: NodeId, cluster: &Cluster) -> bool {
     let certificate = cluster.view.member(node);
-    let is_over = certificate
+    let has_lapsed = certificate
         .is_none_or(|certificate| cluster.members.view().has_lapsed(&certificate, now()));
-    !is_over && !cluster.view.is_excluded(node) && cluster.view.left_at(node).is_none()
+    !has_lapsed && !cluster.view.is_excluded(node) && cluster.view.left_at(node).is_none()
 }
 
 /// The rights that a member has on a shared cache, and can delegate.
@@ -159,12 +159,12 @@ fn is_revoked(token: &Token, cluster: &Cluster, shared: Option<CacheId>, name: &
 
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.
 fn revokers(token: &Token, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
-    revocation_ids(token).flat_map(move |mark| {
+    revocation_ids(token).flat_map(move |id| {
         cluster
             .view
-            .token_revokers(&mark)
+            .token_revokers(&id)
             .into_iter()
-            .filter(move |(_, at)| revocation_covers(token, mark, at.0))
+            .filter(move |(_, at)| revocation_covers(token, id, at.0))
             .map(|(node, _)| node)
     })
 }

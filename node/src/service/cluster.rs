@@ -52,7 +52,7 @@ use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::{NixStoreProvider, OfferAnnouncer};
 use crate::provider::upstream::UpstreamProvider;
 use crate::resolve::{ClusterSources, Resolver};
-use crate::service::state::join_state::{JoinState, NameChanges};
+use crate::service::state::join_state::{CacheNameChanges, JoinState};
 use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
@@ -84,7 +84,7 @@ pub(crate) struct Cluster {
     pub(crate) pulls: Arc<PullClient>,
     pub(crate) signings: Arc<RemoteSigningState>,
     pub(crate) sources: Arc<ClusterSources>,
-    pub(crate) providers: Providers,
+    pub(crate) providers: PeerProviders,
     pub(crate) builds: Builds,
     /// The bucket's garbage collector and writer; `None` without a bucket.
     pub(crate) collector: Option<Arc<BucketCollector>>,
@@ -99,7 +99,7 @@ pub(crate) struct Cluster {
 }
 
 /// The parts that serve NARs to other members, one for each kind of source.
-pub(crate) struct Providers {
+pub(crate) struct PeerProviders {
     chunks: ChunkProvider,
     pub(crate) bucket: Option<Arc<BucketProvider>>,
     pub(crate) nix_store: Arc<NixStoreProvider>,
@@ -114,7 +114,7 @@ impl Cluster {
         resolver: &Resolver,
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
-        occasion: StartReason,
+        start_reason: StartReason,
     ) -> Result<(Cluster, ReactorQueues), ClusterError> {
         let local = &jobs.local;
         let tasks = ClusterTasks::default();
@@ -122,13 +122,13 @@ impl Cluster {
         let name = credentials.genesis.name.to_string();
         let opening = Arc::clone(local);
         let (bucket, names) = blocking(move || open_files(&opening, id)).await?;
-        let join_state = match occasion {
+        let join_state = match start_reason {
             StartReason::Joining(_) => JoinState::Syncing,
             StartReason::Founded | StartReason::Rebuilt | StartReason::Resumed => {
-                JoinState::Complete(NameChanges::default())
+                JoinState::Complete(CacheNameChanges::default())
             }
         };
-        let started = start(local, credentials, occasion, &tasks).await?;
+        let started = start(local, credentials, start_reason, &tasks).await?;
         if let Some(bucket) = &bucket {
             started
                 .context
@@ -136,7 +136,7 @@ impl Cluster {
                 .bucket
                 .get_or_init(|| Arc::clone(bucket));
         }
-        let (sources, progress) = sources(&started, bucket.clone(), resolver, &tasks);
+        let (sources, progress) = build_sources(&started, bucket.clone(), resolver, &tasks);
         let StartedCluster {
             parts,
             context,
@@ -154,7 +154,7 @@ impl Cluster {
                 Arc::clone(&paths.provenance),
             )
         });
-        let providers = Providers {
+        let providers = PeerProviders {
             bucket: bucket_provider.clone(),
             chunks: ChunkProvider::start(
                 &tasks,
@@ -328,7 +328,7 @@ impl Cluster {
     }
 
     /// Whether no other member has received this node's latest records. Just after the start, it waits for connections.
-    pub(crate) async fn is_unheard(&self) -> bool {
+    pub(crate) async fn is_log_undelivered(&self) -> bool {
         self.finder.sync.wait().await;
         flush::is_log_unconfirmed(&self.context).await
     }
@@ -342,7 +342,7 @@ impl Cluster {
     /// Before a shutdown, hands newly pushed paths over to the peers and to the bucket's journal.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
         let repair = CopyRepair::new(&self.owners.planner, &self.promiser);
-        let _ = timeout(STOP_MAX, async {
+        let _ = timeout(STOP_HANDOVER_MAX, async {
             log_failure(
                 self.owners
                     .retention
@@ -401,7 +401,7 @@ fn open_files(
 }
 
 /// Builds the cluster's sources of NARs, and a channel that reports download progress to the chunk provider.
-fn sources(
+fn build_sources(
     started: &StartedCluster,
     bucket: Option<Arc<SharedBucket>>,
     resolver: &Resolver,
@@ -461,4 +461,4 @@ fn sources(
 }
 
 /// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_HANDOVER_MAX: Duration = Duration::from_secs(10);

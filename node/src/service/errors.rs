@@ -15,7 +15,7 @@ use crate::cluster::paths::retention::uses::ExpireError;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::CommitError;
 use crate::service::cluster::Cluster;
-use crate::service::state::sessions::SessionError;
+use crate::service::state::push_sessions::SessionError;
 use crate::sys::task::blocking;
 
 impl From<CacheError> for Failure {
@@ -127,8 +127,10 @@ impl From<SessionError> for Failure {
     fn from(error: SessionError) -> Failure {
         match error {
             SessionError::Unknown => Failure::new(ErrorKind::NotFound, error),
-            SessionError::Busy(_) | SessionError::Crowded => Failure::new(ErrorKind::Busy, error),
-            SessionError::Full | SessionError::FullOfIds => {
+            SessionError::Busy(_) | SessionError::TooManyIds => {
+                Failure::new(ErrorKind::Busy, error)
+            }
+            SessionError::Full | SessionError::ListsFull => {
                 Failure::new(ErrorKind::TooLarge, error)
             }
             SessionError::Gap(_) => Failure::new(ErrorKind::Conflict, error),
@@ -171,7 +173,7 @@ pub(super) fn ticket_failure(error: TicketError) -> Failure {
 }
 
 /// Appends the names of the administrators, on which a refused command would work.
-pub(crate) fn with_admins(cluster: &Cluster, mut failure: Failure) -> Failure {
+pub(crate) fn add_admin_hint(cluster: &Cluster, mut failure: Failure) -> Failure {
     let describe = |node: &NodeId| {
         let away = if cluster.context.is_connected(node) {
             ""
@@ -181,11 +183,11 @@ pub(crate) fn with_admins(cluster: &Cluster, mut failure: Failure) -> Failure {
         (*node != cluster.context.me).then(|| format!("{}{away}", cluster.name_of(*node)))
     };
     let admins: Vec<_> = cluster.view.admins().iter().filter_map(describe).collect();
-    let place = if admins.is_empty() {
+    let machines = if admins.is_empty() {
         "the node that made the cluster".to_owned()
     } else {
         admins.join(" or ")
     };
-    failure.message = format!("{}: run it on {place}", failure.message);
+    failure.message = format!("{}: run it on {machines}", failure.message);
     failure
 }

@@ -44,7 +44,7 @@ pub(crate) fn check_owns_nothing(cluster: &Cluster, node: NodeId) -> Result<(), 
 pub(crate) fn check_new_admin(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
     let message = if cluster.is_keyless(node) {
         "an administrator has all keys: run `attic-node member set NODE --no-key=false` first"
-    } else if is_older(cluster, node) && keyless_scopes(cluster).is_some() {
+    } else if is_unaware_of_keyless(cluster, node) && keyless_scopes(cluster).is_some() {
         "that node runs an older version, and would give the signing keys to members with --no-key: upgrade it first"
     } else {
         return Ok(());
@@ -88,13 +88,13 @@ fn older_granters(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
         }
     }
     granters.retain(|node| view.directory().is_current(*node));
-    granters.retain(|node| is_older(cluster, *node));
+    granters.retain(|node| is_unaware_of_keyless(cluster, *node));
     granters
         .into_iter()
         .map(|node| cluster.name_of(node))
         .collect()
 }
 
-fn is_older(cluster: &Cluster, node: NodeId) -> bool {
+fn is_unaware_of_keyless(cluster: &Cluster, node: NodeId) -> bool {
     node != cluster.context.me && !cluster.view.has_ability(node, Abilities::WITHHOLDS_KEYS)
 }

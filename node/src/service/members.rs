@@ -1,10 +1,10 @@
 //! Operations on cluster membership: founding, joining, leaving, changing rights, and replying to peers' queries.
 
 pub(crate) mod admins;
-pub(crate) mod adopt;
+pub(crate) mod adopt_bucket;
 pub(crate) mod backup;
 pub(crate) mod cache_names;
-pub(crate) mod declared;
+pub(crate) mod declared_config;
 pub(crate) mod first_sync;
 pub(crate) mod joining;
 pub(crate) mod membership;
@@ -12,5 +12,5 @@ pub(crate) mod peer_requests;
 pub(crate) mod reactor;
 pub(crate) mod recovery;
 pub(crate) mod refound;
+pub(crate) mod ticket_withdrawals;
 pub(crate) mod tickets;
-pub(crate) mod withdrawals;

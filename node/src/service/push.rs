@@ -1,7 +1,7 @@
 //! Takes paths from clients: plans a push, stores its chunks, and has its paths signed and published.
 
+pub(crate) mod blocker;
 pub(crate) mod commit;
-pub(crate) mod hindrance;
 pub(crate) mod own_builds;
 pub(crate) mod plan;
 pub(crate) mod private;

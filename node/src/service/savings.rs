@@ -11,12 +11,12 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
 use crate::service::Services;
-use crate::service::state::fetches::{ClientIp, Counted};
+use crate::service::state::fetches::{BuildCountState, ClientIp};
 use crate::sys::clock::unix_now;
 use crate::sys::task::spawn;
 
 /// A response to Nix that ends with the last byte of a NAR. It adds to the savings once it is complete.
-pub(crate) struct Fetch {
+pub(crate) struct TrackedFetch {
     pub(crate) services: Arc<Services>,
     pub(crate) cache: Arc<Cache>,
     pub(crate) client: ClientIp,
@@ -26,20 +26,20 @@ pub(crate) struct Fetch {
     /// A path that has the NAR at its source. `None` if the NAR is stored here.
     pub(crate) info: Option<PathInfo>,
     /// The upstream or the bucket, if any of the bytes came from there.
-    pub(crate) outside: Option<Origin>,
+    pub(crate) external_origin: Option<Origin>,
 }
 
-impl Fetch {
-    pub(crate) fn note_origin(&mut self, origin: Origin) {
+impl TrackedFetch {
+    pub(crate) fn record_origin(&mut self, origin: Origin) {
         if matches!(origin, Origin::Upstream | Origin::S3) {
-            self.outside = Some(origin);
+            self.external_origin = Some(origin);
         }
     }
 
     /// Counts the fetch in the background. Call this when the last byte is sent.
     pub(crate) fn complete(self) {
         // Nothing was saved, because Nix could have fetched from the upstream itself.
-        if self.outside == Some(Origin::Upstream) {
+        if self.external_origin == Some(Origin::Upstream) {
             return;
         }
         spawn(async move {
@@ -55,24 +55,25 @@ impl Fetch {
         let candidates = self.candidates()?;
         let fetched = candidates
             .iter()
-            .find(|info| fetches.count(self.client, *info.path.hash(), Instant::now()));
+            .find(|info| fetches.try_count(self.client, *info.path.hash(), Instant::now()));
         let Some(fetched) = fetched else {
             return Ok(());
         };
         let mut savings = FetchSavings::default();
-        if self.outside.is_none() {
+        if self.external_origin.is_none() {
             savings.bytes = fetched.nar_size;
         }
-        if fetched.deriver.is_none() || self.is_of_upstream(fetched) {
+        if fetched.deriver.is_none() || self.is_from_upstream(fetched) {
             local.traffic.add_savings(&savings, unix_now());
             return Ok(());
         }
 
         let derivers = candidates.iter().filter_map(deriver_of).copied().collect();
-        let build = fetches
-            .builds
-            .lock()
-            .note(self.client, self.nar, derivers, Instant::now());
+        let build =
+            fetches
+                .builds
+                .lock()
+                .record_output(self.client, self.nar, derivers, Instant::now());
         // The lock is held to the end, since Nix fetches the outputs of a build at the same time.
         let mut counted = build.counted.lock();
         let output = build.deriver().and_then(|deriver| {
@@ -81,26 +82,26 @@ impl Fetch {
                 .find(|info| deriver_of(info) == Some(deriver))
         });
         let seconds = match output {
-            Some(output) if *counted != Counted::WithTime => self.build_seconds(output)?,
+            Some(output) if *counted != BuildCountState::WithTime => self.build_seconds(output)?,
             Some(_) | None => None,
         };
         savings.build_seconds = seconds.unwrap_or(0);
-        if *counted == Counted::No {
-            *counted = Counted::WithoutTime;
+        if *counted == BuildCountState::NotCounted {
+            *counted = BuildCountState::WithoutTime;
             savings.builds = 1;
             savings.untimed_builds = u64::from(seconds.is_none());
         } else if seconds.is_some() {
             local.traffic.remove_untimed_build();
         }
         if seconds.is_some() {
-            *counted = Counted::WithTime;
+            *counted = BuildCountState::WithTime;
         }
         local.traffic.add_savings(&savings, unix_now());
         Ok(())
     }
 
     /// Whether Nix could have fetched the path elsewhere, and would not have built it.
-    fn is_of_upstream(&self, info: &PathInfo) -> bool {
+    fn is_from_upstream(&self, info: &PathInfo) -> bool {
         let config = &self.services.local.config;
         let store_dir = &self.cache.settings.store_dir;
         let configured = config

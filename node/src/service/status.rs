@@ -3,8 +3,8 @@
 pub(crate) mod about;
 pub(crate) mod diagnosis;
 mod health;
+pub(crate) mod health_reports;
 pub(crate) mod overview;
 pub(crate) mod peers;
 pub(crate) mod stalls;
 pub(crate) mod usage;
-pub(crate) mod verdicts;

@@ -70,7 +70,7 @@ async fn paths_that_no_member_takes_are_counted() {
     let two = Member::with(&small).await;
     one.publish("main", 1, noise("too large", 3 << 20)).await;
     one.admit(&two, "*", &[]).await;
-    let status = || crate::service::status::overview::brief(&one.services).unwrap();
+    let status = || crate::service::status::overview::cluster_summary(&one.services).unwrap();
     // Until the new member has announced itself, the reason is that there is none.
     until("the reason", || {
         status().copies_lack_because == Some(CopyShortageCause::NoRoom)

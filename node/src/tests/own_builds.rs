@@ -16,13 +16,13 @@ use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::service::Services;
 use crate::service::push::own_builds;
-use crate::service::state::probes::Freshness;
+use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 fn line(member: &Member) -> Option<UnreplicatedBuilds> {
-    own_builds::all(&member.services, &BTreeMap::new()).map(|findings| findings.builds)
+    own_builds::find_all(&member.services, &BTreeMap::new()).map(|findings| findings.builds)
 }
 
 async fn until_reason(member: &Member, reason: OnlyHereReason) -> UnreplicatedBuilds {
@@ -166,7 +166,7 @@ async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_lacks_what_it
     .await;
     let found = until_server_is(ServerCopyState::Full, &laptop, app).await;
     assert!(!found.is_worth_waiting());
-    let of_app = own_builds::of_path(&laptop.services, &laptop.cache("main"), app);
+    let of_app = own_builds::find_for_path(&laptop.services, &laptop.cache("main"), app);
     assert_eq!(of_app.unwrap().builds.not_on_server_paths, 1);
 
     let pause = json!({ "pause": { "seconds": null } });
@@ -209,7 +209,7 @@ async fn full_laptops_are_no_cause_for_a_warning_while_the_server_has_the_paths(
     server.admit(&laptop, "*", &[]).await;
     server.publish("main", 1, noise("large", 3 << 20)).await;
     until_reason(&server, OnlyHereReason::NoRoom).await;
-    let status = overview::node(&server.services, Freshness::Current).await;
+    let status = overview::node_status(&server.services, ProbeFreshness::Current).await;
     let mut problems = status.problems.iter();
     let problem = problems
         .find(|problem| problem.title.starts_with("Paths"))

@@ -21,7 +21,7 @@ use crate::jobs::keys::resign::{ResignScan, sign_page};
 use crate::service::Services;
 use crate::service::caches::manage::{destroy_cache, replace_key};
 use crate::service::push::sign_for_peer::sign_for;
-use crate::service::push::signing::{Publishing, WRONG_TOKEN};
+use crate::service::push::signing::{PublishProgress, WRONG_TOKEN};
 use crate::tests::long_paths::references;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -50,12 +50,16 @@ async fn cluster_of(signer: Member, reader: Member) -> (Member, Member, Caller) 
 }
 
 /// Pushes a file to `main`.
-async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publishing) {
+async fn push(to: &Member, caller: &Caller) -> (StorePathHash, PublishProgress) {
     push_referring(to, caller, 0).await
 }
 
 /// Pushes a file with `count` references to `main`.
-async fn push_referring(to: &Member, caller: &Caller, count: u32) -> (StorePathHash, Publishing) {
+async fn push_referring(
+    to: &Member,
+    caller: &Caller,
+    count: u32,
+) -> (StorePathHash, PublishProgress) {
     let services = Arc::clone(&to.services);
     let caller = caller.clone();
     let (sender, receiver) = oneshot::channel();

@@ -140,7 +140,7 @@ async fn pushed_by_queries_the_readers_of_a_cache() {
         let infos = (0..count).map(|number| path_info(numbered_hash(number), nar, 1));
         let caller = services.authenticator.identify(token.as_bytes());
         let vault = services.local.caches.find("vault").unwrap();
-        let noted = services.note_pusher(&caller, &vault, &infos.collect::<Vec<_>>());
+        let noted = services.record_pusher(&caller, &vault, &infos.collect::<Vec<_>>());
         noted.unwrap();
     };
     spawn_blocking(note).await.unwrap();

@@ -18,7 +18,7 @@ use crate::caches::Cache;
 use crate::cluster::requests::nix_store_access::is_removed;
 use crate::service::Services;
 use crate::service::caches::lifetime;
-use crate::service::caches::listing::Listing;
+use crate::service::caches::listing::PathLister;
 use crate::service::state::recent_pushes::LISTED_MAX;
 
 /// Returns a page of the paths that match `query`: a store path, its hash, or words that the name must contain.
@@ -34,12 +34,12 @@ pub(crate) fn search(
     let words = query.to_lowercase();
     let mut paths = match hash {
         Some(hash) => Vec::from_iter(services.info(cache, &hash)?.map(sized)),
-        None => named(services, cache, &words, after)?,
+        None => search_cache(services, cache, &words, after)?,
     };
     if *caller == Caller::Admin {
         let builds = match hash {
-            Some(hash) => offered(services, cache, &[hash]),
-            None => named_builds(services, cache, &words, after),
+            Some(hash) => offered_paths(services, cache, &[hash]),
+            None => search_local_builds(services, cache, &words, after),
         };
         paths.extend(builds.into_iter().map(|info| SizedPath {
             from_nix_store: true,
@@ -60,7 +60,7 @@ pub(crate) fn search(
 }
 
 /// Returns the first matches after `start` in hash order. It returns more than a page if there is a next page.
-fn named(
+fn search_cache(
     services: &Services,
     cache: &Cache,
     words: &str,
@@ -78,7 +78,7 @@ fn named(
         let infos = rows.into_iter().map(|row| row.info);
         found.extend(infos.filter(matches).map(sized));
     }
-    let Some((shared, cluster)) = services.shared(cache) else {
+    let Some((shared, cluster)) = services.as_shared(cache) else {
         return Ok(found);
     };
     // If the local rows fill the page, the directory is searched only up to the last row that was read.
@@ -114,7 +114,7 @@ fn named(
 }
 
 /// Like [`search_cache`], in this machine's Nix store.
-fn named_builds(
+fn search_local_builds(
     services: &Services,
     cache: &Cache,
     words: &str,
@@ -128,14 +128,14 @@ fn named_builds(
     hashes
         .unwrap_or_default()
         .chunks(LISTED_MAX + 1)
-        .flat_map(|hashes| offered(services, cache, hashes))
+        .flat_map(|hashes| offered_paths(services, cache, hashes))
         .take(LISTED_MAX + 1)
         .collect()
 }
 
 /// The given paths that members can fetch from this machine's Nix store.
-fn offered(services: &Services, cache: &Cache, hashes: &[StorePathHash]) -> Vec<PathInfo> {
-    let Some((shared, cluster)) = services.shared(cache) else {
+fn offered_paths(services: &Services, cache: &Cache, hashes: &[StorePathHash]) -> Vec<PathInfo> {
+    let Some((shared, cluster)) = services.as_shared(cache) else {
         return Vec::new();
     };
     let local = &services.local;
@@ -150,7 +150,7 @@ fn has_words(path: &StorePath, words: &str) -> bool {
 }
 
 /// Describes one path: its closure, who stores it, who pushed it, and when it expires.
-pub(crate) fn report(
+pub(crate) fn describe_path(
     services: &Services,
     caller: &Caller,
     cache: &Cache,
@@ -158,7 +158,7 @@ pub(crate) fn report(
 ) -> Result<PathReport, Failure> {
     let from_nix_store = *caller == Caller::Admin && services.info(cache, &hash)?.is_none();
     let find = |hash: StorePathHash| match services.info(cache, &hash) {
-        Ok(None) if from_nix_store => Ok(offered(services, cache, &[hash]).pop()),
+        Ok(None) if from_nix_store => Ok(offered_paths(services, cache, &[hash]).pop()),
         found => found,
     };
     let root = find(hash)?
@@ -175,12 +175,12 @@ pub(crate) fn report(
     }
     closure.sort_by_key(|path| Reverse(path.nar_size));
     let here = services.local.store.path(&cache.name, &hash)?.is_some();
-    let facts = PathDetails {
-        copies: Listing::new(services, cache).copies(&root, here),
+    let details = PathDetails {
+        copies: PathLister::new(services, cache).copies(&root, here),
         has_bucket: services
-            .shared(cache)
+            .as_shared(cache)
             .is_some_and(|(_, cluster)| cluster.view.has_bucket()),
-        lifetime: lifetime::of_path(services, caller, cache, &root.path)?,
+        lifetime: lifetime::path_lifetime(services, caller, cache, &root.path)?,
     };
     let sizes = closure.iter().map(|path| path.nar_size);
     Ok(PathReport {
@@ -188,7 +188,7 @@ pub(crate) fn report(
         closure_bytes: sizes.fold(0, u64::saturating_add),
         closure_missing: seen.len() - closure.len(),
         closure: closure.into_iter().take(LISTED_MAX).collect(),
-        details: facts,
+        details,
         pushed_by: services.first_pusher(&services.pushers_of(cache, &root)?),
         path: SizedPath {
             from_nix_store,
@@ -198,22 +198,22 @@ pub(crate) fn report(
 }
 
 /// The newest few paths that have the name of `path`, but another hash.
-pub(crate) fn namesakes(
+pub(crate) fn find_same_name(
     services: &Services,
     cache: &Cache,
     path: &StorePath,
 ) -> Result<Vec<SameNamePath>, StoreError> {
-    let is_namesake = |info: &PathInfo| info.path.name() == path.name() && info.path != *path;
+    let has_same_name = |info: &PathInfo| info.path.name() == path.name() && info.path != *path;
     let mut found = Vec::new();
-    for info in scan(services, cache, is_namesake, LISTED_MAX)? {
+    for info in scan(services, cache, has_same_name, LISTED_MAX)? {
         found.push(SameNamePath {
             pushed_by: services.first_pusher(&services.pushers_of(cache, &info)?),
             path: info.path,
             deriver: info.deriver,
         });
     }
-    found.sort_by_key(|namesake| Reverse(namesake.pushed_by.as_ref().map(|pusher| pusher.at)));
-    found.truncate(NAMESAKES_MAX);
+    found.sort_by_key(|other| Reverse(other.pushed_by.as_ref().map(|pusher| pusher.at)));
+    found.truncate(SAME_NAME_MAX);
     Ok(found)
 }
 
@@ -221,18 +221,18 @@ pub(crate) fn namesakes(
 pub(super) fn scan(
     services: &Services,
     cache: &Cache,
-    is_wanted: impl Fn(&PathInfo) -> bool,
+    is_match: impl Fn(&PathInfo) -> bool,
     limit: usize,
 ) -> Result<Vec<PathInfo>, StoreError> {
-    let deadline = Instant::now() + SCAN_MAX;
-    if let Some((shared, cluster)) = services.shared(cache) {
+    let deadline = Instant::now() + SCAN_TIME_MAX;
+    if let Some((shared, cluster)) = services.as_shared(cache) {
         let view = &cluster.view;
         let records = view
             .hashes(shared.id)
             .take_while(|_| Instant::now() < deadline)
             .filter_map(|hash| view.unverified_path(shared.id, &hash));
         let infos = records.map(|record| record.info);
-        return Ok(infos.filter(is_wanted).take(limit).collect());
+        return Ok(infos.filter(is_match).take(limit).collect());
     }
     let mut found = Vec::new();
     let mut after = None;
@@ -240,7 +240,7 @@ pub(super) fn scan(
         let rows = services.local.store.paths(&cache.name, after, PAGE)?;
         let Some(last) = rows.last() else { break };
         after = Some(*last.info.path.hash());
-        found.extend(rows.into_iter().map(|row| row.info).filter(&is_wanted));
+        found.extend(rows.into_iter().map(|row| row.info).filter(&is_match));
     }
     found.truncate(limit);
     Ok(found)
@@ -274,5 +274,5 @@ fn sized(info: PathInfo) -> SizedPath {
 }
 
 const PAGE: usize = 1024;
-const NAMESAKES_MAX: usize = 3;
-const SCAN_MAX: Duration = Duration::from_secs(2);
+const SAME_NAME_MAX: usize = 3;
+const SCAN_TIME_MAX: Duration = Duration::from_secs(2);

@@ -22,7 +22,7 @@ use crate::local::period;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-pub(super) fn of_path(
+pub(super) fn path_lifetime(
     services: &Services,
     caller: &Caller,
     cache: &Cache,
@@ -31,27 +31,27 @@ pub(super) fn of_path(
     let period = period(&services.local, cache);
     let inherits_uses = period.is_some() && cache.settings.reach() == GcScope::Closure;
     let mut pins = services.pins(cache, None)?;
-    let mut walk = Walk::new(services, cache, path);
-    let mut referrers = walk.step()?;
+    let mut search = ReferrerSearch::new(services, cache, path);
+    let mut referrers = search.step()?;
 
     // The direct referrers were counted in full. The rest has a deadline, as nearly all paths may need this one.
-    walk.deadline = Some(Instant::now() + WALK_MAX);
-    let last_used_at = walk.last_use(path.hash())?;
+    search.deadline = Some(Instant::now() + SEARCH_TIME_MAX);
+    let last_used_at = search.last_use(path.hash())?;
     let mut used_at = last_used_at;
     let mut level = referrers.clone();
     while (inherits_uses || !pins.is_empty()) && !level.is_empty() {
         if inherits_uses {
-            for referrer in level.iter().take_while(|_| !walk.is_late()) {
-                used_at = used_at.max(walk.last_use(referrer.hash())?);
+            for referrer in level.iter().take_while(|_| !search.is_past_deadline()) {
+                used_at = used_at.max(search.last_use(referrer.hash())?);
             }
         }
-        level = walk.step()?;
+        level = search.step()?;
     }
-    pins.retain(|pin| walk.found.contains(pin.path.hash()));
+    pins.retain(|pin| search.found.contains(pin.path.hash()));
     let expiry = match period {
         _ if !pins.is_empty() => PathExpiry::Pinned,
         None => PathExpiry::Never,
-        Some(period) if walk.is_late() => PathExpiry::NotBefore {
+        Some(period) if search.is_past_deadline() => PathExpiry::NotBefore {
             at: expires_at(cache, period, used_at),
         },
         Some(period) => PathExpiry::After {
@@ -61,7 +61,7 @@ pub(super) fn of_path(
 
     pins.retain(|pin| pin.published || *caller == Caller::Admin);
     let (own_pins, referrer_pins) = pins.into_iter().partition(|pin| pin.path == *path);
-    let pins = names(own_pins);
+    let pins = pin_names(own_pins);
     let reference_count = (referrers.len() + pins.len()) as u64;
     referrers.sort_unstable_by(|a, b| (a.name(), a).cmp(&(b.name(), b)));
     referrers.truncate(REFERRERS_LISTED_MAX);
@@ -69,13 +69,13 @@ pub(super) fn of_path(
         reference_count,
         referrers,
         pins,
-        referrer_pins: names(referrer_pins),
+        referrer_pins: pin_names(referrer_pins),
         last_used_at: Some(last_used_at),
         expiry,
     })
 }
 
-pub(crate) fn of_all_paths(
+pub(crate) fn all_lifetimes(
     services: &Services,
     caller: &Caller,
     cache: &Cache,
@@ -126,7 +126,7 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
             uses.insert(*row.info.path.hash(), store.accessed_at(row)?, references);
         }
     }
-    if let Some((shared, cluster)) = services.shared(cache) {
+    if let Some((shared, cluster)) = services.as_shared(cache) {
         let insert = |path: PathUsage| uses.insert(path.hash, path.used_at.0, path.references);
         cluster
             .view
@@ -137,12 +137,12 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
 }
 
 /// Returns the distinct names, so that several revisions of one pin count once.
-fn names(pins: Vec<Pin>) -> BTreeSet<String> {
+fn pin_names(pins: Vec<Pin>) -> BTreeSet<String> {
     pins.into_iter().map(|pin| pin.name).collect()
 }
 
 /// A breadth-first search from a path to all paths of its cache that need it.
-struct Walk<'a> {
+struct ReferrerSearch<'a> {
     services: &'a Services,
     cache: &'a Cache,
     shared: Option<(SharedCache, Arc<Cluster>)>,
@@ -154,12 +154,12 @@ struct Walk<'a> {
     read: HashSet<RecordId>,
 }
 
-impl<'a> Walk<'a> {
-    fn new(services: &'a Services, cache: &'a Cache, start: &StorePath) -> Walk<'a> {
-        Walk {
+impl<'a> ReferrerSearch<'a> {
+    fn new(services: &'a Services, cache: &'a Cache, start: &StorePath) -> ReferrerSearch<'a> {
+        ReferrerSearch {
             services,
             cache,
-            shared: services.shared(cache),
+            shared: services.as_shared(cache),
             deadline: None,
             frontier: BTreeSet::from([*start.hash()]),
             found: HashSet::from([*start.hash()]),
@@ -172,7 +172,7 @@ impl<'a> Walk<'a> {
         let mut referrers = self.announced_referrers();
         let store = &self.services.local.store;
         for hash in store.referrer_candidates(&self.cache.name, &self.frontier)? {
-            if self.is_late() {
+            if self.is_past_deadline() {
                 break;
             }
             if !self.found.contains(&hash)
@@ -197,7 +197,7 @@ impl<'a> Walk<'a> {
             .referrer_candidates(shared.id, &self.frontier);
         let mut referrers = Vec::new();
         for dot in candidates {
-            if self.is_late() {
+            if self.is_past_deadline() {
                 break;
             }
             if !self.read.contains(&dot)
@@ -239,12 +239,12 @@ impl<'a> Walk<'a> {
         Ok(announced.map_or(here, |path| here.max(path.used_at.0)))
     }
 
-    fn is_late(&self) -> bool {
+    fn is_past_deadline(&self) -> bool {
         self.deadline
             .is_some_and(|deadline| Instant::now() >= deadline)
     }
 }
 
 const PAGE: usize = 1024;
-const WALK_MAX: Duration = Duration::from_secs(1);
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(1);
 const REFERRERS_LISTED_MAX: usize = 10;

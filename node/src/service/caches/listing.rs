@@ -15,7 +15,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 
 /// Lists one cache for one request, merging this node's store with the cluster's directory.
-pub(crate) struct Listing<'a> {
+pub(crate) struct PathLister<'a> {
     services: &'a Services,
     cache: &'a Cache,
     shared: Option<(SharedCache, Arc<Cluster>)>,
@@ -23,12 +23,12 @@ pub(crate) struct Listing<'a> {
     holders: RefCell<BTreeMap<NodeId, (String, bool)>>,
 }
 
-impl<'a> Listing<'a> {
-    pub(crate) fn new(services: &'a Services, cache: &'a Cache) -> Listing<'a> {
-        Listing {
+impl<'a> PathLister<'a> {
+    pub(crate) fn new(services: &'a Services, cache: &'a Cache) -> PathLister<'a> {
+        PathLister {
             services,
             cache,
-            shared: services.shared(cache),
+            shared: services.as_shared(cache),
             holders: RefCell::default(),
         }
     }
@@ -38,15 +38,15 @@ impl<'a> Listing<'a> {
         &self,
         after: Option<StorePathHash>,
         limit: usize,
-        elsewhere: Option<RemotePathMode>,
+        remote_mode: Option<RemotePathMode>,
         only: Option<PageField>,
     ) -> Result<PathPage, StoreError> {
         let mut rows = BTreeMap::new();
-        if elsewhere.is_some()
+        if remote_mode.is_some()
             && let Some((shared, cluster)) = &self.shared
         {
-            let announced = cluster.view.directory().paths(shared.id, after, limit);
-            rows.extend(announced.into_iter().map(|hash| (hash, None)));
+            let announced_hashes = cluster.view.directory().paths(shared.id, after, limit);
+            rows.extend(announced_hashes.into_iter().map(|hash| (hash, None)));
         }
         for row in self
             .services
@@ -57,7 +57,7 @@ impl<'a> Listing<'a> {
             rows.insert(*row.info.path.hash(), Some(row));
         }
         let next = rows.keys().nth(limit - 1).copied();
-        let lists_all = elsewhere == Some(RemotePathMode::List);
+        let lists_all = remote_mode == Some(RemotePathMode::List);
         let mut paths = Vec::new();
         let mut names = Vec::new();
         let mut not_here = 0;
@@ -73,8 +73,8 @@ impl<'a> Listing<'a> {
                 continue;
             }
             let view = match row {
-                Some(row) => Some(self.stored(row)?),
-                None if lists_all => self.announced(&hash),
+                Some(row) => Some(self.stored_view(row)?),
+                None if lists_all => self.announced_view(&hash),
                 None => None,
             };
             paths.extend(view.map(|view| PathView {
@@ -86,11 +86,11 @@ impl<'a> Listing<'a> {
             paths,
             names,
             next,
-            elsewhere: elsewhere.and(Some(not_here)),
+            elsewhere: remote_mode.and(Some(not_here)),
         })
     }
 
-    fn stored(&self, row: PathRow) -> Result<PathView, StoreError> {
+    fn stored_view(&self, row: PathRow) -> Result<PathView, StoreError> {
         let pushers = self.services.pushers_of_row(self.cache, &row);
         let nar = self.services.local.store.nar(&row.info.nar_hash)?;
         Ok(PathView {
@@ -108,7 +108,7 @@ impl<'a> Listing<'a> {
         cluster.view.unverified_path(shared.id, hash)
     }
 
-    fn announced(&self, hash: &StorePathHash) -> Option<PathView> {
+    fn announced_view(&self, hash: &StorePathHash) -> Option<PathView> {
         let (shared, cluster) = self.shared.as_ref()?;
         let record = self.record(hash)?;
         let pushers = cluster

@@ -31,7 +31,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     services.store_downloads().await;
     let (mut reply, expired) = collect::run_collection(&services.jobs, options, false).await?;
     if !(dry_run && full) {
-        services.next_collection.set(dry_run.then(|| reply.clone()));
+        services.gc_preview.set(dry_run.then(|| reply.clone()));
     }
     let cluster = services.cluster.get();
     if let Some(keeper) = cluster.as_ref().and_then(|cluster| cluster.keeper()) {
@@ -58,7 +58,7 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
         let local = &services.local;
         let options = VerifyOptions { repair };
         let step = services.progress.begin("Checking packs and NARs");
-        let mut progress = |at: VerifyProgress| step.reached(at.done, at.total);
+        let mut progress = |at: VerifyProgress| step.set_progress(at.done, at.total);
         local.store.verify(&options, &mut progress)
     };
     let mut report = services.blocking(verify).await?;

@@ -15,7 +15,7 @@ use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settin
 use crate::jobs::keys::retire::{UnreachablePathPolicy, retire_keys};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::errors::with_admins;
+use crate::service::errors::add_admin_hint;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
@@ -34,7 +34,7 @@ pub(crate) fn create_cache(
 ) -> Result<CacheView, Failure> {
     if !caller.may_create_any_name() {
         if settings.tenant == Some(false) {
-            return Err(may_not_mark());
+            return Err(tenant_mark_refusal());
         }
         settings.tenant = Some(true);
     }
@@ -62,7 +62,7 @@ pub(crate) fn create_cache(
 }
 
 /// Returns the error for a caller that may not decide whether a cache is a tenant's.
-pub(crate) fn may_not_mark() -> Failure {
+pub(crate) fn tenant_mark_refusal() -> Failure {
     let message = "only the node's operator decides whether a cache is a tenant's";
     Failure::new(ErrorKind::Forbidden, message)
 }
@@ -98,7 +98,7 @@ pub(crate) fn patch_cache(
     let cluster = if !is_for_all && patch.public.is_none() && patch.shared.is_none() {
         None
     } else {
-        own_or_alone(services, &current)?
+        require_ownership(services, &current)?
     };
     check_shared(&current, patch)?;
     let to_share = match (patch.shared, current.settings.shared_as) {
@@ -137,7 +137,7 @@ pub(crate) fn patch_cache(
 /// Blocks on the disk.
 pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String> {
     let cache = services.local.caches.find(name.as_str());
-    let Some((cache, cluster)) = cache.and_then(|cache| services.shared(&cache)) else {
+    let Some((cache, cluster)) = cache.and_then(|cache| services.as_shared(&cache)) else {
         return Vec::new();
     };
     if cache.settings.require_signed_by.is_empty() {
@@ -190,10 +190,10 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 /// Destroys a cache, cluster-wide if it is shared. Blocks on the disk.
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
-    match services.shared(&cache) {
+    match services.as_shared(&cache) {
         Some((shared, cluster)) if !cluster.owners.configs.is_owner(&shared.id)? => {
             let ended = cluster.owners.configs.revoke_orphaned_cache(shared.id);
-            ended.map_err(|error| with_admins(&cluster, error.into()))?;
+            ended.map_err(|error| add_admin_hint(&cluster, error.into()))?;
         }
         Some((shared, cluster)) => {
             cluster
@@ -230,7 +230,7 @@ pub(crate) fn replace_key(
     {
         refuse_ended(services, &secret.public())?;
     }
-    let shared = own_or_alone(services, &current)?;
+    let shared = require_ownership(services, &current)?;
     let cache = match &shared {
         Some((id, cluster)) => {
             let secret = secret.map_or_else(|| generate_key(name), Ok)?;
@@ -294,17 +294,17 @@ pub(crate) async fn retire_key(
     KeyRetire { key, force }: KeyRetire,
 ) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
-    let is_meant = |old: &PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
+    let is_named = |old: &PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
     let keys: Vec<_> = cache
         .settings
         .old_public_keys
         .iter()
-        .filter(|key| is_meant(key))
+        .filter(|key| is_named(key))
         .cloned()
         .collect();
     if keys.is_empty() {
         return Err(Failure::bad_request(
-            if cache.public_key().is_some_and(|key| is_meant(&key)) {
+            if cache.public_key().is_some_and(|key| is_named(&key)) {
                 format!(
                     "this is the signing key: replace it first with `attic-node key rotate {name}`"
                 )
@@ -315,7 +315,7 @@ pub(crate) async fn retire_key(
     }
     let checked = Arc::clone(&cache);
     services
-        .blocking(move |services| own_or_alone(services, &checked).map(drop))
+        .blocking(move |services| require_ownership(services, &checked).map(drop))
         .await?;
     let unreachable = if force {
         UnreachablePathPolicy::LosePaths
@@ -340,17 +340,17 @@ pub(crate) async fn retire_key(
 /// Returns the id and cluster of a shared cache that this node owns, or `None` for a local cache.
 ///
 /// **Errors**: 403 for a cache that this node may not change.
-fn own_or_alone(
+fn require_ownership(
     services: &Services,
     cache: &Cache,
 ) -> Result<Option<(CacheId, Arc<Cluster>)>, Failure> {
-    let Some((shared, cluster)) = services.shared(cache) else {
+    let Some((shared, cluster)) = services.as_shared(cache) else {
         return Ok(None);
     };
     if cluster.owners.configs.is_owner(&shared.id)? && cluster.owners.writer.may_write(shared.id) {
         Ok(Some((shared.id, cluster)))
     } else {
-        Err(with_admins(
+        Err(add_admin_hint(
             &cluster,
             cluster.owners.configs.not_owner_error(shared.id).into(),
         ))
@@ -365,7 +365,7 @@ pub(crate) fn shared_to_write(
     services: &Services,
     cache: &Cache,
 ) -> Result<Option<(SharedCache, Arc<Cluster>)>, Failure> {
-    let Some((shared, cluster)) = services.shared(cache) else {
+    let Some((shared, cluster)) = services.as_shared(cache) else {
         return Ok(None);
     };
     if cluster.view.may_write(cluster.context.me, shared.id) {

@@ -16,7 +16,7 @@ use crate::cluster::requests::nix_store_access::is_removed;
 use crate::push_queue::is_about_to_be_pushed;
 use crate::service::Services;
 use crate::service::caches::manage::shared_to_write;
-use crate::service::caches::remove::elsewhere;
+use crate::service::caches::remove::find_remote_path;
 use crate::sys::clock::unix_now;
 
 /// Pins a path, and waits until the members that store it have received the pin.
@@ -39,7 +39,7 @@ pub(crate) async fn pin(
         created_at: unix_now(),
         published: publish,
     };
-    set(services, cache, pin, None).await
+    set_revision(services, cache, pin, None).await
 }
 
 /// Moves a pin back to its previous revision, and drops the current one. A token sees only published revisions.
@@ -51,8 +51,8 @@ pub(crate) async fn roll_back(
 ) -> Result<PinView, Failure> {
     let is_admin = *caller == Caller::Admin;
     let may_read = cache.settings.public || services.rights(caller, cache.name.as_str()).pull;
-    let of = Arc::clone(&cache);
-    let revisions = services.blocking(move |services| revisions(services, &of, &name));
+    let pinned_cache = Arc::clone(&cache);
+    let revisions = services.blocking(move |services| revisions(services, &pinned_cache, &name));
     let mut visible = revisions
         .await?
         .into_iter()
@@ -69,17 +69,17 @@ pub(crate) async fn roll_back(
         created_at: unix_now(),
         ..present.clone()
     };
-    set(services, cache, pin, Some(present)).await
+    set_revision(services, cache, pin, Some(present)).await
 }
 
 /// Makes `pin` the newest revision, removes the revision `dropped`, and waits for the members that store the path.
-async fn set(
+async fn set_revision(
     services: &Arc<Services>,
     cache: Arc<Cache>,
     pin: Pin,
     dropped: Option<Pin>,
 ) -> Result<PinView, Failure> {
-    let remedy = match dropped {
+    let hint = match dropped {
         Some(_) => "they get it when they are back",
         None => "set it again",
     };
@@ -89,10 +89,10 @@ async fn set(
         let row = services.local.store.path(&cache.name, pin.path.hash())?;
         let path = row
             .map(|row| row.info.path)
-            .or_else(|| elsewhere(services, &cache, pin.path.hash()));
+            .or_else(|| find_remote_path(services, &cache, pin.path.hash()));
         if path.is_none() && is_queued {
-            let remedy = "try again when `attic-node queue list` no longer has it";
-            let message = format!("{} still waits to be pushed: {remedy}", pin.path);
+            let hint = "try again when `attic-node queue list` no longer has it";
+            let message = format!("{} still waits to be pushed: {hint}", pin.path);
             return Err(Failure::new(ErrorKind::Busy, message));
         }
         if path.as_ref() != Some(&pin.path) {
@@ -125,7 +125,7 @@ async fn set(
         && !deliver_log_to_all(&cluster.context, members).await
     {
         let message = format!(
-            "the pin is set, but nodes that have or keep the path do not know of it yet: {remedy}"
+            "the pin is set, but nodes that have or keep the path do not know of it yet: {hint}"
         );
         return Err(Failure::new(ErrorKind::Busy, message));
     }
@@ -180,7 +180,7 @@ fn was_removed(
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Result<bool, StoreError> {
-    match services.shared(cache) {
+    match services.as_shared(cache) {
         Some((shared, cluster)) => Ok(is_removed(&cluster.view, shared.id, hash)),
         None => Ok(services
             .local
@@ -202,8 +202,8 @@ pub(crate) fn pin_view(pin: Pin) -> PinView {
 
 pub(crate) fn is_pin_name(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"+-._".contains(&byte);
-    let length = (1..=PIN_NAME_LEN_MAX).contains(&name.len());
-    length && !name.starts_with('.') && name.bytes().all(fits)
+    let has_valid_len = (1..=PIN_NAME_LEN_MAX).contains(&name.len());
+    has_valid_len && !name.starts_with('.') && name.bytes().all(fits)
 }
 
 fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {

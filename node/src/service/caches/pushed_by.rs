@@ -27,7 +27,7 @@ use crate::service::cluster::Cluster;
 
 impl Services {
     /// Records the caller's token subject as the pusher of the new or changed paths. The admin is not recorded.
-    pub(crate) fn note_pusher(
+    pub(crate) fn record_pusher(
         &self,
         caller: &Caller,
         cache: &Cache,
@@ -42,7 +42,7 @@ impl Services {
             let hash = info.path.hash();
             let known = self.info(cache, hash)?.or_else(|| {
                 // A path a peer reported may not have reached the directory yet.
-                let (shared, cluster) = self.shared(cache)?;
+                let (shared, cluster) = self.as_shared(cache)?;
                 Some(cluster.finder.found_by_query(shared.id, hash)?.info.clone())
             });
             // Compare fingerprints, not only NAR hashes, since a bad push may change just the references.
@@ -55,23 +55,23 @@ impl Services {
             return Ok(());
         }
         let by = token.subject.as_deref().unwrap_or_default();
-        let noted = self.pushers.note(by, &cache.name, new);
-        noted.map_err(|error| PublishError::Pushers(Arc::new(error)))
+        let recorded = self.push_log.note(by, &cache.name, new);
+        recorded.map_err(|error| PublishError::Pushers(Arc::new(error)))
     }
 
     /// The paths a subject pushed to a cache on this node.
     pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> Result<Pushed, StoreError> {
-        let pushed = self.pushers.pushed_by(by, cache);
+        let pushed = self.push_log.pushed_by(by, cache);
         pushed.map_err(|source| StoreError::Io {
             action: "read",
-            path: self.pushers.file.clone(),
+            path: self.push_log.file.clone(),
             source,
         })
     }
 }
 
 /// The paths that the subject pushed to any member.
-pub(crate) async fn find(
+pub(crate) async fn find_pushed_paths(
     services: &Arc<Services>,
     cache: Arc<Cache>,
     subject: String,
@@ -90,10 +90,10 @@ pub(crate) async fn find(
         readers
             .retain(|node| *node != cluster.context.me && cluster.view.may_read(*node, shared.id));
         let dials = Semaphore::new(DIALS_MAX);
-        let asked = readers
+        let queries = readers
             .iter()
-            .map(|reader| pushed_to(&cluster, &dials, *reader, shared.id, &subject));
-        let pushed = join_all(asked).await;
+            .map(|reader| query_member(&cluster, &dials, *reader, shared.id, &subject));
+        let pushed = join_all(queries).await;
         replies.extend(readers.into_iter().zip(pushed));
     }
     let mut paths = BTreeSet::new();
@@ -114,7 +114,7 @@ pub(crate) async fn find(
 }
 
 /// Fetches all pages from one node. `None` on failure.
-async fn pushed_to(
+async fn query_member(
     cluster: &Cluster,
     dials: &Semaphore,
     node: NodeId,
@@ -122,16 +122,16 @@ async fn pushed_to(
     subject: &str,
 ) -> Option<Pushed> {
     let context = &cluster.context;
-    let pages = all_pages(context, node, cache, subject);
+    let pages = fetch_all_pages(context, node, cache, subject);
     if context.is_open(&node) || !context.network.is_dialing_on_demand() {
         return pages.await;
     }
-    let _turn = dials.acquire().await.ok()?;
+    let _permit = dials.acquire().await.ok()?;
     let (pushed, ()) = join(pages, sleep(DIAL_PAUSE)).await;
     pushed
 }
 
-async fn all_pages(
+async fn fetch_all_pages(
     context: &ClusterContext,
     node: NodeId,
     cache: CacheId,
@@ -159,22 +159,22 @@ async fn all_pages(
 }
 
 /// Returns a page of the paths that a subject pushed here. Returns `None` if the peer is not authorized.
-pub(crate) async fn answer_pushed_by(
+pub(crate) async fn reply_to_pushed_by(
     cluster: &Cluster,
     services: &Arc<Services>,
     from: NodeId,
-    question: PushedByQuery,
+    request: PushedByQuery,
 ) -> Option<PeerReply> {
-    let cache = question.cache;
-    let subject = question.subject;
-    let after = question.after;
+    let cache = request.cache;
+    let subject = request.subject;
+    let after = request.after;
     // A member that may remove paths may also see who pushed them.
     if !cluster.view.may_write(from, cache) {
         return None;
     }
     let cache = services.local.caches.find_shared(&cache)?;
     // The requester stops waiting after this deadline.
-    let lock = timeout(REQUEST_DEADLINE, services.pushers.last_reply.lock());
+    let lock = timeout(REQUEST_DEADLINE, services.push_log.last_reply.lock());
     let mut last = lock.await.ok()?;
     let pushed = match last.take() {
         Some((by, of, pushed)) if by == subject && of == cache.name && after.is_some() => pushed,
@@ -191,11 +191,11 @@ pub(crate) async fn answer_pushed_by(
     let later = (after.map_or(Unbounded, Excluded), Unbounded);
     let page: Vec<StorePathHash> = pushed.paths.range(later).take(PAGE_LEN).copied().collect();
     let is_last = page.is_empty();
-    let is_cut = pushed.is_cut;
+    let is_truncated = pushed.is_cut;
     if !is_last {
         *last = Some((subject, cache.name.clone(), pushed));
     }
-    Some(if is_cut {
+    Some(if is_truncated {
         PeerReply::PushedRecently(page)
     } else {
         PeerReply::PushedBy(page)

@@ -22,11 +22,11 @@ use crate::sys::clock::unix_now;
 impl Services {
     /// Describes a push that a client of this node makes now.
     pub(crate) fn own_push(&self, caller: &Caller) -> PushAttribution {
-        self.push_of(self.local.identity().node_id(), caller)
+        self.push_by_node(self.local.identity().node_id(), caller)
     }
 
     /// Describes a push that a client of `node` makes now.
-    pub(crate) fn push_of(&self, node: NodeId, caller: &Caller) -> PushAttribution {
+    pub(crate) fn push_by_node(&self, node: NodeId, caller: &Caller) -> PushAttribution {
         let subject = match caller {
             Caller::Token(token) => token.subject.clone(),
             Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
@@ -63,7 +63,7 @@ impl Services {
 
     pub(crate) fn pushers_of_row(&self, cache: &Cache, row: &PathRow) -> FirstPushers {
         // Most paths have only their pusher's record. The row then says the same, and is faster to read.
-        let is_complete = self.shared(cache).is_none_or(|(shared, cluster)| {
+        let is_complete = self.as_shared(cache).is_none_or(|(shared, cluster)| {
             let dots = cluster.view.dots(shared.id, row.info.path.hash());
             let first = row.pushers.first().map(|pusher| pusher.node);
             matches!(dots[..], [dot] if first == Some(*dot.node.as_bytes()))
@@ -78,7 +78,7 @@ impl Services {
     }
 
     fn recorded_pushers(&self, cache: &Cache, info: &PathInfo) -> FirstPushers {
-        let Some((shared, cluster)) = self.shared(cache) else {
+        let Some((shared, cluster)) = self.as_shared(cache) else {
             return FirstPushers::default();
         };
         let hash = info.path.hash();
@@ -98,12 +98,12 @@ impl Services {
 
     pub(crate) fn pusher_view(&self, pusher: &PathPusher) -> PusherView {
         let node = NodeId::from_bytes(pusher.node);
-        let unless_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         PusherView {
             node,
-            name: unless_empty(&pusher.name).or_else(|| self.name_of(node)),
+            name: non_empty(&pusher.name).or_else(|| self.name_of(node)),
             ci_job: pusher.is_job,
-            subject: unless_empty(&pusher.subject),
+            subject: non_empty(&pusher.subject),
             at: pusher.at,
             build_seconds: pusher.build_seconds,
         }
@@ -176,7 +176,7 @@ fn require_shared(
     services: &Services,
     cache: &Cache,
 ) -> Result<(SharedCache, Arc<Cluster>), Failure> {
-    services.shared(cache).ok_or_else(|| {
+    services.as_shared(cache).ok_or_else(|| {
         let name = &cache.name;
         Failure::bad_request(format!(
             "cache {name} is not shared with a cluster, so no member has pushed to it; --by takes the subject of a token"

@@ -32,50 +32,50 @@ pub(crate) fn remove_paths(
         pinned_paths(services, caller, cache)?
     };
     let mut reply = RemoveReply::default();
-    let mut doomed = Vec::new();
+    let mut to_remove = Vec::new();
     let mut rows = Vec::new();
-    let mut asked: BTreeSet<_> = request.paths.iter().copied().collect();
+    let mut requested: BTreeSet<_> = request.paths.iter().copied().collect();
     if request.closure {
-        asked.extend(removable(services, cache, &asked)?);
+        requested.extend(removable_closure(services, cache, &requested)?);
     }
-    for hash in &asked {
+    for hash in &requested {
         let row = services.local.store.listed_path(&cache.name, hash)?;
         let path = row
             .as_ref()
             .map(|row| row.info.path.clone())
-            .or_else(|| elsewhere(services, cache, hash));
+            .or_else(|| find_remote_path(services, cache, hash));
         match (path, pinned.get(hash).cloned()) {
             (None, _) => reply.absent.push(*hash),
             (Some(path), Some(pin)) => reply.pinned.push(PinnedPath { path, pin }),
             (Some(path), None) => {
                 reply.removed.push(path);
-                doomed.push(*hash);
+                to_remove.push(*hash);
                 rows.extend(row);
             }
         }
     }
     if request.quarantine {
         // Absent paths are quarantined too, because Nix stores may still have them.
-        doomed.extend(&reply.absent);
+        to_remove.extend(&reply.absent);
         reply.absent_quarantined = true;
     }
-    reply.shared = services.shared(cache).is_some();
+    reply.shared = services.as_shared(cache).is_some();
     if cache.settings.public || services.rights(caller, cache.name.as_str()).pull {
         // Removing must work on a damaged store too.
         reply.needed_by =
-            referrers(services, cache, &doomed.iter().copied().collect()).unwrap_or_default();
+            referrers(services, cache, &to_remove.iter().copied().collect()).unwrap_or_default();
     }
     if !request.dry_run {
         // The locks keep a concurrent re-signing from writing a removed row back.
-        let locks = cache.lifecycle.paths.lock(&doomed);
+        let locks = cache.lifecycle.paths.lock(&to_remove);
         // The rows go first, so that a full disk gets space for the log.
-        services.local.store.remove(&cache.name, &doomed)?;
+        services.local.store.remove(&cache.name, &to_remove)?;
         drop(locks);
-        for hash in &doomed {
+        for hash in &to_remove {
             services.local.narinfos.invalidate(&(cache.serial, *hash));
         }
-        if let Some((shared, cluster)) = services.shared(cache) {
-            cluster.finder.hide(shared.id, &doomed);
+        if let Some((shared, cluster)) = services.as_shared(cache) {
+            cluster.finder.hide(shared.id, &to_remove);
             let reason = if request.quarantine {
                 RemovalReason::Quarantine
             } else {
@@ -84,9 +84,9 @@ pub(crate) fn remove_paths(
             cluster
                 .owners
                 .announcer
-                .remove(&shared, &doomed, &rows, reason)?;
+                .remove(&shared, &to_remove, &rows, reason)?;
             cluster.owners.promises.withdraw_deleted(&shared, &rows)?;
-        } else if let Err(error) = remember(&services.local, cache, &doomed, &rows, request) {
+        } else if let Err(error) = remember(&services.local, cache, &to_remove, &rows, request) {
             // Removing must work on a full disk.
             tracing::warn!(
                 cause = chain(&error),
@@ -109,20 +109,20 @@ fn remember(
         if request.quarantine {
             let now = unix_now();
             let quarantines = hashes.iter().map(|hash| (*hash, now)).collect();
-            let build = |PathRow { info, .. }: &PathRow| {
+            let version = |PathRow { info, .. }: &PathRow| {
                 (*info.path.hash(), vec![(now, NarTag::of(&info.nar_hash))])
             };
-            let builds = rows.iter().map(build).collect();
+            let versions = rows.iter().map(version).collect();
             local
                 .removals
-                .add_quarantines(&cache.name, &quarantines, &builds)?;
+                .add_quarantines(&cache.name, &quarantines, &versions)?;
         }
         local.removals.add(&cache.name, hashes)
     })
 }
 
 /// Returns the closure of `roots`, without the paths that other paths of the cache need, on any node.
-fn removable(
+fn removable_closure(
     services: &Services,
     cache: &Cache,
     roots: &BTreeSet<StorePathHash>,
@@ -131,7 +131,7 @@ fn removable(
     let mut seen = roots.clone();
     let mut todo: Vec<_> = roots.iter().copied().collect();
     while let Some(hash) = todo.pop() {
-        if let Some(info) = listed(services, cache, &hash)? {
+        if let Some(info) = find_listed(services, cache, &hash)? {
             let references = info.references.iter().map(|path| *path.hash());
             todo.extend(references.filter(|hash| seen.insert(*hash)));
             graph.insert(&info);
@@ -147,18 +147,18 @@ fn needed_by_others(
     cache: &Cache,
     paths: &BTreeSet<StorePathHash>,
 ) -> Result<BTreeSet<StorePathHash>, Failure> {
-    let mut free = paths.clone();
+    let mut unreferenced = paths.clone();
     services
         .local
         .store
-        .retain_unreferenced(&cache.name, &mut free, paths)?;
-    if let Some((shared, cluster)) = services.shared(cache) {
+        .retain_unreferenced(&cache.name, &mut unreferenced, paths)?;
+    if let Some((shared, cluster)) = services.as_shared(cache) {
         let searched = cluster
             .view
-            .retain_unreferenced(shared.id, &mut free, paths);
+            .retain_unreferenced(shared.id, &mut unreferenced, paths);
         searched.map_err(Failure::internal)?;
     }
-    Ok(paths - &free)
+    Ok(paths - &unreferenced)
 }
 
 /// A few other paths that refer to one of `paths`. If there are any, this scans the cache.
@@ -183,7 +183,7 @@ fn referrers(
 }
 
 /// Looks a path up in the store, even if it is damaged, and then in the cluster's directory.
-fn listed(
+fn find_listed(
     services: &Services,
     cache: &Cache,
     hash: &StorePathHash,
@@ -191,16 +191,16 @@ fn listed(
     let row = services.local.store.listed_path(&cache.name, hash)?;
     Ok(row
         .map(|row| row.info)
-        .or_else(|| services.announced(cache, hash)))
+        .or_else(|| services.announced_path(cache, hash)))
 }
 
 /// Looks up a path that only other members store. If a peer has just reported it, waits briefly for its record.
-pub(crate) fn elsewhere(
+pub(crate) fn find_remote_path(
     services: &Services,
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Option<StorePath> {
-    let (shared, cluster) = services.shared(cache)?;
+    let (shared, cluster) = services.as_shared(cache)?;
     let started = Instant::now();
     loop {
         if let Some(record) = cluster.view.path(shared.id, hash) {
@@ -238,7 +238,7 @@ fn pinned_paths(
                 continue;
             }
             pinned.insert(hash, pin.name.clone());
-            let info = listed(services, cache, &hash)?;
+            let info = find_listed(services, cache, &hash)?;
             let references = info.iter().flat_map(|info| &info.references);
             todo.extend(references.map(|path| *path.hash()));
         }

@@ -23,7 +23,7 @@ use crate::cluster::network::query::SecretText;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::member::cluster_key::is_admin;
 use crate::service::cluster::Cluster;
-use crate::service::errors::with_admins;
+use crate::service::errors::add_admin_hint;
 use crate::service::keyless;
 use crate::service::status::peers::patterns;
 
@@ -33,7 +33,7 @@ pub(crate) async fn set_rights(
     node: &str,
     change: RightsChange,
 ) -> Result<RightsReply, Failure> {
-    let member = find_changeable(cluster, node)?;
+    let member = find_member_to_change(cluster, node)?;
     if cluster.view.admins().contains(&member.node) {
         let message = "an administrator has all rights: run `attic-node admin remove` first";
         return Err(Failure::new(ErrorKind::Conflict, message));
@@ -58,7 +58,7 @@ pub(crate) async fn set_rights(
     let keys_to_rotate = if was_keyless {
         Vec::new()
     } else {
-        withdrawn_keys(cluster, &member.scopes, &scopes)
+        caches_to_rotate(cluster, &member.scopes, &scopes)
     };
     let terms = (role, scopes.clone());
     announce(cluster, member.node, terms, |rights| rights).await?;
@@ -67,20 +67,20 @@ pub(crate) async fn set_rights(
     cluster.context.network.reach(&[member.node]).await;
     let waits = cluster.context.is_open(&member.node) && !is_older;
     let pending = !if waits {
-        until(cluster, has_arrived).await
+        wait_until(cluster, has_arrived).await
     } else {
         has_arrived().await
     };
     Ok(RightsReply {
         unknown_caches: unknown_caches(cluster, &scopes),
         keys_to_rotate,
-        ..reply(role, &scopes, pending)
+        ..rights_reply(role, &scopes, pending)
     })
 }
 
 /// Makes a member an administrator, and waits for it to fetch the key if it is connected.
-pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
-    let Certificate { node, .. } = find_changeable(cluster, node)?;
+pub(crate) async fn add_admin(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
+    let Certificate { node, .. } = find_member_to_change(cluster, node)?;
     if is_of_older_version(cluster, node) {
         let message =
             "that node runs an older version, which knows no administrators: upgrade it first";
@@ -95,13 +95,13 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
     };
     cluster.context.network.reach(&[node]).await;
     let is_done = node == cluster.context.me
-        || (cluster.context.is_open(&node) && until(cluster, has_key).await);
-    Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
+        || (cluster.context.is_open(&node) && wait_until(cluster, has_key).await);
+    Ok(rights_reply(Role::Keeper, &Scopes::all(), !is_done))
 }
 
 /// Demotes an administrator to a keeper with all scopes. It deletes the cluster key when it learns of that.
 pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
-    let Certificate { node, .. } = find_changeable(cluster, node)?;
+    let Certificate { node, .. } = find_member_to_change(cluster, node)?;
     let admins = cluster.view.admins();
     if !admins.contains(&node) {
         return Err(Failure::new(
@@ -119,14 +119,14 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
     announce(cluster, node, all(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
     let pending = node != cluster.context.me && !cluster.context.is_open(&node);
-    Ok(reply(Role::Keeper, &Scopes::all(), pending))
+    Ok(rights_reply(Role::Keeper, &Scopes::all(), pending))
 }
 
 /// Gives up this node's administrator rights before it leaves, so that it does not get them back by joining again.
 pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     let announced = cluster.owners.member_records.blocking(|records| {
         let key = records.members.admin_key().ok()?;
-        let none = (Role::Member, Scopes::read_all());
+        let ordinary_terms = (Role::Member, Scopes::read_all());
         let is_last = records
             .view
             .admins()
@@ -136,7 +136,7 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
         let rights = (!is_last).then(|| {
             records
                 .members
-                .sign_rights(&key, records.view.me, none, |rights| rights)
+                .sign_rights(&key, records.view.me, ordinary_terms, |rights| rights)
         })?;
         Some(records.writer.append(vec![Record::Rights(rights)]))
     });
@@ -188,7 +188,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
 }
 
 /// Returns the cluster key if `node` is an administrator that is still in the cluster.
-pub(crate) fn key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
+pub(crate) fn cluster_key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
     let is_named = cluster.members.view().is_admin(&node);
     let key = cluster.members.cluster_key()?;
     if !is_named || cluster.view.is_excluded(node) {
@@ -201,7 +201,7 @@ pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
     cluster
         .members
         .admin_key()
-        .map_err(|error| with_admins(cluster, error.into()))
+        .map_err(|error| add_admin_hint(cluster, error.into()))
 }
 
 /// Signs a member's new role and scopes with the cluster key, and waits until they are in this node's log.
@@ -224,16 +224,16 @@ pub(crate) async fn announce(
 }
 
 /// Waits a few seconds for `condition`, and longer while other members' logs are arriving. Returns whether it is met.
-pub(crate) async fn until<F: Future<Output = bool>>(
+pub(crate) async fn wait_until<F: Future<Output = bool>>(
     cluster: &Cluster,
-    holds: impl Fn() -> F,
+    condition: impl Fn() -> F,
 ) -> bool {
     let mut changes = cluster
         .context
         .events
         .subscribe(ClusterEvent::DirectoryApplied);
     let deadline = Instant::now() + WAIT_MAX;
-    while !holds().await {
+    while !condition().await {
         if Instant::now() >= deadline && cluster.view.replica().sync_progress().left.is_none() {
             return false;
         }
@@ -282,17 +282,17 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     patterns(&unknown)
 }
 
-fn withdrawn_keys(cluster: &Cluster, before: &Scopes, now: &Scopes) -> Vec<String> {
+fn caches_to_rotate(cluster: &Cluster, before: &Scopes, after: &Scopes) -> Vec<String> {
     let names = cluster
         .view
         .caches()
         .into_iter()
         .map(|(.., config)| config.genesis.name);
-    let lost = names.filter(|name| before.may_write(name) && !now.may_sign(name));
+    let lost = names.filter(|name| before.may_write(name) && !after.may_sign(name));
     lost.map(|name| name.to_string()).collect()
 }
 
-fn find_changeable(cluster: &Cluster, node: &str) -> Result<Certificate, Failure> {
+fn find_member_to_change(cluster: &Cluster, node: &str) -> Result<Certificate, Failure> {
     require_admin(cluster)?;
     let node = node.parse::<NodeId>().ok();
     let found = cluster
@@ -312,7 +312,7 @@ fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
     cluster.label_of(node).runs_first_version()
 }
 
-fn reply(role: Role, scopes: &Scopes, pending: bool) -> RightsReply {
+fn rights_reply(role: Role, scopes: &Scopes, pending: bool) -> RightsReply {
     RightsReply {
         role: role.into(),
         read: patterns(scopes.read()),

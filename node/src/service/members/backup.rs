@@ -18,7 +18,7 @@ use crate::cluster::network::addresses::ticket_addresses;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::admins::{all, announce, require_admin, until};
+use crate::service::members::admins::{all, announce, require_admin, wait_until};
 use crate::service::members::first_sync;
 use crate::service::members::joining::enter;
 use crate::service::status::overview::is_shut_out;
@@ -45,7 +45,7 @@ pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
 }
 
 /// Tells all members that there is a backup.
-pub(crate) async fn note_backup(cluster: &Cluster) -> Result<(), Failure> {
+pub(crate) async fn announce_backup(cluster: &Cluster) -> Result<(), Failure> {
     require_admin(cluster)?;
     let me = cluster.context.me;
     if cluster
@@ -66,7 +66,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     })?;
     let is_new = services.cluster.get_once_started().await.is_none();
     if is_new {
-        join(services, &backup).await?;
+        join_with_backup(services, &backup).await?;
     }
     let cluster = services.require_cluster()?;
     if is_shut_out(&cluster) {
@@ -95,7 +95,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
             && shared.len() == cluster.view.caches().len()
             && shared.iter().all(|cache| cache.secret.is_some())
     };
-    until(&cluster, has_keys).await;
+    wait_until(&cluster, has_keys).await;
     Ok(RestoreReply {
         name: cluster.name.clone(),
         renamed,
@@ -103,8 +103,8 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
 }
 
 /// Joins with tickets that the backup's key signs, each for some of its addresses.
-async fn join(services: &Arc<Services>, backup: &ClusterBackup) -> Result<(), Failure> {
-    let nobody = "the file names no member of the cluster".to_owned();
+async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> Result<(), Failure> {
+    let no_addresses = "the file names no member of the cluster".to_owned();
     let mut failures = Vec::new();
     if let Some(genesis) = &backup.genesis {
         for addresses in backup.addresses.chunks(Ticket::ADDRESSES_MAX) {
@@ -126,14 +126,14 @@ async fn join(services: &Arc<Services>, backup: &ClusterBackup) -> Result<(), Fa
         }
     }
     let cause = if failures.is_empty() {
-        nobody
+        no_addresses
     } else {
         failures.join("; ")
     };
-    let remedy = "restore it on a machine that is still a member, or add --from-s3 if all are lost";
+    let hint = "restore it on a machine that is still a member, or add --from-s3 if all are lost";
     Err(Failure::new(
         ErrorKind::Conflict,
-        format!("{cause}: {remedy}"),
+        format!("{cause}: {hint}"),
     ))
 }
 

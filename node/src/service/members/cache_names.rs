@@ -11,19 +11,19 @@ use crate::cluster::caches::steps::ApplyStep;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
-use crate::service::state::join_state::NameChanges;
+use crate::service::state::join_state::CacheNameChanges;
 
 /// Adopts the cluster's known caches, freeing their names if local caches use them. This is the last step of a
 /// join. After an error a second attempt finishes the work.
-pub(crate) async fn settle(
+pub(crate) async fn adopt_caches(
     services: &Arc<Services>,
     cluster: &Arc<Cluster>,
-) -> Result<NameChanges, Failure> {
+) -> Result<CacheNameChanges, Failure> {
     let cluster = Arc::clone(cluster);
-    let settled = services.blocking(move |services| {
+    let adopted = services.blocking(move |services| {
         let applier = &cluster.owners.applier;
         cluster.view.sync_logs().map_err(Failure::internal)?;
-        let changes = make_room(services, &cluster)?;
+        let changes = free_names(services, &cluster)?;
         applier.start_adopting();
         applier.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys, ApplyStep::Rejoin])?;
         cluster.members.files.finish_joining()?;
@@ -31,33 +31,33 @@ pub(crate) async fn settle(
         apply_changes(&cluster, vec![ViewChange::Everything]);
         Ok(changes)
     });
-    settled.await
+    adopted.await
 }
 
 /// Frees the names of the cluster's caches. A cache left over from this cluster does not conflict.
-fn make_room(services: &Services, cluster: &Cluster) -> Result<NameChanges, Failure> {
+fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges, Failure> {
     let caches = &services.local.caches;
     let applier = &cluster.owners.applier;
-    let mut changes = NameChanges::default();
+    let mut changes = CacheNameChanges::default();
     for (id, name, config) in applier.readable_caches() {
-        let namesake = caches.find(name.as_str());
-        let is_taken_for_good = namesake
+        let same_name = caches.find(name.as_str());
+        let is_taken_by_shared = same_name
             .as_ref()
             .is_some_and(|cache| cache.settings.shared_as.is_some());
-        if is_taken_for_good || caches.find_shared(&id).is_some() {
+        if is_taken_by_shared || caches.find_shared(&id).is_some() {
             continue;
         }
         let returning = applier.find_detached(id, &config)?;
         if let Some(returning) = &returning {
             // A cache from an earlier membership gets its name back only if a purely local cache had taken it.
             let was_displaced = fallback_names(&name, id).any(|other| other == returning.name);
-            let left = namesake.as_ref().and_then(|cache| cache.settings.left);
+            let left = same_name.as_ref().and_then(|cache| cache.settings.left);
             if !was_displaced || left.is_some_and(|left| left.cluster == cluster.id) {
                 continue;
             }
         }
-        if let Some(namesake) = namesake {
-            give_way(services, cluster, &namesake, &mut changes)?;
+        if let Some(same_name) = same_name {
+            drop_or_rename(services, cluster, &same_name, &mut changes)?;
         }
         if let Some(returning) = returning {
             let from = returning.name.clone();
@@ -69,11 +69,11 @@ fn make_room(services: &Services, cluster: &Cluster) -> Result<NameChanges, Fail
 }
 
 /// Drops a local cache if it is empty, and renames it otherwise.
-fn give_way(
+fn drop_or_rename(
     services: &Services,
     cluster: &Cluster,
     cache: &Cache,
-    changes: &mut NameChanges,
+    changes: &mut CacheNameChanges,
 ) -> Result<(), Failure> {
     let caches = &services.local.caches;
     let store = &services.local.store;

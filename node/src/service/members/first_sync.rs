@@ -19,22 +19,22 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::slot::no_cluster_failure;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::cache_names::settle;
-use crate::service::state::join_state::{JoinState, NameChanges};
+use crate::service::members::cache_names::adopt_caches;
+use crate::service::state::join_state::{CacheNameChanges, JoinState};
 use crate::sys::task::blocking;
 
 /// Runs the first sync in the background, and reports each stage in `join_state`. Retries the adoption until it works.
 pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
-    poll(&cluster, has_logs).await;
-    let _ = timeout(KEYS_WAIT_MAX, poll(&cluster, has_rest)).await;
+    poll_until(&cluster, has_logs).await;
+    let _ = timeout(KEYS_WAIT_MAX, poll_until(&cluster, is_fully_synced)).await;
     introduce(&cluster).await;
-    let _ = timeout(MEETING_MAX, wait_for_members(&cluster.context)).await;
-    let _ = timeout(MEETING_MAX, cluster.sources.nix_stores.fetch_offers()).await;
+    let _ = timeout(PEER_WAIT_MAX, wait_for_members(&cluster.context)).await;
+    let _ = timeout(PEER_WAIT_MAX, cluster.sources.nix_stores.fetch_offers()).await;
     cluster.join_state.send_replace(JoinState::Adopting);
     loop {
         // The lock keeps `leave` from seeing caches that are half adopted.
         let membership = services.membership.lock().await;
-        let state = match settle(&services, &cluster).await {
+        let state = match adopt_caches(&services, &cluster).await {
             Ok(changes) => JoinState::Complete(changes),
             Err(failure) => JoinState::Failing(failure.into_message()),
         };
@@ -51,7 +51,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
 pub(crate) async fn wait(
     services: &Services,
     cluster: &Cluster,
-) -> Result<Option<NameChanges>, Failure> {
+) -> Result<Option<CacheNameChanges>, Failure> {
     let step = services.progress.begin("Fetching the cluster's logs");
     let mut states = cluster.join_state.subscribe();
     let mut fetched_before = 0;
@@ -62,7 +62,7 @@ pub(crate) async fn wait(
             JoinState::Complete(changes) => {
                 cluster
                     .join_state
-                    .send_replace(JoinState::Complete(NameChanges::default()));
+                    .send_replace(JoinState::Complete(CacheNameChanges::default()));
                 return Ok(Some(changes));
             }
             JoinState::Failing(cause) => {
@@ -77,15 +77,15 @@ pub(crate) async fn wait(
         }
         let view = cluster.view.clone();
         let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
-        step.reached(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
+        step.set_progress(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
         // A running request needs no timeout here, because the network ends one that makes no progress.
         if fetched > fetched_before {
             fetched_before = fetched;
             progressed_at = Instant::now();
-        } else if left.is_none() && progressed_at.elapsed() >= patience(cluster) {
+        } else if left.is_none() && progressed_at.elapsed() >= stall_timeout(cluster) {
             return Ok(None);
         }
-        let _ = timeout(SHOW_EVERY, states.changed()).await;
+        let _ = timeout(PROGRESS_INTERVAL, states.changed()).await;
     }
 }
 
@@ -93,25 +93,25 @@ pub(crate) async fn wait(
 pub(crate) async fn require(
     services: &Services,
     cluster: &Cluster,
-) -> Result<NameChanges, Failure> {
+) -> Result<CacheNameChanges, Failure> {
     let changes = wait(services, cluster).await?;
     changes.ok_or_else(|| Failure::new(ErrorKind::Conflict, JOIN_INCOMPLETE))
 }
 
-fn patience(cluster: &Cluster) -> Duration {
+fn stall_timeout(cluster: &Cluster) -> Duration {
     if cluster.context.network.peers().is_empty() {
-        ALONE_MAX
+        STALL_TIMEOUT_ALONE
     } else {
-        BUSY_MAX
+        STALL_TIMEOUT_CONNECTED
     }
 }
 
 /// Polls until `condition` is met. It cannot wait for an event, as a sync that finds nothing new causes none.
-async fn poll(cluster: &Arc<Cluster>, holds: fn(&Cluster) -> bool) {
+async fn poll_until(cluster: &Arc<Cluster>, condition: fn(&Cluster) -> bool) {
     let started = Instant::now();
     loop {
-        let asked = Arc::clone(cluster);
-        if blocking(move || holds(&asked)).await {
+        let polled = Arc::clone(cluster);
+        if blocking(move || condition(&polled)).await {
             return;
         }
         sleep((started.elapsed() / 10).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX)).await;
@@ -132,7 +132,7 @@ fn has_logs(cluster: &Cluster) -> bool {
     view.members().iter().any(|member| member.node != view.me)
 }
 
-fn has_rest(cluster: &Cluster) -> bool {
+fn is_fully_synced(cluster: &Cluster) -> bool {
     cluster.view.is_writable() && cluster.view.is_in_sync_with_a_peer() && has_all_keys(cluster)
 }
 
@@ -161,12 +161,12 @@ fn has_all_keys(cluster: &Cluster) -> bool {
 /// grants them may be offline.
 const KEYS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Limits each wait for other members. One that has just gone to sleep is still listed by its peers, and never replies.
-const MEETING_MAX: Duration = Duration::from_secs(10);
+const PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Without peers, this is long enough to notice a lost connection and to dial again.
-const ALONE_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT_ALONE: Duration = Duration::from_secs(30);
 /// This is longer, because a connected member may be busy with many nodes that join at once.
-const BUSY_MAX: Duration = Duration::from_secs(180);
+const STALL_TIMEOUT_CONNECTED: Duration = Duration::from_secs(180);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(20);
-const SHOW_EVERY: Duration = Duration::from_millis(300);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);

@@ -25,7 +25,7 @@ use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::first_sync;
 use crate::service::members::membership::start;
-use crate::service::state::join_state::NameChanges;
+use crate::service::state::join_state::CacheNameChanges;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -36,7 +36,7 @@ pub(crate) async fn join(
 ) -> Result<JoinReply, Failure> {
     let ticket = request.ticket.trim().parse().map_err(ticket_failure)?;
     services.end_join_waits();
-    let Entered {
+    let JoinedCluster {
         cluster,
         admitted_by,
         new_identity,
@@ -48,7 +48,7 @@ pub(crate) async fn join(
     }
     let changes = first_sync::wait(services, &cluster).await?;
     let incomplete = changes.is_none();
-    let NameChanges { renamed, dropped } = changes.unwrap_or_default();
+    let CacheNameChanges { renamed, dropped } = changes.unwrap_or_default();
     Ok(JoinReply {
         cluster: cluster.id,
         name: cluster.name.clone(),
@@ -62,14 +62,14 @@ pub(crate) async fn join(
 }
 
 /// The result of an admission. The cluster is running, but its first sync may not have finished.
-pub(crate) struct Entered {
+pub(crate) struct JoinedCluster {
     pub(crate) cluster: Arc<Cluster>,
     admitted_by: NodeId,
     new_identity: bool,
 }
 
 /// A wait for a member to dial this node.
-pub(crate) struct Wait {
+pub(crate) struct InboundDialWait {
     listen: Vec<Multiaddr>,
     ended: CancellationToken,
 }
@@ -81,10 +81,10 @@ pub(crate) async fn enter_or_wait(
     ticket: &Ticket,
     is_temporary: bool,
     on_wait: impl FnOnce(&str),
-) -> Result<Entered, Failure> {
+) -> Result<JoinedCluster, Failure> {
     let ended = services.join_waits.lock().clone();
     let lock = || Arc::clone(&services.membership).lock_owned();
-    let mut nobody = match enter(services, lock().await, ticket, is_temporary, None).await {
+    let mut unreached = match enter(services, lock().await, ticket, is_temporary, None).await {
         Err(failure) if failure.kind == ErrorKind::NobodyReached => failure,
         entered => return entered,
     };
@@ -92,38 +92,38 @@ pub(crate) async fn enter_or_wait(
         TicketKind::Open(_) => (NEEDS_PUBLIC_MEMBER, "a member"),
         TicketKind::Counted(_) => (NEEDS_OPEN_TICKET, "the node that printed the ticket"),
     };
-    let needed = if names_public_address(ticket) {
+    let needed = if has_public_address(ticket) {
         NEEDS_OPEN_PORT
     } else {
         needed
     };
-    nobody.message += &format!(". {needed}. {BY_ENDPOINT}");
+    unreached.message += &format!(". {needed}. {BY_ENDPOINT}");
     if is_temporary {
-        return Err(nobody);
+        return Err(unreached);
     }
     let local = Arc::clone(&services.local);
     let listen = blocking(move || port::choose_listen_address(&local)).await?;
     let Some(address) = outside_address(&services.local.config.cluster, listen) else {
-        return Err(nobody);
+        return Err(unreached);
     };
-    let remedy = format!("add \"{address}\" to `mesh.bootstrap` on {dialer}, and restart it");
-    nobody.message +=
-        &format!(". Or let the cluster connect to this machine while it joins: {remedy}");
-    on_wait(&nobody.message);
+    let hint = format!("add \"{address}\" to `mesh.bootstrap` on {dialer}, and restart it");
+    unreached.message +=
+        &format!(". Or let the cluster connect to this machine while it joins: {hint}");
+    on_wait(&unreached.message);
     let _step = services.progress.begin(format!(
-        "No member answers. Waiting {} s for one to connect: {remedy}",
+        "No member answers. Waiting {} s for one to connect: {hint}",
         LISTEN_FOR.as_secs()
     ));
     let listen = listen.map(listen_addresses).unwrap_or_default();
-    let wait = Wait { listen, ended };
+    let wait = InboundDialWait { listen, ended };
     match enter(services, lock().await, ticket, is_temporary, Some(&wait)).await {
-        Err(failure) if failure.kind == ErrorKind::NobodyReached => Err(nobody),
+        Err(failure) if failure.kind == ErrorKind::NobodyReached => Err(unreached),
         entered => entered,
     }
 }
 
 /// Whether the ticket names a public address, in which case another ticket would not help.
-fn names_public_address(ticket: &Ticket) -> bool {
+fn has_public_address(ticket: &Ticket) -> bool {
     let mut addresses = ticket.addresses().iter();
     addresses.any(|address| {
         address
@@ -139,8 +139,8 @@ pub(crate) async fn enter(
     membership: OwnedMutexGuard<()>,
     ticket: &Ticket,
     is_temporary: bool,
-    wait: Option<&Wait>,
-) -> Result<Entered, Failure> {
+    wait: Option<&InboundDialWait>,
+) -> Result<JoinedCluster, Failure> {
     if let Some(cluster) = services.cluster.get() {
         let message = if cluster.id == ticket.genesis().cluster_id() {
             "this node is in this cluster already"
@@ -151,12 +151,12 @@ pub(crate) async fn enter(
     }
     let files = ClusterFiles::new(&services.local.data);
     let mut identity = services.local.identity();
-    let mut admitted = admission(services, &identity, ticket, wait).await;
+    let mut admitted = get_admitted(services, &identity, ticket, wait).await;
     let is_revoked = matches!(&admitted, Err(JoinError::Refused(Refusal::Revoked)));
     if is_revoked {
         // A key is revoked permanently, but the ticket can admit this node under a new one.
         identity = Identity::generate();
-        admitted = admission(services, &identity, ticket, wait).await;
+        admitted = get_admitted(services, &identity, ticket, wait).await;
     }
     let admitted = admitted.map_err(join_failure)?;
     let AdmissionGrant {
@@ -183,18 +183,18 @@ pub(crate) async fn enter(
         let (credentials, occasion) = stored.await?;
         start(&services, credentials, occasion).await
     });
-    Ok(Entered {
+    Ok(JoinedCluster {
         cluster: joined(starting.await)?,
         admitted_by,
         new_identity: is_revoked,
     })
 }
 
-async fn admission(
+async fn get_admitted(
     services: &Services,
     identity: &Identity,
     ticket: &Ticket,
-    wait: Option<&Wait>,
+    wait: Option<&InboundDialWait>,
 ) -> Result<AdmissionGrant, JoinError> {
     let files = ClusterFiles::new(&services.local.data);
     let Some(wait) = wait else {

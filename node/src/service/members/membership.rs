@@ -31,7 +31,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::members::reactor::react;
-use crate::service::members::{admins, first_sync, withdrawals};
+use crate::service::members::{admins, first_sync, ticket_withdrawals};
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -42,7 +42,7 @@ pub(crate) async fn init(
     name: Option<String>,
 ) -> Result<ClusterInitReply, Failure> {
     let _membership = services.preempt_membership().await;
-    let cluster = found(services, name, |cache| cache.settings.public).await?;
+    let cluster = found_cluster(services, name, |cache| cache.settings.public).await?;
     Ok(ClusterInitReply {
         cluster: cluster.id,
         name: cluster.name.clone(),
@@ -67,7 +67,7 @@ pub(crate) async fn leave(
                            it nobody is let in or revoked any more";
             return Err(Failure::new(ErrorKind::HoldsClusterKey, message));
         }
-        if !shares_id(&cluster).await {
+        if !is_id_shared(&cluster).await {
             admins::step_down(&cluster).await?;
         }
     }
@@ -95,7 +95,7 @@ pub(crate) async fn leave(
     log_failure(reads.await);
     let take_no_copies = match handed_over.left {
         0 => Vec::new(),
-        _ => members_without_copies(&cluster),
+        _ => members_taking_no_copies(&cluster),
     };
     detach(services, cluster).await?;
     Ok(LeaveReply {
@@ -107,7 +107,7 @@ pub(crate) async fn leave(
     })
 }
 
-fn members_without_copies(cluster: &Cluster) -> Vec<String> {
+fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
     let mut members = cluster.context.connected();
     members.retain(|node| {
         cluster.view.copy_policy(*node) == CopyPolicy::Own && !cluster.view.is_temporary(*node)
@@ -128,8 +128,8 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
             "an unattended push may bring quarantined paths back"
         );
     }
-    let shares_id = shares_id(&cluster).await;
-    if !shares_id {
+    let is_id_shared = is_id_shared(&cluster).await;
+    if !is_id_shared {
         announce_departure(&cluster.owners.member_records, &cluster.context).await;
     }
     services.set_cluster(None);
@@ -150,7 +150,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
             };
         }
         files.leave()?;
-        if shares_id {
+        if is_id_shared {
             let replaced = local.replace_identity(Identity::generate());
             replaced.map_err(Failure::internal)?;
         }
@@ -161,7 +161,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
 
 /// Whether another machine has, or had, this node's id. This node then must not give up the id's
 /// membership or rights, and needs a new one to come back.
-async fn shares_id(cluster: &Cluster) -> bool {
+async fn is_id_shared(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
     cluster.view.has_forked(cluster.context.me)
         || cluster.view.is_forgotten(cluster.context.me)
@@ -227,9 +227,9 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     });
     let open_tickets = {
         let cluster = Arc::clone(&cluster);
-        blocking(move || withdrawals::open_to(&cluster, certified.as_ref())).await
+        blocking(move || ticket_withdrawals::open_tickets_for(&cluster, certified.as_ref())).await
     };
-    let unheard = cluster.is_unheard().await;
+    let unheard = cluster.is_log_undelivered().await;
     let promises = &cluster.owners.promises;
     let without_copy = promises.blocking(|promises| {
         count_lost(promises);
@@ -258,16 +258,16 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
 pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
     let files = ClusterFiles::new(&services.local.data);
     let (credentials, joining) = blocking(move || (files.load(), files.joining_addresses())).await;
-    let occasion = joining.map_or(StartReason::Resumed, StartReason::Joining);
+    let start_reason = joining.map_or(StartReason::Resumed, StartReason::Joining);
     let cluster = match credentials? {
-        Some(credentials) => Some(launch(services, credentials, occasion).await?),
+        Some(credentials) => Some(launch(services, credentials, start_reason).await?),
         None => None,
     };
     services.set_cluster(cluster);
     Ok(())
 }
 
-pub(crate) fn check_alone(services: &Services) -> Result<(), Failure> {
+pub(crate) fn require_no_cluster(services: &Services) -> Result<(), Failure> {
     if services.cluster.get().is_some() {
         let message = "this node is in a cluster already";
         return Err(Failure::new(ErrorKind::InCluster, message));
@@ -276,12 +276,12 @@ pub(crate) fn check_alone(services: &Services) -> Result<(), Failure> {
 }
 
 /// Creates a single-node cluster, and shares the local caches that `should_share` selects.
-pub(crate) async fn found(
+pub(crate) async fn found_cluster(
     services: &Arc<Services>,
     name: Option<String>,
-    is_wanted: impl Fn(&Cache) -> bool + Send + 'static,
+    should_share: impl Fn(&Cache) -> bool + Send + 'static,
 ) -> Result<Arc<Cluster>, Failure> {
-    check_alone(services)?;
+    require_no_cluster(services)?;
     let misnamed = |error| Failure::bad_request(format!("name of the cluster: {error}"));
     let name = name.unwrap_or_else(host_name).parse().map_err(misnamed)?;
     let key = ClusterKey::from_seed(random());
@@ -294,7 +294,7 @@ pub(crate) async fn found(
     let shared = Arc::clone(&cluster);
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
-            if is_wanted(cache) && cache.settings.shared_as.is_none() {
+            if should_share(cache) && cache.settings.shared_as.is_none() {
                 shared.owners.configs.share(cache)?;
             }
         }
@@ -311,9 +311,9 @@ pub(crate) async fn found(
 pub(crate) async fn start(
     services: &Arc<Services>,
     credentials: Credentials,
-    occasion: StartReason,
+    start_reason: StartReason,
 ) -> Result<Arc<Cluster>, Failure> {
-    match launch(services, credentials, occasion).await {
+    match launch(services, credentials, start_reason).await {
         Ok(cluster) => {
             services.set_cluster(Some(Arc::clone(&cluster)));
             Ok(cluster)
@@ -324,13 +324,13 @@ pub(crate) async fn start(
             if let Err(error) = blocking(move || files.leave()).await {
                 tracing::error!(cause = chain(&error), "the cluster's files remain");
             }
-            let remedy = if error.is_port_taken() {
+            let hint = if error.is_port_taken() {
                 "; another node may run there: choose another port with mesh.listen or \
                  ATTIC_NODE_MESH_LISTEN, and start this node again"
             } else {
                 ""
             };
-            let message = format!("{}{remedy}", chain(&error));
+            let message = format!("{}{hint}", chain(&error));
             Err(Failure::new(ErrorKind::Internal, message))
         }
     }
@@ -340,7 +340,7 @@ pub(crate) async fn start(
 async fn launch(
     services: &Arc<Services>,
     credentials: Credentials,
-    occasion: StartReason,
+    start_reason: StartReason,
 ) -> Result<Arc<Cluster>, ClusterError> {
     let Services {
         jobs,
@@ -348,12 +348,12 @@ async fn launch(
         bucket_checker,
         ..
     } = &**services;
-    let (cluster, news) =
-        Cluster::start(jobs, resolver, bucket_checker, credentials, occasion).await?;
+    let (cluster, events) =
+        Cluster::start(jobs, resolver, bucket_checker, credentials, start_reason).await?;
     let cluster = Arc::new(cluster);
     cluster.tasks.spawn_once(
         "reactor",
-        react(Arc::clone(services), Arc::clone(&cluster), news),
+        react(Arc::clone(services), Arc::clone(&cluster), events),
     );
     if cluster.is_joining() {
         let work = first_sync::run(Arc::clone(services), Arc::clone(&cluster));

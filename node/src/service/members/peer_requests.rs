@@ -14,11 +14,11 @@ use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::requests::countersign::sign_for_peer;
 use crate::service::Services;
-use crate::service::caches::pushed_by::answer_pushed_by;
+use crate::service::caches::pushed_by::reply_to_pushed_by;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins;
 use crate::service::push::sign_for_peer::sign_for;
-use crate::service::status::verdicts;
+use crate::service::status::health_reports;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -44,37 +44,36 @@ pub(crate) async fn respond(
             PeerReply::Keep(cluster.promiser.handle_request(from, request).await)
         }
         PeerQuery::LegacyFetchPaths { cache, hashes } => {
-            let answers = cluster
+            let replies = cluster
                 .promiser
                 .handle_legacy_request(from, (cache, hashes), false)
                 .await;
-            let accepted = answers
+            let accepted = replies
                 .iter()
-                .filter(|answer| matches!(answer, KeepReply::Promised | KeepReply::Working));
+                .filter(|reply| matches!(reply, KeepReply::Promised | KeepReply::Working));
             PeerReply::LegacyFetchPaths {
                 accepted: accepted.count() as u32,
             }
         }
         PeerQuery::LegacyPromise { cache, hashes } => {
-            let answers = cluster
+            let replies = cluster
                 .promiser
                 .handle_legacy_request(from, (cache, hashes), true)
                 .await;
             PeerReply::LegacyPromise(
-                answers
+                replies
                     .iter()
-                    .map(|answer| *answer == KeepReply::Promised)
+                    .map(|reply| *reply == KeepReply::Promised)
                     .collect(),
             )
         }
-        PeerQuery::InBucket {
-            cache,
-            versions: builds,
-        } => {
+        PeerQuery::InBucket { cache, versions } => {
             let copies = &cluster.owners.promises.bucket_copies;
-            PeerReply::InBucket(copies.reply_to_member(from, cache, builds).await?)
+            PeerReply::InBucket(copies.reply_to_member(from, cache, versions).await?)
         }
-        PeerQuery::PushedBy(request) => answer_pushed_by(&cluster, services, from, request).await?,
+        PeerQuery::PushedBy(request) => {
+            reply_to_pushed_by(&cluster, services, from, request).await?
+        }
         PeerQuery::Store(query) => {
             if query == StoreQuery::Changed {
                 cluster.sources.nix_stores.offer_changed(from);
@@ -91,7 +90,7 @@ pub(crate) async fn respond(
         PeerQuery::Sign(request) => {
             PeerReply::Sign(sign_for(&cluster, services, from, request).await)
         }
-        PeerQuery::Health => verdicts::answer(services, &cluster, from).await?,
+        PeerQuery::Health => health_reports::reply_to_admin(services, &cluster, from).await?,
         query => blocking(move || respond_blocking(&cluster, from, query)).await?,
     })
 }
@@ -133,7 +132,9 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::KeepAttachments(request) => {
             log_failure(cluster.copier.reply_to_request(from, request)).map(PeerReply::Keep)
         }
-        PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(admins::key_for(cluster, from))),
+        PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(admins::cluster_key_for(
+            cluster, from,
+        ))),
         PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),
         PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_for(
             cluster, from, &ticket.0,
@@ -153,8 +154,8 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             Some(PeerReply::Pushing)
         }
         PeerQuery::EnterCrowd => {
-            let place = cluster.exchange.crowd().enter(from, Instant::now());
-            Some(PeerReply::EnterCrowd(place))
+            let position = cluster.exchange.crowd().enter(from, Instant::now());
+            Some(PeerReply::EnterCrowd(position))
         }
         PeerQuery::Clock => Some(PeerReply::Clock(unix_now())),
         PeerQuery::Countersign { cache, hashes } => {

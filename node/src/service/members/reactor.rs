@@ -19,23 +19,23 @@ use crate::service::members::peer_requests::respond;
 use crate::sys::task::spawn;
 
 /// Handles runtime events until the channels close.
-pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, news: ReactorQueues) {
+pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, queues: ReactorQueues) {
     // Update the privacy history first: the logs may be from an earlier version, or ahead of it after a crash.
-    follow(&cluster, ApplyStep::PrivateHistory).await;
-    let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), news.reads);
-    tokio::join!(reads, handle_queue(services, cluster, news.in_order));
+    run_step(&cluster, ApplyStep::PrivateHistory).await;
+    let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), queues.reads);
+    tokio::join!(reads, handle_queue(services, cluster, queues.in_order));
 }
 
 async fn handle_queue(
     services: Arc<Services>,
     cluster: Arc<Cluster>,
-    mut news: mpsc::Receiver<ReactorEvent>,
+    mut queue: mpsc::Receiver<ReactorEvent>,
 ) {
     let events = &cluster.context.events;
-    while let Some(next) = news.recv().await {
+    while let Some(next) = queue.recv().await {
         match next {
             ReactorEvent::DirectoryChanged(changes) => {
-                note_pushes(&services, &changes);
+                record_pushes(&services, &changes);
                 let cluster = Arc::clone(&cluster);
                 let writer = Arc::clone(&cluster.owners.writer);
                 writer
@@ -47,7 +47,7 @@ async fn handle_queue(
                 cluster.finder.on_peer_connected(&node);
                 events.send(ClusterEvent::PeerConnected);
                 events.send(ClusterEvent::PeersChanged);
-                follow(&cluster, ApplyStep::Grants).await;
+                run_step(&cluster, ApplyStep::Grants).await;
             }
             ReactorEvent::PeerDown(node)
                 if cluster.context.network.status().is_on_demand(&node) =>
@@ -63,9 +63,9 @@ async fn handle_queue(
                 let cluster = Arc::clone(&cluster);
                 // Bounded by the limit on peers' requests in flight.
                 spawn(async move {
-                    let answer = respond(&services, cluster, from, query).await?;
+                    let response = respond(&services, cluster, from, query).await?;
                     // The requester may be gone.
-                    reply.send(answer.encode()).ok()
+                    reply.send(response.encode()).ok()
                 });
             }
             ReactorEvent::LogWritable => {
@@ -81,7 +81,7 @@ async fn handle_queue(
     }
 }
 
-async fn follow(cluster: &Cluster, step: ApplyStep) {
+async fn run_step(cluster: &Cluster, step: ApplyStep) {
     let follow = move |applier: &DirectoryApplier| applier.run_or_retry(ApplySteps::from([step]));
     cluster.owners.applier.blocking(follow).await;
 }
@@ -167,12 +167,12 @@ fn ban_revoked(cluster: &Cluster) {
     }
 }
 
-fn note_pushes(services: &Services, changes: &[ViewChange]) {
+fn record_pushes(services: &Services, changes: &[ViewChange]) {
     for change in changes {
         if let ViewChange::Path { cache, hash } = change
             && let Some(cache) = services.local.caches.find_shared(cache)
         {
-            services.recent_pushes.note(&cache, *hash);
+            services.recent_pushes.record(&cache, *hash);
         }
     }
 }

@@ -25,10 +25,10 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
-use crate::service::members::cache_names::settle;
-use crate::service::members::membership::{check_alone, start};
-use crate::service::state::join_state::NameChanges;
-use crate::service::state::progress::Step;
+use crate::service::members::cache_names::adopt_caches;
+use crate::service::members::membership::{require_no_cluster, start};
+use crate::service::state::join_state::CacheNameChanges;
+use crate::service::state::progress::ProgressStep;
 
 /// Makes this node the first member of the cluster that the bucket's journals describe.
 pub(crate) async fn rebuild(
@@ -42,7 +42,7 @@ pub(crate) async fn rebuild(
         .map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
     let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
     let _membership = services.preempt_membership().await;
-    check_alone(services)?;
+    require_no_cluster(services)?;
     let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
     let id = genesis.cluster_id();
     let progress = &services.progress;
@@ -70,17 +70,17 @@ pub(crate) async fn rebuild(
     let (restored, credentials) = restored.await?;
     let cluster = start(services, credentials, StartReason::Rebuilt).await?;
     // Local caches yield their names, as on joining. The logs are already complete.
-    let NameChanges { renamed, dropped } = settle(services, &cluster).await?;
+    let CacheNameChanges { renamed, dropped } = adopt_caches(services, &cluster).await?;
     if let Some(shared) = cluster.bucket() {
         shared
             .index_all_packs()
             .await
             .map_err(|error| bucket_failure(&error))?;
     }
-    let looking = Arc::clone(&cluster);
+    let rebuilt = Arc::clone(&cluster);
     let caches = services.blocking(move |services| {
-        trust_written(&looking, &written);
-        rebuilt_caches(services, &looking)
+        trust_written(&rebuilt, &written);
+        rebuilt_caches(services, &rebuilt)
     });
     let caches = caches.await;
     Ok(RebuildReply {
@@ -101,20 +101,20 @@ async fn find_genesis(
     remote: &dyn Bucket,
     name: &str,
     key: &ClusterKey,
-    wanted: Option<&str>,
+    requested: Option<&str>,
 ) -> Result<ClusterGenesis, Failure> {
     let mut found = Vec::new();
-    for key_of in list(remote, GENESIS_PREFIX).await? {
-        let bytes = remote.get(&key_of, GENESIS_LEN_MAX).await;
+    for object_key in list_keys(remote, GENESIS_PREFIX).await? {
+        let bytes = remote.get(&object_key, GENESIS_LEN_MAX).await;
         let bytes = bytes.map_err(|error| bucket_failure(&error))?;
         let genesis = ClusterGenesis::decode(&bytes).ok();
-        let fits = |genesis: &ClusterGenesis| {
+        let is_match = |genesis: &ClusterGenesis| {
             let id = genesis.cluster_id();
             genesis.cluster_key == key.public()
-                && genesis_key(&id) == key_of
-                && wanted.is_none_or(|wanted| wanted == id.to_string())
+                && genesis_key(&id) == object_key
+                && requested.is_none_or(|requested| requested == id.to_string())
         };
-        found.extend(genesis.filter(fits));
+        found.extend(genesis.filter(is_match));
     }
     if found.len() > 1 {
         let ids = found
@@ -134,15 +134,15 @@ async fn find_genesis(
 async fn read_journals(
     part: &PrefixedBucket,
     cluster: ClusterId,
-    step: Step<'_>,
+    step: ProgressStep<'_>,
 ) -> Result<(LogRestorer, Vec<RecordId>, u64), Failure> {
     let mut restore = LogRestorer::new(cluster);
     let mut written = Vec::new();
     let mut damaged = 0;
-    let keys = list(part, JOURNALS).await?;
+    let keys = list_keys(part, JOURNALS).await?;
     let total = keys.len() as u64;
     for (done, key) in (0..).zip(keys) {
-        step.reached(done, total);
+        step.set_progress(done, total);
         let Some((keeper, _)) = parse_entry_key(&key) else {
             continue;
         };
@@ -159,7 +159,7 @@ async fn read_journals(
     Ok((restore, written, damaged))
 }
 
-async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure> {
+async fn list_keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure> {
     let listed = keys(remote, prefix).await;
     listed.map_err(|error| bucket_failure(&error))
 }

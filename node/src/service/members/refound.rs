@@ -17,7 +17,7 @@ use crate::local::Local;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::require_admin;
-use crate::service::members::membership::{detach, found};
+use crate::service::members::membership::{detach, found_cluster};
 
 /// Fetches all paths, leaves the old cluster, signs the paths with new keys, and founds a new cluster with the caches.
 pub(crate) async fn refound(
@@ -59,7 +59,7 @@ pub(crate) async fn refound(
                 .try_for_each(|name| replace_keys(&services.local, name))
         })
         .await?;
-    let new = found(services, Some(name), move |cache| {
+    let new = found_cluster(services, Some(name), move |cache| {
         sharing.contains(&cache.name)
     })
     .await?;

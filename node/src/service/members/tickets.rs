@@ -23,9 +23,9 @@ use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
-use crate::service::members::admins::{parse_scopes, require_admin, until};
+use crate::service::members::admins::{parse_scopes, require_admin, wait_until};
 use crate::service::members::first_sync;
-use crate::service::members::membership::found;
+use crate::service::members::membership::found_cluster;
 use crate::service::{Services, keyless};
 use crate::sys::task::blocking;
 
@@ -48,7 +48,7 @@ pub(crate) async fn invite(
             let _membership = services.preempt_membership().await;
             match services.cluster.get() {
                 Some(cluster) => cluster,
-                None => found(services, None, |cache| cache.settings.public).await?,
+                None => found_cluster(services, None, |cache| cache.settings.public).await?,
             }
         }
     };
@@ -127,7 +127,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     }
     if reply.changed {
         let has_arrived = || is_in_force() && !cluster.view.has_pending_rights(cluster.context.me);
-        until(&cluster, || async { has_arrived() }).await;
+        wait_until(&cluster, || async { has_arrived() }).await;
     } else {
         reply.ignored_because = why.or(Some(
             "no connected administrator takes the ticket".to_owned(),

@@ -15,14 +15,14 @@ use crate::caches::publish_error::PublishError;
 use crate::service::Services;
 use crate::service::push::plan::{is_unannounceable, must_prove};
 use crate::service::push::quarantine::QuarantineCheck;
-use crate::service::push::signing::Publishing;
-use crate::service::state::sessions::Session;
-use crate::service::state::sessions::commits::Committed;
+use crate::service::push::signing::PublishProgress;
+use crate::service::state::push_sessions::Session;
+use crate::service::state::push_sessions::commits::CommittedPath;
 use crate::sys::log::chain;
 
 /// Carries out one commit request of a push session: call `assemble_all`, then `merge_results`.
 #[derive(Clone)]
-pub(crate) struct Committer {
+pub(crate) struct PushCommitter {
     pub(crate) services: Arc<Services>,
     pub(crate) session: Arc<Session>,
     pub(crate) caller: Caller,
@@ -30,48 +30,48 @@ pub(crate) struct Committer {
 }
 
 /// A path after the check of its NAR.
-pub(crate) struct Checked {
+pub(crate) struct AssembledPath {
     path: StorePathHash,
     nar_size: u64,
-    verdict: CheckedPath,
+    result: AssemblyResult,
 }
 
 /// A valid NAR, or the outcome to report for a path that is not published.
-type CheckedPath = Result<Committed, CommitOutcome>;
+type AssemblyResult = Result<CommittedPath, CommitOutcome>;
 
-impl Committer {
+impl PushCommitter {
     /// Assembles every path, then publishes the valid ones in one commit. A rejected path also fails its referrers,
     /// but not earlier paths. The referrers of a path with missing chunks wait for the client's next commit.
     pub(crate) fn assemble_all(
         &self,
         paths: Vec<CommitPath>,
         chunk_lists: &[Vec<ChunkId>],
-    ) -> Result<(Vec<Checked>, Publishing), Failure> {
+    ) -> Result<(Vec<AssembledPath>, PublishProgress), Failure> {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
         let mut push = self.services.own_push(&self.caller);
-        let quarantines = QuarantineCheck::of(&self.services, &self.cache)?;
+        let quarantines = QuarantineCheck::new(&self.services, &self.cache)?;
         let mut refused = BTreeSet::new();
         let mut incomplete = BTreeSet::new();
         for (path, chunks) in paths.into_iter().zip(chunk_lists) {
-            let mut verdict = match path.info.references.intersection(&refused).next() {
+            let mut result = match path.info.references.intersection(&refused).next() {
                 Some(other) => rejected(format!("it refers to {other}, which was not taken")),
-                None => self.check(&path, chunks)?,
+                None => self.check_path(&path, chunks)?,
             };
-            if verdict.is_ok() && self.is_quarantined_since_plan(&quarantines, &path.info)? {
-                verdict = rejected("it was quarantined during this push".to_owned());
+            if result.is_ok() && self.is_quarantined_since_plan(&quarantines, &path.info)? {
+                result = rejected("it was quarantined during this push".to_owned());
             }
-            if verdict.is_ok() && !path.info.references.is_disjoint(&incomplete) {
+            if result.is_ok() && !path.info.references.is_disjoint(&incomplete) {
                 let missing = Vec::new();
-                verdict = Err(CommitOutcome::MissingChunks { missing });
+                result = Err(CommitOutcome::MissingChunks { missing });
             }
-            if let Err(CommitOutcome::Rejected { .. }) = verdict {
+            if let Err(CommitOutcome::Rejected { .. }) = result {
                 refused.insert(path.info.path.clone());
             }
-            if let Err(CommitOutcome::MissingChunks { .. }) = verdict {
+            if let Err(CommitOutcome::MissingChunks { .. }) = result {
                 incomplete.insert(path.info.path.clone());
             }
-            if verdict.is_ok() {
+            if result.is_ok() {
                 valid.push(path.info.clone());
                 let hash = *path.info.path.hash();
                 push.build_seconds
@@ -79,10 +79,10 @@ impl Committer {
                 push.references
                     .extend(self.session.planned.lock().references.get(&hash));
             }
-            checked.push(Checked {
+            checked.push(AssembledPath {
                 path: *path.info.path.hash(),
                 nar_size: path.info.nar_size,
-                verdict,
+                result,
             });
         }
         let caller = &self.caller;
@@ -90,8 +90,8 @@ impl Committer {
         let publication = self
             .services
             .publish_as(caller, cache, valid, Arrival::Pushed, push);
-        if let Publishing::Done(published) = &publication {
-            self.note_committed(&checked, published);
+        if let PublishProgress::Done(published) = &publication {
+            self.record_committed(&checked, published);
         }
         Ok((checked, publication))
     }
@@ -108,10 +108,10 @@ impl Committer {
     }
 
     /// Records published paths in the session, in case the commit is retried.
-    fn note_committed(&self, checked: &[Checked], published: &[Result<(), PublishError>]) {
-        let valid = checked.iter().filter(|checked| checked.verdict.is_ok());
+    fn record_committed(&self, checked: &[AssembledPath], published: &[Result<(), PublishError>]) {
+        let valid = checked.iter().filter(|checked| checked.result.is_ok());
         for (checked, published) in valid.zip(published) {
-            if let (Ok(committed), Ok(())) = (&checked.verdict, published) {
+            if let (Ok(committed), Ok(())) = (&checked.result, published) {
                 self.session.committed(checked.path, *committed);
             }
         }
@@ -120,28 +120,28 @@ impl Committer {
     /// Merges the outcome of publishing the valid paths into the results.
     ///
     /// **Errors**: store errors, or no signer is available. The commit can then be retried.
-    pub(crate) fn conclude(
+    pub(crate) fn merge_results(
         &self,
-        mut checked: Vec<Checked>,
+        mut checked: Vec<AssembledPath>,
         published: Vec<Result<(), PublishError>>,
     ) -> Result<Vec<CommitResult>, Failure> {
-        self.note_committed(&checked, &published);
-        let valid = checked.iter_mut().filter(|checked| checked.verdict.is_ok());
+        self.record_committed(&checked, &published);
+        let valid = checked.iter_mut().filter(|checked| checked.result.is_ok());
         for (checked, published) in valid.zip(published) {
             match published {
                 Ok(()) => {}
                 Err(error) if error.is_transient() => return Err(error.into()),
-                Err(error) => checked.verdict = rejected(error.to_string()),
+                Err(error) => checked.result = rejected(error.to_string()),
             }
         }
         Ok(checked.into_iter().map(|path| self.report(path)).collect())
     }
 
     /// Counts a path in the metrics, and returns its result.
-    fn report(&self, checked: Checked) -> CommitResult {
+    fn report(&self, checked: AssembledPath) -> CommitResult {
         let metrics = &self.services.local.metrics.push;
         let path = checked.path;
-        let (Ok(outcome) | Err(outcome)) = checked.verdict.map(|nar| {
+        let (Ok(outcome) | Err(outcome)) = checked.result.map(|nar| {
             metrics.paths.inc();
             metrics.nar_bytes.inc_by(checked.nar_size);
             metrics.new_bytes.inc_by(nar.new_bytes);
@@ -158,7 +158,7 @@ impl Committer {
     }
 
     /// Collects a path's chunk list, and assembles its NAR. Fails only on store errors other than a full disk.
-    fn check(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<CheckedPath, Failure> {
+    fn check_path(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
         let hash = path.info.path.hash();
         let nar = &path.info.nar_hash;
@@ -169,41 +169,41 @@ impl Committer {
             return Ok(Ok(committed));
         }
         let listed = path.listed as usize;
-        let mut all = session.listed(hash, listed).unwrap_or_default();
+        let mut all = session.listed_chunks(hash, listed).unwrap_or_default();
         if all.len() < listed {
             return Ok(rejected(format!("{listed} chunks of it were not listed")));
         }
         all.extend_from_slice(chunks);
         if must_prove(&self.caller) {
             // Unproven chunks count as missing, so that a commit does not reveal whether a chunk is stored.
-            let unshown = (0..).zip(&all).filter(|(_, id)| !session.has_shown(id));
-            let missing: Vec<u32> = unshown.map(|(at, _)| at).collect();
+            let unproven = (0..).zip(&all).filter(|(_, id)| !session.has_proven(id));
+            let missing: Vec<u32> = unproven.map(|(at, _)| at).collect();
             if !missing.is_empty() {
                 return Ok(Err(CommitOutcome::MissingChunks { missing }));
             }
         }
         match self.assemble(path, &all) {
             Err(failure) if failure.is_disk_full() => {
-                session.starve();
+                session.mark_out_of_space();
                 Ok(rejected(failure.into_message()))
             }
-            verdict => verdict,
+            result => result,
         }
     }
 
     /// Assembles one path's NAR and verifies its hash and possession proof.
-    fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<CheckedPath, Failure> {
+    fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
         let store = &self.services.local.store;
         let mut possession = PossessionHasher::new(&session.challenge);
         let mut counted = BTreeSet::new();
         let mut new_bytes = 0;
-        let mut owes_proof = false;
-        let mut on_chunk = |id: &ChunkId, plain: &[u8]| match session.upload_of(id) {
+        let mut needs_proof = false;
+        let mut on_chunk = |id: &ChunkId, plain: &[u8]| match session.uploaded_len(id) {
             Some(frame_len) if counted.insert(*id) => new_bytes += u64::from(frame_len),
             Some(_) => {}
             None => {
-                owes_proof = true;
+                needs_proof = true;
                 possession.update(plain);
             }
         };
@@ -214,13 +214,13 @@ impl Committer {
             Err(ImportError::Store(error)) => return Err(error.into()),
             Err(error) => rejected(chain(&error)),
             Ok(AssembleResult::Missing(missing)) => Err(CommitOutcome::MissingChunks { missing }),
-            Ok(AssembleResult::Done(_)) if owes_proof && !is_proven => {
+            Ok(AssembleResult::Done(_)) if needs_proof && !is_proven => {
                 rejected("possession of chunks that were not uploaded is not proven".to_owned())
             }
             Ok(AssembleResult::Done(nar)) if nar.nar_hash != path.info.nar_hash => {
                 rejected("NarHash does not match the chunks".to_owned())
             }
-            Ok(AssembleResult::Done(nar)) => Ok(Committed {
+            Ok(AssembleResult::Done(nar)) => Ok(CommittedPath {
                 nar_hash: nar.nar_hash,
                 file_size: nar.file_size,
                 new_bytes,
@@ -229,6 +229,6 @@ impl Committer {
     }
 }
 
-fn rejected(message: String) -> CheckedPath {
+fn rejected(message: String) -> AssemblyResult {
     Err(CommitOutcome::Rejected { message })
 }

@@ -24,20 +24,20 @@ use crate::nix_store::push_policy::local_builds;
 use crate::push_queue::{QueueEntry, QueueHealth, roots, stayed};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::push::hindrance::Hindrance;
-use crate::service::push::servers::Findings;
+use crate::service::push::blocker::PushBlocker;
+use crate::service::push::servers::CopyFindings;
 use crate::sys::clock::unix_now;
 
-type Queued<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
+type QueuedPaths<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
 
 /// Examines all queued and pushed paths. Returns `None` if this node pushes nothing that needs a copy elsewhere.
-pub(crate) fn all(
+pub(crate) fn find_all(
     services: &Services,
     queue: &BTreeMap<StorePath, QueueEntry>,
-) -> Option<Findings> {
+) -> Option<CopyFindings> {
     let cluster = services.cluster.get()?;
     let target = queue_target(services);
-    let mut findings = Findings::default();
+    let mut findings = CopyFindings::default();
     let mut pushes = false;
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
@@ -45,36 +45,40 @@ pub(crate) fn all(
         if !copies.is_replicated() {
             continue;
         }
-        let mut search = Search::new(services, &cluster, copies, &mut findings);
-        search.add_pushed();
-        if search.is_target(target.as_ref())
+        let mut counter = UnreplicatedCounter::new(services, &cluster, copies, &mut findings);
+        counter.add_pushed();
+        if counter.is_target(target.as_ref())
             && let Some(queued) = queued.take()
         {
             pushes |= target.is_some() && roots::has_worker(&services.local.data.queue());
-            search.add_queued(queued, target.as_ref());
+            counter.add_queued(queued, target.as_ref());
         }
-        pushes = pushes || search.has_pushed();
+        pushes = pushes || counter.has_pushed();
     }
     (pushes || findings.builds.paths() > 0).then_some(findings)
 }
 
 /// Examines the closure of one path. Returns `None` if all of it is with the team.
-pub(crate) fn of_path(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<Findings> {
-    let queue = queue(services);
-    let (cache, cluster) = services.shared(cache)?;
+pub(crate) fn find_for_path(
+    services: &Services,
+    cache: &Cache,
+    hash: StorePathHash,
+) -> Option<CopyFindings> {
+    let queue = read_queue(services);
+    let (cache, cluster) = services.as_shared(cache)?;
     let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
     if !copies.is_replicated() {
         return None;
     }
     let target = queue_target(services);
     let closure = copies.closure(&[hash]);
-    let mut findings = Findings::default();
-    let mut search = Search::new(services, &cluster, copies, &mut findings);
-    search.add_paths(&closure);
-    if search.is_target(target.as_ref()) {
+    let mut findings = CopyFindings::default();
+    let mut counter = UnreplicatedCounter::new(services, &cluster, copies, &mut findings);
+    counter.add_paths(&closure);
+    if counter.is_target(target.as_ref()) {
         let entries = queue.entries.iter();
         let queued = entries.filter(|(path, _)| closure.binary_search(path.hash()).is_ok());
-        search.add_queued(queued.collect(), target.as_ref());
+        counter.add_queued(queued.collect(), target.as_ref());
     }
     (findings.builds.paths() > 0).then_some(findings)
 }
@@ -82,55 +86,55 @@ pub(crate) fn of_path(services: &Services, cache: &Cache, hash: StorePathHash) -
 /// Examines the closures of these paths, or all pushed paths, for a client that waits until they are with the team.
 ///
 /// **Errors**: no copy can ever be made.
-pub(crate) fn awaited(
+pub(crate) fn find_awaited(
     services: &Services,
     cache: &Cache,
     hashes: Option<&[StorePathHash]>,
-) -> Result<Findings, Failure> {
-    let never =
+) -> Result<CopyFindings, Failure> {
+    let impossible =
         |why: &str| Failure::new(ErrorKind::Conflict, format!("no copy can be made: {why}"));
     if services.cluster.get().is_none() {
-        return Err(never("this node is in no cluster"));
+        return Err(impossible("this node is in no cluster"));
     }
     let name = &cache.name;
     let (cache, cluster) = services
-        .shared(cache)
-        .ok_or_else(|| never(&format!("cache {name} is not shared with the cluster")))?;
+        .as_shared(cache)
+        .ok_or_else(|| impossible(&format!("cache {name} is not shared with the cluster")))?;
     let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
     if copies.members.copy_recipients().next().is_none() && !cluster.view.has_bucket() {
-        return Err(never(&format!(
+        return Err(impossible(&format!(
             "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \
              their `mesh.copies`, and `mesh.replicas`"
         )));
     }
-    let mut findings = Findings::default();
-    let mut search = Search::new(services, &cluster, copies, &mut findings);
+    let mut findings = CopyFindings::default();
+    let mut counter = UnreplicatedCounter::new(services, &cluster, copies, &mut findings);
     match hashes {
         Some(hashes) => {
-            let closure = search.copies.closure(hashes);
-            search.add_paths(&closure);
-            search.add_absent(hashes);
+            let closure = counter.copies.closure(hashes);
+            counter.add_paths(&closure);
+            counter.add_absent(hashes);
         }
-        None => search.add_pushed(),
+        None => counter.add_pushed(),
     }
     Ok(findings)
 }
 
 /// The paths of a push that are not with the team.
 #[derive(Default)]
-pub(crate) struct NotWithTeam {
+pub(crate) struct UnreplicatedPaths {
     pub(crate) only_here: Vec<StorePathHash>,
     pub(crate) not_on_server: Vec<StorePathHash>,
 }
 
 /// Sorts out the paths of a push that are not with the team. Finds none if the cache needs no copies.
-pub(crate) fn not_with_team(
+pub(crate) fn find_unreplicated(
     services: &Services,
     cache: &Cache,
     hashes: Vec<StorePathHash>,
-) -> NotWithTeam {
-    let mut found = NotWithTeam::default();
-    let Some((cache, cluster)) = services.shared(cache) else {
+) -> UnreplicatedPaths {
+    let mut found = UnreplicatedPaths::default();
+    let Some((cache, cluster)) = services.as_shared(cache) else {
         return found;
     };
     let is_signed_here = cache.secret.is_some();
@@ -153,9 +157,9 @@ pub(crate) fn not_with_team(
 }
 
 /// Reads the push queue. The service's queue counts as empty while pushing is off, since nothing will push its paths.
-pub(crate) fn queue(services: &Services) -> Arc<QueueHealth> {
+pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
     let dir = services.local.data.queue();
-    let queue = services.probes.queue(&dir);
+    let queue = services.probes.queue_health(&dir);
     let is_left_over = !queue.entries.is_empty()
         && services.local.config.is_of_service()
         && !roots::has_worker(&dir)
@@ -179,23 +183,23 @@ pub(crate) fn queue_target(services: &Services) -> Option<QueuePushTarget> {
 }
 
 /// Counts the paths of one cache that are not with the team, and adds them to `findings`.
-struct Search<'a> {
+struct UnreplicatedCounter<'a> {
     services: &'a Services,
     cluster: &'a Cluster,
     copies: SoleCopyFinder<'a>,
-    findings: &'a mut Findings,
+    findings: &'a mut CopyFindings,
     /// The paths counted so far. A pushed path stays in the queue until its batch is done, and must not count twice.
     counted: BTreeSet<StorePathHash>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> UnreplicatedCounter<'a> {
     fn new(
         services: &'a Services,
         cluster: &'a Cluster,
         copies: SoleCopyFinder<'a>,
-        findings: &'a mut Findings,
-    ) -> Search<'a> {
-        Search {
+        findings: &'a mut CopyFindings,
+    ) -> UnreplicatedCounter<'a> {
+        UnreplicatedCounter {
             services,
             cluster,
             copies,
@@ -303,7 +307,7 @@ impl<'a> Search<'a> {
             .add(OnlyHereReason::Absent, absent.count() as u64, 0);
     }
 
-    fn add_queued(&mut self, mut queued: Queued<'_>, target: Option<&QueuePushTarget>) {
+    fn add_queued(&mut self, mut queued: QueuedPaths<'_>, target: Option<&QueuePushTarget>) {
         let no_filter = PathFilter::default();
         let filter = target.map_or(&no_filter, |target| &target.filter);
         queued.retain(|(path, entry)| {
@@ -315,25 +319,30 @@ impl<'a> Search<'a> {
         let sample = queued.iter().take(SAMPLE_LEN);
         let hashes: Vec<StorePathHash> = sample.map(|(path, _)| *path.hash()).collect();
         self.add_not_on_server(&hashes, 0);
-        let (held_back, waiting): (Queued<'_>, Queued<'_>) = queued
+        let (held_back, waiting): (QueuedPaths<'_>, QueuedPaths<'_>) = queued
             .into_iter()
             .partition(|(_, entry)| entry.hold.is_some());
-        let reason = match Hindrance::of(self.services, &self.copies.cache) {
-            Some(Hindrance::NoSigner) => OnlyHereReason::NoSigner,
-            Some(Hindrance::NotJoined) | None => OnlyHereReason::Queued,
+        let reason = match PushBlocker::find(self.services, &self.copies.cache) {
+            Some(PushBlocker::NoSigner) => OnlyHereReason::NoSigner,
+            Some(PushBlocker::NotJoined) | None => OnlyHereReason::Queued,
         };
         self.add_queued_for(OnlyHereReason::HeldBack, &held_back, filter);
         self.add_queued_for(reason, &waiting, filter);
     }
 
-    fn add_queued_for(&mut self, reason: OnlyHereReason, queued: &Queued<'_>, filter: &PathFilter) {
+    fn add_queued_for(
+        &mut self,
+        reason: OnlyHereReason,
+        queued: &QueuedPaths<'_>,
+        filter: &PathFilter,
+    ) {
         let (sample, rest) = queued.split_at(queued.len().min(SAMPLE_LEN));
         let mut hashes: Vec<StorePathHash> = sample.iter().map(|(path, _)| *path.hash()).collect();
         hashes.retain(|hash| self.copies.is_only_here(*hash));
         if reason == OnlyHereReason::HeldBack && !hashes.is_empty() {
             // Paths that are in a private cache do not count, because the queue's next attempt drops them.
-            let knowledge = self.services.local.privacy.now();
-            hashes.retain(|hash| !knowledge.is_in_private_cache(hash));
+            let privacy = self.services.local.privacy.now();
+            hashes.retain(|hash| !privacy.is_in_private_cache(hash));
         }
         let mut paths = hashes.len() as u64;
         let mut bytes = 0;
@@ -368,13 +377,13 @@ impl<'a> Search<'a> {
         let keepers = view.other_keepers_with_bucket();
         let stuck = self.cluster.owners.promises.shortage.missing().stuck;
         // Other members may be full while the server has accepted every request.
-        let has_server_room =
+        let has_server_space =
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {
             OnlyHereReason::Copying
         } else if !self.copies.members.has_available_recipient() {
             OnlyHereReason::NobodyOn
-        } else if stuck.reason == Some(CopyShortageCause::NoRoom) && !has_server_room {
+        } else if stuck.reason == Some(CopyShortageCause::NoRoom) && !has_server_space {
             OnlyHereReason::NoRoom
         } else {
             OnlyHereReason::Copying

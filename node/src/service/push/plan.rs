@@ -25,31 +25,31 @@ use crate::local::Local;
 use crate::local::removals::Quarantines;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::push::hindrance::Hindrance;
-use crate::service::push::own_builds::not_with_team;
+use crate::service::push::blocker::PushBlocker;
+use crate::service::push::own_builds::find_unreplicated;
 use crate::service::push::private;
 use crate::service::push::quarantine::QuarantineCheck;
-use crate::service::state::sessions::Session;
+use crate::service::state::push_sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
 
 /// Finds the missing paths of a plan, and grants a session if there are any. Blocks on the disk.
-pub(crate) fn plan(
+pub(crate) fn plan_push(
     services: &Services,
     caller: &Caller,
     cache: &Cache,
     plan: &PushPlan,
 ) -> Result<PushPlanReply, Failure> {
     let local = &services.local;
-    let check = QuarantineCheck::of(services, cache)?;
-    let quarantines = check.among(&plan.paths)?;
-    let job = JobCluster::of(services, cache);
-    let mut paths = split(&local.store, job.as_ref(), plan, &quarantines, plan.recheck)?;
+    let check = QuarantineCheck::new(services, cache)?;
+    let quarantines = check.find_among(&plan.paths)?;
+    let job = CiJobCluster::for_cache(services, cache);
+    let mut paths = partition_paths(&local.store, job.as_ref(), plan, &quarantines, plan.recheck)?;
     if !plan.dry_run {
         let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
-        services.make_room(sizes.fold(0, u64::saturating_add))?;
+        services.free_space_for(sizes.fold(0, u64::saturating_add))?;
     }
-    let room = room(&local.store, &paths.absent)?;
+    let capacity = capacity_if_exceeded(&local.store, &paths.absent)?;
     let quota_left = quota_left(local, cache, &paths)?;
     let touch = |present: &[StorePathHash]| {
         let now = unix_now();
@@ -57,7 +57,7 @@ pub(crate) fn plan(
             local.store.touch(&cache.name, hash, now);
         }
     };
-    let reannounce = |present: &[StorePathHash]| -> Result<Split, Failure> {
+    let reannounce = |present: &[StorePathHash]| -> Result<SplitPlan, Failure> {
         if !plan.dry_run {
             // Touch first: the announcement carries the time of last use.
             touch(present);
@@ -67,7 +67,7 @@ pub(crate) fn plan(
             };
             local.publisher.reannounce(cache, present, &push)?;
         }
-        Ok(split(
+        Ok(partition_paths(
             &local.store,
             job.as_ref(),
             plan,
@@ -80,7 +80,7 @@ pub(crate) fn plan(
     }
     let mut granted = None;
     if !paths.absent.is_empty() {
-        let (session, grant) = grant(services, cache, caller, plan.session.as_deref())?;
+        let (session, grant) = grant_session(services, cache, caller, plan.session.as_deref())?;
         granted = Some(grant);
         session.planned.lock().add(plan, &quarantines);
         if !paths.present.is_empty() {
@@ -106,21 +106,21 @@ pub(crate) fn plan(
         in_cluster = hashes(&paths.absent);
         in_cluster.retain(|hash| is_in_cluster(services, cache, hash));
     }
-    let removed = removed(services, cache, &paths.absent)?;
+    let removed = removed_paths(services, cache, &paths.absent)?;
     let quarantined = quarantines.keys().copied().collect();
-    let quarantined_contents = check.contents(&plan.paths, &quarantines)?;
+    let quarantined_contents = check.compare_contents(&plan.paths, &quarantines)?;
     let mut quarantined_at = quarantines;
     // A time in the future comes from a clock that is ahead, and would make a new build look old.
     quarantined_at.retain(|_, at| *at <= unix_now());
     let view = cache.view();
     let public_keys = local.privacy.public_keys.keys();
-    let hindrance = Hindrance::of(services, cache);
+    let blocker = PushBlocker::find(services, cache);
     let planned = if plan.dry_run {
         Vec::new()
     } else {
         plan.paths.iter().map(|path| path.hash).collect()
     };
-    let not_with_team = not_with_team(services, cache, planned);
+    let unreplicated = find_unreplicated(services, cache, planned);
     Ok(PushPlanReply {
         session: granted,
         missing: hashes(&paths.absent),
@@ -128,7 +128,7 @@ pub(crate) fn plan(
         quarantined,
         quarantined_at,
         quarantined_contents,
-        published: published(services, cache, &paths.absent),
+        published: published_paths(services, cache, &paths.absent),
         in_cluster,
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,
@@ -141,17 +141,17 @@ pub(crate) fn plan(
         body_max: local.config.push.body_max,
         requests_max: u32::try_from(local.config.push.uploads_max).unwrap_or(u32::MAX),
         nar_size_max: local.config.store.nar_size_max,
-        room,
-        full_because: full_because(services, &cache.name),
+        room: capacity,
+        full_because: why_full(services, &cache.name),
         quota_left,
         check_private: private::needs_check(services, caller, cache),
         is_private: !cache.settings.public,
-        wait_because: hindrance.map(|hindrance| hindrance.cause().to_owned()),
-        lacks_signer: hindrance == Some(Hindrance::NoSigner),
-        only_here: not_with_team.only_here,
-        not_on_server: not_with_team.not_on_server,
+        wait_because: blocker.map(|blocker| blocker.cause().to_owned()),
+        lacks_signer: blocker == Some(PushBlocker::NoSigner),
+        only_here: unreplicated.only_here,
+        not_on_server: unreplicated.not_on_server,
         logs_stay_local: services
-            .shared(cache)
+            .as_shared(cache)
             .is_some_and(|(shared, cluster)| !cluster.owners.writer.may_write(shared.id)),
     })
 }
@@ -159,21 +159,21 @@ pub(crate) fn plan(
 /// The paths of a plan, by whether they must be sent. A path is absent too if the cache has it with another NAR, or
 /// if a quarantine has yet to delete it.
 #[derive(Default)]
-struct Split<'a> {
+struct SplitPlan<'a> {
     present: Vec<&'a PlanPath>,
     /// Paths that are not stored here, and need not be sent: see [`CiJobCluster::is_fetchable`].
     with_members: Vec<&'a PlanPath>,
     absent: Vec<&'a PlanPath>,
 }
 
-fn split<'a>(
+fn partition_paths<'a>(
     store: &Store,
-    job: Option<&JobCluster>,
+    job: Option<&CiJobCluster>,
     plan: &'a PushPlan,
     quarantines: &Quarantines,
     recheck: bool,
-) -> Result<Split<'a>, StoreError> {
-    let mut paths = Split::default();
+) -> Result<SplitPlan<'a>, StoreError> {
+    let mut paths = SplitPlan::default();
     for path in &plan.paths {
         let row = store.path(&plan.cache, &path.hash)?;
         let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash);
@@ -183,7 +183,7 @@ fn split<'a>(
             paths.present.push(path);
         } else if let Some(job) = job
             && !plan.recheck
-            && job.has(path)
+            && job.is_fetchable(path)
         {
             paths.with_members.push(path);
         } else {
@@ -194,23 +194,23 @@ fn split<'a>(
 }
 
 /// A cache's cluster, as the node of a CI job sees it.
-struct JobCluster {
+struct CiJobCluster {
     cluster: Arc<Cluster>,
     cache: CacheId,
     /// The online members that keep all paths of the cache.
     servers: Vec<NodeId>,
 }
 
-impl JobCluster {
-    fn of(services: &Services, cache: &Cache) -> Option<JobCluster> {
-        let (shared, cluster) = services.shared(cache)?;
+impl CiJobCluster {
+    fn for_cache(services: &Services, cache: &Cache) -> Option<CiJobCluster> {
+        let (shared, cluster) = services.as_shared(cache)?;
         if !cluster.members.files.is_temporary() {
             return None;
         }
         let members = cluster.owners.promises.copy_counter(shared.id).members;
         let mut servers = members.servers().to_vec();
         servers.retain(|node| members.is_available(*node));
-        Some(JobCluster {
+        Some(CiJobCluster {
             cluster,
             cache: shared.id,
             servers,
@@ -220,7 +220,7 @@ impl JobCluster {
     /// Whether a CI job's node could fetch this version now, from the bucket or from a member that outlasts the job.
     /// A job that had to build a path because its holders are offline still pushes it. If there are `servers`, no
     /// other member counts, because a laptop may close before the servers have their copy.
-    fn has(&self, path: &PlanPath) -> bool {
+    fn is_fetchable(&self, path: &PlanPath) -> bool {
         let cluster = &self.cluster;
         let view = &cluster.view;
         let Some(record) = view.path(self.cache, &path.hash) else {
@@ -245,7 +245,7 @@ fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
 
 /// Returns the `absent` paths that were once removed. That includes a bad version of a path that was
 /// pushed again with other contents.
-fn removed(
+fn removed_paths(
     services: &Services,
     cache: &Cache,
     absent: &[&PlanPath],
@@ -258,7 +258,7 @@ fn removed(
         .removals
         .of(&cache.name)
         .map_err(Failure::internal)?;
-    let shared = services.shared(cache);
+    let shared = services.as_shared(cache);
     let mut removed = Vec::new();
     for PlanPath { hash, nar_hash, .. } in absent {
         let in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
@@ -268,7 +268,7 @@ fn removed(
         });
         if (in_cluster || here.contains(hash))
             && services
-                .announced(cache, hash)
+                .announced_path(cache, hash)
                 .is_none_or(|info| info.nar_hash != *nar_hash)
         {
             removed.push(*hash);
@@ -277,14 +277,14 @@ fn removed(
     Ok(removed)
 }
 
-fn published(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> Vec<StorePathHash> {
-    let Some((shared, cluster)) = services.shared(cache) else {
+fn published_paths(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> Vec<StorePathHash> {
+    let Some((shared, cluster)) = services.as_shared(cache) else {
         return Vec::new();
     };
     let directory = cluster.view.directory();
     let is_published = |path: &&&PlanPath| {
-        let builds = directory.versions(shared.id, path.hash);
-        builds.contains(&NarTag::of(&path.nar_hash))
+        let versions = directory.versions(shared.id, path.hash);
+        versions.contains(&NarTag::of(&path.nar_hash))
     };
     let published = absent.iter().filter(is_published);
     published.map(|path| path.hash).collect()
@@ -292,13 +292,13 @@ fn published(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> Vec<St
 
 fn is_in_cluster(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     services
-        .shared(cache)
+        .as_shared(cache)
         .is_some_and(|(shared, cluster)| cluster.view.is_kept_elsewhere(shared.id, hash))
 }
 
 /// Whether a path of a shared cache cannot be announced.
 pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
-    let shared = services.shared(cache);
+    let shared = services.as_shared(cache);
     shared.is_some_and(|(shared, cluster)| {
         cluster.owners.announcer.is_unannounceable(shared.id, hash)
     })
@@ -306,17 +306,17 @@ pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &Store
 
 /// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks
 /// whether that path fits once compressed.
-fn room(store: &Store, absent: &[&PlanPath]) -> Result<Option<u64>, StoreError> {
+fn capacity_if_exceeded(store: &Store, absent: &[&PlanPath]) -> Result<Option<u64>, StoreError> {
     let Some(largest) = absent.iter().filter_map(|path| path.nar_size).max() else {
         return Ok(None);
     };
-    let room = store.capacity_for(largest)?;
-    Ok((room < largest).then_some(room))
+    let capacity = store.capacity_for(largest)?;
+    Ok((capacity < largest).then_some(capacity))
 }
 
 /// NAR bytes available to the absent paths under the cache's quota, if any, including the bytes of
 /// paths they replace.
-fn quota_left(local: &Local, cache: &Cache, paths: &Split) -> Result<Option<u64>, StoreError> {
+fn quota_left(local: &Local, cache: &Cache, paths: &SplitPlan) -> Result<Option<u64>, StoreError> {
     let Some(mut left) = local.publisher.quota_left(cache)? else {
         return Ok(None);
     };
@@ -327,7 +327,7 @@ fn quota_left(local: &Local, cache: &Cache, paths: &Split) -> Result<Option<u64>
 }
 
 /// Continues the session `opened` if it belongs to this cache and has not ended. Otherwise opens a new one.
-fn grant(
+fn grant_session(
     services: &Services,
     cache: &Cache,
     caller: &Caller,
@@ -369,28 +369,28 @@ pub(crate) fn missing_or_unproven(
     }
     let ids: Vec<_> = first.keys().copied().collect();
     let missing = store.missing(&session.lease, &ids)?;
-    let mut wanted = BTreeSet::new();
+    let mut to_send = BTreeSet::new();
     for (proof, missing) in first.into_values().zip(missing) {
-        if missing || !is_shown(store, session, proof)? {
-            wanted.insert(proof.id);
+        if missing || !is_proven(store, session, proof)? {
+            to_send.insert(proof.id);
         }
     }
     Ok(proofs
         .iter()
-        .map(|proof| wanted.contains(&proof.id))
+        .map(|proof| to_send.contains(&proof.id))
         .collect())
 }
 
 /// Whether the session has uploaded a stored chunk or proves possession of it.
-fn is_shown(store: &Store, session: &Session, proof: &ChunkProof) -> Result<bool, StoreError> {
+fn is_proven(store: &Store, session: &Session, proof: &ChunkProof) -> Result<bool, StoreError> {
     let id = &proof.id;
-    if session.has_shown(id) {
+    if session.has_proven(id) {
         return Ok(true);
     }
     let plain = store.chunk(id)?;
-    let holds =
+    let is_valid =
         plain.is_some_and(|plain| ChunkProof::new(&session.challenge, *id, &plain) == *proof);
-    Ok(holds && session.proven(id))
+    Ok(is_valid && session.record_proof(id))
 }
 
 /// Stores the chunk records of a request body as they arrive, a batch at a time. Returns their number.
@@ -400,8 +400,8 @@ pub(crate) fn store_chunks(
     body: &mut BodyReader,
 ) -> Result<u32, Failure> {
     let mut count = 0;
-    let mut batch = Batch::default();
-    while !body.fill_buf().map_err(broken)?.is_empty() {
+    let mut batch = ChunkBatch::default();
+    while !body.fill_buf().map_err(truncated_body)?.is_empty() {
         batch.read_record(body)?;
         count += 1;
         if batch.bytes.len() >= BATCH_LEN {
@@ -409,22 +409,22 @@ pub(crate) fn store_chunks(
         }
     }
     batch.store(services, session)?;
-    session.used(Instant::now());
+    session.touch(Instant::now());
     Ok(count)
 }
 
 /// Records read and not yet stored.
 #[derive(Default)]
-struct Batch {
+struct ChunkBatch {
     headers: Vec<ChunkHeader>,
     /// Their frames, one after the other.
     bytes: Vec<u8>,
 }
 
-impl Batch {
+impl ChunkBatch {
     fn read_record(&mut self, body: &mut BodyReader) -> Result<(), Failure> {
         let mut head = [0; CHUNK_HEADER_LEN];
-        body.read_exact(&mut head).map_err(broken)?;
+        body.read_exact(&mut head).map_err(truncated_body)?;
         let header = ChunkHeader::from_bytes(&head);
         let raw_len = header.raw_len as usize;
         if raw_len > CHUNK_LEN_MAX || header.frame_len as usize > frame_len_max(raw_len) {
@@ -433,7 +433,8 @@ impl Batch {
         }
         let start = self.bytes.len();
         self.bytes.resize(start + header.frame_len as usize, 0);
-        body.read_exact(&mut self.bytes[start..]).map_err(broken)?;
+        body.read_exact(&mut self.bytes[start..])
+            .map_err(truncated_body)?;
         self.headers.push(header);
         Ok(())
     }
@@ -458,7 +459,7 @@ impl Batch {
         let metrics = &services.local.metrics.push;
         metrics.received_bytes.inc_by(self.bytes.len() as u64);
         for header in &self.headers {
-            session.uploaded(&header.id, header.frame_len)?;
+            session.record_upload(&header.id, header.frame_len)?;
         }
         self.headers.clear();
         self.bytes.clear();
@@ -466,7 +467,7 @@ impl Batch {
     }
 }
 
-fn broken(_: io::Error) -> Failure {
+fn truncated_body(_: io::Error) -> Failure {
     Failure::bad_request("the body ends inside a record")
 }
 
@@ -478,17 +479,17 @@ pub(crate) fn flag_if_full(
     mut failure: Failure,
 ) -> Failure {
     if failure.is_disk_full() {
-        session.starve();
+        session.mark_out_of_space();
     }
     if failure.kind == ErrorKind::CapReached
-        && let Some(cause) = full_because(services, &session.cache)
+        && let Some(cause) = why_full(services, &session.cache)
     {
         failure.message += &format!("; {cause}");
     }
     failure
 }
 
-fn full_because(services: &Services, cache: &CacheName) -> Option<String> {
+fn why_full(services: &Services, cache: &CacheName) -> Option<String> {
     let cluster = services.cluster.get()?;
     let promises = &cluster.owners.promises;
     if promises.bucket_copies.is_bucket_unreachable() {

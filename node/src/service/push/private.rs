@@ -28,8 +28,8 @@ pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -
     if *caller != Caller::Admin {
         return true;
     }
-    let knowledge = services.local.privacy.now();
-    knowledge.has_private_caches() || knowledge.unknown_cause.is_some()
+    let privacy = services.local.privacy.now();
+    privacy.has_private_caches() || privacy.unknown_cause.is_some()
 }
 
 /// Finds the paths that are private, and those that may be. Queries members if this node cannot decide.
@@ -41,81 +41,81 @@ pub(crate) async fn find_private(
     // Until the cluster has started, the paths of other members are unknown.
     services.cluster.get_once_started().await;
     let query = Arc::new(query);
-    let mut told = None;
+    let mut reported = None;
     if let Some(cluster) = services.cluster.get() {
-        let asking = Arc::clone(&cluster);
-        let asked = Arc::clone(&query);
+        let queried_cluster = Arc::clone(&cluster);
+        let shared_query = Arc::clone(&query);
         let hashes = services
-            .blocking(move |_| to_ask_about(&asking, &asked.paths))
+            .blocking(move |_| paths_to_query(&queried_cluster, &shared_query.paths))
             .await;
         if !hashes.is_empty() {
             cluster.finder.sync.wait().await;
-            told = cluster.context.query_private_paths(&hashes).await;
+            reported = cluster.context.query_private_paths(&hashes).await;
         }
     }
     services
-        .blocking(move |services| report(services, &caller, &query, told.as_ref()))
+        .blocking(move |services| build_report(services, &caller, &query, reported.as_ref()))
         .await
 }
 
 /// Returns the paths of which members may know more than this node. A CI job has no privacy history of its own, so
 /// it queries even if it has all keys. Blocks on the disk.
-fn to_ask_about(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
-    let knowledge = cluster.context.local.privacy.now();
-    let lacks_history = cluster.members.files.is_temporary() && knowledge.has_private_caches();
-    if knowledge.unknown_cause != Some(UnknownCause::MissingReadKey) && !lacks_history {
+fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
+    let privacy = cluster.context.local.privacy.now();
+    let needs_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
+    if privacy.unknown_cause != Some(UnknownCause::MissingReadKey) && !needs_history {
         return Vec::new();
     }
     paths
         .iter()
-        .filter(|info| !matches!(knowledge.of_path(info), Audience::ReadersOf(_)))
-        .filter(|info| !knowledge.is_published(info))
+        .filter(|info| !matches!(privacy.of_path(info), Audience::ReadersOf(_)))
+        .filter(|info| !privacy.is_published(info))
         .map(|info| *info.path.hash())
         .collect()
 }
 
 /// Decides the audience of each path, from this node's inputs and the members' reply. Blocks on the disk.
-fn report(
+fn build_report(
     services: &Services,
     caller: &Caller,
     query: &PrivateQuery,
-    told: Option<&PrivateMatches>,
+    reported: Option<&PrivateMatches>,
 ) -> PrivatePathsReport {
     let privacy = &services.local.privacy;
-    let knowledge = match &query.trusted_keys {
+    let snapshot = match &query.trusted_keys {
         Some(keys) => privacy.for_client(keys),
         None => privacy.now(),
     };
-    let mut holders = BTreeMap::<StorePathHash, Vec<PrivateCache>>::new();
-    for (hash, cache) in told.iter().flat_map(|told| &told.paths) {
-        holders.entry(*hash).or_default().push(cache.clone());
+    let mut private_caches = BTreeMap::<StorePathHash, Vec<PrivateCache>>::new();
+    for (hash, cache) in reported.iter().flat_map(|reported| &reported.paths) {
+        private_caches.entry(*hash).or_default().push(cache.clone());
     }
     let mut report = PrivatePathsReport::default();
     for info in &query.paths {
         let hash = *info.path.hash();
-        let mut facts = knowledge.inputs(info);
-        if let Some(told) = told {
-            for cache in holders.remove(&hash).unwrap_or_default() {
-                knowledge.add_private_cache(&mut facts, &hash, cache);
+        let mut inputs = snapshot.inputs(info);
+        if let Some(reported) = reported {
+            for cache in private_caches.remove(&hash).unwrap_or_default() {
+                snapshot.add_private_cache(&mut inputs, &hash, cache);
             }
-            complete(&mut facts, &knowledge, told, info);
+            add_member_keys(&mut inputs, &snapshot, reported, info);
         }
-        for cache in mem::take(&mut facts.in_tenant_caches) {
+        for cache in mem::take(&mut inputs.in_tenant_caches) {
             if has_pushed(services, caller, &cache, info) {
-                facts.stored_in.push(cache);
+                inputs.stored_in.push(cache);
             }
         }
-        knowledge.add_publication(&mut facts, info);
-        facts
+        snapshot.add_publication(&mut inputs, info);
+        inputs
             .stored_in
-            .retain(|cache| may_ask(services, caller, cache));
-        let is_held = knowledge.is_in_any(&facts.stored_in, &hash);
-        let is_unsigned = facts.signed_by.is_empty();
-        match decide_audience(facts) {
+            .retain(|cache| may_query(services, caller, cache));
+        let is_in_cache = snapshot.is_in_any(&inputs.stored_in, &hash);
+        let is_unsigned = inputs.signed_by.is_empty();
+        match decide_audience(inputs) {
             Audience::Everybody => {}
             Audience::ReadersOf(_) => {
                 report.private.push(hash);
-                if is_held {
+                if is_in_cache {
                     report.held.push(hash);
                 }
                 if is_unsigned {
@@ -129,18 +129,18 @@ fn report(
 }
 
 /// Adds the signatures by the private caches' keys that members have sent. A missing read key then no longer matters.
-fn complete(
-    facts: &mut AudienceInputs,
-    knowledge: &PrivacySnapshot,
-    told: &PrivateMatches,
+fn add_member_keys(
+    inputs: &mut AudienceInputs,
+    privacy: &PrivacySnapshot,
+    reported: &PrivateMatches,
     info: &PathInfo,
 ) {
-    for (cache, key) in &told.keys {
-        if knowledge.has_signed(key, info) {
-            facts.signed_by.push(cache.clone());
+    for (cache, key) in &reported.keys {
+        if privacy.has_signed(key, info) {
+            inputs.signed_by.push(cache.clone());
         }
     }
-    facts
+    inputs
         .unknown_cause
         .take_if(|missing| *missing == UnknownCause::MissingReadKey);
 }
@@ -162,7 +162,7 @@ fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &Pa
 }
 
 /// Whether the caller may find out what a cache has. Push rights suffice, since the plan of a push reveals that too.
-fn may_ask(services: &Services, caller: &Caller, cache: &PrivateCache) -> bool {
+fn may_query(services: &Services, caller: &Caller, cache: &PrivateCache) -> bool {
     let here = cache
         .id
         .and_then(|id| services.local.caches.find_shared(&id));

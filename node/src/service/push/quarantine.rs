@@ -25,17 +25,17 @@ pub(super) struct QuarantineCheck<'a> {
 }
 
 impl<'a> QuarantineCheck<'a> {
-    pub(super) fn of(services: &'a Services, cache: &'a Cache) -> Result<Self, Failure> {
+    pub(super) fn new(services: &'a Services, cache: &'a Cache) -> Result<Self, Failure> {
         let unshared = services.local.removals.quarantines(&cache.name);
         Ok(QuarantineCheck {
             unshared: unshared.map_err(Failure::internal)?,
-            shared: services.shared(cache),
+            shared: services.as_shared(cache),
             services,
             cache,
         })
     }
 
-    pub(super) fn among(&self, paths: &[PlanPath]) -> Result<Quarantines, StoreError> {
+    pub(super) fn find_among(&self, paths: &[PlanPath]) -> Result<Quarantines, StoreError> {
         let mut found = Quarantines::new();
         for path in paths {
             if let Some(at) = self.quarantined_at(path.hash, &path.nar_hash)? {
@@ -47,7 +47,7 @@ impl<'a> QuarantineCheck<'a> {
 
     /// For each path in `quarantines`, finds whether its planned NAR is one that was quarantined. Leaves out the paths
     /// whose latest quarantine names no NAR.
-    pub(super) fn contents(
+    pub(super) fn compare_contents(
         &self,
         paths: &[PlanPath],
         quarantines: &Quarantines,
@@ -63,16 +63,16 @@ impl<'a> QuarantineCheck<'a> {
             let Some(latest) = quarantines.get(&path.hash) else {
                 continue;
             };
-            let mut builds = unshared.remove(&path.hash).unwrap_or_default();
+            let mut versions = unshared.remove(&path.hash).unwrap_or_default();
             if let Some((shared, cluster)) = &self.shared {
                 let logged = cluster
                     .view
                     .directory()
                     .quarantined_versions(shared.id, path.hash);
-                builds.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
+                versions.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
             }
-            if let Some(is_same) = has_quarantined_contents(&builds, NarTag::of(&path.nar_hash))
-                && (is_same || builds.iter().any(|(at, _)| at == latest))
+            if let Some(is_same) = has_quarantined_contents(&versions, NarTag::of(&path.nar_hash))
+                && (is_same || versions.iter().any(|(at, _)| at == latest))
             {
                 contents.insert(path.hash, is_same);
             }
@@ -96,17 +96,17 @@ impl<'a> QuarantineCheck<'a> {
                     .quarantine_of_version(shared.id, hash, NarTag::of(nar));
             if let Some(at) = logged {
                 // Any other stored row is one that the quarantine has yet to delete.
-                let is_lifted = awaits_record && self.has(&hash, nar)?;
+                let is_lifted = awaits_record && self.has_version(&hash, nar)?;
                 return Ok((!is_lifted).then_some(at.0));
             }
         }
         match self.unshared.get(&hash) {
-            Some(at) if !self.has(&hash, nar)? => Ok(Some(*at)),
+            Some(at) if !self.has_version(&hash, nar)? => Ok(Some(*at)),
             Some(_) | None => Ok(None),
         }
     }
 
-    fn has(&self, hash: &StorePathHash, nar: &NarHash) -> Result<bool, StoreError> {
+    fn has_version(&self, hash: &StorePathHash, nar: &NarHash) -> Result<bool, StoreError> {
         let info = self.services.info(self.cache, hash)?;
         Ok(info.is_some_and(|info| info.nar_hash == *nar))
     }

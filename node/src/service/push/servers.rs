@@ -20,47 +20,47 @@ use crate::service::cluster::Cluster;
 
 /// The paths that would be lost with this machine, and the queries to online servers that will explain why.
 #[derive(Default)]
-pub(crate) struct Findings {
+pub(crate) struct CopyFindings {
     pub(crate) builds: UnreplicatedBuilds,
-    questions: Vec<Question>,
+    queries: Vec<ServerQuery>,
 }
 
 /// A request to keep some paths, prepared for one online server.
-struct Question {
+struct ServerQuery {
     context: ClusterContext,
     server: NodeId,
     name: String,
     request: KeepRequest,
 }
 
-impl Findings {
+impl CopyFindings {
     /// Records that a cache's servers do not have these versions, each given with its size. Blocks on the disk.
     pub(super) fn add_servers(
         &mut self,
         cluster: &Cluster,
         copies: &SoleCopyFinder<'_>,
-        mut lacking: Vec<(PathVersion, u64)>,
+        mut missing: Vec<(PathVersion, u64)>,
     ) {
         let members = &copies.members;
         // The smallest paths are queried: a server that refuses those has no space for the others either.
-        lacking.sort_unstable_by_key(|(_, size)| *size);
-        let mut builds = Vec::new();
-        for (PathVersion { hash, nar }, _) in lacking.into_iter().take(ASKED_MAX) {
+        missing.sort_unstable_by_key(|(_, size)| *size);
+        let mut versions = Vec::new();
+        for (PathVersion { hash, nar }, _) in missing.into_iter().take(QUERIED_PATHS_MAX) {
             let nar = cluster
                 .view
                 .read(|directory, log| members.version_to_copy(directory, log, hash, nar));
-            builds.push(PathVersion { hash, nar });
+            versions.push(PathVersion { hash, nar });
         }
         let request = KeepRequest {
             cache: copies.cache.id,
-            versions: builds,
+            versions,
             is_handover: false,
             frontiers: Vec::new(),
         };
         for &server in members.servers() {
             let name = cluster.name_of(server);
             if members.is_available(server) {
-                self.questions.push(Question {
+                self.queries.push(ServerQuery {
                     context: cluster.context.clone(),
                     server,
                     name,
@@ -74,34 +74,34 @@ impl Findings {
 
     /// Queries the online servers. A refusal comes at once, while a busy server delays its consent. So a server that
     /// is silent for `wait` beyond its round trips counts as copying. Cancel safe.
-    pub(crate) async fn ask_servers(mut self, patience: Duration) -> UnreplicatedBuilds {
-        let questions = self.questions.into_iter();
-        for (name, state) in join_all(questions.map(|question| question.ask(patience))).await {
+    pub(crate) async fn query_servers(mut self, wait: Duration) -> UnreplicatedBuilds {
+        let queries = self.queries.into_iter();
+        for (name, state) in join_all(queries.map(|query| query.send(wait))).await {
             self.builds.add_server(name, state);
         }
         self.builds
     }
 }
 
-impl Question {
-    async fn ask(self, patience: Duration) -> (String, ServerCopyState) {
+impl ServerQuery {
+    async fn send(self, wait: Duration) -> (String, ServerCopyState) {
         let round_trip = self.context.round_trip(&self.server);
-        let limit = patience + (2 * round_trip).min(DELAY_MAX);
+        let limit = wait + (2 * round_trip).min(DELAY_MAX);
         let state = match timeout(limit, self.context.call(self.server, self.request)).await {
-            Ok(Ok(answers)) if is_refusal(&answers) => ServerCopyState::Full,
+            Ok(Ok(replies)) if is_refusal(&replies) => ServerCopyState::Full,
             _ => ServerCopyState::Copying,
         };
         (self.name, state)
     }
 }
 
-fn is_refusal(answers: &[KeepReply]) -> bool {
-    let takes_any = answers.contains(&KeepReply::Working) || answers.contains(&KeepReply::Promised);
-    answers.contains(&KeepReply::NoCapacity) && !takes_any
+fn is_refusal(replies: &[KeepReply]) -> bool {
+    let takes_any = replies.contains(&KeepReply::Working) || replies.contains(&KeepReply::Promised);
+    replies.contains(&KeepReply::NoCapacity) && !takes_any
 }
 
 /// How long a command that is about these paths waits for a server.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const SERVER_WAIT: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// The query is kept small, so that the reply is quick.
-const ASKED_MAX: usize = 32;
+const QUERIED_PATHS_MAX: usize = 32;

@@ -28,7 +28,7 @@ impl Worker for SessionReaper {
             sessions.expire(Instant::now())
         };
         local.metrics.push.sessions_expired.inc_by(expired as u64);
-        let often = local.config.push.session_idle / 4;
-        Ok(often.clamp(Duration::from_millis(10), POLL_INTERVAL))
+        let interval = local.config.push.session_idle / 4;
+        Ok(interval.clamp(Duration::from_millis(10), POLL_INTERVAL))
     }
 }

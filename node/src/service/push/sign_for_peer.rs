@@ -29,7 +29,7 @@ use crate::cluster::requests::pull::NarPull;
 use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
-use crate::service::push::signing::{AT_ONCE, TOO_LONG, WRONG_TOKEN};
+use crate::service::push::signing::{CONCURRENT_PATHS_MAX, TOO_LONG, WRONG_TOKEN};
 use crate::sys::decode::{Decoder, Encoding};
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::spawn;
@@ -62,8 +62,8 @@ fn signing_task(
     from: NodeId,
     request: SignRequest,
 ) -> Option<watch::Receiver<SignReply>> {
-    let question = PeerQuery::Sign(request.clone()).encode();
-    let key = (from, *blake3::hash(&question).as_bytes());
+    let encoded = PeerQuery::Sign(request.clone()).encode();
+    let key = (from, *blake3::hash(&encoded).as_bytes());
     let mut tasks = cluster.signings.tasks();
     if let Some(task) = tasks.get(&key) {
         return Some(task.clone());
@@ -110,7 +110,7 @@ fn sign(
     if !may_push {
         return Err(refused(WRONG_TOKEN));
     }
-    let record = path_of(cluster, from, request)?;
+    let record = read_path_record(cluster, from, request)?;
     refuse_unseen_quarantine(cluster, &record)?;
     let PathRecord { info, pushers, .. } = record;
     check_required(&cache, &info)?;
@@ -118,7 +118,7 @@ fn sign(
         refuse_private(cluster, &cache, from, &info)?;
     }
     let hash = *info.path.hash();
-    let mut push = services.push_of(from, &caller);
+    let mut push = services.push_by_node(from, &caller);
     push.build_seconds
         .extend(pushers.build_seconds().map(|seconds| (hash, seconds)));
     if pushers.is_empty() {
@@ -132,13 +132,13 @@ fn sign(
     } else {
         local.publisher.check_quota(&cache, from_ref(&info))?;
         let lease = local.store.lease();
-        take_nar(cluster, &lease, from, (id, &info))?;
+        import_nar(cluster, &lease, from, (id, &info))?;
         let arrival = if request.replaces {
             Arrival::Pushed
         } else {
             Arrival::Put
         };
-        services.note_pusher(&caller, &cache, from_ref(&info))?;
+        services.record_pusher(&caller, &cache, from_ref(&info))?;
         let published =
             local
                 .publisher
@@ -181,11 +181,11 @@ fn refuse_private(
     }
     let context = &cluster.context;
     // Only the job knows which tenants' caches its Nix uses.
-    let mut facts = context.local.privacy.for_client(&[]).inputs(info);
-    facts
+    let mut inputs = context.local.privacy.for_client(&[]).inputs(info);
+    inputs
         .stored_in
         .retain(|private| context.may_read(job, private));
-    match decide_audience(facts) {
+    match decide_audience(inputs) {
         Audience::Everybody | Audience::Unknown(UnknownCause::MissingReadKey) => Ok(()),
         Audience::ReadersOf(_) => Err(SignReply::Refused(format!(
             "it comes from a private cache, and \"{}\" is public",
@@ -198,7 +198,7 @@ fn refuse_private(
 }
 
 /// Decodes the path of a request. A long one is sent as a hash, and this blocks to fetch it from the requester.
-fn path_of(
+fn read_path_record(
     cluster: &Cluster,
     from: NodeId,
     request: &SignRequest,
@@ -217,7 +217,7 @@ fn path_of(
 }
 
 /// Reads a path's NAR from the requester and verifies its hash and size.
-fn take_nar(
+fn import_nar(
     cluster: &Arc<Cluster>,
     lease: &Lease,
     from: NodeId,
@@ -229,7 +229,7 @@ fn take_nar(
         return Err(refused(why));
     }
     local.store.check_fits(info.nar_size)?;
-    let (pieces, body) = BodyReader::channel();
+    let (parts, body) = BodyReader::channel();
     let pull = PullRequest {
         cache,
         hash: *info.path.hash(),
@@ -243,7 +243,7 @@ fn take_nar(
             node: from,
             pull,
             nar_size,
-            frames: &pieces,
+            frames: &parts,
             received: &AtomicU64::new(0),
             time_limit: None,
         };
@@ -289,4 +289,4 @@ const _: () = assert!(WAIT_MAX.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
 /// How long a reply waits for the signing, before it says that the work is still going on.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The most paths that are signed for one node at a time.
-const TASKS_MAX: usize = 2 * AT_ONCE;
+const TASKS_MAX: usize = 2 * CONCURRENT_PATHS_MAX;

@@ -52,21 +52,21 @@ use crate::sys::task::blocking;
 
 /// The outcome of publishing a client's paths.
 #[must_use = "paths that need remote signing are not published yet"]
-pub(crate) enum Publishing {
+pub(crate) enum PublishProgress {
     /// The local results, in input order.
     Done(Vec<Result<(), PublishError>>),
     /// Another node must sign the paths first.
-    Unsigned(Box<RemoteSigning>, Vec<PathInfo>),
+    Unsigned(Box<RemoteSigningJob>, Vec<PathInfo>),
 }
 
-impl Publishing {
+impl PublishProgress {
     /// The result for each path, in input order. Waits for the signers, so the caller must hold
     /// nothing that other tasks wait for. Signing starts at the first poll and continues if the
     /// future is dropped.
     pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
         match self {
-            Publishing::Done(results) => results,
-            Publishing::Unsigned(signing, infos) => signing.results(infos).await,
+            PublishProgress::Done(results) => results,
+            PublishProgress::Unsigned(signing, infos) => signing.results(infos).await,
         }
     }
 }
@@ -75,7 +75,7 @@ impl Services {
     /// Like [`PublishProgress::results`], and also notifies distant members, so that they find the paths at once.
     pub(crate) async fn finish_push(
         &self,
-        publishing: Publishing,
+        publishing: PublishProgress,
     ) -> Vec<Result<(), PublishError>> {
         let results = publishing.results().await;
         if let Some(cluster) = self.cluster.get() {
@@ -93,7 +93,7 @@ impl Services {
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
         arrival: Arrival,
-    ) -> Publishing {
+    ) -> PublishProgress {
         self.publish_as(caller, cache, infos, arrival, self.own_push(caller))
     }
 
@@ -105,18 +105,18 @@ impl Services {
         infos: Vec<PathInfo>,
         arrival: Arrival,
         push: PushAttribution,
-    ) -> Publishing {
+    ) -> PublishProgress {
         // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
         // so that no request has to wait for a signer.
-        let noted = self.local.publisher.check_quota(cache, &infos);
-        let noted = noted.and_then(|()| self.note_pusher(caller, cache, &infos));
-        if let Err(error) = noted {
-            return Publishing::Done(vec![Err(error); infos.len()]);
+        let checked = self.local.publisher.check_quota(cache, &infos);
+        let checked = checked.and_then(|()| self.record_pusher(caller, cache, &infos));
+        if let Err(error) = checked {
+            return PublishProgress::Done(vec![Err(error); infos.len()]);
         }
         for info in &infos {
-            self.recent_pushes.note(cache, *info.path.hash());
+            self.recent_pushes.record(cache, *info.path.hash());
         }
-        match self.shared(cache) {
+        match self.as_shared(cache) {
             Some((shared, cluster)) if needs_signer(caller, &shared, &cluster, &infos) => {
                 let store = &self.local.store;
                 let lease = self.local.store.lease();
@@ -124,7 +124,7 @@ impl Services {
                 // Use the stored sizes, not the claimed ones.
                 let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
                 let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
-                let signing = RemoteSigning {
+                let signing = RemoteSigningJob {
                     token: token_to_show(caller, &shared, &cluster),
                     cluster,
                     cache: shared,
@@ -133,13 +133,13 @@ impl Services {
                     push,
                     time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
                 };
-                Publishing::Unsigned(Box::new(signing), infos)
+                PublishProgress::Unsigned(Box::new(signing), infos)
             }
             _ => {
                 let publisher = &self.local.publisher;
                 let results = publisher.publish_with_pusher(cache, infos, arrival, Some(&push));
                 self.local.unattached.path_added();
-                Publishing::Done(results)
+                PublishProgress::Done(results)
             }
         }
     }
@@ -178,7 +178,7 @@ fn token_to_show(caller: &Caller, cache: &SharedCache, cluster: &Cluster) -> Opt
 }
 
 /// One caller's request for remote signing.
-pub(crate) struct RemoteSigning {
+pub(crate) struct RemoteSigningJob {
     cluster: Arc<Cluster>,
     cache: SharedCache,
     /// `None` if this node requests the signatures by its own right.
@@ -192,9 +192,9 @@ pub(crate) struct RemoteSigning {
 }
 
 /// A path and its index in the caller's list.
-type Placed = (usize, PathInfo);
+type IndexedPath = (usize, PathInfo);
 
-impl RemoteSigning {
+impl RemoteSigningJob {
     /// Signs in a task of the cluster, so that a client that times out and retries keeps the progress.
     async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
         let cluster = Arc::clone(&self.cluster);
@@ -221,25 +221,25 @@ impl RemoteSigning {
     /// Has the paths signed, references first, and stores them. Stops at the first temporary
     /// failure; the remaining paths get the same error.
     async fn sign_in_order(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
-        let mut left: Vec<Placed> = infos.into_iter().enumerate().collect();
+        let mut left: Vec<IndexedPath> = infos.into_iter().enumerate().collect();
         let mut refused: BTreeSet<StorePath> = BTreeSet::new();
         while !left.is_empty() {
-            let (mut now, later) = part(left);
+            let (mut now, later) = split_off_ready(left);
             left = later;
             while !now.is_empty() {
-                let group: Vec<_> = now.drain(..now.len().min(AT_ONCE)).collect();
+                let group: Vec<_> = now.drain(..now.len().min(CONCURRENT_PATHS_MAX)).collect();
                 let signed = join_all(group.iter().map(|(_, info)| self.one(info, &refused))).await;
                 let mut outage = None;
-                for ((place, info), result) in group.into_iter().zip(signed) {
+                for ((index, info), result) in group.into_iter().zip(signed) {
                     if let Err(error) = &result {
                         refused.insert(info.path);
                         outage = outage.or(error.is_transient().then(|| error.clone()));
                     }
-                    results[place] = result;
+                    results[index] = result;
                 }
                 if let Some(error) = outage {
-                    for (place, _) in now.iter().chain(&left) {
-                        results[*place] = Err(error.clone());
+                    for (index, _) in now.iter().chain(&left) {
+                        results[*index] = Err(error.clone());
                     }
                     return;
                 }
@@ -255,21 +255,23 @@ impl RemoteSigning {
         }
         // An older signer would not check this.
         check_required(&self.cache, info)?;
-        let (request, _long_path) = self.request(info).await?;
-        let (signers, is_one_away) = self.signers().await?;
+        let (request, _long_path) = self.build_request(info).await?;
+        let (signers, is_one_away) = self.find_signers().await?;
         let issuer = self.token.as_ref().map(|token| token.issuer);
         let mut outage = None;
         let mut refusal = None;
         for signer in signers {
-            let answer = {
+            let reply = {
                 let _grant = self.cluster.signings.grant(signer, info.nar_hash);
                 self.poll(signer, &request).await
             };
-            match answer {
-                Some(SignReply::Signed(record)) => match signed(&self.cache, info, &record) {
-                    Some(signed) => return self.store(signed).await,
-                    None => outage = outage.or(Some(self.unanswered())),
-                },
+            match reply {
+                Some(SignReply::Signed(record)) => {
+                    match verify_signed_record(&self.cache, info, &record) {
+                        Some(signed) => return self.store(signed).await,
+                        None => outage = outage.or(Some(self.no_reply_error())),
+                    }
+                }
                 // Version 0.1.0 signs only for a token. Only this text distinguishes its refusal from others.
                 Some(SignReply::Refused(why)) if issuer.is_none() && why == WRONG_TOKEN => {}
                 // A refusal by the token's issuer is final.
@@ -282,30 +284,30 @@ impl RemoteSigning {
                     outage = Some(PublishError::SignerUnavailable(why));
                 }
                 Some(SignReply::NotHere) => {}
-                Some(SignReply::Working) | None => outage = outage.or(Some(self.unanswered())),
+                Some(SignReply::Working) | None => outage = outage.or(Some(self.no_reply_error())),
             }
         }
         // An unreachable signer might accept a path that another refused.
         let error = outage.or(refusal.map(PublishError::NotSigned));
         Err(error.unwrap_or_else(|| {
             if is_one_away {
-                self.unanswered()
+                self.no_reply_error()
             } else {
-                self.no_key()
+                self.no_key_error()
             }
         }))
     }
 
     /// Builds the signing request. A path too long for it is served for as long as the returned handle lives.
-    async fn request(
+    async fn build_request(
         &self,
         info: &PathInfo,
     ) -> Result<(SignRequest, Option<Arc<Bytes>>), PublishError> {
         let context = self.cluster.context.clone();
         let id = self.cache.id;
         let hash = info.path.hash();
-        let wanted = info.clone();
-        let mut record = blocking(move || record_of(&context, id, wanted)).await?;
+        let owned_info = info.clone();
+        let mut record = blocking(move || build_record(&context, id, owned_info)).await?;
         if !self.push.references.contains(hash) {
             // The signer takes only the build time from this. Without a time, a retry is identical.
             record.pushers.add_latest(PathPusher {
@@ -334,7 +336,7 @@ impl RemoteSigning {
     /// any is unreachable. The order is the same for all paths, which keeps a closure on one node.
     ///
     /// **Errors**: no member may both have the key and see the token.
-    async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
+    async fn find_signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
         let view = self.cluster.view.clone();
         let me = self.cluster.context.me;
         let cache = self.cache.id;
@@ -349,7 +351,7 @@ impl RemoteSigning {
             None => writers,
         };
         if shown.is_empty() {
-            return Err(self.no_key());
+            return Err(self.no_key_error());
         }
         self.cluster.context.network.reach(&shown).await;
         let connected = self.cluster.context.connected();
@@ -379,7 +381,7 @@ impl RemoteSigning {
                 .await
                 .ok()?
             {
-                SignReply::Working => sleep(PAUSE).await,
+                SignReply::Working => sleep(POLL_INTERVAL).await,
                 reply => return Some(reply),
             }
         }
@@ -416,7 +418,7 @@ impl RemoteSigning {
     }
 
     /// The temporary error for when no signer replied.
-    fn unanswered(&self) -> PublishError {
+    fn no_reply_error(&self) -> PublishError {
         let name = &self.cache.name;
         let hint = self.hint();
         PublishError::SignerUnavailable(format!(
@@ -425,7 +427,7 @@ impl RemoteSigning {
     }
 
     /// The error for when there is no signer.
-    fn no_key(&self) -> PublishError {
+    fn no_key_error(&self) -> PublishError {
         let no_key = PublishError::NoKey(self.cache.name.clone());
         PublishError::NotSigned(format!("{no_key}{}", self.hint()))
     }
@@ -446,15 +448,15 @@ impl RemoteSigning {
 
 /// Accepts a signer's record if it matches `requested` and is signed by a key of the cache. Different
 /// contents could expose another cache's NAR to this cache's readers.
-fn signed(cache: &Cache, asked: &PathInfo, record: &[u8]) -> Option<PathInfo> {
+fn verify_signed_record(cache: &Cache, requested: &PathInfo, record: &[u8]) -> Option<PathInfo> {
     let record = PathRecord::from_message(record)?;
     let store_dir = &cache.settings.store_dir;
-    let is_same = record.info.fingerprint(store_dir) == asked.fingerprint(store_dir);
+    let is_same = record.info.fingerprint(store_dir) == requested.fingerprint(store_dir);
     (is_same && is_signed(cache, &record.info)).then_some(record.info)
 }
 
 /// Splits `left` into the paths that reference no other path in it, and the rest.
-fn part(left: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
+fn split_off_ready(left: Vec<IndexedPath>) -> (Vec<IndexedPath>, Vec<IndexedPath>) {
     let waiting: BTreeSet<_> = left.iter().map(|(_, info)| info.path.clone()).collect();
     let waits = |info: &PathInfo| {
         let mut others = info.references.iter().filter(|path| **path != info.path);
@@ -496,7 +498,7 @@ fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
 }
 
 /// Builds the record of a path whose NAR is stored locally.
-fn record_of(
+fn build_record(
     context: &ClusterContext,
     cache: CacheId,
     info: PathInfo,
@@ -528,13 +530,13 @@ fn record_of(
 }
 
 /// Delay before a request is repeated.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Base time limit for signing one request's paths. The transfer time at [`RATE_MIN`] is added.
 const TIME_MIN: Duration = Duration::from_secs(300);
 /// The most signers that are tried for a path, one after the other.
 const SIGNERS_MAX: usize = 3;
 /// The most paths whose signatures are requested at a time.
-pub(crate) const AT_ONCE: usize = 4;
+pub(crate) const CONCURRENT_PATHS_MAX: usize = 4;
 /// Requesters recognise this text in the replies of older signers, so it must not change.
 pub(crate) const WRONG_TOKEN: &str = "the node with the key does not take the token";
 pub(crate) const TOO_LONG: &str = "it has too many references";

@@ -60,7 +60,7 @@ impl Services {
         Ok(())
     }
 
-    pub(crate) fn refused(&self) {
+    pub(crate) fn count_refused_path(&self) {
         self.local.metrics.push.paths_refused.inc();
     }
 }
@@ -74,7 +74,7 @@ pub(crate) fn store_nar(
     file: &NarFile,
     body: &mut BodyReader,
 ) -> Result<(), Failure> {
-    let mut body = Hashing {
+    let mut body = HashingBodyReader {
         inner: body,
         hasher: Sha256::default(),
         len: 0,
@@ -82,13 +82,13 @@ pub(crate) fn store_nar(
     let mut start = Vec::new();
     let read = body.by_ref().take(MAGIC_LEN as u64).read_to_end(&mut start);
     read.map_err(ImportError::Source)?;
-    let encoding = recognise(&start, file.suffix)?;
+    let encoding = detect_encoding(&start, file.suffix)?;
     let store = &local.store;
     let lease = store.lease();
     let left = local.publisher.quota_left(cache)?.unwrap_or(u64::MAX);
     let imported = {
-        let whole = std::io::BufReader::with_capacity(READ_LEN, start.chain(&mut body));
-        let plain = Decoder::new(encoding, whole).map_err(Failure::internal)?;
+        let compressed = std::io::BufReader::with_capacity(READ_LEN, start.chain(&mut body));
+        let plain = Decoder::new(encoding, compressed).map_err(Failure::internal)?;
         let mut plain = plain.take(left.saturating_add(1));
         let imported = store.import(&lease, &mut plain);
         if let (Some(quota), 0) = (cache.settings.quota, plain.limit()) {
@@ -116,7 +116,7 @@ pub(crate) fn store_nar(
 }
 
 /// Detects a body's compression by its first bytes, since Nix names gzip files like plain ones.
-fn recognise(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
+fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
     if let Some(encoding) = Encoding::sniff(start) {
         return Ok(encoding);
     }
@@ -136,13 +136,13 @@ fn recognise(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
 }
 
 /// A reader that hashes and counts its bytes.
-struct Hashing<'a> {
+struct HashingBodyReader<'a> {
     inner: &'a mut BodyReader,
     hasher: Sha256,
     len: u64,
 }
 
-impl Read for Hashing<'_> {
+impl Read for HashingBodyReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let len = self.inner.read(buffer)?;
         self.hasher.update(&buffer[..len]);

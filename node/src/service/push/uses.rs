@@ -7,7 +7,7 @@ use crate::service::Services;
 use crate::sys::clock::unix_now;
 
 /// Updates the paths' time of last use in each cache that has them, and that the caller may use. Blocks on the disk.
-pub(crate) fn note_uses(
+pub(crate) fn record_uses(
     services: &Services,
     caller: &Caller,
     paths: &[StorePathHash],
@@ -18,7 +18,7 @@ pub(crate) fn note_uses(
         if !(cache.settings.public || rights.pull || rights.push) {
             continue;
         }
-        let shared = services.shared(cache);
+        let shared = services.as_shared(cache);
         for hash in paths {
             if local.store.listed_path(&cache.name, hash)?.is_some() {
                 local.store.touch(&cache.name, hash, unix_now());

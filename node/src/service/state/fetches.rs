@@ -15,7 +15,7 @@ use crate::sys::recent::{Recent, recent};
 pub(crate) type ClientIp = Option<IpAddr>;
 
 /// The fetches of the last ten minutes, by client. `service/savings.rs` checks them to count nothing twice.
-pub(crate) struct Fetches {
+pub(crate) struct RecentFetches {
     /// The NARs whose first byte a client has requested.
     begun: Mutex<Recent<(ClientIp, NarHash), ()>>,
     /// The paths that were counted.
@@ -23,11 +23,11 @@ pub(crate) struct Fetches {
     pub(crate) builds: Mutex<SavedBuilds>,
 }
 
-impl Fetches {
-    pub(crate) fn new() -> Fetches {
-        Fetches {
-            begun: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
-            counted: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
+impl RecentFetches {
+    pub(crate) fn new() -> RecentFetches {
+        RecentFetches {
+            begun: Mutex::new(recent(TTL, LEN_MAX)),
+            counted: Mutex::new(recent(TTL, LEN_MAX)),
             builds: Mutex::default(),
         }
     }
@@ -35,15 +35,15 @@ impl Fetches {
     /// Records a request for a NAR from `offset` to its end. Returns whether the client will then have all of it.
     pub(crate) fn begin(&self, client: ClientIp, nar: NarHash, offset: u64, now: Instant) -> bool {
         let mut begun = self.begun.lock();
-        let is_whole = offset == 0 || begun.find(&(client, nar), now).is_some();
-        if is_whole {
+        let is_complete = offset == 0 || begun.find(&(client, nar), now).is_some();
+        if is_complete {
             begun.keep((client, nar), (), 1, now);
         }
-        is_whole
+        is_complete
     }
 
     /// Marks a path as counted. Returns false if it was counted for this client recently.
-    pub(crate) fn count(&self, client: ClientIp, hash: StorePathHash, now: Instant) -> bool {
+    pub(crate) fn try_count(&self, client: ClientIp, hash: StorePathHash, now: Instant) -> bool {
         let mut counted = self.counted.lock();
         let is_new = counted.find(&(client, hash), now).is_none();
         if is_new {
@@ -73,21 +73,21 @@ pub(crate) struct SavedBuild {
     /// The outputs that were fetched.
     nars: BTreeSet<NarHash>,
     /// This has its own lock, so that reading a build's time blocks only the other outputs of that build.
-    pub(crate) counted: Arc<Mutex<Counted>>,
+    pub(crate) counted: Arc<Mutex<BuildCountState>>,
 }
 
 /// Whether a build was added to the savings yet, and with its build time or without.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Counted {
+pub(crate) enum BuildCountState {
     #[default]
-    No,
+    NotCounted,
     WithoutTime,
     WithTime,
 }
 
 impl SavedBuilds {
     /// Records a fetch of an output of one of the `derivers`, and returns its build.
-    pub(crate) fn note(
+    pub(crate) fn record_output(
         &mut self,
         client: ClientIp,
         nar: NarHash,
@@ -95,7 +95,7 @@ impl SavedBuilds {
         now: Instant,
     ) -> SavedBuild {
         while let Some((&oldest, build)) = self.builds.first_key_value()
-            && now - build.at >= REMEMBERED_FOR
+            && now - build.at >= TTL
         {
             self.remove(oldest);
         }
@@ -175,7 +175,7 @@ impl SavedBuild {
 }
 
 /// Nix abandons a silent download after five minutes and then retries, so entries must last longer than that.
-const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
+const TTL: Duration = Duration::from_secs(10 * 60);
 const LEN_MAX: usize = 4096;
 
 #[cfg(test)]
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_fetch_counts_once_and_only_if_it_began_at_the_first_byte() {
-        let fetches = Fetches::new();
+        let fetches = RecentFetches::new();
         let nar = NarHash::of(b"nar");
         let now = Instant::now();
         assert!(!fetches.begin(None, nar, 100, now), "a range by itself");
@@ -194,9 +194,9 @@ mod tests {
             "the rest of a broken one"
         );
         let path = StorePathHash::from_bytes([1; 20]);
-        assert!(fetches.count(None, path, now));
-        assert!(!fetches.count(None, path, now), "a retry");
-        assert!(fetches.count(None, path, now + REMEMBERED_FOR));
+        assert!(fetches.try_count(None, path, now));
+        assert!(!fetches.try_count(None, path, now), "a retry");
+        assert!(fetches.try_count(None, path, now + TTL));
     }
 
     #[test]
@@ -212,7 +212,7 @@ mod tests {
                 for (nar, derivers) in &fetches {
                     let derivers = derivers.iter().map(|&n| StorePathHash::from_bytes([n; 20]));
                     let nar = NarHash::of(nar.as_bytes());
-                    builds.note(None, nar, derivers.collect(), Instant::now());
+                    builds.record_output(None, nar, derivers.collect(), Instant::now());
                 }
                 let number =
                     |build: &SavedBuild| build.deriver().map_or(0, |hash| hash.as_bytes()[0]);
@@ -242,12 +242,12 @@ mod tests {
             BTreeSet::from([StorePathHash::from_bytes(bytes)])
         };
         for number in 0..=LEN_MAX {
-            builds.note(None, nar, deriver(number), start);
+            builds.record_output(None, nar, deriver(number), start);
         }
         assert_eq!(builds.builds.len(), LEN_MAX);
         assert_eq!(builds.by_deriver.len(), LEN_MAX);
         assert_eq!(builds.find(None, nar, &deriver(0)), None);
-        builds.note(None, nar, deriver(1), start + REMEMBERED_FOR);
+        builds.record_output(None, nar, deriver(1), start + TTL);
         assert_eq!(builds.builds.len(), 1);
         assert_eq!(builds.by_deriver.len(), 1);
     }

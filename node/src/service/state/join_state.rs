@@ -14,12 +14,12 @@ pub(crate) enum JoinState {
     /// The logs are here, but the caches cannot be adopted for this reason. The node keeps trying.
     Failing(String),
     /// The join is done. The changes are empty once a client has received them, or after a restart.
-    Complete(NameChanges),
+    Complete(CacheNameChanges),
 }
 
 /// The local caches that a join has renamed or dropped, because the cluster has caches of the same names.
 #[derive(Clone, Default)]
-pub(crate) struct NameChanges {
+pub(crate) struct CacheNameChanges {
     pub(crate) renamed: Vec<RenamedCache>,
     pub(crate) dropped: Vec<CacheName>,
 }

@@ -7,7 +7,7 @@ use attic_p2p::ids::NodeId;
 
 /// For each wait, the amount of work left at the last observation, and the time since which it has not fallen.
 #[derive(Default)]
-pub(crate) struct LogWaits(BTreeMap<LogWait, (u64, Instant)>);
+pub(crate) struct LogStallTracker(BTreeMap<LogWait, (u64, Instant)>);
 
 /// Outstanding work on a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,7 @@ pub(crate) enum LogWait {
     Fetch(NodeId),
 }
 
-impl LogWaits {
+impl LogStallTracker {
     /// Records how much is left of each wait. Waits that are not listed have ended.
     pub(crate) fn observe(&mut self, waits: Vec<(LogWait, u64)>, now: Instant) {
         let earlier = std::mem::take(&mut self.0);
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn a_wait_is_stalled_only_while_it_does_not_shrink() {
-        let mut waits = LogWaits::default();
+        let mut waits = LogStallTracker::default();
         let mut now = Instant::now();
         for (seq, left, stalled) in [
             (1, 9, 0),

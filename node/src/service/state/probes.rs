@@ -15,46 +15,46 @@ use crate::sys::clock::unix_now;
 
 /// The latest result of each probe.
 #[derive(Default)]
-pub(crate) struct Probes {
+pub(crate) struct HealthProbes {
     /// When the bucket was last probed, and whether it failed to respond.
     bucket: Mutex<Option<(Instant, bool)>>,
-    clocks: Mutex<Option<Clocks>>,
+    clocks: Mutex<Option<ClockComparison>>,
     /// The state of the push queue, with the time until which it is reused.
     queue: Mutex<Option<(Instant, Arc<QueueHealth>)>>,
 }
 
 /// How old a result may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Freshness {
+pub(crate) enum ProbeFreshness {
     /// For a single request, such as one `status` command.
     Current,
     /// For a display that polls every few seconds. Providers bill each request to a bucket.
     Recent,
     /// For a response that must not wait: neither the bucket nor the clocks are probed.
-    Known,
+    CachedOnly,
 }
 
 /// The last comparison with the members' clocks: its time, the number of peers, and this clock's lead in seconds.
 #[derive(Clone, Copy)]
-struct Clocks {
+struct ClockComparison {
     compared_at: Instant,
     peers: usize,
     ahead: Option<i64>,
 }
 
-impl Probes {
+impl HealthProbes {
     /// Whether the bucket fails to respond within [`BUCKET_TIMEOUT`]. A node that only reads may not
     /// have noticed an outage otherwise.
     pub(crate) async fn is_bucket_silent(
         &self,
         shared: &Arc<SharedBucket>,
-        freshness: Freshness,
+        freshness: ProbeFreshness,
     ) -> bool {
         let last = *self.bucket.lock();
-        if freshness == Freshness::Known {
+        if freshness == ProbeFreshness::CachedOnly {
             return last.is_some_and(|(at, is_silent)| is_silent && at.elapsed() < AGE_SHORT);
         }
-        if freshness == Freshness::Recent
+        if freshness == ProbeFreshness::Recent
             && let Some((at, is_silent)) = last
         {
             let is_down = is_silent || !shared.is_reachable();
@@ -68,7 +68,7 @@ impl Probes {
     }
 
     /// Reads the push queue from disk. Anybody can trigger this, so it is limited to a tenth of the time.
-    pub(crate) fn queue(&self, dir: &Path) -> Arc<QueueHealth> {
+    pub(crate) fn queue_health(&self, dir: &Path) -> Arc<QueueHealth> {
         let mut last = self.queue.lock();
         let start = Instant::now();
         if let Some((until, health)) = &*last
@@ -85,12 +85,12 @@ impl Probes {
     pub(crate) async fn clock_ahead(
         &self,
         context: &ClusterContext,
-        freshness: Freshness,
+        freshness: ProbeFreshness,
     ) -> Option<i64> {
         let age_max = match freshness {
-            Freshness::Current => AGE_SHORT,
-            Freshness::Recent => AGE_LONG,
-            Freshness::Known => {
+            ProbeFreshness::Current => AGE_SHORT,
+            ProbeFreshness::Recent => AGE_LONG,
+            ProbeFreshness::CachedOnly => {
                 let last = (*self.clocks.lock())?;
                 return last.ahead.filter(|_| last.compared_at.elapsed() < AGE_LONG);
             }
@@ -106,7 +106,7 @@ impl Probes {
         let mut all = ahead_of_members(context, CLOCK_TIMEOUT).await;
         all.sort_unstable_by_key(|ahead| ahead.unsigned_abs());
         let ahead = all.len().checked_sub(1).map(|last| all[last / 2]);
-        *self.clocks.lock() = Some(Clocks {
+        *self.clocks.lock() = Some(ClockComparison {
             compared_at: Instant::now(),
             peers: connected,
             ahead,

@@ -9,12 +9,12 @@ use crate::api::inspect::OperationProgress;
 pub(crate) struct ProgressBoard(Mutex<OperationProgress>);
 
 /// One named step of an operation. It updates the board, and clears it when it is dropped.
-pub(crate) struct Step<'a>(&'a ProgressBoard, String);
+pub(crate) struct ProgressStep<'a>(&'a ProgressBoard, String);
 
 impl ProgressBoard {
-    pub(crate) fn begin(&self, step: impl Into<String>) -> Step<'_> {
-        let step = Step(self, step.into());
-        step.reached(0, 0);
+    pub(crate) fn begin(&self, step: impl Into<String>) -> ProgressStep<'_> {
+        let step = ProgressStep(self, step.into());
+        step.set_progress(0, 0);
         step
     }
 
@@ -23,9 +23,9 @@ impl ProgressBoard {
     }
 }
 
-impl Step<'_> {
-    pub(crate) fn reached(&self, done: u64, total: u64) {
-        let Step(ProgressBoard(shown), step) = self;
+impl ProgressStep<'_> {
+    pub(crate) fn set_progress(&self, done: u64, total: u64) {
+        let ProgressStep(ProgressBoard(shown), step) = self;
         *shown.lock() = OperationProgress {
             step: step.clone(),
             done,
@@ -34,9 +34,9 @@ impl Step<'_> {
     }
 }
 
-impl Drop for Step<'_> {
+impl Drop for ProgressStep<'_> {
     fn drop(&mut self) {
-        let Step(ProgressBoard(shown), _) = self;
+        let ProgressStep(ProgressBoard(shown), _) = self;
         *shown.lock() = OperationProgress::default();
     }
 }

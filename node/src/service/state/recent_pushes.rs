@@ -13,7 +13,7 @@ use crate::sys::clock::unix_now;
 pub(crate) struct RecentPushes(pub(crate) Mutex<VecDeque<(u32, StorePathHash, u64)>>);
 
 impl RecentPushes {
-    pub(crate) fn note(&self, cache: &Cache, hash: StorePathHash) {
+    pub(crate) fn record(&self, cache: &Cache, hash: StorePathHash) {
         let mut pushes = self.0.lock();
         pushes.retain(|(id, known, _)| (*id, *known) != (cache.serial, hash));
         pushes.truncate(LISTED_MAX - 1);

@@ -9,7 +9,7 @@ use crate::sys::file::{read_file, read_secret};
 use crate::sys::log::chain;
 
 /// Whether the configuration names a ticket that this node has yet to use. Blocks on the disk.
-pub(crate) fn awaits_ticket(local: &Local) -> bool {
+pub(crate) fn has_unused_ticket(local: &Local) -> bool {
     let Some(file) = &local.config.cluster.ticket_file else {
         return false;
     };

@@ -11,23 +11,23 @@ use crate::auth::Caller;
 use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::local::period;
 use crate::service::Services;
-use crate::service::state::probes::Freshness;
+use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
 use crate::sys::clock::unix_now;
 
-pub(crate) async fn about(
+pub(crate) async fn describe_node(
     services: &Arc<Services>,
     caller: &Caller,
-    freshness: Freshness,
+    freshness: ProbeFreshness,
 ) -> Result<NodeSummary, Failure> {
     match caller {
         Caller::Anonymous => {}
         Caller::Token(token) if services.revocation_reason(token).is_none() => {}
-        _ => services.admitted(caller)?,
+        _ => services.require_admin_token(caller)?,
     }
     let local = &services.local;
     let admin = *caller == Caller::Admin;
-    let mut problems = overview::node(services, freshness).await.problems;
+    let mut problems = overview::node_status(services, freshness).await.problems;
     let service = local.config.is_of_service();
     if !admin {
         for problem in &mut problems {

@@ -22,7 +22,7 @@ use crate::resolve::OwnPaths;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
-use crate::service::push::servers::PATIENCE;
+use crate::service::push::servers::SERVER_WAIT;
 use crate::source::race::sides::Sides;
 use crate::sys::clock::unix_now;
 use crate::sys::random::random;
@@ -61,7 +61,7 @@ pub(crate) async fn diagnose(
             };
             (Some(served), None)
         }
-        None => from_source(services, &cache, hash, own).await.unzip(),
+        None => find_at_source(services, &cache, hash, own).await.unzip(),
     };
     if is_outsider(caller, &cache) {
         return Ok(PathDiagnosis {
@@ -92,9 +92,9 @@ pub(crate) async fn diagnose(
     };
     // A narinfo from a member's Nix store stays cached for a while after the member goes offline, so check again.
     if (diagnosis.served.is_none() || origin == Some(Origin::NixStore))
-        && let Some((shared, cluster)) = services.shared(&cache)
+        && let Some((shared, cluster)) = services.as_shared(&cache)
     {
-        ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
+        query_members(&cluster, shared.id, hash, &mut diagnosis).await;
         let mut offers = diagnosis.stores.iter().map(|(_, offer)| offer);
         if !offers.any(|offer| matches!(offer, PathOfferStatus::Offered(_))) {
             diagnosis.served = None;
@@ -126,7 +126,7 @@ fn removal_reason(
     cache: &Cache,
     hash: StorePathHash,
 ) -> Option<RemovalReason> {
-    if let Some((shared, cluster)) = services.shared(cache) {
+    if let Some((shared, cluster)) = services.as_shared(cache) {
         return cluster.view.removal_reason(shared.id, &hash);
     }
     let removed = services.local.removals.of(&cache.name).ok()?;
@@ -134,7 +134,7 @@ fn removal_reason(
 }
 
 /// Counts the paths in the closure of a diagnosed path that would be lost with this machine, if there are any.
-pub(crate) async fn not_with_team(
+pub(crate) async fn find_unreplicated(
     services: &Arc<Services>,
     caller: &Caller,
     cache: Arc<Cache>,
@@ -145,7 +145,7 @@ pub(crate) async fn not_with_team(
         return None;
     }
     let findings = services
-        .blocking(move |services| own_builds::of_path(services, &cache, hash))
+        .blocking(move |services| own_builds::find_for_path(services, &cache, hash))
         .await?;
     let held_back = findings.builds.count(&[OnlyHereReason::HeldBack]);
     // A token learns nothing about held-back paths, because they may be private builds.
@@ -160,7 +160,7 @@ pub(crate) async fn not_with_team(
     if diagnosis.served.is_none() && queued == 0 {
         return None;
     }
-    Some(findings.ask_servers(PATIENCE).await)
+    Some(findings.query_servers(SERVER_WAIT).await)
 }
 
 /// Whether the caller is a tenant or uses a tenant's cache, and so may learn nothing of members and their Nix stores.
@@ -170,7 +170,7 @@ pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
 }
 
 /// Adds to `diagnosis` the holders that are unreachable, and whether each member's Nix store offers the path.
-async fn ask_members(
+async fn query_members(
     cluster: &Arc<Cluster>,
     cache: CacheId,
     hash: StorePathHash,
@@ -201,10 +201,10 @@ async fn ask_members(
         diagnosis.absent_holders.push(cluster.name_of(node));
         diagnosis
             .unreachable_holders
-            .extend(out_of_reach(cluster, node));
+            .extend(describe_unreachable(cluster, node));
     }
     let audience = &audience;
-    let ask = |node: NodeId| async move {
+    let query = |node: NodeId| async move {
         if !cluster.context.is_connected(&node) {
             return None;
         }
@@ -225,7 +225,7 @@ async fn ask_members(
             .ok()?
             .ok()
     };
-    let replies = join_all(members.iter().copied().map(ask)).await;
+    let replies = join_all(members.iter().copied().map(query)).await;
     for (node, reply) in members.into_iter().zip(replies) {
         let is_silent = reply.is_none() && cluster.context.is_connected(&node);
         if is_silent && holders.contains(&node) {
@@ -237,7 +237,7 @@ async fn ask_members(
             }
             _ => diagnosis
                 .unasked
-                .push(out_of_reach(cluster, node).unwrap_or_else(|| cluster.name_of(node))),
+                .push(describe_unreachable(cluster, node).unwrap_or_else(|| cluster.name_of(node))),
         }
     }
 }
@@ -256,7 +256,7 @@ async fn bucket_readers(
 }
 
 /// Returns the name of a member that is online but exchanges no paths with this node, with the reason.
-fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
+fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     let context = &cluster.context;
     if context.is_connected(&node) {
         return None;
@@ -269,7 +269,7 @@ fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
     Some(format!("{} ({reason})", cluster.name_of(node)))
 }
 
-async fn from_source(
+async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,
     hash: StorePathHash,
@@ -291,7 +291,7 @@ async fn from_source(
     let mut served = ServedPath {
         is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
         is_in_own_store: path.origin == Origin::Local,
-        ..ServedPath::new(in_words(path.origin), path.info)
+        ..ServedPath::new(describe_origin(path.origin), path.info)
     };
     if let Some(sides) = sides {
         describe_public_cache(&mut served, &sides).await;
@@ -304,7 +304,7 @@ async fn from_source(
 
 async fn describe_public_cache(served: &mut ServedPath, sides: &Sides) {
     let url = sides.public_cache.public_url().map(ToString::to_string);
-    let public_cache = url.as_deref().unwrap_or(in_words(Origin::Upstream));
+    let public_cache = url.as_deref().unwrap_or(describe_origin(Origin::Upstream));
     let found = timeout(TIMEOUT, sides.at_public_cache()).await;
     // The narinfo may be a cached one, so a current fault takes precedence over finding it.
     served.other_source_fault = match (sides.public_cache.public_fault(), found) {
@@ -334,7 +334,7 @@ async fn describe_public_cache(served: &mut ServedPath, sides: &Sides) {
     });
 }
 
-fn in_words(origin: Origin) -> &'static str {
+fn describe_origin(origin: Origin) -> &'static str {
     match origin {
         Origin::Local => "the Nix store of the node's machine",
         Origin::Peer => "another member",

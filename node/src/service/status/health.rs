@@ -15,43 +15,43 @@ use crate::config::ConfigError;
 use crate::service::state::join_state::JoinState;
 
 /// Runs the checks that need only these inputs. `overview.rs` calls the other functions of this file itself.
-pub(crate) fn problems(
+pub(crate) fn find_problems(
     status: &NodeStatus,
     peers: &[PeerView],
     gc: &GcStatus,
     now: u64,
 ) -> Vec<Problem> {
     let cluster = status.cluster.as_ref();
-    let shut_out = cluster.and_then(|cluster| membership(cluster, now));
+    let shut_out = cluster.and_then(|cluster| check_membership(cluster, now));
     let single = [
-        disk(&status.store),
-        damage(&status.store),
-        bucket(status),
-        status.bucket.as_ref().and_then(waiting_for_member),
-        absent_members(peers).filter(|_| shut_out.is_none()),
+        check_disk(&status.store),
+        check_damage(&status.store),
+        check_bucket(status),
+        status.bucket.as_ref().and_then(check_waiting_paths),
+        check_absent_members(peers).filter(|_| shut_out.is_none()),
         shut_out,
-        relayed_older_members(peers),
-        cluster.and_then(lapsing),
-        cluster.and_then(|cluster| single_admin(cluster, peers)),
-        cluster.and_then(announcing),
-        cluster.and_then(copies),
-        cluster.and_then(without_copy),
-        cluster.and_then(keeping_all),
-        cluster.and_then(unrecorded),
-        cluster.and_then(handover),
-        nix_store(&status.nix_store.offer),
-        collection(gc, status.bucket.as_ref()),
+        check_relayed_members(peers),
+        cluster.and_then(check_lapsing),
+        cluster.and_then(|cluster| check_single_admin(cluster, peers)),
+        cluster.and_then(check_announcing),
+        cluster.and_then(check_copies),
+        cluster.and_then(check_lost_paths),
+        cluster.and_then(check_keeping_all),
+        cluster.and_then(check_unrecorded),
+        cluster.and_then(check_handover),
+        check_nix_store(&status.nix_store.offer),
+        check_collection(gc, status.bucket.as_ref()),
     ];
     let mut problems: Vec<_> = single.into_iter().flatten().collect();
     problems.extend(status.upstreams.iter().filter_map(upstream));
-    problems.extend(status.upstreams.iter().filter_map(private_upstream));
+    problems.extend(status.upstreams.iter().filter_map(check_private_upstream));
     problems
 }
 
-fn disk(store: &StoreUsage) -> Option<Problem> {
+fn check_disk(store: &StoreUsage) -> Option<Problem> {
     let free = store.free_bytes.unwrap_or(u64::MAX);
     let detail = format!("{} MiB are free", free >> 20);
-    let remedy = "Downloads go on. Free some space on the node's disk, or limit the cache with `store.size-cap`.";
+    let hint = "Downloads go on. Free some space on the node's disk, or limit the cache with `store.size-cap`.";
     let below_cap = |cap: u64| cap.saturating_sub(store.disk_bytes);
     let is_capped = store.size_cap.is_some_and(|cap| below_cap(cap) < free);
     Some(if store.full {
@@ -62,22 +62,22 @@ fn disk(store: &StoreUsage) -> Option<Problem> {
                 "Raise `store.size-cap`, or remove pins.",
             )
         } else {
-            Error.of("The disk is full, and pushes are refused", detail, remedy)
+            Error.of("The disk is full, and pushes are refused", detail, hint)
         }
-    } else if !is_capped && free < PUSH_NEEDS {
+    } else if !is_capped && free < PUSH_FREE_MIN {
         Error.of(
             "The disk is full, and larger pushes are refused",
             detail,
-            remedy,
+            hint,
         )
     } else if !is_capped && free < FREE_MIN.max(store.disk_bytes / 20) {
-        Warning.of("The disk is nearly full", detail, remedy)
+        Warning.of("The disk is nearly full", detail, hint)
     } else {
         return None;
     })
 }
 
-fn damage(store: &StoreUsage) -> Option<Problem> {
+fn check_damage(store: &StoreUsage) -> Option<Problem> {
     if store.lost_packs > 0 {
         let title = "Pack files have vanished while the node was off";
         let detail = format!(
@@ -100,11 +100,11 @@ fn damage(store: &StoreUsage) -> Option<Problem> {
     }
     let detail = format!("{} NARs", store.damaged_nars);
     let title = "Some stored paths are damaged and not served";
-    let remedy = "Run `attic-node verify --repair`.";
-    (store.damaged_nars > 0).then(|| Warning.of(title, detail, remedy))
+    let hint = "Run `attic-node verify --repair`.";
+    (store.damaged_nars > 0).then(|| Warning.of(title, detail, hint))
 }
 
-fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
+fn check_membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
     let rejoin = "Run `attic-node leave`, and join with a new ticket.";
     Some(match &cluster.revoked {
         _ if cluster.forked => Error.of(
@@ -125,7 +125,7 @@ fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
     })
 }
 
-pub(crate) fn joining(state: &JoinState) -> Option<Problem> {
+pub(crate) fn check_join(state: &JoinState) -> Option<Problem> {
     let title = "This node is still joining, and lacks the cluster's caches";
     Some(match state {
         JoinState::Syncing | JoinState::Adopting => Warning.of(
@@ -143,7 +143,7 @@ pub(crate) fn joining(state: &JoinState) -> Option<Problem> {
 }
 
 /// Reports that a local cache has the name of one of the cluster's.
-pub(crate) fn shadowed(RenamedCache { from, to }: &RenamedCache) -> Problem {
+pub(crate) fn shadowed_cache_problem(RenamedCache { from, to }: &RenamedCache) -> Problem {
     // Every node starts with a `main`. Other local caches were made on purpose.
     let severity = if from.as_str() == "main" {
         Warning
@@ -157,27 +157,27 @@ pub(crate) fn shadowed(RenamedCache { from, to }: &RenamedCache) -> Problem {
     )
 }
 
-pub(crate) fn dropped(cache: &str) -> Problem {
+pub(crate) fn dropped_cache_problem(cache: &str) -> Problem {
     let title = "Nix no longer uses a cache that was destroyed and made again";
-    let remedy = "To trust its new key, run `sudo attic-node use CACHE --system` on that machine. To do without it, delete `dropped-caches` in the data directory.";
-    Warning.of(title, cache, remedy)
+    let hint = "To trust its new key, run `sudo attic-node use CACHE --system` on that machine. To do without it, delete `dropped-caches` in the data directory.";
+    Warning.of(title, cache, hint)
 }
 
-pub(crate) fn leaking(members: &[String]) -> Option<Problem> {
+pub(crate) fn check_key_leaks(members: &[String]) -> Option<Problem> {
     let title =
         "An administrator or owner of an older version gives signing keys to members with --no-key";
-    let remedy = "Upgrade it. Then run `attic-node key rotate CACHE` for each cache that those members write, and retire the old key.";
-    (!members.is_empty()).then(|| Warning.of(title, members.join(", "), remedy))
+    let hint = "Upgrade it. Then run `attic-node key rotate CACHE` for each cache that those members write, and retire the old key.";
+    (!members.is_empty()).then(|| Warning.of(title, members.join(", "), hint))
 }
 
-fn lapsing(cluster: &ClusterStatus) -> Option<Problem> {
+fn check_lapsing(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "Members will drop out unless an administrator renews them";
-    let remedy = "Start an administrator, or make one with `attic-node cluster restore FILE`.";
-    (!cluster.lapsing.is_empty()).then(|| Warning.of(title, cluster.lapsing.join(", "), remedy))
+    let hint = "Start an administrator, or make one with `attic-node cluster restore FILE`.";
+    (!cluster.lapsing.is_empty()).then(|| Warning.of(title, cluster.lapsing.join(", "), hint))
 }
 
-fn single_admin(cluster: &ClusterStatus, peers: &[PeerView]) -> Option<Problem> {
-    let (admin, remedy) = match peers.iter().find(|peer| peer.admin && !peer.pending) {
+fn check_single_admin(cluster: &ClusterStatus, peers: &[PeerView]) -> Option<Problem> {
+    let (admin, hint) = match peers.iter().find(|peer| peer.admin && !peer.pending) {
         Some(peer) => (
             peer.name.clone().unwrap_or_else(|| peer.node.to_string()),
             "On the administrator, run `sudo attic-node cluster backup FILE`, or `sudo attic-node admin add NODE`.",
@@ -188,16 +188,16 @@ fn single_admin(cluster: &ClusterStatus, peers: &[PeerView]) -> Option<Problem> 
         ),
     };
     let title = "The cluster has one administrator and no backup";
-    (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, admin, remedy))
+    (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, admin, hint))
 }
 
-fn announcing(cluster: &ClusterStatus) -> Option<Problem> {
+fn check_announcing(cluster: &ClusterStatus) -> Option<Problem> {
     let detail = format!("about {} are left", cluster.paths_to_announce);
     let title = "Paths are still being announced to the cluster";
     (cluster.paths_to_announce > 0).then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
-fn copies(cluster: &ClusterStatus) -> Option<Problem> {
+fn check_copies(cluster: &ClusterStatus) -> Option<Problem> {
     let paths = cluster.paths_lacking_copies;
     let stalled = cluster.copies_stalled_seconds;
     let single = cluster.paths_with_one_copy;
@@ -209,16 +209,16 @@ fn copies(cluster: &ClusterStatus) -> Option<Problem> {
     if cluster.copies_lack_because == Some(CopyShortageCause::NoRoom) {
         if cluster.one_copy_is_on_server {
             let title = "Paths are kept only by the member that keeps all copies";
-            let remedy = if has_bucket {
+            let hint = if has_bucket {
                 "Colleagues can fetch them. They outlast the loss of its disk once the bucket has them."
             } else {
                 "Colleagues can fetch them. To outlast the loss of its disk, add a bucket, or raise `store.size-cap` on another member."
             };
-            return Some(Notice.of(title, detail, remedy));
+            return Some(Notice.of(title, detail, hint));
         }
         let severity = if single > 0 { Warning } else { Notice };
         let title = "Paths lack their copies, because no other member has room";
-        let remedy = match (has_bucket, single) {
+        let hint = match (has_bucket, single) {
             (true, 0) => {
                 "They do not depend on one disk, as the bucket has them. For more copies, raise `store.size-cap` on a member."
             }
@@ -229,7 +229,7 @@ fn copies(cluster: &ClusterStatus) -> Option<Problem> {
                 "Raise `store.size-cap` or free disk space on a member, add a member or a bucket, or remove paths."
             }
         };
-        return Some(severity.of(title, detail, remedy));
+        return Some(severity.of(title, detail, hint));
     }
     if stalled >= COPIES_STALLED_AFTER {
         let severity = if has_bucket || cluster.connected == 0 {
@@ -237,8 +237,8 @@ fn copies(cluster: &ClusterStatus) -> Option<Problem> {
         } else {
             Warning
         };
-        let remedy = "Check that another member is on, or lower `mesh.replicas`.";
-        return Some(severity.of("Paths lack their copies on other members", detail, remedy));
+        let hint = "Check that another member is on, or lower `mesh.replicas`.";
+        return Some(severity.of("Paths lack their copies on other members", detail, hint));
     }
     // Every push is without its copies for a moment, so only a backlog is reported.
     let is_backlog = paths >= COPIES_BACKLOG_MIN || stalled >= COPIES_STALLED_AFTER / 10;
@@ -246,7 +246,7 @@ fn copies(cluster: &ClusterStatus) -> Option<Problem> {
     is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
-fn without_copy(cluster: &ClusterStatus) -> Option<Problem> {
+fn check_lost_paths(cluster: &ClusterStatus) -> Option<Problem> {
     let LostPaths { count, paths } = &cluster.without_copy;
     if *count == 0 {
         return None;
@@ -260,46 +260,46 @@ fn without_copy(cluster: &ClusterStatus) -> Option<Problem> {
         0 => named.join(", "),
         more => format!("{} and {more} more, see `status --json`", named.join(", ")),
     };
-    let remedy = "Push them again from a machine that has or builds them, or remove them with `attic-node rm CACHE PATH`.";
+    let hint = "Push them again from a machine that has or builds them, or remove them with `attic-node rm CACHE PATH`.";
     Some(Warning.of(
         "Paths have no copy left, and cannot be fetched",
         detail,
-        remedy,
+        hint,
     ))
 }
 
-fn keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
+fn check_keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
     if cluster.paths_without_room > 0 {
         let title = "This member cannot keep all paths, because it has no room";
-        let remedy = "Raise `store.size-cap`, free disk space, or remove paths.";
+        let hint = "Raise `store.size-cap`, free disk space, or remove paths.";
         return Some(Warning.of(
             title,
             format!("it lacks {}", cluster.paths_without_room),
-            remedy,
+            hint,
         ));
     }
     let title = "This member does not keep all paths yet";
     let detail = format!("it lacks {}", cluster.paths_not_kept);
-    let remedy = "It fetches them while a member that has them is on.";
-    (cluster.paths_not_kept > 0).then(|| Notice.of(title, detail, remedy))
+    let hint = "It fetches them while a member that has them is on.";
+    (cluster.paths_not_kept > 0).then(|| Notice.of(title, detail, hint))
 }
 
-fn unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
+fn check_unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "The cluster has lost the records of paths that this member keeps";
     let detail = format!("{} paths, which get no copies", cluster.unrecorded_paths);
-    let remedy = "Push them again, or let this member announce them: on an administrator, run `sudo attic-node member set NODE --write CACHE`.";
-    (cluster.unrecorded_paths > 0).then(|| Warning.of(title, detail, remedy))
+    let hint = "Push them again, or let this member announce them: on an administrator, run `sudo attic-node member set NODE --write CACHE`.";
+    (cluster.unrecorded_paths > 0).then(|| Warning.of(title, detail, hint))
 }
 
-fn handover(cluster: &ClusterStatus) -> Option<Problem> {
+fn check_handover(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "This member cannot make room, because the members that have room may only read";
-    let remedy = "On an administrator, run `sudo attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";
+    let hint = "On an administrator, run `sudo attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";
     cluster
         .handover_lacks_writer
-        .then(|| Warning.of(title, "", remedy))
+        .then(|| Warning.of(title, "", hint))
 }
 
-fn absent_members(peers: &[PeerView]) -> Option<Problem> {
+fn check_absent_members(peers: &[PeerView]) -> Option<Problem> {
     let peers: Vec<&PeerView> = peers
         .iter()
         .filter(|peer| !peer.is_dialed_on_demand())
@@ -340,14 +340,14 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
     };
     let was_reached = |peer: &&PeerView| peer.temporary || peer.last_seen.is_some();
     if severity == Notice && peers.iter().all(was_reached) {
-        let remedy = "That is fine while it is off. If it is on, see docs/troubleshooting.md.";
-        return Some(severity.of(title, absent.join(", "), remedy));
+        let hint = "That is fine while it is off. If it is on, see docs/troubleshooting.md.";
+        return Some(severity.of(title, absent.join(", "), hint));
     }
-    let remedy = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746. If it comes and goes, a tunnel may drop large packets.";
-    Some(severity.of(title, absent.join(", "), remedy))
+    let hint = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746. If it comes and goes, a tunnel may drop large packets.";
+    Some(severity.of(title, absent.join(", "), hint))
 }
 
-fn relayed_older_members(peers: &[PeerView]) -> Option<Problem> {
+fn check_relayed_members(peers: &[PeerView]) -> Option<Problem> {
     let names: Vec<String> = peers
         .iter()
         .filter(|peer| peer.needs_upgrade)
@@ -357,7 +357,7 @@ fn relayed_older_members(peers: &[PeerView]) -> Option<Problem> {
     (!names.is_empty()).then(|| Notice.of(title, names.join(", "), "Upgrade attic-node on them."))
 }
 
-fn bucket(status: &NodeStatus) -> Option<Problem> {
+fn check_bucket(status: &NodeStatus) -> Option<Problem> {
     let bucket = status.bucket.as_ref()?;
     let cause = bucket
         .trouble
@@ -370,11 +370,11 @@ fn bucket(status: &NodeStatus) -> Option<Problem> {
         let title = "The bucket is not used, because this node is in no cluster";
         Some(Warning.of(title, cause, "Run `attic-node cluster init`, or join one."))
     } else if bucket.is_other {
-        let remedy = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `sudo attic-node s3 adopt` on an administrator.";
+        let hint = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `sudo attic-node s3 adopt` on an administrator.";
         Some(Warning.of(
             "The bucket in `[s3]` does not have the cluster's objects",
             cause,
-            remedy,
+            hint,
         ))
     } else if bucket.lacks_objects {
         let detail = match bucket.missing {
@@ -384,68 +384,64 @@ fn bucket(status: &NodeStatus) -> Option<Problem> {
                 bucket.missing_paths.join(", ")
             ),
         };
-        let remedy = "Check that all members have the same `[s3]`. Keepers write the paths again from the members' copies. \
+        let hint = "Check that all members have the same `[s3]`. Keepers write the paths again from the members' copies. \
             Push again what no member has, or remove it with `attic-node rm`.";
-        Some(Warning.of(
-            "The bucket has lost paths that were durable",
-            detail,
-            remedy,
-        ))
+        Some(Warning.of("The bucket has lost paths that were durable", detail, hint))
     } else if !bucket.reachable {
         Some(Warning.of("The bucket cannot be reached", cause, check))
     } else if bucket.trouble.is_some() || bucket.failing_since.is_some() {
         Some(Warning.of("Requests to the bucket fail", cause, check))
     } else {
-        let remedy = "Run `sudo attic-node s3 gc` on a keeper.";
-        (bucket.damaged > 0).then(|| Warning.of("Packs in the bucket are damaged", "", remedy))
+        let hint = "Run `sudo attic-node s3 gc` on a keeper.";
+        (bucket.damaged > 0).then(|| Warning.of("Packs in the bucket are damaged", "", hint))
     }
 }
 
-fn waiting_for_member(bucket: &BucketView) -> Option<Problem> {
+fn check_waiting_paths(bucket: &BucketView) -> Option<Problem> {
     let title = "Paths pushed here wait until this node meets a member";
     let detail = format!(
         "{} waiting; only keepers write the bucket",
         bucket.waiting_for_member
     );
-    let remedy = "To push from anywhere, run `sudo attic-node member set NODE --role keeper` on an administrator, while this node is connected to it.";
-    (bucket.waiting_for_member > 0).then(|| Notice.of(title, detail, remedy))
+    let hint = "To push from anywhere, run `sudo attic-node member set NODE --role keeper` on an administrator, while this node is connected to it.";
+    (bucket.waiting_for_member > 0).then(|| Notice.of(title, detail, hint))
 }
 
 /// Reports an upstream whose requests are failing.
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
-    let remedy = if upstream.refuses_node {
+    let hint = if upstream.refuses_node {
         "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
     } else {
         "Check the node's network and its log. The node keeps trying."
     };
     let detail = format!("{}: {cause}", upstream.url);
-    Some(Warning.of("An upstream cache fails", detail, remedy))
+    Some(Warning.of("An upstream cache fails", detail, hint))
 }
 
-fn private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
+fn check_private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let detail = format!("{} for {}", upstream.url, upstream.refused_caches.first()?);
-    let remedy =
+    let hint =
         "Name a private cache, or set `allow-public = true` to let everybody read its paths.";
     Some(Warning.of(
         "A private upstream is not used for a public cache",
         detail,
-        remedy,
+        hint,
     ))
 }
 
 pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
-    let remedy = "See the node's log. The node keeps trying; report a panic as a bug.";
-    Warning.of(format!("Background work fails: {name}"), cause, remedy)
+    let hint = "See the node's log. The node keeps trying; report a panic as a bug.";
+    Warning.of(format!("Background work fails: {name}"), cause, hint)
 }
 
 /// Reports a part of the configuration that could not be applied.
 pub(crate) fn unapplied(cause: &String) -> Problem {
-    let remedy = "Correct `mesh.ticket-file` or the `[[cache]]` table. The node keeps trying.";
-    Warning.of("The configuration is not applied in full", cause, remedy)
+    let hint = "Correct `mesh.ticket-file` or the `[[cache]]` table. The node keeps trying.";
+    Warning.of("The configuration is not applied in full", cause, hint)
 }
 
-fn nix_store(offer: &OwnStoreStatus) -> Option<Problem> {
+fn check_nix_store(offer: &OwnStoreStatus) -> Option<Problem> {
     let admit =
         "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
     let damaged = offer
@@ -479,7 +475,7 @@ fn nix_store(offer: &OwnStoreStatus) -> Option<Problem> {
     })
 }
 
-fn collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Problem> {
+fn check_collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Problem> {
     let cause = gc.failed.as_ref().map(|failed| &failed.why);
     let cause = cause.or_else(|| bucket?.uncollected.as_ref())?;
     let title = "The last garbage collection did not finish";
@@ -489,20 +485,20 @@ fn collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Problem> {
 /// `ahead` is the number of seconds by which this node's clock is ahead of the members'.
 pub(crate) fn clock(ahead: i64) -> Option<Problem> {
     let title = format!("The node's clock is {} the members'", ClockOffset(ahead));
-    let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
-    (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", remedy))
+    let hint = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", hint))
 }
 
 pub(crate) fn exclude(fault: &ConfigError) -> Problem {
     let title = "Nothing of the Nix store is offered, because an excluded name can match no path";
-    let remedy = "Correct `nix-store.exclude`, and restart the node.";
-    Warning.of(title, fault.to_string(), remedy)
+    let hint = "Correct `nix-store.exclude`, and restart the node.";
+    Warning.of(title, fault.to_string(), hint)
 }
 
 pub(crate) fn regex_like(key: &str, pattern: &RegexLikePattern) -> Problem {
     let title = format!("A pattern in `{key}` may not do what was meant");
-    let remedy = "Correct it, and restart the node.";
-    Warning.of(title, pattern.to_string(), remedy)
+    let hint = "Correct it, and restart the node.";
+    Warning.of(title, pattern.to_string(), hint)
 }
 
 const FREE_MIN: u64 = 1 << 30;
@@ -510,4 +506,4 @@ const LOST_NAMED_MAX: usize = 5;
 const COPIES_STALLED_AFTER: u64 = 10 * 60;
 const COPIES_BACKLOG_MIN: u64 = 1000;
 /// The free bytes that about one request of a push needs.
-const PUSH_NEEDS: u64 = 32 << 20;
+const PUSH_FREE_MIN: u64 = 32 << 20;

@@ -29,29 +29,29 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::keyless::leaking_members;
 use crate::service::push::own_builds::count_stayed;
-use crate::service::push::servers::PATIENCE;
-use crate::service::state::probes::{BUCKET_TIMEOUT, Freshness};
+use crate::service::push::servers::SERVER_WAIT;
+use crate::service::state::probes::{BUCKET_TIMEOUT, ProbeFreshness};
 use crate::service::status::health;
-use crate::service::status::peers::views;
-use crate::service::status::stalls::Stalls;
+use crate::service::status::peers::peer_views;
+use crate::service::status::stalls::StalledWork;
 use crate::sys::clock::unix_now;
 use crate::sys::file::read_file;
 use crate::sys::task::blocking;
 
 /// Gathers the node's status, including all its problems.
-pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> NodeStatus {
+pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshness) -> NodeStatus {
     let metrics = &services.local.metrics;
-    let mut stalls = Stalls::find(services).await;
-    let patience = match freshness {
-        Freshness::Current | Freshness::Recent => PATIENCE / 4,
-        Freshness::Known => PATIENCE / 10,
+    let mut stalls = StalledWork::find(services).await;
+    let server_wait = match freshness {
+        ProbeFreshness::Current | ProbeFreshness::Recent => SERVER_WAIT / 4,
+        ProbeFreshness::CachedOnly => SERVER_WAIT / 10,
     };
     let own_builds = match stalls.own_builds.take() {
-        Some(findings) => Some(findings.ask_servers(patience).await),
+        Some(findings) => Some(findings.query_servers(server_wait).await),
         None => None,
     };
     let (mut cluster, peers) = services
-        .blocking(|services| (brief(services), views(services)))
+        .blocking(|services| (cluster_summary(services), peer_views(services)))
         .await;
     if let Some(cluster) = &mut cluster
         && let Some(own) = &own_builds
@@ -82,7 +82,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Node
         nar_bytes_sent: metrics.nar_sent.get(),
         store: services.local.usage(),
         cluster,
-        bucket: bucket(services, freshness).await,
+        bucket: probe_bucket(services, freshness).await,
         upstreams: services.resolver.upstreams.status(&services.local.caches),
         problems: Vec::new(),
         sent: traffic.sent,
@@ -97,7 +97,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Node
         dropped_builds: stalls.dropped,
         stayed_builds: services.blocking(|services| count_stayed(services)).await,
     };
-    status.problems = health::problems(&status, &peers, &gc, unix_now());
+    status.problems = health::find_problems(&status, &peers, &gc, unix_now());
     status
         .problems
         .extend(services.unapplied.lock().iter().map(health::unapplied));
@@ -119,13 +119,15 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Node
         failures.extend(cluster.tasks.failures.list());
         status
             .problems
-            .extend(health::joining(&cluster.join_state.borrow()));
-        status
-            .problems
-            .extend(shadowed(services).iter().map(health::shadowed));
+            .extend(health::check_join(&cluster.join_state.borrow()));
+        status.problems.extend(
+            shadowed_caches(services)
+                .iter()
+                .map(health::shadowed_cache_problem),
+        );
         let members = Arc::clone(&cluster);
         let leaking = blocking(move || leaking_members(&members)).await;
-        status.problems.extend(health::leaking(&leaking));
+        status.problems.extend(health::check_key_leaks(&leaking));
         let ahead = services
             .probes
             .clock_ahead(&cluster.context, freshness)
@@ -146,12 +148,12 @@ fn dropped_caches(services: &Services) -> Vec<Problem> {
     names
         .lines()
         .filter(|name| local.caches.find(name).is_some())
-        .map(health::dropped)
+        .map(health::dropped_cache_problem)
         .collect()
 }
 
 /// The cluster as this node sees it.
-pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Failure> {
+pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView, Failure> {
     let cluster = services.require_cluster()?;
     let certified = cluster.members.effective_certificate().map(|own| own.role);
     let (_, segments, bytes) = cluster.view.sizes();
@@ -186,11 +188,11 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         role: certified.map_or(Role::Member, Into::into),
         lasting: is_lasting(&cluster),
         certificate_expires: cluster.members.certificate_expires(),
-        revoked: revoked(&cluster),
+        revoked: revocation_evidence(&cluster),
         forked: is_forked(&cluster),
         issuer: cluster.members.is_admin(),
         keeper: certified == Some(MemberRole::Keeper),
-        members: members(&cluster),
+        members: count_members(&cluster),
         connected: cluster.context.network.peers().len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
         taken_port,
@@ -203,7 +205,7 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
 
 /// Whether this node is revoked, a member says so, or its log has forked.
 pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
-    revoked(cluster).is_some() || is_forked(cluster)
+    revocation_evidence(cluster).is_some() || is_forked(cluster)
 }
 
 fn is_forked(cluster: &Cluster) -> bool {
@@ -211,7 +213,7 @@ fn is_forked(cluster: &Cluster) -> bool {
 }
 
 /// A cluster summary; `None` outside a cluster.
-pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
+pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
     let status = cluster.context.network.status();
     let known = cluster.members.view();
@@ -220,25 +222,25 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     if known.is_issuer {
         admins.insert(known.node);
     }
-    let lacking = cluster.owners.promises.shortage.missing();
-    let stalled = (lacking.paths > 0).then(|| unix_now().saturating_sub(lacking.since));
+    let shortage = cluster.owners.promises.shortage.missing();
+    let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
-        members: members(&cluster),
+        members: count_members(&cluster),
         connected: status.peers.len() as u64,
         banned: cluster.context.banned_count(),
-        renamed: renamed(services),
+        renamed: renamed_caches(services),
         certificate_expires: cluster.members.certificate_expires(),
-        revoked: revoked(&cluster),
+        revoked: revocation_evidence(&cluster),
         forked: is_forked(&cluster),
         untold_paths: cluster.owners.announcer.count_unannounceable(),
         paths_to_announce: cluster.owners.announcer.estimate_unpaged_paths(),
-        paths_lacking_copies: lacking.paths,
-        paths_with_one_copy: lacking.stuck.single_copy,
-        one_copy_is_on_server: lacking.stuck.single_copy > 0 && lacking.stuck.is_single_on_server,
-        copies_lack_because: lacking.stuck.reason,
-        paths_not_kept: lacking.missed,
-        paths_without_room: lacking.stuck.without_capacity,
+        paths_lacking_copies: shortage.paths,
+        paths_with_one_copy: shortage.stuck.single_copy,
+        one_copy_is_on_server: shortage.stuck.single_copy > 0 && shortage.stuck.is_single_on_server,
+        copies_lack_because: shortage.stuck.reason,
+        paths_not_kept: shortage.missed,
+        paths_without_room: shortage.stuck.without_capacity,
         unrecorded_paths: cluster.owners.planner.count_unrecorded_paths(),
         without_copy: lost_paths(&cluster.owners.promises),
         handover_lacks_writer: cluster.owners.promises.capacity.is_missing_writer(),
@@ -250,12 +252,12 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
             .values()
             .any(|rights| rights.value().has_backup),
         has_bucket: cluster.view.has_bucket(),
-        lapsing: lapsing(&cluster),
+        lapsing: lapsing_members(&cluster),
     })
 }
 
 /// Removes the names and causes, which may be private, for a local user without a token.
-pub(crate) fn for_guest(mut status: NodeStatus) -> NodeStatus {
+pub(crate) fn redact_for_guest(mut status: NodeStatus) -> NodeStatus {
     for problem in &mut status.problems {
         problem.detail.clear();
     }
@@ -264,7 +266,7 @@ pub(crate) fn for_guest(mut status: NodeStatus) -> NodeStatus {
         cluster.lapsing.clear();
         cluster.without_copy.paths.clear();
     }
-    status.nix_store = sharing_for_guest(status.nix_store);
+    status.nix_store = redact_sharing(status.nix_store);
     for build in &mut status.builds.under_way {
         build.path = None;
     }
@@ -273,7 +275,7 @@ pub(crate) fn for_guest(mut status: NodeStatus) -> NodeStatus {
     status
 }
 
-pub(crate) fn sharing_for_guest(mut status: SharingStatus) -> SharingStatus {
+pub(crate) fn redact_sharing(mut status: SharingStatus) -> SharingStatus {
     status.offer.damaged.clear();
     status.offer.cannot_sign = status
         .offer
@@ -290,7 +292,7 @@ fn is_lasting(cluster: &Cluster) -> bool {
 }
 
 /// Returns the members whose certificates are due for renewal, if no administrator is online to renew them.
-fn lapsing(cluster: &Cluster) -> Vec<String> {
+fn lapsing_members(cluster: &Cluster) -> Vec<String> {
     let status = cluster.context.network.status();
     let may_be_present = |node: &NodeId| {
         *node == cluster.context.me
@@ -312,7 +314,7 @@ fn lapsing(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Number of members, including this node even if its log does not show that yet.
-fn members(cluster: &Cluster) -> u64 {
+fn count_members(cluster: &Cluster) -> u64 {
     let known = cluster.view.members();
     let is_counted = known.iter().any(|member| member.node == cluster.context.me)
         || cluster.view.is_excluded(cluster.context.me);
@@ -320,7 +322,7 @@ fn members(cluster: &Cluster) -> u64 {
 }
 
 /// Shared caches renamed on this node, ordered by local name.
-fn renamed(services: &Services) -> Vec<RenamedCache> {
+fn renamed_caches(services: &Services) -> Vec<RenamedCache> {
     let snapshot = services.local.caches.snapshot();
     let renamed = snapshot.values().filter_map(|cache| {
         let from = cache.settings.founded_as.clone()?;
@@ -331,17 +333,17 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
 }
 
 /// Returns the [`renamed_caches`] whose original name a local cache has.
-fn shadowed(services: &Services) -> Vec<RenamedCache> {
-    let mut caches = renamed(services);
+fn shadowed_caches(services: &Services) -> Vec<RenamedCache> {
+    let mut caches = renamed_caches(services);
     caches.retain(|cache| {
-        let namesake = services.local.caches.find(cache.from.as_str());
-        namesake.is_some_and(|namesake| namesake.settings.shared_as.is_none())
+        let same_name = services.local.caches.find(cache.from.as_str());
+        same_name.is_some_and(|same_name| same_name.settings.shared_as.is_none())
     });
     caches
 }
 
 /// Evidence of this node's revocation. Claims by non-members are ignored.
-fn revoked(cluster: &Cluster) -> Option<RevocationEvidence> {
+fn revocation_evidence(cluster: &Cluster) -> Option<RevocationEvidence> {
     let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
     let said_by: Vec<_> = cluster
         .members
@@ -359,10 +361,10 @@ fn revoked(cluster: &Cluster) -> Option<RevocationEvidence> {
 
 /// The bucket's status after a probe; `None` without a bucket.
 pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
-    bucket(services, Freshness::Current).await
+    probe_bucket(services, ProbeFreshness::Current).await
 }
 
-async fn bucket(services: &Arc<Services>, freshness: Freshness) -> Option<BucketView> {
+async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Option<BucketView> {
     let is_silent = match services.cluster.get().as_deref().and_then(Cluster::bucket) {
         Some(bucket) => services.probes.is_bucket_silent(bucket, freshness).await,
         None => false,

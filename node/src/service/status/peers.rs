@@ -20,23 +20,23 @@ use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 /// Lists the other nodes. The list is empty outside a cluster.
-pub(crate) fn views(services: &Services) -> Vec<PeerView> {
+pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
     let Some(cluster) = services.cluster.get() else {
         return Vec::new();
     };
     let status = cluster.context.network.status();
-    let mut nodes: BTreeMap<NodeId, Entries> = BTreeMap::new();
+    let mut nodes: BTreeMap<NodeId, PeerRecords> = BTreeMap::new();
     // Members that left are listed until their certificates expire.
     for (member, at) in cluster.view.former_members() {
         if now() <= member.not_after {
-            let entries = nodes.entry(member.node).or_default();
-            entries.member = Some(member);
-            entries.left_at = Some(at.0);
+            let records = nodes.entry(member.node).or_default();
+            records.member = Some(member);
+            records.left_at = Some(at.0);
         }
     }
     for member in cluster.view.members() {
-        let entries = nodes.entry(member.node).or_default();
-        entries.member = Some(member);
+        let records = nodes.entry(member.node).or_default();
+        records.member = Some(member);
     }
     // Include admitted nodes that have not written to their log yet.
     for peer in &status.peers {
@@ -46,16 +46,16 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
         nodes.entry(ban.node).or_default().ban = Some(ban);
     }
     nodes.retain(|node, _| *node != cluster.context.me && !cluster.view.is_revoked(*node));
-    let view = |(node, entries)| view(&cluster, node, &entries, services.started_at);
+    let view = |(node, records)| peer_view(&cluster, node, &records, services.started_at);
     nodes.into_iter().map(view).collect()
 }
 
 /// Describes this node in the same form as its peers.
 pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     let cluster = services.cluster.get()?;
-    let entries = Entries {
+    let records = PeerRecords {
         member: cluster.members.effective_certificate(),
-        ..Entries::default()
+        ..PeerRecords::default()
     };
     let NodeLabel { name, version, .. } =
         NodeLabel::from_agent(&agent_string(services.local.config.cluster.name.as_deref()));
@@ -70,37 +70,37 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
         is_self: true,
         shares_store: services.local.nix_store.is_shared(),
         not_dialed: false,
-        ..view(&cluster, cluster.context.me, &entries, services.started_at)
+        ..peer_view(&cluster, cluster.context.me, &records, services.started_at)
     })
 }
 
 /// What the logs and the network know about one node.
 #[derive(Default)]
-struct Entries<'a> {
+struct PeerRecords<'a> {
     member: Option<Certificate>,
     left_at: Option<u64>,
     peer: Option<&'a PeerInfo>,
     ban: Option<&'a PeerBan>,
 }
 
-fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> PeerView {
-    let member = entries.member.as_ref();
-    let peer = entries.peer;
-    let met = cluster.members.presented_certificate(&node);
+fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at: u64) -> PeerView {
+    let member = records.member.as_ref();
+    let peer = records.peer;
+    let presented = cluster.members.presented_certificate(&node);
     let NodeLabel {
         name,
         version,
         last_seen,
     } = cluster.label_of(node);
     let lag = cluster.view.lag(node);
-    let moved = cluster.exchange.traffic().of(&node);
+    let traffic = cluster.exchange.traffic().of(&node);
     // The node may have presented a newer certificate than its log has.
-    let end = met
+    let end = presented
         .map(|certificate| certificate.not_after)
         .max(member.map(|certificate| certificate.not_after));
     let end = end.unwrap_or(UnixTime(0));
-    let (state, since) = state(cluster, node, entries, started_at);
-    let (route, via) = route(cluster, node, peer, &state);
+    let (state, since) = state(cluster, node, records, started_at);
+    let (route, via) = peer_route(cluster, node, peer, &state);
     let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
     PeerView {
         node,
@@ -117,7 +117,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         needs_upgrade: peer.is_some_and(|peer| !peer.supports_bulk),
         role: member
             .map(|certificate| certificate.role)
-            .or(met.map(|certificate| certificate.role))
+            .or(presented.map(|certificate| certificate.role))
             .map_or(Role::Member, Into::into),
         read: member
             .map(|certificate| patterns(certificate.scopes.read()))
@@ -126,14 +126,14 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
             .map(|certificate| patterns(certificate.scopes.write()))
             .unwrap_or_default(),
         no_key: cluster.is_keyless(node),
-        admin: entries.left_at.is_none() && cluster.members.view().is_admin(&node),
+        admin: records.left_at.is_none() && cluster.members.view().is_admin(&node),
         pending: cluster.view.has_pending_rights(node),
         is_self: false,
         last_seen: peer.map(|_| unix_now()).or(last_seen),
         since,
         rtt_ms: peer.and_then(|peer| Some(peer.rtt?.as_secs_f64() * 1000.0)),
-        sent_bytes: moved.sent,
-        received_bytes: moved.received,
+        sent_bytes: traffic.sent,
+        received_bytes: traffic.received,
         behind: lag.map(|lag| lag.behind),
         lacks: lag.map(|lag| lag.peer_missing),
         strikes: cluster.exchange.strikes(&node),
@@ -151,8 +151,13 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
 }
 
 /// The state, and when it began.
-fn state(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> (PeerState, u64) {
-    match (entries.peer, entries.ban, entries.left_at) {
+fn state(
+    cluster: &Cluster,
+    node: NodeId,
+    records: &PeerRecords,
+    started_at: u64,
+) -> (PeerState, u64) {
+    match (records.peer, records.ban, records.left_at) {
         (Some(peer), _, _) => {
             let connected = peer.since.elapsed().as_secs();
             (PeerState::Connected, unix_now().saturating_sub(connected))
@@ -167,7 +172,7 @@ fn state(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) ->
         }
         (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
         (None, None, None) => {
-            let reason = away_reason(cluster, node, entries.member.as_ref());
+            let reason = away_reason(cluster, node, records.member.as_ref());
             if reason.is_none() && cluster.context.network.status().is_on_demand(&node) {
                 return (PeerState::not_dialed(), started_at);
             }
@@ -177,7 +182,7 @@ fn state(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) ->
 }
 
 /// The route, and the member that relays or sees the node.
-fn route(
+fn peer_route(
     cluster: &Cluster,
     node: NodeId,
     peer: Option<&PeerInfo>,

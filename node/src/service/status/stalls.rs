@@ -17,9 +17,9 @@ use crate::push_queue::dropped::Dropped;
 use crate::push_queue::{QueueHealth, QueueStall, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::push::hindrance::Hindrance;
+use crate::service::push::blocker::PushBlocker;
 use crate::service::push::own_builds;
-use crate::service::push::servers::Findings;
+use crate::service::push::servers::CopyFindings;
 use crate::service::state::log_waits::LogWait;
 use crate::sys::clock::unix_now;
 use crate::sys::service_manager::restart_command;
@@ -27,10 +27,10 @@ use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The stalled work at one moment. `find` gathers it; `problems` and `update_metrics` report it.
-pub(crate) struct Stalls {
+pub(crate) struct StalledWork {
     queue: Arc<QueueHealth>,
     held_back: Option<Problem>,
-    hindrance: Option<Hindrance>,
+    blocker: Option<PushBlocker>,
     /// Whether this node is in a cluster, and no other member is connected.
     is_cut_off: bool,
     /// Whether this node is in no cluster.
@@ -38,34 +38,34 @@ pub(crate) struct Stalls {
     logs: Vec<Problem>,
     /// The lines that `install` wrote to nix.conf, and that are gone.
     lost: Lost,
-    pub(crate) own_builds: Option<Findings>,
+    pub(crate) own_builds: Option<CopyFindings>,
     pub(crate) dropped: Dropped,
 }
 
-impl Stalls {
-    pub(crate) async fn find(services: &Arc<Services>) -> Stalls {
+impl StalledWork {
+    pub(crate) async fn find(services: &Arc<Services>) -> StalledWork {
         services
             .blocking(|services| {
                 let dir = services.local.data.queue();
-                let queue = own_builds::queue(services);
-                let knowledge = LazyCell::new(|| services.local.privacy.now());
+                let queue = own_builds::read_queue(services);
+                let privacy = LazyCell::new(|| services.local.privacy.now());
                 let is_private =
-                    |hash: &StorePathHash| !knowledge.unsigned_inputs(hash).stored_in.is_empty();
-                Stalls {
-                    own_builds: own_builds::all(services, &queue.entries),
+                    |hash: &StorePathHash| !privacy.unsigned_inputs(hash).stored_in.is_empty();
+                StalledWork {
+                    own_builds: own_builds::find_all(services, &queue.entries),
                     dropped: Dropped::of(&dir, unix_now(), is_private),
-                    held_back: held_back(services, &queue),
+                    held_back: held_back_problem(services, &queue),
                     is_cut_off: services
                         .cluster
                         .get()
                         .is_some_and(|cluster| cluster.context.connected().is_empty()),
                     is_alone: services.cluster.get().is_none(),
-                    hindrance: services
+                    blocker: services
                         .local
                         .caches
                         .snapshot()
                         .values()
-                        .find_map(|cache| Hindrance::of(services, cache)),
+                        .find_map(|cache| PushBlocker::find(services, cache)),
                     logs: stalled_logs(services),
                     lost: Lost::find(RECORD.as_ref(), &system_conf_dir().join("nix.conf"), &dir),
                     queue,
@@ -74,9 +74,9 @@ impl Stalls {
             .await
     }
 
-    pub(crate) fn measure(&self, metrics: &Metrics) {
+    pub(crate) fn update_metrics(&self, metrics: &Metrics) {
         let push = &metrics.push;
-        let none = Findings::default();
+        let none = CopyFindings::default();
         let own = &self.own_builds.as_ref().unwrap_or(&none).builds;
         push.queue_paths.set(self.queue.entries.len() as u64);
         let is_stalled = self.queue.stall.is_some() || self.held_back.is_some();
@@ -88,18 +88,18 @@ impl Stalls {
     }
 
     pub(crate) fn problems(self) -> impl Iterator<Item = Problem> {
-        unpushed(&self.queue, self.hindrance, self.is_cut_off)
-            .or_else(|| failed_once(&self.queue).filter(|_| self.is_alone))
+        unpushed_problem(&self.queue, self.blocker, self.is_cut_off)
+            .or_else(|| failed_push_problem(&self.queue).filter(|_| self.is_alone))
             .into_iter()
             .chain(self.held_back)
-            .chain(lost_lines(self.lost))
+            .chain(lost_settings_problems(self.lost))
             .chain(dropped(self.dropped))
-            .chain(reserved(self.dropped.reserved))
+            .chain(reserved_builds_problem(self.dropped.reserved))
             .chain(self.logs)
     }
 }
 
-fn lost_lines(lost: Lost) -> Vec<Problem> {
+fn lost_settings_problems(lost: Lost) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !lost.settings.is_empty() {
         problems.push(Warning.of(
@@ -152,7 +152,7 @@ fn dropped(dropped: Dropped) -> Option<Problem> {
 }
 
 /// Reports reserved builds that were never pushed. Any user can reserve one, and an `exec` may be killed early.
-fn reserved(builds: u64) -> Option<Problem> {
+fn reserved_builds_problem(builds: u64) -> Option<Problem> {
     if builds == 0 {
         return None;
     }
@@ -164,15 +164,15 @@ fn reserved(builds: u64) -> Option<Problem> {
 }
 
 /// Reports the first held-back path. One that was pushed by hand is queued until its next attempt, and does not count.
-fn held_back(services: &Services, queue: &QueueHealth) -> Option<Problem> {
+fn held_back_problem(services: &Services, queue: &QueueHealth) -> Option<Problem> {
     let target = own_builds::queue_target(services);
-    let knowledge = LazyCell::new(|| services.local.privacy.now());
+    let privacy = LazyCell::new(|| services.local.privacy.now());
     let is_pushed = |path: &StorePath| {
         let is_in_target = target.as_ref().is_some_and(|target| {
             let listed = services.local.store.listed_path(&target.cache, path.hash());
             listed.is_ok_and(|row| row.is_some())
         });
-        is_in_target || knowledge.is_in_private_cache(path.hash())
+        is_in_target || privacy.is_in_private_cache(path.hash())
     };
     let (path, reason) = queue
         .held_back(unix_now())
@@ -184,24 +184,24 @@ fn held_back(services: &Services, queue: &QueueHealth) -> Option<Problem> {
     ))
 }
 
-fn unpushed(
+fn unpushed_problem(
     queue: &QueueHealth,
-    hindrance: Option<Hindrance>,
+    blocker: Option<PushBlocker>,
     is_cut_off: bool,
 ) -> Option<Problem> {
     let waiting = format!("{} in the queue", queue.entries.len());
-    if let Some(hindrance) = hindrance
+    if let Some(blocker) = blocker
         && !queue.entries.is_empty()
         && queue.stall != Some(QueueStall::NoWorker)
     {
-        let title = format!("Builds wait in the queue, because {}", hindrance.cause());
+        let title = format!("Builds wait in the queue, because {}", blocker.cause());
         // A laptop that is away from the team is not unhealthy.
-        let severity = if is_cut_off && hindrance == Hindrance::NoSigner {
+        let severity = if is_cut_off && blocker == PushBlocker::NoSigner {
             Notice
         } else {
             Warning
         };
-        return Some(severity.of(title, waiting, hindrance.remedy()));
+        return Some(severity.of(title, waiting, blocker.hint()));
     }
     let restart = restart_command("attic-node-push");
     let restart = format!("`{restart}` for the service, or else `attic-node queue run CACHE`.");
@@ -225,22 +225,22 @@ fn unpushed(
 }
 
 /// Reports a queued build whose push has failed. In a cluster, the status of unreplicated builds covers that.
-fn failed_once(queue: &QueueHealth) -> Option<Problem> {
+fn failed_push_problem(queue: &QueueHealth) -> Option<Problem> {
     let mut waiting = queue
         .entries
         .iter()
         .filter(|(_, entry)| entry.hold.is_none());
     let detail = waiting
         .find_map(|(path, entry)| Some(format!("{}: {}", path.name(), entry.reason.as_ref()?)))?;
-    let remedy = "It is tried again. `attic-node queue list` shows the cause.";
-    Some(Notice.of("The push of a queued build has failed", detail, remedy))
+    let hint = "It is tried again. `attic-node queue list` shows the cause.";
+    Some(Notice.of("The push of a queued build has failed", detail, hint))
 }
 
 fn stalled_logs(services: &Services) -> Vec<Problem> {
     let Some(cluster) = services.cluster.get() else {
         return Vec::new();
     };
-    let stalled = services.log_waits.lock().stalled(Instant::now());
+    let stalled = services.log_stalls.lock().stalled(Instant::now());
     let mut problems = Vec::new();
     let mut ahead = Vec::new();
     for wait in stalled {
@@ -292,10 +292,10 @@ impl Worker for LogWatcher {
             Some(cluster) => blocking(move || log_waits(&cluster)).await,
             None => Vec::new(),
         };
-        self.0.log_waits.lock().observe(waits, Instant::now());
+        self.0.log_stalls.lock().observe(waits, Instant::now());
         let queue = self.0.local.data.queue();
         blocking(move || roots::prune(&queue, unix_now())).await;
-        Ok(LOOK_INTERVAL)
+        Ok(CHECK_INTERVAL)
     }
 }
 
@@ -311,4 +311,4 @@ fn log_waits(cluster: &Cluster) -> Vec<(LogWait, u64)> {
     waits
 }
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);

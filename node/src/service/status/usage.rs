@@ -11,7 +11,10 @@ use crate::caches::Cache;
 use crate::service::Services;
 
 /// Reports the usage of the store and of each cache. `with_reasons` is slower, because it scans the paths.
-pub(crate) fn of_node(services: &Services, with_reasons: bool) -> Result<UsageReply, StoreError> {
+pub(crate) fn node_usage(
+    services: &Services,
+    with_reasons: bool,
+) -> Result<UsageReply, StoreError> {
     let local = &services.local;
     let mut caches = Vec::new();
     for cache in local.caches.snapshot().values() {
@@ -33,7 +36,7 @@ pub(crate) fn of_node(services: &Services, with_reasons: bool) -> Result<UsageRe
 }
 
 /// Why this node stores a path: it was pushed here, fetched for Nix, or copied to keep it for the cluster.
-enum Reason {
+enum StorageReason {
     Pushed,
     Fetched,
     Copy,
@@ -55,9 +58,9 @@ fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReas
         seen += rows.len() as u64;
         for row in &rows {
             let totals = match reason(services, cache, &upstream, row) {
-                Reason::Pushed => &mut reasons.pushed,
-                Reason::Fetched => &mut reasons.fetched,
-                Reason::Copy => &mut reasons.copies,
+                StorageReason::Pushed => &mut reasons.pushed,
+                StorageReason::Fetched => &mut reasons.fetched,
+                StorageReason::Copy => &mut reasons.copies,
             };
             totals.paths += 1;
             totals.file_bytes += store
@@ -78,21 +81,26 @@ fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReas
     Ok(reasons)
 }
 
-fn reason(services: &Services, cache: &Cache, upstream: &UpstreamKeys, row: &PathRow) -> Reason {
+fn reason(
+    services: &Services,
+    cache: &Cache,
+    upstream: &UpstreamKeys,
+    row: &PathRow,
+) -> StorageReason {
     let me = services.local.identity().node_id();
     if row.pushers.contains(me.as_bytes()) {
-        return Reason::Pushed;
+        return StorageReason::Pushed;
     }
     // An older version has stored a path without pushers, or the node has fetched it by itself.
     let own = || match upstream.key_name(&row.info, &cache.settings.store_dir) {
-        Some(_) => Reason::Fetched,
-        None => Reason::Pushed,
+        Some(_) => StorageReason::Fetched,
+        None => StorageReason::Pushed,
     };
-    let Some((shared, cluster)) = services.shared(cache) else {
+    let Some((shared, cluster)) = services.as_shared(cache) else {
         return if row.pushers.is_empty() {
             own()
         } else {
-            Reason::Fetched
+            StorageReason::Fetched
         };
     };
     if row.pushers.is_empty()
@@ -100,15 +108,15 @@ fn reason(services: &Services, cache: &Cache, upstream: &UpstreamKeys, row: &Pat
     {
         let is_from_nix_store = matches!(record.origin, PathOrigin::Repeat(at) if at.0 == 0);
         return if is_from_nix_store {
-            Reason::Fetched
+            StorageReason::Fetched
         } else {
             own()
         };
     }
     if cluster.owners.promises.is_promised(shared.id, row) {
-        Reason::Copy
+        StorageReason::Copy
     } else {
-        Reason::Fetched
+        StorageReason::Fetched
     }
 }
 

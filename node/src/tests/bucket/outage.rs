@@ -7,7 +7,7 @@ use attic_store::bucket::memory::MemoryBucket;
 use tokio::time::{sleep, timeout};
 
 use crate::api::bucket::BucketView;
-use crate::service::state::probes::Freshness;
+use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview::{self, current};
 use crate::tests::bucket::Keeper;
 use crate::tests::world::noise;
@@ -62,10 +62,10 @@ async fn a_display_that_keeps_asking_costs_no_requests_to_the_bucket() {
     let heads = async |freshness| {
         let before = keeper.bucket.counters().head.requests;
         for _ in 0..20 {
-            overview::node(&keeper.member.services, freshness).await;
+            overview::node_status(&keeper.member.services, freshness).await;
         }
         keeper.bucket.counters().head.requests - before
     };
-    assert!(heads(Freshness::Current).await >= 20);
-    assert_eq!(heads(Freshness::Recent).await, 0);
+    assert!(heads(ProbeFreshness::Current).await >= 20);
+    assert_eq!(heads(ProbeFreshness::Recent).await, 0);
 }

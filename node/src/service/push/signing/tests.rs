@@ -56,7 +56,7 @@ fn a_nar_is_lent_to_one_node_for_as_long_as_any_path_needs_it() {
 
 /// Regression: the job's entry stayed and reported `Working` forever.
 #[tokio::test]
-async fn work_that_panics_has_failed_and_can_be_asked_for_again() {
+async fn work_that_panics_has_failed_and_can_be_requested_again() {
     let signings = RemoteSigningState::default();
     let key = (node(1), [2; 32]);
     let (done, job) = watch::channel(SignReply::Working);
@@ -111,11 +111,11 @@ fn a_token_is_shown_to_its_issuer_first_and_to_others_if_it_gives_them_nothing()
 #[test]
 fn paths_come_after_those_that_they_refer_to() {
     let check = |infos: Vec<PathInfo>, wanted: &[&[usize]]| {
-        let mut left: Vec<Placed> = infos.into_iter().enumerate().collect();
+        let mut left: Vec<IndexedPath> = infos.into_iter().enumerate().collect();
         let mut turns: Vec<Vec<usize>> = Vec::new();
         while !left.is_empty() {
-            let (now, later) = part(left);
-            turns.push(now.iter().map(|(place, _)| *place).collect());
+            let (now, later) = split_off_ready(left);
+            turns.push(now.iter().map(|(index, _)| *index).collect());
             left = later;
         }
         assert_eq!(turns, wanted);
@@ -160,7 +160,7 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
             seen_quarantine: None,
             pushers: Default::default(),
         };
-        signed(&cache, &asked, &record.to_message().unwrap())
+        verify_signed_record(&cache, &asked, &record.to_message().unwrap())
     };
     let taken = answer(&asked, Some(&own)).expect("it is what was asked for");
     assert_eq!((&taken.path, taken.signatures.len()), (&asked.path, 1));
@@ -175,5 +175,5 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
     let other_references = info(1, &[]);
     assert_eq!(answer(&other_references, Some(&own)), None, "references");
     assert_eq!(answer(&info(3, &[2]), Some(&own)), None, "another path");
-    assert_eq!(signed(&cache, &asked, b"no record"), None);
+    assert_eq!(verify_signed_record(&cache, &asked, b"no record"), None);
 }

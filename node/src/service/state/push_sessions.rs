@@ -17,8 +17,8 @@ use thiserror::Error;
 use crate::api::LISTED_MAX;
 use crate::auth::Caller;
 use crate::auth::token::Issuer;
-use crate::service::state::sessions::commits::{Commits, Committed};
-use crate::service::state::sessions::planned::Planned;
+use crate::service::state::push_sessions::commits::{CommittedPath, SessionCommits};
+use crate::service::state::push_sessions::planned::PlanSummary;
 use crate::sys::random::random;
 
 pub(crate) mod commits;
@@ -28,27 +28,27 @@ mod planned;
 ///
 /// A client may use no more sessions or memory than remain free, so however many tokens it has, it
 /// cannot starve other clients.
-pub(crate) struct Sessions {
+pub(crate) struct PushSessionTable {
     max: usize,
     idle: Duration,
-    open: Mutex<Open>,
+    open: Mutex<OpenSessions>,
     /// The number of chunk ids in all sessions.
     ids: Arc<AtomicUsize>,
 }
 
 /// The part of the table that its lock protects: the sessions by id, and each client's usage.
 #[derive(Default)]
-struct Open {
+struct OpenSessions {
     sessions: BTreeMap<String, Arc<Session>>,
     /// Per-client usage, alive while the client has a session open or in use.
-    shares: BTreeMap<Client, Weak<Share>>,
+    usage_by_client: BTreeMap<ClientIdentity, Weak<ClientUsage>>,
 }
 
 /// A token's issuer and subject; `None` for the admin.
-type Client = Option<(Issuer, Option<String>)>;
+type ClientIdentity = Option<(Issuer, Option<String>)>;
 
 /// Usage of one client's sessions.
-struct Share {
+struct ClientUsage {
     /// The number of chunk ids in this client's sessions.
     ids: AtomicUsize,
     /// The number of chunk ids in the sessions of all clients.
@@ -60,20 +60,20 @@ pub(crate) struct Session {
     pub(crate) cache: CacheName,
     pub(crate) lease: Lease,
     pub(crate) challenge: [u8; 32],
-    share: Arc<Share>,
-    uploads: Mutex<Uploads>,
-    lists: Mutex<Lists>,
-    pub(crate) planned: Mutex<Planned>,
-    pub(crate) commits: Commits,
+    usage: Arc<ClientUsage>,
+    uploads: Mutex<ProvenChunks>,
+    lists: Mutex<ChunkLists>,
+    pub(crate) planned: Mutex<PlanSummary>,
+    pub(crate) commits: SessionCommits,
     used_at: Mutex<Instant>,
     /// Whether the session ran out of space. It may commit chunks already stored, then yields to others.
-    lacks_space: AtomicBool,
+    is_out_of_space: AtomicBool,
 }
 
 /// Chunk ids of paths to be committed that were sent ahead, since one body may not hold them all.
 #[derive(Default)]
-struct Lists {
-    of: BTreeMap<StorePathHash, Vec<ChunkId>>,
+struct ChunkLists {
+    by_path: BTreeMap<StorePathHash, Vec<ChunkId>>,
     /// The number of ids in all lists.
     len: usize,
 }
@@ -82,17 +82,17 @@ struct Lists {
 ///
 /// Half an id suffices: finding a second chunk with the same half is as hard as breaking the hash.
 #[derive(Default)]
-struct Uploads {
+struct ProvenChunks {
     /// Uploaded chunks and their frame lengths.
     frames: HashMap<[u8; 16], u32>,
     /// Chunks proven in a `missing` request.
     proven: HashSet<[u8; 16]>,
 }
 
-impl Sessions {
+impl PushSessionTable {
     /// At most `max` sessions, each ending when unused for `idle`.
-    pub(crate) fn new(max: usize, idle: Duration) -> Sessions {
-        Sessions {
+    pub(crate) fn new(max: usize, idle: Duration) -> PushSessionTable {
+        PushSessionTable {
             max,
             idle,
             open: Mutex::default(),
@@ -109,16 +109,16 @@ impl Sessions {
         now: Instant,
     ) -> Result<(String, Arc<Session>), SessionError> {
         let mut open = self.open.lock();
-        let share = open.share_of(caller, &self.ids);
-        let has_room = |open: &Open| {
+        let usage = open.usage_of(caller, &self.ids);
+        let has_capacity = |open: &OpenSessions| {
             // One reference is local; each session holds another.
-            let held = Arc::strong_count(&share) - 1;
-            held.max(1) <= self.max.saturating_sub(open.sessions.len())
+            let own_sessions = Arc::strong_count(&usage) - 1;
+            own_sessions.max(1) <= self.max.saturating_sub(open.sessions.len())
         };
-        if !has_room(&open) {
+        if !has_capacity(&open) {
             open.end_idle(|_| self.idle.min(ABANDONED_AFTER), now);
         }
-        if !has_room(&open) {
+        if !has_capacity(&open) {
             return Err(SessionError::Busy(open.sessions.len()));
         }
         let id = HEXLOWER.encode(&random::<16>());
@@ -126,13 +126,13 @@ impl Sessions {
             cache,
             lease,
             challenge: random(),
-            share,
+            usage,
             uploads: Mutex::default(),
             lists: Mutex::default(),
             planned: Mutex::default(),
-            commits: Commits::default(),
+            commits: SessionCommits::default(),
             used_at: Mutex::new(now),
-            lacks_space: AtomicBool::new(false),
+            is_out_of_space: AtomicBool::new(false),
         });
         open.sessions.insert(id.clone(), Arc::clone(&session));
         Ok((id, session))
@@ -142,7 +142,7 @@ impl Sessions {
     pub(crate) fn find(&self, id: &str, now: Instant) -> Result<Arc<Session>, SessionError> {
         let open = self.open.lock();
         let session = open.sessions.get(id).ok_or(SessionError::Unknown)?;
-        session.used(now);
+        session.touch(now);
         Ok(Arc::clone(session))
     }
 
@@ -170,7 +170,7 @@ impl Sessions {
     /// Ends the sessions that are abandoned or out of space, to free space for another push. Returns how many.
     pub(crate) fn evict_idle(&self, now: Instant) -> usize {
         let time_limit = |session: &Session| {
-            if session.lacks_space.load(Ordering::Relaxed) {
+            if session.is_out_of_space.load(Ordering::Relaxed) {
                 Duration::ZERO
             } else {
                 self.idle.min(ABANDONED_AFTER)
@@ -184,23 +184,24 @@ impl Sessions {
     }
 }
 
-impl Open {
+impl OpenSessions {
     /// Finds or creates the caller's usage counter. `all` is the total over all clients.
-    fn share_of(&mut self, caller: &Caller, all: &Arc<AtomicUsize>) -> Arc<Share> {
+    fn usage_of(&mut self, caller: &Caller, all: &Arc<AtomicUsize>) -> Arc<ClientUsage> {
         let client = match caller {
             Caller::Token(token) => Some((token.issuer, token.subject.clone())),
             Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
         };
-        self.shares.retain(|_, share| share.strong_count() > 0);
-        if let Some(share) = self.shares.get(&client).and_then(Weak::upgrade) {
-            return share;
+        self.usage_by_client
+            .retain(|_, usage| usage.strong_count() > 0);
+        if let Some(usage) = self.usage_by_client.get(&client).and_then(Weak::upgrade) {
+            return usage;
         }
-        let share = Arc::new(Share {
+        let usage = Arc::new(ClientUsage {
             ids: AtomicUsize::new(0),
             all: Arc::clone(all),
         });
-        self.shares.insert(client, Arc::downgrade(&share));
-        share
+        self.usage_by_client.insert(client, Arc::downgrade(&usage));
+        usage
     }
 
     /// Ends sessions with no request in flight that were idle for `time_limit`. Returns how many.
@@ -215,19 +216,19 @@ impl Open {
     }
 }
 
-impl Share {
+impl ClientUsage {
     /// Reserves `count` chunk ids, all or none.
-    fn take(&self, count: usize) -> Result<(), SessionError> {
+    fn reserve(&self, count: usize) -> Result<(), SessionError> {
         let own = self.ids.fetch_add(count, Ordering::Relaxed) + count;
         let all = self.all.fetch_add(count, Ordering::Relaxed) + count;
         if own > IDS_MAX.saturating_sub(all) {
-            self.give_back(count);
-            return Err(SessionError::Crowded);
+            self.release(count);
+            return Err(SessionError::TooManyIds);
         }
         Ok(())
     }
 
-    fn give_back(&self, count: usize) {
+    fn release(&self, count: usize) {
         self.ids.fetch_sub(count, Ordering::Relaxed);
         self.all.fetch_sub(count, Ordering::Relaxed);
     }
@@ -235,99 +236,99 @@ impl Share {
 
 impl Session {
     /// Records that the client sent a chunk in full.
-    pub(crate) fn uploaded(&self, id: &ChunkId, frame_len: u32) -> Result<(), SessionError> {
+    pub(crate) fn record_upload(&self, id: &ChunkId, frame_len: u32) -> Result<(), SessionError> {
         let mut uploads = self.uploads.lock();
         if uploads.frames.len() >= UPLOADS_MAX {
             return Err(SessionError::Full);
         }
-        if !uploads.frames.contains_key(&half(id)) {
-            self.share.take(1)?;
+        if !uploads.frames.contains_key(&id_prefix(id)) {
+            self.usage.reserve(1)?;
         }
-        uploads.frames.insert(half(id), frame_len);
+        uploads.frames.insert(id_prefix(id), frame_len);
         Ok(())
     }
 
     /// The length of the frame the client sent for a chunk; `None` if it sent none.
-    pub(crate) fn upload_of(&self, id: &ChunkId) -> Option<u32> {
-        self.uploads.lock().frames.get(&half(id)).copied()
+    pub(crate) fn uploaded_len(&self, id: &ChunkId) -> Option<u32> {
+        self.uploads.lock().frames.get(&id_prefix(id)).copied()
     }
 
     /// Records a proof of possession. Returns false if a limit is reached; the client must then send the chunk.
-    pub(crate) fn proven(&self, id: &ChunkId) -> bool {
+    pub(crate) fn record_proof(&self, id: &ChunkId) -> bool {
         let mut uploads = self.uploads.lock();
-        if uploads.proven.contains(&half(id)) {
+        if uploads.proven.contains(&id_prefix(id)) {
             return true;
         }
-        let has_room = uploads.proven.len() < UPLOADS_MAX && self.share.take(1).is_ok();
-        if has_room {
-            uploads.proven.insert(half(id));
+        let has_capacity = uploads.proven.len() < UPLOADS_MAX && self.usage.reserve(1).is_ok();
+        if has_capacity {
+            uploads.proven.insert(id_prefix(id));
         }
-        has_room
+        has_capacity
     }
 
     /// Whether the client has sent a chunk or proven possession.
-    pub(crate) fn has_shown(&self, id: &ChunkId) -> bool {
+    pub(crate) fn has_proven(&self, id: &ChunkId) -> bool {
         let uploads = self.uploads.lock();
-        uploads.frames.contains_key(&half(id)) || uploads.proven.contains(&half(id))
+        uploads.frames.contains_key(&id_prefix(id)) || uploads.proven.contains(&id_prefix(id))
     }
 
     /// Replaces a path's chunk list from index `from`, so retries are harmless. Empty `ids` change
     /// nothing, and neither does an error.
-    pub(crate) fn list(
+    pub(crate) fn set_chunk_list(
         &self,
         path: StorePathHash,
         from: usize,
         ids: &[ChunkId],
     ) -> Result<(), SessionError> {
         let mut lists = self.lists.lock();
-        let Lists { of, len } = &mut *lists;
-        let known = of.get(&path).map_or(0, Vec::len);
+        let ChunkLists { by_path, len } = &mut *lists;
+        let known = by_path.get(&path).map_or(0, Vec::len);
         let replaced = known.checked_sub(from).ok_or(SessionError::Gap(known))?;
         if ids.is_empty() {
             return Ok(());
         }
         let listed = *len - replaced + ids.len();
         if listed > LISTED_MAX {
-            return Err(SessionError::FullOfIds);
+            return Err(SessionError::ListsFull);
         }
         match listed.checked_sub(*len) {
             Some(0) => {}
-            Some(more) => self.share.take(more)?,
-            None => self.share.give_back(*len - listed),
+            Some(more) => self.usage.reserve(more)?,
+            None => self.usage.release(*len - listed),
         }
         *len = listed;
-        let list = of.entry(path).or_default();
+        let list = by_path.entry(path).or_default();
         list.truncate(from);
         list.extend_from_slice(ids);
         Ok(())
     }
 
     /// The first `len` chunks listed for a path; `None` if fewer are.
-    pub(crate) fn listed(&self, path: &StorePathHash, len: usize) -> Option<Vec<ChunkId>> {
+    pub(crate) fn listed_chunks(&self, path: &StorePathHash, len: usize) -> Option<Vec<ChunkId>> {
         let lists = self.lists.lock();
-        lists.of.get(path)?.get(..len).map(<[_]>::to_vec)
+        lists.by_path.get(path)?.get(..len).map(<[_]>::to_vec)
     }
 
-    fn unlist(&self, path: &StorePathHash) {
+    fn remove_chunk_list(&self, path: &StorePathHash) {
         let mut lists = self.lists.lock();
-        if let Some(list) = lists.of.remove(path) {
+        if let Some(list) = lists.by_path.remove(path) {
             lists.len -= list.len();
-            self.share.give_back(list.len());
+            self.usage.release(list.len());
         }
     }
 
     /// Records a committed path and drops its chunk list. At the memory limit, a retried commit redoes the work.
-    pub(crate) fn committed(&self, path: StorePathHash, committed: Committed) {
-        self.unlist(&path);
-        let has_room = || self.share.take(IDS_PER_COMMITTED).is_ok();
-        self.commits.note(path, committed, has_room);
+    pub(crate) fn committed(&self, path: StorePathHash, committed: CommittedPath) {
+        self.remove_chunk_list(&path);
+        let has_capacity = || self.usage.reserve(IDS_PER_COMMITTED).is_ok();
+        self.commits.record(path, committed, has_capacity);
     }
 
-    pub(crate) fn starve(&self) {
-        self.lacks_space.store(true, Ordering::Relaxed);
+    pub(crate) fn mark_out_of_space(&self) {
+        self.is_out_of_space.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn used(&self, now: Instant) {
+    pub(crate) fn touch(&self, now: Instant) {
         *self.used_at.lock() = now;
     }
 }
@@ -338,11 +339,11 @@ impl Drop for Session {
         let shown = uploads.frames.len() + uploads.proven.len();
         let listed = self.lists.get_mut().len;
         let committed = IDS_PER_COMMITTED * self.commits.len();
-        self.share.give_back(shown + listed + committed);
+        self.usage.release(shown + listed + committed);
     }
 }
 
-fn half(id: &ChunkId) -> [u8; 16] {
+fn id_prefix(id: &ChunkId) -> [u8; 16] {
     *id.as_bytes().first_chunk().expect("an id has 32 bytes")
 }
 
@@ -365,13 +366,13 @@ pub(crate) enum SessionError {
     Busy(usize),
     /// The global or per-client limit on chunk ids is reached.
     #[error("the push sessions hold too many chunks; try again later")]
-    Crowded,
+    TooManyIds,
     /// The session's upload limit is reached: commit and open another.
     #[error("the push session holds {UPLOADS_MAX} chunks")]
     Full,
     /// Its lists are full: commit their paths first.
     #[error("the push session holds a list of {LISTED_MAX} chunks")]
-    FullOfIds,
+    ListsFull,
     /// A part of a list arrived out of order.
     #[error("the list of this path has {0} chunks so far")]
     Gap(usize),

@@ -18,15 +18,15 @@ use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
 use crate::service::errors::ticket_failure;
 use crate::service::members::joining::enter_or_wait;
 use crate::service::state::join_state::JoinState;
-use crate::service::state::ticket_file::{awaits_ticket, read_ticket};
+use crate::service::state::ticket_file::{has_unused_ticket, read_ticket};
 use crate::sys::file::{Secrecy, read_secret, replace_file};
 use crate::sys::log::chain;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// A worker that retries until everything is applied, since a member or a secret may appear after this node starts.
-pub(crate) struct Declared(pub(crate) Arc<Services>);
+pub(crate) struct ConfigApplier(pub(crate) Arc<Services>);
 
-impl Worker for Declared {
+impl Worker for ConfigApplier {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -53,12 +53,12 @@ impl Worker for Declared {
     }
 }
 
-impl Declared {
+impl ConfigApplier {
     /// Makes one attempt, and returns whether everything is applied. If not, the node's status shows the causes.
     pub(crate) async fn apply(&self) -> bool {
         let closed = self
             .0
-            .blocking(|services| close_private_caches(&services.local));
+            .blocking(|services| make_declared_caches_private(&services.local));
         if let Err(error) = closed.await {
             tracing::error!(cause = chain(&error), "make a declared cache private");
         }
@@ -78,11 +78,11 @@ impl Declared {
             Ok(()) => self.0.blocking(|services| apply_caches(services)).await,
         };
         let is_applied = faults.is_empty();
-        self.report(faults);
+        self.report_faults(faults);
         is_applied
     }
 
-    fn report(&self, faults: Vec<String>) {
+    fn report_faults(&self, faults: Vec<String>) {
         let mut known = self.0.unapplied.lock();
         for cause in faults.iter().filter(|cause| !known.contains(cause)) {
             tracing::warn!(cause, "the configuration is not applied in full");
@@ -103,14 +103,14 @@ impl Declared {
             ticket => ticket?,
         };
         let hash = blake3::hash(ticket.as_bytes()).to_hex();
-        if !awaits_ticket(&services.local) {
+        if !has_unused_ticket(&services.local) {
             return Ok(());
         }
         if !is_member {
             let ticket = ticket
                 .parse()
                 .map_err(|error| ticket_failure(error).message)?;
-            let report = |cause: &str| self.report(ticket_faults(cause));
+            let report = |cause: &str| self.report_faults(ticket_faults(cause));
             let entered = enter_or_wait(services, &ticket, false, report)
                 .await
                 .map_err(|failure| failure.message)?;
@@ -128,18 +128,18 @@ impl Declared {
 
 /// Makes the caches private that are declared private, even if the rest cannot be applied yet. A shared cache
 /// keeps the cluster's setting. Blocks on the disk.
-pub(crate) fn close_private_caches(local: &Local) -> Result<(), CacheError> {
+pub(crate) fn make_declared_caches_private(local: &Local) -> Result<(), CacheError> {
     let private = CachePatch {
         public: Some(false),
         ..CachePatch::default()
     };
-    for wanted in &local.config.caches {
-        if wanted.public == Some(false)
-            && let Some(cache) = local.caches.find(wanted.name.as_str())
+    for declared in &local.config.caches {
+        if declared.public == Some(false)
+            && let Some(cache) = local.caches.find(declared.name.as_str())
             && cache.settings.public
             && cache.settings.shared_as.is_none()
         {
-            local.caches.patch(&wanted.name, &private, &local.store)?;
+            local.caches.patch(&declared.name, &private, &local.store)?;
         }
     }
     Ok(())
@@ -167,20 +167,20 @@ fn apply_caches(services: &Services) -> Vec<String> {
 }
 
 /// Changes only what differs, so members that may not configure a cache can have the same `[[cache]]` table.
-fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> {
-    let secret = || wanted.key_file.as_deref().map(read_key).transpose();
+fn apply_cache(services: &Services, declared: &CacheConfig) -> Result<(), String> {
+    let secret = || declared.key_file.as_deref().map(read_key).transpose();
     let mut patch = CachePatch {
-        public: wanted.public,
-        shared: wanted.shared,
-        priority: wanted.priority,
-        retention_period: wanted
+        public: declared.public,
+        shared: declared.shared,
+        priority: declared.priority,
+        retention_period: declared
             .retention_period
             .map(|period| RetentionPeriod::Period(period.as_secs())),
-        quota: wanted.quota,
+        quota: declared.quota,
         ..CachePatch::default()
     };
-    let Some(cache) = services.local.caches.find(wanted.name.as_str()) else {
-        return create_cache(services, &Caller::Admin, &wanted.name, patch, secret()?)
+    let Some(cache) = services.local.caches.find(declared.name.as_str()) else {
+        return create_cache(services, &Caller::Admin, &declared.name, patch, secret()?)
             .map(drop)
             .map_err(|failure| failure.message);
     };
@@ -195,13 +195,13 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
         .quota
         .take_if(|quota| *quota == now.quota.unwrap_or(0));
     if patch != CachePatch::default() {
-        patch_cache(services, &wanted.name, &patch).map_err(|failure| failure.message)?;
+        patch_cache(services, &declared.name, &patch).map_err(|failure| failure.message)?;
     }
     // A declared key that is among the old keys was rotated away on purpose, and is not installed again.
     if let Some(secret) =
         secret()?.filter(|secret| !cache.own_keys.keys().contains(&secret.public()))
     {
-        replace_key(services, &wanted.name, Some(secret), None)
+        replace_key(services, &declared.name, Some(secret), None)
             .map_err(|failure| format!("key-file: {}", failure.message))?;
     }
     Ok(())

@@ -13,18 +13,18 @@ use crate::resolve::{RemotePath, Resolver};
 use crate::sys::task::spawn;
 
 /// A bounded queue of these background downloads.
-pub(crate) struct PusherDownloads {
+pub(crate) struct UpstreamPathDownloads {
     resolver: Arc<Resolver>,
     /// Running and queued downloads, by cache and path.
-    open: Mutex<BTreeSet<(u32, StorePathHash)>>,
+    pending: Mutex<BTreeSet<(u32, StorePathHash)>>,
     permits: Semaphore,
 }
 
-impl PusherDownloads {
-    pub(crate) fn new(resolver: Arc<Resolver>) -> PusherDownloads {
-        PusherDownloads {
+impl UpstreamPathDownloads {
+    pub(crate) fn new(resolver: Arc<Resolver>) -> UpstreamPathDownloads {
+        UpstreamPathDownloads {
             resolver,
-            open: Mutex::default(),
+            pending: Mutex::default(),
             permits: Semaphore::new(RUNNING_MAX),
         }
     }
@@ -32,20 +32,20 @@ impl PusherDownloads {
     /// Queues a download. Does nothing if the queue is full, as the upstream still has the path.
     pub(crate) fn start(self: &Arc<Self>, cache: &Cache, path: RemotePath) {
         let key = (cache.serial, *path.info.path.hash());
-        let mut open = self.open.lock();
-        if open.len() >= QUEUE_MAX || !open.insert(key) {
+        let mut pending = self.pending.lock();
+        if pending.len() >= QUEUE_MAX || !pending.insert(key) {
             return;
         }
-        drop(open);
-        let pusher_downloads = Arc::clone(self);
+        drop(pending);
+        let downloads = Arc::clone(self);
         let cache = cache.name.clone();
         spawn(async move {
-            let _permit = pusher_downloads.permits.acquire().await;
+            let _permit = downloads.permits.acquire().await;
             let name = path.info.path.clone();
-            if pusher_downloads.resolver.store_path(path).await.is_none() {
+            if downloads.resolver.store_path(path).await.is_none() {
                 tracing::info!(path = %name, %cache, "a path that a pusher asked for is not kept");
             }
-            pusher_downloads.open.lock().remove(&key);
+            downloads.pending.lock().remove(&key);
         });
     }
 }

@@ -10,30 +10,30 @@ use crate::api::health::HealthReport;
 
 /// For each member, its latest report and whether a request is pending. `status/health_reports.rs` fills it.
 #[derive(Default)]
-pub(crate) struct Verdicts(Mutex<BTreeMap<NodeId, VerdictEntry>>);
+pub(crate) struct PeerHealthReports(Mutex<BTreeMap<NodeId, PeerReportSlot>>);
 
 #[derive(Default)]
-struct VerdictEntry {
+struct PeerReportSlot {
     is_awaited: bool,
     /// With the time of its arrival.
     latest: Option<(Instant, HealthReport)>,
 }
 
-impl Verdicts {
+impl PeerHealthReports {
     /// Marks a request as pending. Returns false if one already is, so that a silent member is waited for only once.
-    pub(crate) fn begin_asking(&self, node: NodeId) -> bool {
+    pub(crate) fn begin_request(&self, node: NodeId) -> bool {
         let mut entries = self.0.lock();
         !std::mem::replace(&mut entries.entry(node).or_default().is_awaited, true)
     }
 
     /// Ends a request with the member's report, or with `None` if it failed. Also drops the reports that are too old.
-    pub(crate) fn end_asking(&self, node: NodeId, verdict: Option<HealthReport>) {
+    pub(crate) fn end_request(&self, node: NodeId, report: Option<HealthReport>) {
         let mut entries = self.0.lock();
-        match verdict {
-            Some(verdict) => {
-                let entry = VerdictEntry {
+        match report {
+            Some(report) => {
+                let entry = PeerReportSlot {
                     is_awaited: false,
-                    latest: Some((Instant::now(), verdict)),
+                    latest: Some((Instant::now(), report)),
                 };
                 entries.insert(node, entry);
             }
@@ -42,15 +42,15 @@ impl Verdicts {
         entries.retain(|_, entry| entry.is_awaited || entry.recent().is_some());
     }
 
-    pub(crate) fn of(&self, node: &NodeId) -> Option<HealthReport> {
+    pub(crate) fn latest_report(&self, node: &NodeId) -> Option<HealthReport> {
         self.0.lock().get(node)?.recent().cloned()
     }
 }
 
-impl VerdictEntry {
+impl PeerReportSlot {
     fn recent(&self) -> Option<&HealthReport> {
-        let (at, verdict) = self.latest.as_ref()?;
-        (at.elapsed() < AGE_MAX).then_some(verdict)
+        let (at, report) = self.latest.as_ref()?;
+        (at.elapsed() < AGE_MAX).then_some(report)
     }
 }
 

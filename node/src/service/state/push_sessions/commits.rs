@@ -12,15 +12,15 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// The running commits of a session, and the results of its finished ones.
 #[derive(Default)]
-pub(crate) struct Commits {
+pub(crate) struct SessionCommits {
     /// Commits in flight, by their first path.
     running: Mutex<BTreeMap<StorePathHash, Weak<AsyncMutex<()>>>>,
-    done: Mutex<BTreeMap<StorePathHash, Committed>>,
+    done: Mutex<BTreeMap<StorePathHash, CommittedPath>>,
 }
 
 /// A path that was committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedPath {
     pub(crate) nar_hash: NarHash,
     /// Bytes of its `.nar.zst`.
     pub(crate) file_size: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Committed {
     pub(crate) new_bytes: u64,
 }
 
-impl Commits {
+impl SessionCommits {
     /// Serializes commits with the same first path, until the guard is dropped.
     pub(crate) async fn begin(&self, first: StorePathHash) -> OwnedMutexGuard<()> {
         let lock = {
@@ -45,20 +45,20 @@ impl Commits {
     }
 
     /// The outcome for a path, if it was committed with this NAR.
-    pub(crate) fn find(&self, path: &StorePathHash, nar: &NarHash) -> Option<Committed> {
+    pub(crate) fn find(&self, path: &StorePathHash, nar: &NarHash) -> Option<CommittedPath> {
         let done = self.done.lock().get(path).copied();
         done.filter(|done| done.nar_hash == *nar)
     }
 
     /// Records a path's result. A new entry is only added if `has_capacity` allows it.
-    pub(super) fn note(
+    pub(super) fn record(
         &self,
         path: StorePathHash,
-        committed: Committed,
-        has_room: impl FnOnce() -> bool,
+        committed: CommittedPath,
+        has_capacity: impl FnOnce() -> bool,
     ) {
         let mut done = self.done.lock();
-        if done.contains_key(&path) || has_room() {
+        if done.contains_key(&path) || has_capacity() {
             done.insert(path, committed);
         }
     }

@@ -19,16 +19,16 @@ use crate::jobs::state::JobContext;
 use crate::sys::task::{blocking, joined, spawn};
 
 /// Runs the dry runs, one at a time, and keeps the last result with its time.
-pub(crate) struct NextCollection {
+pub(crate) struct GcPreview {
     jobs: Arc<JobContext>,
     /// Held during a dry run, also when its client has given up.
     running: Arc<tokio::sync::Mutex<()>>,
     last: Mutex<Option<(Instant, GcReply)>>,
 }
 
-impl NextCollection {
-    pub(crate) fn new(jobs: Arc<JobContext>) -> NextCollection {
-        NextCollection {
+impl GcPreview {
+    pub(crate) fn new(jobs: Arc<JobContext>) -> GcPreview {
+        GcPreview {
             jobs,
             running: Arc::default(),
             last: Mutex::default(),
@@ -44,7 +44,7 @@ impl NextCollection {
             )
         };
         let jobs = Arc::clone(&self.jobs);
-        if blocking(move || paths(&jobs)).await? > SMALL_PATHS_MAX {
+        if blocking(move || count_paths(&jobs)).await? > SMALL_PATHS_MAX {
             let last = self.last.lock().clone();
             let interval = self.jobs.local.config.gc.interval;
             if last.as_ref().is_none_or(|(at, _)| at.elapsed() >= interval)
@@ -82,7 +82,7 @@ impl NextCollection {
 }
 
 /// Counts the paths that a dry run reads, in the store and in the cluster's directory.
-fn paths(jobs: &JobContext) -> Result<u64, StoreError> {
+fn count_paths(jobs: &JobContext) -> Result<u64, StoreError> {
     let cluster = jobs.cluster.get();
     let mut paths = cluster.map_or(0, |cluster| cluster.context.view.sizes().0.paths as u64);
     for cache in jobs.local.caches.snapshot().values() {

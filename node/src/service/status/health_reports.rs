@@ -16,12 +16,12 @@ use crate::cluster::network::query::PeerReply;
 use crate::cluster::network::request::ReadHealth;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::state::probes::Freshness;
+use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
 use crate::sys::task::spawn;
 
 /// Adds to `peers` the reports that arrive in time. Does nothing unless this node is an administrator.
-pub(crate) async fn add_to(services: &Arc<Services>, peers: &mut [PeerView]) {
+pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]) {
     let Some(cluster) = services
         .cluster
         .get()
@@ -29,36 +29,36 @@ pub(crate) async fn add_to(services: &Arc<Services>, peers: &mut [PeerView]) {
     else {
         return;
     };
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     for peer in peers.iter() {
         let node = peer.node;
         if peer.is_self
             || peer.state != PeerState::Connected
-            || !services.verdicts.begin_asking(node)
+            || !services.health_reports.begin_request(node)
         {
             continue;
         }
         let services = Arc::clone(services);
         let context = cluster.context.clone();
-        let answer = spawn(async move {
-            let verdict = context.call(node, ReadHealth).await.ok().flatten();
-            services.verdicts.end_asking(node, verdict);
+        let request = spawn(async move {
+            let report = context.call(node, ReadHealth).await.ok().flatten();
+            services.health_reports.end_request(node, report);
         });
         let round_trip = Duration::from_millis(peer.rtt_ms.unwrap_or(0.0) as u64);
-        answers.push(timeout((WAIT_MIN + 2 * round_trip).min(WAIT_MAX), answer));
+        replies.push(timeout((WAIT_MIN + 2 * round_trip).min(WAIT_MAX), request));
     }
-    join_all(answers).await;
+    join_all(replies).await;
     for peer in peers {
         if peer.is_self {
-            peer.verdict = Some(own(services).await);
+            peer.verdict = Some(own_report(services).await);
         } else if peer.state == PeerState::Connected {
-            peer.verdict = services.verdicts.of(&peer.node);
+            peer.verdict = services.health_reports.latest_report(&peer.node);
         }
     }
 }
 
 /// Replies with this node's report. Returns `None` if the requester is not an administrator.
-pub(crate) async fn answer(
+pub(crate) async fn reply_to_admin(
     services: &Arc<Services>,
     cluster: &Cluster,
     from: NodeId,
@@ -66,13 +66,15 @@ pub(crate) async fn answer(
     if !cluster.view.admins().contains(&from) {
         return None;
     }
-    let json = serde_json::to_string(&own(services).await).expect("plain data");
+    let json = serde_json::to_string(&own_report(services).await).expect("plain data");
     Some(PeerReply::Health(json))
 }
 
-async fn own(services: &Arc<Services>) -> HealthReport {
+async fn own_report(services: &Arc<Services>) -> HealthReport {
     // The details may name paths of local caches, which no other member may read.
-    let status = overview::for_guest(overview::node(services, Freshness::Known).await);
+    let status = overview::redact_for_guest(
+        overview::node_status(services, ProbeFreshness::CachedOnly).await,
+    );
     let mut problems = status.problems;
     problems.retain(|problem| problem.severity != Severity::Notice);
     problems.truncate(PROBLEMS_MAX);

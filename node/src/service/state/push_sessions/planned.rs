@@ -9,18 +9,19 @@ use crate::local::removals::Quarantines;
 
 /// The sum of all plans of one session. A large closure is sent as several plans.
 #[derive(Default)]
-pub(crate) struct Planned {
+pub(crate) struct PlanSummary {
     /// The quarantines that the client was told of.
     pub(crate) quarantines: Quarantines,
     /// See [`PushPlan::references`].
     pub(crate) references: BTreeSet<StorePathHash>,
 }
 
-impl Planned {
+impl PlanSummary {
     pub(crate) fn add(&mut self, plan: &PushPlan, quarantines: &Quarantines) {
         self.quarantines.extend(quarantines);
-        let room = REFERENCES_MAX.saturating_sub(self.references.len());
-        self.references.extend(plan.references.iter().take(room));
+        let capacity = REFERENCES_MAX.saturating_sub(self.references.len());
+        self.references
+            .extend(plan.references.iter().take(capacity));
     }
 }
 

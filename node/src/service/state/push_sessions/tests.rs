@@ -6,18 +6,18 @@ use crate::api::token::TokenId;
 use crate::auth::token::Token;
 
 /// Sessions that end after a minute, with a store for their leases.
-struct Fixture {
-    sessions: Sessions,
+struct SessionsFixture {
+    sessions: PushSessionTable,
     store: Store,
     start: Instant,
     _tmp: tempfile::TempDir,
 }
 
-impl Fixture {
-    fn new(max: usize) -> Fixture {
+impl SessionsFixture {
+    fn new(max: usize) -> SessionsFixture {
         let tmp = tempfile::tempdir().unwrap();
-        Fixture {
-            sessions: Sessions::new(max, Duration::from_secs(60)),
+        SessionsFixture {
+            sessions: PushSessionTable::new(max, Duration::from_secs(60)),
             store: Store::open(tmp.path(), StoreOptions::default()).unwrap(),
             start: Instant::now(),
             _tmp: tmp,
@@ -45,7 +45,7 @@ impl Fixture {
 
 #[test]
 fn sessions_end_when_unused_and_not_while_in_use() {
-    let fixture @ Fixture { sessions, .. } = &Fixture::new(10);
+    let fixture @ SessionsFixture { sessions, .. } = &SessionsFixture::new(10);
     let first = fixture.open(0);
     let second = fixture.open(0);
     let held = fixture.find(&second, 1).unwrap();
@@ -59,7 +59,7 @@ fn sessions_end_when_unused_and_not_while_in_use() {
 
 #[test]
 fn at_the_limit_an_idle_session_ends() {
-    let fixture @ Fixture { sessions, .. } = &Fixture::new(2);
+    let fixture @ SessionsFixture { sessions, .. } = &SessionsFixture::new(2);
     let first = fixture.open(0);
     let second = fixture.open(1);
     fixture.find(&first, 2).unwrap();
@@ -74,12 +74,12 @@ fn at_the_limit_an_idle_session_ends() {
 }
 
 #[test]
-fn a_starved_session_yields_when_idle() {
-    let fixture @ Fixture { sessions, .. } = &Fixture::new(2);
-    let lacks_space = fixture.open(0);
+fn a_session_that_is_out_of_space_yields_when_idle() {
+    let fixture @ SessionsFixture { sessions, .. } = &SessionsFixture::new(2);
+    let out_of_space = fixture.open(0);
     let fed = fixture.open(0);
-    let held = fixture.find(&lacks_space, 1).unwrap();
-    held.starve();
+    let held = fixture.find(&out_of_space, 1).unwrap();
+    held.mark_out_of_space();
     assert_eq!(
         sessions.evict_idle(fixture.at(1)),
         0,
@@ -88,51 +88,57 @@ fn a_starved_session_yields_when_idle() {
     drop(held);
     assert_eq!(sessions.expire(fixture.at(1)), 0, "nobody needs its space");
     assert_eq!(sessions.evict_idle(fixture.at(1)), 1);
-    assert!(fixture.find(&lacks_space, 1).is_err());
+    assert!(fixture.find(&out_of_space, 1).is_err());
     assert!(fixture.find(&fed, 1).is_ok());
 }
 
 #[test]
 fn uploads_are_remembered_with_their_length() {
-    let fixture = Fixture::new(2);
+    let fixture = SessionsFixture::new(2);
     let (_, session) = fixture.open_as(&Caller::Admin, 0).unwrap();
     let chunk = ChunkId::of(b"x");
-    assert_eq!(session.upload_of(&chunk), None);
-    session.uploaded(&chunk, 7).unwrap();
-    assert_eq!(session.upload_of(&chunk), Some(7));
+    assert_eq!(session.uploaded_len(&chunk), None);
+    session.record_upload(&chunk, 7).unwrap();
+    assert_eq!(session.uploaded_len(&chunk), Some(7));
 }
 
 #[test]
-fn sent_and_proven_chunks_count_as_shown() {
-    let fixture = Fixture::new(2);
+fn sent_chunks_and_proofs_both_prove_possession() {
+    let fixture = SessionsFixture::new(2);
     let (_, session) = fixture.open_as(&Caller::Admin, 0).unwrap();
     let [sent, proven, neither] = [b"a", b"b", b"c"].map(|plain| ChunkId::of(plain));
-    session.uploaded(&sent, 7).unwrap();
-    assert!(session.proven(&proven));
-    let shown = [sent, proven, neither].map(|id| session.has_shown(&id));
+    session.record_upload(&sent, 7).unwrap();
+    assert!(session.record_proof(&proven));
+    let shown = [sent, proven, neither].map(|id| session.has_proven(&id));
     assert_eq!(shown, [true, true, false]);
-    assert_eq!(session.upload_of(&proven), None, "it was not sent");
+    assert_eq!(session.uploaded_len(&proven), None, "it was not sent");
 }
 
 #[test]
 fn lists_grow_in_parts_and_are_bounded() {
-    let fixture = Fixture::new(2);
+    let fixture = SessionsFixture::new(2);
     let (_, session) = fixture.open_as(&Caller::Admin, 0).unwrap();
     let path = StorePathHash::from_bytes([1; 20]);
     let ids: Vec<_> = (0..10u8).map(|n| ChunkId::of(&[n])).collect();
-    assert_eq!(session.listed(&path, 1), None);
-    assert_eq!(session.list(path, 1, &ids), Err(SessionError::Gap(0)));
-    session.list(path, 0, &ids[..4]).unwrap();
+    assert_eq!(session.listed_chunks(&path, 1), None);
+    assert_eq!(
+        session.set_chunk_list(path, 1, &ids),
+        Err(SessionError::Gap(0))
+    );
+    session.set_chunk_list(path, 0, &ids[..4]).unwrap();
     for _ in 0..2 {
-        session.list(path, 4, &ids[4..]).unwrap();
+        session.set_chunk_list(path, 4, &ids[4..]).unwrap();
     }
-    assert_eq!(session.listed(&path, 10), Some(ids.clone()));
-    assert_eq!(session.listed(&path, 11), None);
+    assert_eq!(session.listed_chunks(&path, 10), Some(ids.clone()));
+    assert_eq!(session.listed_chunks(&path, 11), None);
     let many = vec![ids[0]; LISTED_MAX];
     let other = StorePathHash::from_bytes([2; 20]);
-    assert_eq!(session.list(other, 0, &many), Err(SessionError::FullOfIds));
-    session.unlist(&path);
-    session.list(other, 0, &many).unwrap();
+    assert_eq!(
+        session.set_chunk_list(other, 0, &many),
+        Err(SessionError::ListsFull)
+    );
+    session.remove_chunk_list(&path);
+    session.set_chunk_list(other, 0, &many).unwrap();
 }
 
 /// A fresh token for `subject`.
@@ -153,7 +159,7 @@ fn holder(subject: &str) -> Caller {
 /// One token must not be able to take all sessions.
 #[test]
 fn there_are_sessions_left_for_others() {
-    let fixture = Fixture::new(100);
+    let fixture = SessionsFixture::new(100);
     let open = |caller: &Caller| fixture.open_as(caller, 0).is_ok();
     let take = |subject: &str| (0..100).filter(|_| open(&holder(subject))).count();
     assert_eq!(take("one"), 51);
@@ -164,32 +170,38 @@ fn there_are_sessions_left_for_others() {
 
 /// One token must not be able to fill memory with lists of nonexistent chunks.
 #[test]
-fn sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
-    let fixture @ Fixture { sessions, .. } = &Fixture::new(100);
+fn chunk_ids_are_bounded_and_leave_capacity_for_other_clients() {
+    let fixture @ SessionsFixture { sessions, .. } = &SessionsFixture::new(100);
     let open = |subject| fixture.open_as(&holder(subject), 0).unwrap();
     let path = StorePathHash::from_bytes([1; 20]);
     let ids = [ChunkId::of(b"x"); 10];
     let (id, first) = open("one");
     let (_, second) = open("one");
     let (_, other) = open("two");
-    first.share.take(IDS_MAX / 2 - 20).unwrap();
-    first.list(path, 0, &ids).unwrap();
-    second.uploaded(&ids[0], 1).unwrap();
-    assert!(second.proven(&ids[0]) && second.proven(&ids[0]));
-    assert_eq!(second.list(path, 0, &ids), Err(SessionError::Crowded));
-    second.list(path, 0, &ids[..8]).unwrap();
+    first.usage.reserve(IDS_MAX / 2 - 20).unwrap();
+    first.set_chunk_list(path, 0, &ids).unwrap();
+    second.record_upload(&ids[0], 1).unwrap();
+    assert!(second.record_proof(&ids[0]) && second.record_proof(&ids[0]));
     assert_eq!(
-        second.uploaded(&ChunkId::of(b"y"), 1),
-        Err(SessionError::Crowded)
+        second.set_chunk_list(path, 0, &ids),
+        Err(SessionError::TooManyIds)
     );
-    assert!(!second.proven(&ChunkId::of(b"y")));
-    second.uploaded(&ids[0], 2).unwrap();
-    other.list(path, 0, &ids).unwrap();
+    second.set_chunk_list(path, 0, &ids[..8]).unwrap();
+    assert_eq!(
+        second.record_upload(&ChunkId::of(b"y"), 1),
+        Err(SessionError::TooManyIds)
+    );
+    assert!(!second.record_proof(&ChunkId::of(b"y")));
+    second.record_upload(&ids[0], 2).unwrap();
+    other.set_chunk_list(path, 0, &ids).unwrap();
 
     // A closed session counts until its last request ends.
     sessions.close(&id).unwrap();
-    assert_eq!(second.list(path, 0, &ids), Err(SessionError::Crowded));
-    first.share.give_back(IDS_MAX / 2 - 20);
+    assert_eq!(
+        second.set_chunk_list(path, 0, &ids),
+        Err(SessionError::TooManyIds)
+    );
+    first.usage.release(IDS_MAX / 2 - 20);
     drop(first);
     assert_eq!(sessions.ids.load(Ordering::Relaxed), 20);
     drop((second, other));

@@ -30,7 +30,7 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
         let used = directory.members().filter_map(Certificate::open_ticket);
         open.extend(used.map(|ticket| (ticket.key, InviteTerms::from_delegation(ticket))));
     });
-    let gate = cluster.members.view();
+    let membership = cluster.members.view();
     let view = |id, terms: &InviteTerms, uses_left| TicketView {
         id,
         uses_left,
@@ -39,7 +39,7 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
         write: patterns(terms.scopes.write()),
         no_key: terms.scopes.is_keyless(),
         expires: terms.not_after.0,
-        withdrawn: gate.revocations.is_withdrawn(id),
+        withdrawn: membership.revocations.is_withdrawn(id),
     };
     let mut tickets: Vec<TicketView> = open
         .iter()
@@ -55,7 +55,10 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
 
 /// Returns the open tickets with which the node of this certificate could join again. If an administrator has
 /// issued the certificate, it does not show which ticket the node has, so all are returned.
-pub(crate) fn open_to(cluster: &Cluster, certificate: Option<&Certificate>) -> Vec<String> {
+pub(crate) fn open_tickets_for(
+    cluster: &Cluster,
+    certificate: Option<&Certificate>,
+) -> Vec<String> {
     let used = certificate.and_then(Certificate::open_ticket);
     let tickets = list(cluster).unwrap_or_default().into_iter();
     tickets
@@ -86,7 +89,7 @@ pub(crate) async fn withdraw(
     } else {
         cluster.view.admins().into_iter().collect()
     };
-    let unheeding = unheeding(&cluster, admitting).await;
+    let unheeding = find_unaware(&cluster, admitting).await;
     Ok(TicketRevokeReply { id, unheeding })
 }
 
@@ -107,7 +110,7 @@ async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure
 
 /// The members that may still accept the ticket: the withdrawal has not reached them, or they are
 /// too old to understand it.
-async fn unheeding(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<UnawareMember> {
+async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<UnawareMember> {
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
