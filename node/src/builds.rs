@@ -20,7 +20,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::local::Local;
-use crate::source::nix_stores::NixStores;
+use crate::source::nix_stores::NixStoreSource;
 use crate::sys::recent::{Recent, recent};
 
 pub(crate) mod own;
@@ -32,7 +32,7 @@ pub(crate) struct Builds {
     local: Arc<Local>,
     context: ClusterContext,
     names: Arc<NodeNames>,
-    nix_stores: Arc<NixStores>,
+    nix_stores: Arc<NixStoreSource>,
     /// The wait state of each Nix command, by its process id, with the time of its last request.
     waiters: Mutex<BTreeMap<u32, (BuildWaiter, Instant)>>,
     /// The main outputs of the builds that Nix waits for.
@@ -46,7 +46,7 @@ impl Builds {
         local: Arc<Local>,
         context: ClusterContext,
         names: Arc<NodeNames>,
-        nix_stores: Arc<NixStores>,
+        nix_stores: Arc<NixStoreSource>,
     ) -> Builds {
         let exchange = Arc::new(BuildClaimExchange::new(context.clone()));
         Builds {
@@ -169,7 +169,7 @@ impl Builds {
             }
             BuildDecision::Fetch(builder, left) => {
                 for output in outputs {
-                    self.nix_stores.expect(builder.node, *output.hash());
+                    self.nix_stores.expect_path(builder.node, *output.hash());
                 }
                 name_of(builder.cache).map_or(BuildAdvice::Build, |cache| {
                     BuildAdvice::Fetch(BuildOffer {

@@ -30,15 +30,15 @@ use crate::local::Local;
 use crate::metrics::Origin;
 use crate::resolve::delivery::{Ahead, NarReader};
 use crate::source::bucket::BucketSource;
-use crate::source::nix_stores::NixStores;
-use crate::source::own_store::OwnStore;
+use crate::source::nix_stores::NixStoreSource;
+use crate::source::own_store::OwnStoreSource;
 use crate::source::peers::PeerSource;
 use crate::source::race::RaceFinder;
 use crate::source::race::reader::RaceReader;
-use crate::source::race::running::Race;
-use crate::source::race::sides::Sides;
-use crate::source::upstream::Upstreams;
-use crate::source::{Lookup, SearchScope, Source};
+use crate::source::race::running::DownloadRace;
+use crate::source::race::sides::RaceSources;
+use crate::source::upstream::UpstreamSource;
+use crate::source::{LookupFuture, PathSource, SearchScope};
 use crate::sys::log::{TRACED, chain};
 
 pub(crate) use crate::source::{NarQuery, RemotePath};
@@ -50,7 +50,7 @@ pub(crate) struct Resolver {
     pub(crate) local: Arc<Local>,
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) samples: Arc<SamplePaths>,
-    pub(crate) upstreams: Arc<Upstreams>,
+    pub(crate) upstreams: Arc<UpstreamSource>,
     pub(crate) cluster: ClusterSlot<Arc<ClusterSources>>,
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct ClusterSources {
     pub(crate) view: DirectoryView,
     pub(crate) peers: Arc<PeerSource>,
     pub(crate) bucket: Arc<BucketSource>,
-    pub(crate) nix_stores: Arc<NixStores>,
+    pub(crate) nix_stores: Arc<NixStoreSource>,
     pub(crate) races: RaceFinder,
 }
 
@@ -72,7 +72,7 @@ pub(crate) enum OwnPaths {
 
 /// A source, with the rules by which a lookup combines it with the earlier sources.
 struct RankedSource {
-    source: Arc<dyn Source>,
+    source: Arc<dyn PathSource>,
     /// How long the earlier sources may look for a narinfo before this one is queried too.
     head_start: Duration,
     /// Whether the source has the cache's own paths, with the frames that every member stores. Such sources return the
@@ -112,7 +112,7 @@ impl Resolver {
             has_own_paths,
         };
         let mut sources = vec![ranked(
-            self.samples.clone() as Arc<dyn Source>,
+            self.samples.clone() as Arc<dyn PathSource>,
             NO_DELAY,
             false,
         )];
@@ -121,7 +121,7 @@ impl Resolver {
             None => None,
         };
         if own == OwnPaths::Served {
-            let own_store = OwnStore {
+            let own_store = OwnStoreSource {
                 local: Arc::clone(&self.local),
                 view: cluster.as_ref().map(|cluster| cluster.view.clone()),
             };
@@ -171,7 +171,7 @@ impl Resolver {
         if own == OwnPaths::Hidden
             && let Some(cluster) = self.cluster.get()
         {
-            cluster.races.narinfo_served(cache, path);
+            cluster.races.on_narinfo_served(cache, path);
         }
     }
 
@@ -181,11 +181,11 @@ impl Resolver {
         cache: &Arc<Cache>,
         path: &RemotePath,
         own: OwnPaths,
-    ) -> Option<Sides> {
+    ) -> Option<RaceSources> {
         let races = &self.cluster.get()?.races;
         match own {
-            OwnPaths::Hidden => races.sides_for_own(cache, path).await,
-            OwnPaths::Served => races.sides_for_other(cache, path).await,
+            OwnPaths::Hidden => races.sources_for_own_client(cache, path).await,
+            OwnPaths::Served => races.sources_for_other_client(cache, path).await,
         }
     }
 
@@ -314,7 +314,7 @@ impl Resolver {
         if query.encoding == NarEncoding::Plain
             && let Some(sides) = self.sides(&query.cache, &path, own).await
         {
-            let race = Race::start(&self.downloads, sides, Purpose::Client);
+            let race = DownloadRace::start(&self.downloads, sides, Purpose::Client);
             return read_race(&*path.nar, race, range, selected, wait_until).await;
         }
         let handle = self.downloads.start_for_client(Arc::clone(&path.nar));
@@ -411,7 +411,7 @@ fn find_path<'a>(
     sources: &'a [RankedSource],
     cache: &'a Arc<Cache>,
     hash: StorePathHash,
-) -> Lookup<'a> {
+) -> LookupFuture<'a> {
     Box::pin(async move {
         let (last, earlier) = sources.split_last()?;
         let mut earlier = find_path(earlier, cache, hash);
@@ -453,7 +453,7 @@ async fn read<T>(
 /// Works like [`start_reading`], for a race between the members' `nar` and that of its public cache.
 async fn read_race<T>(
     nar: &dyn RemoteNar,
-    race: Race,
+    race: DownloadRace,
     range: Range<u64>,
     selected: T,
     wait_until: Instant,

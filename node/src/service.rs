@@ -44,7 +44,7 @@ use crate::service::state::progress::ProgressBoard;
 use crate::service::state::push_sessions::PushSessionTable;
 use crate::service::state::recent_pushes::RecentPushes;
 use crate::service::state::upstream_downloads::UpstreamPathDownloads;
-use crate::source::upstream::Upstreams;
+use crate::source::upstream::UpstreamSource;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;
@@ -123,7 +123,7 @@ impl Services {
             local: Arc::clone(&local),
             downloads: Downloads::new(local.store.clone(), config.data_dir.clone()),
             samples: Arc::default(),
-            upstreams: Arc::new(Upstreams::new(&local, upstream_metrics)),
+            upstreams: Arc::new(UpstreamSource::new(&local, upstream_metrics)),
             cluster: ClusterSlot::default(),
         });
         let jobs = Arc::new(JobContext::new(Arc::clone(&local)));
@@ -208,7 +208,7 @@ impl Services {
         let sizes = self
             .cluster
             .get()
-            .map(|cluster| cluster.sources.nix_stores.sizes());
+            .map(|cluster| cluster.sources.nix_stores.offer_stats());
         let (sources, filter_bytes) = sizes.unwrap_or_default();
         let traffic = self.local.traffic.total(&self.local.metrics);
         let mut offer = self.local.nix_store.status(&self.local.caches);

@@ -37,15 +37,15 @@ pub(crate) mod upstream;
 
 /// One kind of source in which the resolver looks up missing paths. Both methods return within the source's own
 /// deadline, treat a failure as a miss, and are cancel safe. Neither downloads a NAR.
-pub(crate) trait Source: Send + Sync {
+pub(crate) trait PathSource: Send + Sync {
     /// Finds a path whose NAR this source can deliver now.
-    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a>;
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a>;
 
     /// Finds a path that has the NAR.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a>;
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a>;
 }
 
-pub(crate) type Lookup<'a> = BoxFuture<'a, Option<RemotePath>>;
+pub(crate) type LookupFuture<'a> = BoxFuture<'a, Option<RemotePath>>;
 
 /// A path that a lookup has found at a source, with the means to download its NAR.
 #[derive(Clone)]

@@ -14,13 +14,13 @@ use tokio::time::timeout;
 
 use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::UploadBacklog;
-use crate::source::cluster_path::ClusterPaths;
+use crate::source::cluster_path::PathFetcher;
 use crate::sys::task::blocking;
 use crate::sys::task::joined;
 
 /// The downloads that the `WriteBehindWorker` has started, at most one for each path. Dropping it cancels them.
 pub(super) struct NarDownloader {
-    source: Arc<ClusterPaths>,
+    source: Arc<PathFetcher>,
     backlog: Arc<UploadBacklog>,
     tasks: JoinSet<()>,
     paths: Arc<Mutex<BTreeSet<PathKey>>>,
@@ -28,7 +28,7 @@ pub(super) struct NarDownloader {
 }
 
 impl NarDownloader {
-    pub(super) fn new(source: Arc<ClusterPaths>, backlog: Arc<UploadBacklog>) -> NarDownloader {
+    pub(super) fn new(source: Arc<PathFetcher>, backlog: Arc<UploadBacklog>) -> NarDownloader {
         NarDownloader {
             source,
             backlog,
@@ -80,7 +80,7 @@ impl NarDownloader {
 }
 
 /// Downloads a path's NAR into the local store. Returns whether it is stored.
-pub(super) async fn download(source: &Arc<ClusterPaths>, record: Arc<PathRecord>) -> bool {
+pub(super) async fn download(source: &Arc<PathFetcher>, record: Arc<PathRecord>) -> bool {
     timeout(DOWNLOAD_TIMEOUT, source.copy(record)).await == Ok(true)
 }
 

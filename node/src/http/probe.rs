@@ -105,7 +105,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
         .services
         .resolver
         .upstreams
-        .measure(&server.local.caches);
+        .update_metrics(&server.local.caches);
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(prefers_open_metrics) {
         ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics())

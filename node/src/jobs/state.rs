@@ -8,7 +8,7 @@ use crate::cluster::slot::ClusterSlot;
 use crate::cluster::start::LogComponents;
 use crate::jobs::history::GcHistory;
 use crate::local::Local;
-use crate::source::cluster_path::ClusterPaths;
+use crate::source::cluster_path::PathFetcher;
 
 /// The context of the jobs that run for the node's entire life. `cluster` is set only while the node is a member, so a
 /// job reads it anew in each step.
@@ -22,7 +22,7 @@ pub(crate) struct JobContext {
 pub(crate) struct JobsCluster {
     pub(crate) parts: LogComponents,
     pub(crate) context: ClusterContext,
-    pub(crate) paths: Arc<ClusterPaths>,
+    pub(crate) paths: Arc<PathFetcher>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 

@@ -24,7 +24,7 @@ use crate::exchange::Exchange;
 use crate::exchange::uploads::Busy;
 use crate::local::Local;
 use crate::source::NarQuery;
-use crate::source::upstream::Upstreams;
+use crate::source::upstream::UpstreamSource;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -34,7 +34,7 @@ pub(crate) struct UpstreamProvider {
     pub(crate) view: DirectoryView,
     pub(crate) exchange: Exchange,
     pub(crate) signings: Arc<RemoteSigningState>,
-    pub(crate) upstreams: Arc<Upstreams>,
+    pub(crate) upstreams: Arc<UpstreamSource>,
     pub(crate) downloads: Arc<Downloads>,
 }
 

@@ -13,13 +13,13 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
 use crate::metrics::Origin;
 use crate::source::race::reader::RaceReader;
-use crate::source::race::running::Race;
-use crate::source::race::sides::Sides;
+use crate::source::race::running::DownloadRace;
+use crate::source::race::sides::RaceSources;
 
 /// Keeps the download of a NAR running that its client has not requested yet.
 pub(crate) enum Ahead {
     Single(DownloadHandle),
-    Race(Race),
+    Race(DownloadRace),
 }
 
 impl Ahead {
@@ -27,10 +27,10 @@ impl Ahead {
     pub(crate) fn start(
         downloads: &Arc<Downloads>,
         nar: Arc<dyn RemoteNar>,
-        sides: Option<Sides>,
+        sides: Option<RaceSources>,
     ) -> Option<Ahead> {
         Some(match sides {
-            Some(sides) => Ahead::Race(Race::start(downloads, sides, Purpose::Ahead)),
+            Some(sides) => Ahead::Race(DownloadRace::start(downloads, sides, Purpose::Ahead)),
             None => Ahead::Single(downloads.start_spooled(nar, Purpose::Ahead).ok()?),
         })
     }
@@ -42,7 +42,7 @@ impl Ahead {
                 let download = handle.download();
                 Box::pin(async move { download.until_verified().await })
             }
-            Ahead::Race(race) => Box::pin(race.verified()),
+            Ahead::Race(race) => Box::pin(race.until_verified()),
         }
     }
 

@@ -56,11 +56,11 @@ use crate::service::state::join_state::{CacheNameChanges, JoinState};
 use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
-use crate::source::cluster_path::ClusterPaths;
-use crate::source::nix_stores::{MemberStoreWatcher, NixStores};
+use crate::source::cluster_path::PathFetcher;
+use crate::source::nix_stores::{MemberStoreWatcher, NixStoreSource};
 use crate::source::peers::PeerSource;
 use crate::source::race::RaceFinder;
-use crate::source::upstream::delegate::Delegates;
+use crate::source::upstream::delegate::DelegateFinder;
 use crate::sys::task::blocking;
 
 mod metrics;
@@ -286,7 +286,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn paths(&self) -> &Arc<ClusterPaths> {
+    pub(crate) fn paths(&self) -> &Arc<PathFetcher> {
         &self.sources.peers.paths
     }
 
@@ -316,10 +316,10 @@ impl Cluster {
         }
     }
 
-    pub(super) fn delegates(&self) -> Delegates {
+    pub(super) fn delegates(&self) -> DelegateFinder {
         let context = self.context.clone();
         let pulls = Arc::clone(&self.pulls);
-        Delegates::new(
+        DelegateFinder::new(
             context,
             pulls,
             self.owners.planner.clone(),
@@ -428,12 +428,12 @@ fn build_sources(
         bucket: bucket.clone(),
     });
     let (chunks, progress) = ChunkFetcher::new(exchange.clone(), bucket.clone(), holders);
-    let paths = Arc::new(ClusterPaths {
+    let paths = Arc::new(PathFetcher {
         downloads: Arc::clone(&resolver.downloads),
         planner: Arc::clone(&parts.planner),
         finder: Arc::clone(finder),
         context: context.clone(),
-        copies: Arc::new(Semaphore::new(COPIES_MAX)),
+        copy_permits: Arc::new(Semaphore::new(COPIES_MAX)),
         chunks,
         provenance,
     });
@@ -442,7 +442,7 @@ fn build_sources(
         finder: Arc::clone(finder),
         paths: Arc::clone(&paths),
     });
-    let nix_stores = NixStores::start(
+    let nix_stores = NixStoreSource::start(
         local.clone(),
         context.clone(),
         exchange.clone(),

@@ -23,18 +23,18 @@ use crate::caches::Cache;
 use crate::cluster::requests::finder::PathFinder;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
-use crate::source::cluster_path::ClusterPaths;
-use crate::source::{Lookup, NarQuery, SearchScope, Source};
+use crate::source::cluster_path::PathFetcher;
+use crate::source::{LookupFuture, NarQuery, PathSource, SearchScope};
 
 /// Finds the announced paths whose NAR the bucket can deliver, directly or through another member.
 pub(crate) struct BucketSource {
     pub(crate) bucket: Option<Arc<SharedBucket>>,
     pub(crate) finder: Arc<PathFinder>,
-    pub(crate) paths: Arc<ClusterPaths>,
+    pub(crate) paths: Arc<PathFetcher>,
 }
 
-impl Source for BucketSource {
-    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+impl PathSource for BucketSource {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let record = self.finder.find_announced(cache.settings.shared_as?, hash);
             let record = self.if_in_bucket(record.await?).await?;
@@ -42,7 +42,7 @@ impl Source for BucketSource {
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if scope != SearchScope::Likely {
                 return None;
@@ -50,7 +50,7 @@ impl Source for BucketSource {
             let id = query.cache.settings.shared_as?;
             let record = self.finder.find_nar(id, query.nar, query.path).await?;
             let record = self.if_in_bucket(record).await?;
-            Some(self.paths.as_announced(&query.cache, record, Origin::S3))
+            Some(self.paths.announced_path(&query.cache, record, Origin::S3))
         })
     }
 }

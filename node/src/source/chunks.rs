@@ -23,9 +23,9 @@ use crate::download::remote::NarTransfer;
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
-use crate::source::chunks::context::{ChunkContext, ChunkTotals};
-use crate::source::chunks::crowd::Crowds;
-use crate::source::chunks::holders::Holders;
+use crate::source::chunks::context::{ChunkTotals, ChunkTransferContext};
+use crate::source::chunks::crowd::CrowdedHolders;
+use crate::source::chunks::holders::HolderLookup;
 use crate::source::chunks::transfer::ChunkTransfer;
 
 mod arrival;
@@ -40,24 +40,24 @@ mod scheduler;
 mod transfer;
 
 /// Creates the chunk transfers for the cluster's paths, and ends them all when the node leaves its cluster.
-pub(crate) struct ChunkFetcher(Arc<ChunkContext>);
+pub(crate) struct ChunkFetcher(Arc<ChunkTransferContext>);
 
 impl ChunkFetcher {
     /// Also returns a receiver of each transfer's progress, which the chunk server passes on to the waiting peers.
     pub(crate) fn new(
         exchange: Exchange,
         bucket: Option<Arc<SharedBucket>>,
-        holders: Arc<dyn Holders>,
+        holders: Arc<dyn HolderLookup>,
     ) -> (Arc<ChunkFetcher>, mpsc::Receiver<provider::ProviderEvent>) {
         let (progress, receiver) = mpsc::channel(PROGRESS_MAX);
         let bucket = bucket.map(|bucket| Arc::new(BucketChunks::new(bucket, exchange.memory())));
-        let context = ChunkContext {
+        let context = ChunkTransferContext {
             exchange,
             bucket,
             holders,
-            crowds: Crowds::new(),
+            crowded_holders: CrowdedHolders::new(),
             progress,
-            room: Notify::new(),
+            capacity_freed: Notify::new(),
             totals: Mutex::default(),
             stop: CancellationToken::new(),
         };
@@ -76,7 +76,7 @@ impl ChunkFetcher {
         }
     }
 
-    pub(crate) fn transfer(&self, nar: AnnouncedNar) -> Box<dyn NarTransfer> {
+    pub(crate) fn new_transfer(&self, nar: AnnouncedNar) -> Box<dyn NarTransfer> {
         let context = Arc::clone(&self.0);
         Box::new(ChunkTransfer { context, nar })
     }

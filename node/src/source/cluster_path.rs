@@ -24,7 +24,7 @@ use crate::source::chunks::ChunkFetcher;
 use crate::sys::clock::unix_now;
 
 /// Downloads the paths that records announce. The peer source, the bucket source and the copy jobs share it.
-pub(crate) struct ClusterPaths {
+pub(crate) struct PathFetcher {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) chunks: Arc<ChunkFetcher>,
     pub(crate) planner: Arc<PathPlanner>,
@@ -32,10 +32,10 @@ pub(crate) struct ClusterPaths {
     pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) context: ClusterContext,
     /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.
-    pub(crate) copies: Arc<Semaphore>,
+    pub(crate) copy_permits: Arc<Semaphore>,
 }
 
-impl ClusterPaths {
+impl PathFetcher {
     /// Returns the path as a narinfo shows it: with a signature of the cache's newest key, if possible.
     pub(super) async fn remote(
         self: &Arc<Self>,
@@ -44,11 +44,11 @@ impl ClusterPaths {
         origin: Origin,
     ) -> RemotePath {
         let info = with_newest_signature(&self.context, cache, &record).await;
-        let announced = self.as_announced(cache, record, origin);
+        let announced = self.announced_path(cache, record, origin);
         RemotePath { info, ..announced }
     }
 
-    pub(super) fn as_announced(
+    pub(super) fn announced_path(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
         record: Arc<PathRecord>,
@@ -68,7 +68,7 @@ impl ClusterPaths {
     }
 
     /// Returns the NAR for a copy in the background, which does not count as a use of the path.
-    pub(crate) fn nar(
+    pub(crate) fn nar_for_copy(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
         record: Arc<PathRecord>,
@@ -92,7 +92,7 @@ impl ClusterPaths {
         };
         match self
             .downloads
-            .start_spooled(self.nar(&cache, record), Purpose::Copy)
+            .start_spooled(self.nar_for_copy(&cache, record), Purpose::Copy)
         {
             Ok(handle) => handle.until_stored().await.is_ok(),
             Err(_) => false,
@@ -101,7 +101,7 @@ impl ClusterPaths {
 }
 
 struct ClusterNar {
-    paths: Arc<ClusterPaths>,
+    paths: Arc<PathFetcher>,
     cache: Arc<Cache>,
     record: Arc<PathRecord>,
     used_at: u64,
@@ -114,7 +114,9 @@ impl RemoteNar for ClusterNar {
     }
 
     fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
-        self.paths.chunks.transfer(AnnouncedNar::of(&self.record))
+        self.paths
+            .chunks
+            .new_transfer(AnnouncedNar::of(&self.record))
     }
 
     fn members(&self) -> Vec<NodeId> {

@@ -22,7 +22,7 @@ pub(crate) struct DeltaDecoder {
 }
 
 /// The bytes that a delta decodes to.
-pub(super) struct Decoded {
+pub(super) struct DecodedDelta {
     pub(super) plain: Vec<u8>,
     /// The frame of `plain`, as a store would make it.
     pub(super) frame: Vec<u8>,
@@ -45,7 +45,7 @@ impl DeltaDecoder {
     }
 
     /// Returns whether the next request to a member may name the base.
-    pub(super) fn is_for(&self, member: &NodeId) -> bool {
+    pub(super) fn may_offer_to(&self, member: &NodeId) -> bool {
         !self.has_failed.load(Ordering::Relaxed) && self.members.contains(member)
     }
 
@@ -56,9 +56,9 @@ impl DeltaDecoder {
         region: BaseRegion,
         delta: &[u8],
         len: usize,
-        is_right: impl FnOnce(&Decoded) -> bool,
-    ) -> Option<Decoded> {
-        let Some(decoded) = self.try_decode(region, delta, len).filter(is_right) else {
+        is_valid: impl FnOnce(&DecodedDelta) -> bool,
+    ) -> Option<DecodedDelta> {
+        let Some(decoded) = self.try_decode(region, delta, len).filter(is_valid) else {
             tracing::debug!(base = %self.base.name.path, "a delta did not decode");
             self.has_failed.store(true, Ordering::Relaxed);
             return None;
@@ -68,9 +68,9 @@ impl DeltaDecoder {
         Some(decoded)
     }
 
-    fn try_decode(&self, region: BaseRegion, delta: &[u8], len: usize) -> Option<Decoded> {
+    fn try_decode(&self, region: BaseRegion, delta: &[u8], len: usize) -> Option<DecodedDelta> {
         let plain = delta::decode(&self.base.read(region)?, delta, len)?;
         let frame = FrameEncoder::new().encode(&plain).ok()?;
-        Some(Decoded { plain, frame })
+        Some(DecodedDelta { plain, frame })
     }
 }

@@ -40,32 +40,32 @@ use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::nix_store::checks::CheckLevel;
-use crate::source::nix_stores::bases::PieceBases;
-use crate::source::nix_stores::link::StoreLink;
+use crate::source::nix_stores::bases::DeltaBaseFinder;
+use crate::source::nix_stores::link::MemberStoreLink;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::transfer::PieceTransfer;
-use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 mod bases;
-mod later;
 mod link;
 mod lookups;
 mod member;
+mod retry;
 mod transfer;
 mod unhashed;
 mod window;
 
 /// Keeps the members' filters, and finds paths in their Nix stores for the resolver.
-pub(crate) struct NixStores {
+pub(crate) struct NixStoreSource {
     local: Arc<Local>,
     context: ClusterContext,
     exchange: Exchange,
     tasks: ClusterTasks,
-    bases: Arc<PieceBases>,
+    bases: Arc<DeltaBaseFinder>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Ends when the members' offers have been fetched for the first time, or the deadline for that has passed.
     sync: StartupSync,
@@ -77,8 +77,8 @@ pub(crate) struct NixStores {
     offered_by: Mutex<Recent<StorePathHash, Vec<NodeId>>>,
 }
 
-impl Source for NixStores {
-    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+impl PathSource for NixStoreSource {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(
             self.sync
                 .look_up(move || self.find(cache, hash, None, SearchScope::Likely)),
@@ -86,23 +86,23 @@ impl Source for NixStores {
     }
 
     /// As a last resort all members are queried, because just after a start no filter has arrived yet.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain {
                 return None;
             }
             let hash = query.path?;
             if scope == SearchScope::LastResort {
-                let owners = self
+                let sharers = self
                     .offered_by
                     .lock()
                     .find(&hash, Instant::now())
                     .cloned()
                     .unwrap_or_default();
                 join_all(
-                    owners
+                    sharers
                         .chunks(1)
-                        .map(|owner| self.context.network.reach(owner)),
+                        .map(|sharer| self.context.network.reach(sharer)),
                 )
                 .await;
             }
@@ -111,17 +111,17 @@ impl Source for NixStores {
     }
 }
 
-impl NixStores {
+impl NixStoreSource {
     pub(crate) fn start(
         local: Arc<Local>,
         context: ClusterContext,
         exchange: Exchange,
         tasks: ClusterTasks,
         peer_sync: StartupSync,
-    ) -> Arc<NixStores> {
+    ) -> Arc<NixStoreSource> {
         let (end, has_synced) = watch::channel(false);
-        let stores = Arc::new(NixStores {
-            bases: Arc::new(PieceBases::new(context.clone())),
+        let stores = Arc::new(NixStoreSource {
+            bases: Arc::new(DeltaBaseFinder::new(context.clone())),
             local,
             context,
             exchange,
@@ -152,53 +152,53 @@ impl NixStores {
         let fetch = |node| async move {
             let member = self.member(node);
             let refreshed = member.refreshed.notified();
-            self.offer_changed(node);
+            self.on_offer_changed(node);
             tokio::select! {
                 () = refreshed => {}
-                () = member.link.fallen_silent() => {}
+                () = member.link.until_silent() => {}
             }
         };
         join_all(self.context.connected().into_iter().map(fetch)).await;
     }
 
     /// Fetches the filters of a member again.
-    pub(crate) fn offer_changed(&self, node: NodeId) {
+    pub(crate) fn on_offer_changed(&self, node: NodeId) {
         if self.local.config.nix_store.take {
             self.tasks.spawn(self.member(node).refresh());
         }
     }
 
     /// Makes the next lookups of a path query this member, whatever its filter says.
-    pub(crate) fn expect(&self, node: NodeId, hash: StorePathHash) {
+    pub(crate) fn expect_path(&self, node: NodeId, hash: StorePathHash) {
         self.expected.lock().keep(hash, node, 1, Instant::now());
     }
 
     /// Returns how long a member's reply is worth waiting for before all peers are queried. Returns `None` unless a
     /// member's filter has the path and nobody has announced it.
     pub(crate) fn head_start(&self, cache: CacheId, hash: &StorePathHash) -> Option<Duration> {
-        let owner = self
+        let sharer = self
             .members
             .lock()
             .values()
-            .find(|member| member.lists(cache, hash))
+            .find(|member| member.is_in_filter(cache, hash))
             .cloned()?;
         if self.context.view.is_announced(cache, hash) {
             return None;
         }
         // With this head start, the peers' deadline ends together with the timeout for a sharer that is asleep.
-        Some(owner.link.patience() * 2 / 3)
+        Some(sharer.link.lookup_timeout() * 2 / 3)
     }
 
     /// Returns whether the last offer of a member had any paths.
     pub(crate) fn has_offer_of(&self, node: &NodeId) -> bool {
         let members = self.members.lock();
-        members.get(node).is_some_and(|member| member.offers())
+        members.get(node).is_some_and(|member| member.has_offer())
     }
 
     /// Returns the number of connected members that offer paths, and the bytes of all their filters.
-    pub(crate) fn sizes(&self) -> (u64, u64) {
+    pub(crate) fn offer_stats(&self) -> (u64, u64) {
         let members = self.connected();
-        let offering = members.iter().filter(|member| member.offers()).count() as u64;
+        let offering = members.iter().filter(|member| member.has_offer()).count() as u64;
         (
             offering,
             members.iter().map(|member| member.filter_bytes()).sum(),
@@ -220,25 +220,27 @@ impl NixStores {
         let is_trusted = |info: &PathInfo| {
             *info.path.hash() == hash && self.local.nix_store.may_serve(cache, info)
         };
-        let is_wanted = |info: &PathInfo| nar.is_none_or(|nar| nar == info.nar_hash);
+        let has_requested_nar = |info: &PathInfo| nar.is_none_or(|nar| nar == info.nar_hash);
         let mut found = members
             .iter()
             .filter_map(|member| member.lookups.remembered((id, hash)))
-            .find(|info| is_wanted(info) && is_trusted(info));
+            .find(|info| has_requested_nar(info) && is_trusted(info));
         let queries = members
             .iter()
-            .map(|member| member.path(id, hash, &is_trusted));
+            .map(|member| member.look_up(id, hash, &is_trusted));
         let mut replies: FuturesUnordered<_> = queries.collect();
         while found.is_none() {
-            found = replies.next().await?.filter(|info| is_wanted(info));
+            found = replies.next().await?.filter(|info| has_requested_nar(info));
         }
         let info = found?;
         if self.is_hidden(id, &info).await {
             return None;
         }
         if nar.is_none() && self.context.network.is_dialing_on_demand() {
-            let owners = members.iter().map(|member| member.link.node).collect();
-            self.offered_by.lock().keep(hash, owners, 1, Instant::now());
+            let sharers = members.iter().map(|member| member.link.node).collect();
+            self.offered_by
+                .lock()
+                .keep(hash, sharers, 1, Instant::now());
         }
         let info = Arc::unwrap_or_clone(info);
         let nar = Arc::new(NixStoreNar {
@@ -286,13 +288,13 @@ impl NixStores {
         scope: SearchScope,
     ) -> Vec<Arc<MemberStore>> {
         let mut nodes = self.context.connected();
-        let mut most = usize::MAX;
+        let mut count_max = usize::MAX;
         if scope == SearchScope::Likely {
             let expected = self.expected.lock().find(&hash, Instant::now()).copied();
             let members = self.members.lock();
             let may_have = |member: &Arc<MemberStore>| member.may_have(cache, &hash);
             nodes.retain(|node| expected == Some(*node) || members.get(node).is_some_and(may_have));
-            most = MEMBERS_MAX;
+            count_max = MEMBERS_MAX;
         }
         if nodes.is_empty() {
             return Vec::new();
@@ -303,12 +305,12 @@ impl NixStores {
         let allowed = self.check_privacy(move || store_audience(&context, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|member| !member.link.is_banned() && !member.link.is_silent());
-        usable.take(most).collect()
+        usable.take(count_max).collect()
     }
 
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
         let new = || {
-            let link = StoreLink::new(
+            let link = MemberStoreLink::new(
                 node,
                 self.context.clone(),
                 self.exchange.clone(),
@@ -330,7 +332,7 @@ impl NixStores {
 }
 
 /// A background worker that forgets members that are gone, and finds out when a sleeping member is back.
-pub(crate) struct MemberStoreWatcher(pub(crate) Arc<NixStores>);
+pub(crate) struct MemberStoreWatcher(pub(crate) Arc<NixStoreSource>);
 
 impl Worker for MemberStoreWatcher {
     type Error = Infallible;
@@ -347,7 +349,7 @@ impl Worker for MemberStoreWatcher {
             .retain(|_, member| !member.is_forgettable());
         for member in stores.connected() {
             member.lookups.drop_expired();
-            if member.offers() && member.link.is_silent() {
+            if member.has_offer() && member.link.is_silent() {
                 stores.tasks.spawn(member.refresh());
             }
         }
@@ -363,7 +365,7 @@ struct NixStoreNar {
     id: CacheId,
     info: PathInfo,
     members: Vec<Arc<MemberStore>>,
-    bases: Arc<PieceBases>,
+    bases: Arc<DeltaBaseFinder>,
 }
 
 impl RemoteNar for NixStoreNar {
@@ -377,7 +379,7 @@ impl RemoteNar for NixStoreNar {
             nar_size: self.info.nar_size,
             file: None,
             keep_as: is_kept.then_some((self.cache.serial, *self.info.path.hash())),
-            withheld: holdback(self.info.nar_size),
+            withheld: withheld_bytes(self.info.nar_size),
             timeout: FIRST_BYTES_MAX,
             linger: LINGER,
         }
@@ -413,7 +415,7 @@ impl RemoteNar for NixStoreNar {
     }
 }
 
-pub(super) fn holdback(nar_size: u64) -> WithheldBytes {
+pub(super) fn withheld_bytes(nar_size: u64) -> WithheldBytes {
     match nar_size {
         ..=VERIFIED_FIRST_MAX => WithheldBytes::Everything,
         _ => WithheldBytes::RangeEnd,
@@ -423,7 +425,7 @@ pub(super) fn holdback(nar_size: u64) -> WithheldBytes {
 /// Returns the check that the sharer must make before it sends a NAR. Wrong bytes from Nix's last substituter fail a
 /// build, so either the sharer or this node hashes the NAR before Nix gets any.
 pub(super) fn first_check(nar_size: u64) -> CheckLevel {
-    match holdback(nar_size) {
+    match withheld_bytes(nar_size) {
         WithheldBytes::Everything => CheckLevel::Size,
         WithheldBytes::NarEnd | WithheldBytes::RangeEnd => CheckLevel::Hash,
     }

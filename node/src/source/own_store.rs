@@ -24,20 +24,20 @@ use crate::local::Local;
 use crate::metrics::Origin;
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome};
-use crate::source::nix_stores::{FIRST_BYTES_MAX, first_check, holdback};
-use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::source::nix_stores::{FIRST_BYTES_MAX, first_check, withheld_bytes};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::task::blocking;
 
 /// Finds paths in this machine's Nix store. The resolver creates one for each lookup that may use that store.
 #[derive(Clone)]
-pub(crate) struct OwnStore {
+pub(crate) struct OwnStoreSource {
     pub(crate) local: Arc<Local>,
     /// This is `None` outside a cluster.
     pub(crate) view: Option<DirectoryView>,
 }
 
-impl Source for OwnStore {
-    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+impl PathSource for OwnStoreSource {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             if !self.local.nix_store.inventory().may_have(&hash) {
                 return None;
@@ -48,7 +48,7 @@ impl Source for OwnStore {
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain || scope != SearchScope::Likely {
                 return None;
@@ -59,7 +59,7 @@ impl Source for OwnStore {
     }
 }
 
-impl OwnStore {
+impl OwnStoreSource {
     /// Returns the path if it is offered and was not removed from the cache. This blocks the thread.
     fn find(&self, cache: &Cache, hash: &StorePathHash) -> Option<RemotePath> {
         let local = &self.local;
@@ -71,7 +71,7 @@ impl OwnStore {
         if was_removed {
             return None;
         }
-        let nar = OwnNar {
+        let nar = OwnStoreNar {
             local: Arc::clone(local),
             info: info.clone(),
         };
@@ -84,26 +84,26 @@ impl OwnStore {
     }
 }
 
-struct OwnNar {
+struct OwnStoreNar {
     local: Arc<Local>,
     info: PathInfo,
 }
 
-impl RemoteNar for OwnNar {
+impl RemoteNar for OwnStoreNar {
     fn spec(&self) -> DownloadSpec {
         DownloadSpec {
             key: DownloadKey::new(Origin::Local, self.info.nar_hash),
             nar_size: self.info.nar_size,
             file: None,
             keep_as: None,
-            withheld: holdback(self.info.nar_size),
+            withheld: withheld_bytes(self.info.nar_size),
             timeout: FIRST_BYTES_MAX,
             linger: Duration::ZERO,
         }
     }
 
     fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
-        Box::new(OwnTransfer {
+        Box::new(OwnStoreTransfer {
             check: first_check(self.info.nar_size),
             nar: self,
         })
@@ -111,12 +111,12 @@ impl RemoteNar for OwnNar {
 }
 
 #[derive(Clone)]
-struct OwnTransfer {
-    nar: Arc<OwnNar>,
+struct OwnStoreTransfer {
+    nar: Arc<OwnStoreNar>,
     check: CheckLevel,
 }
 
-impl NarTransfer for OwnTransfer {
+impl NarTransfer for OwnStoreTransfer {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
@@ -125,8 +125,8 @@ impl NarTransfer for OwnTransfer {
             let mut number = 0;
             while number < self.nar.info.nar_size.div_ceil(PIECE_LEN) {
                 let transfer = self.clone();
-                let buffers = Arc::clone(download);
-                match blocking(move || transfer.read(number, &buffers)).await? {
+                let shared_download = Arc::clone(download);
+                match blocking(move || transfer.read_piece(number, &shared_download)).await? {
                     Some(block) => {
                         download.append(block).await;
                         number += 1;
@@ -145,9 +145,9 @@ impl NarTransfer for OwnTransfer {
     }
 }
 
-impl OwnTransfer {
+impl OwnStoreTransfer {
     /// Reads one piece of the NAR, which blocks. Returns `None` while other threads are busy checking paths.
-    fn read(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
+    fn read_piece(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
         let nix_store = &self.nar.local.nix_store;
         let plain = match nix_store.check(&self.nar.info, self.check) {
             CheckOutcome::Passed(checked) => nix_store.read_piece(&checked, number),

@@ -17,21 +17,21 @@ use crate::caches::Cache;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::requests::finder::PathFinder;
 use crate::metrics::Origin;
-use crate::source::cluster_path::ClusterPaths;
-use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::source::cluster_path::PathFetcher;
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::task::blocking;
 
 /// Finds the paths that other members have in their caches, for the resolver.
 pub(crate) struct PeerSource {
     pub(crate) finder: Arc<PathFinder>,
-    pub(crate) paths: Arc<ClusterPaths>,
+    pub(crate) paths: Arc<PathFetcher>,
 }
 
 impl PeerSource {
     /// Connects to a holder of one of these versions of a path.
-    async fn reach_holder(&self, cache: &Cache, builds: &[PathRecord]) {
+    async fn reach_holder(&self, cache: &Cache, versions: &[PathRecord]) {
         let context = &self.finder.context;
-        let holders: Vec<_> = builds
+        let holders: Vec<_> = versions
             .iter()
             .flat_map(|record| self.finder.holders_to_dial(&record.info.nar_hash))
             .collect();
@@ -50,27 +50,27 @@ impl PeerSource {
                         .view
                         .is_durable(record.cache, *record.info.path.hash()))
         };
-        let is_hopeless = builds
+        let have_holders_timed_out = versions
             .iter()
             .all(|record| self.finder.has_missed_holders(&record.info.nar_hash));
-        if !is_hopeless && !builds.iter().any(is_elsewhere) {
+        if !have_holders_timed_out && !versions.iter().any(is_elsewhere) {
             reach().await;
         }
     }
 }
 
-impl Source for PeerSource {
-    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+impl PathSource for PeerSource {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let id = cache.settings.shared_as?;
             if self.finder.context.network.is_dialing_on_demand() {
                 let announced = || async {
                     let view = self.finder.context.view.clone();
-                    let builds = blocking(move || view.versions(id, &hash)).await;
-                    (!builds.is_empty()).then_some(builds)
+                    let versions = blocking(move || view.versions(id, &hash)).await;
+                    (!versions.is_empty()).then_some(versions)
                 };
-                if let Some(builds) = self.finder.sync.look_up(announced).await {
-                    self.reach_holder(cache, &builds).await;
+                if let Some(versions) = self.finder.sync.look_up(announced).await {
+                    self.reach_holder(cache, &versions).await;
                 }
             }
             let record = self.finder.find_path(id, hash).await?;
@@ -79,7 +79,7 @@ impl Source for PeerSource {
     }
 
     /// As a last resort, the download waits a few seconds for a holder to connect, but only once for each absence.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
             let record = match self.finder.find_nar(id, query.nar, query.path).await {
@@ -100,7 +100,9 @@ impl Source for PeerSource {
                 && !self.finder.has_missed_holders(&query.nar);
             (is_confirmed || may_wait).then(|| RemotePath {
                 is_confirmed,
-                ..self.paths.as_announced(&query.cache, record, Origin::Peer)
+                ..self
+                    .paths
+                    .announced_path(&query.cache, record, Origin::Peer)
             })
         })
     }

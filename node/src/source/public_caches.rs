@@ -15,21 +15,21 @@ use crate::config::keys::NIXOS_KEY;
 use crate::config::value::{has_credentials, is_http, is_loopback};
 use crate::local::Local;
 use crate::nix_conf::{self, Assignment, KEY_SETTINGS, words};
-use crate::source::upstream::Upstreams;
+use crate::source::upstream::UpstreamSource;
 use crate::sys::task::blocking;
 
 /// Finds the public cache that has signed a path, for the `RaceFinder`. It returns only caches that Nix itself uses.
 pub(super) struct PublicCaches {
     local: Arc<Local>,
-    upstreams: Arc<Upstreams>,
+    upstreams: Arc<UpstreamSource>,
     /// The trusted public keys. The list is empty if public caches are turned off.
     keys: Vec<Arc<PublicKey>>,
     /// The public caches that are in use, by URL and by the serial number of the node's cache.
-    opened: Mutex<HashMap<(Url, u32), Arc<Upstreams>>>,
+    opened: Mutex<HashMap<(Url, u32), Arc<UpstreamSource>>>,
 }
 
 impl PublicCaches {
-    pub(super) fn new(local: Arc<Local>, upstreams: Arc<Upstreams>) -> PublicCaches {
+    pub(super) fn new(local: Arc<Local>, upstreams: Arc<UpstreamSource>) -> PublicCaches {
         let mut keys = Vec::new();
         if local.config.pull_through.public_caches {
             keys.extend(
@@ -51,7 +51,7 @@ impl PublicCaches {
     }
 
     /// Returns the keys of the public caches that have signed a path.
-    pub(super) fn keys_of(&self, info: &PathInfo) -> Vec<Arc<PublicKey>> {
+    pub(super) fn signing_keys_of(&self, info: &PathInfo) -> Vec<Arc<PublicKey>> {
         self.keys
             .iter()
             .filter(|key| has_signed(key, info))
@@ -60,11 +60,11 @@ impl PublicCaches {
     }
 
     /// Returns the public cache of one of `keys`, if Nix uses and trusts it. This reads nix.conf, and sends no request.
-    pub(super) async fn with_key(
+    pub(super) async fn open_for_keys(
         &self,
         cache: &Cache,
         keys: Vec<Arc<PublicKey>>,
-    ) -> Option<Arc<Upstreams>> {
+    ) -> Option<Arc<UpstreamSource>> {
         if keys.is_empty() {
             return None;
         }
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_key_belongs_only_to_the_host_in_its_name() {
-        for (name, url, is_its) in [
+        for (name, url, is_match) in [
             ("a-b.example-12", "https://a-b.example/x/", true),
             ("a-b.example", "http://a-b.example:81/", true),
             ("a.example-1", "https://b.example/", false),
@@ -198,7 +198,7 @@ mod tests {
         ] {
             let key = key(name, 1).public();
             let conf = format!("extra-substituters = {url}\nextra-trusted-public-keys = {key}");
-            let expected = is_its.then_some(url);
+            let expected = is_match.then_some(url);
             assert_eq!(url_of(&conf, &key).as_deref(), expected, "{name} {url}");
         }
     }

@@ -23,10 +23,10 @@ use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::metrics::Origin;
 use crate::source::public_caches::PublicCaches;
-use crate::source::race::choice::{Distance, Meter};
-use crate::source::race::sides::Sides;
-use crate::source::upstream::Upstreams;
-use crate::source::upstream::transfer::Delegation;
+use crate::source::race::choice::{HolderDistance, SpeedMeter};
+use crate::source::race::sides::RaceSources;
+use crate::source::upstream::UpstreamSource;
+use crate::source::upstream::transfer::DelegationPolicy;
 use crate::source::{NarQuery, RemotePath};
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
@@ -40,22 +40,22 @@ mod splice;
 /// Decides for the resolver whether a path of the cluster can race, and against which public cache or upstream.
 pub(crate) struct RaceFinder {
     finder: Arc<PathFinder>,
-    upstreams: Arc<Upstreams>,
+    upstreams: Arc<UpstreamSource>,
     public_caches: PublicCaches,
-    meters: Mutex<HashMap<MeterKey, Arc<Mutex<Meter>>>>,
+    meters: Mutex<HashMap<SpeedMeterKey, Arc<Mutex<SpeedMeter>>>>,
     /// The keys of each publicly signed narinfo that this machine's Nix has got. Nix remembers such a narinfo after its
     /// holders have gone.
-    served: Mutex<Recent<ServedBuild, Vec<Arc<PublicKey>>>>,
+    served: Mutex<Recent<ServedPathVersion, Vec<Arc<PublicKey>>>>,
 }
 
 /// The serial number of a cache, a path, and the hash of its NAR.
-type ServedBuild = (u32, StorePathHash, NarHash);
+type ServedPathVersion = (u32, StorePathHash, NarHash);
 
 /// The URL of a public cache (`None` for the configured upstreams), and the distance of the members that it races.
-type MeterKey = (Option<Url>, Distance);
+type SpeedMeterKey = (Option<Url>, HolderDistance);
 
 impl RaceFinder {
-    pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<Upstreams>) -> RaceFinder {
+    pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<UpstreamSource>) -> RaceFinder {
         let local = Arc::clone(&finder.context.local);
         RaceFinder {
             public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
@@ -67,34 +67,34 @@ impl RaceFinder {
     }
 
     /// Returns both sides of a path for a client on this machine, if the path has two. This sends no request.
-    pub(crate) async fn sides_for_own(
+    pub(crate) async fn sources_for_own_client(
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-    ) -> Option<Sides> {
+    ) -> Option<RaceSources> {
         if !is_in_cluster(path) {
             return None;
         }
-        if self.is_of_upstream(cache, &path.info) {
+        if self.is_from_upstream(cache, &path.info) {
             return self.sides(cache, path, Arc::clone(&self.upstreams)).await;
         }
         let served = self.served_keys(cache, *path.info.path.hash(), path.info.nar_hash);
-        let keys = served.unwrap_or_else(|| self.public_caches.keys_of(&path.info));
-        let public_cache = self.public_caches.with_key(cache, keys).await?;
+        let keys = served.unwrap_or_else(|| self.public_caches.signing_keys_of(&path.info));
+        let public_cache = self.public_caches.open_for_keys(cache, keys).await?;
         self.sides(cache, path, public_cache).await
     }
 
     /// Returns both sides for a client whose nix.conf is unknown, so only upstreams can race. There is no race if a
     /// neighbour has compressed frames, which are better for that client than an uncompressed NAR.
-    pub(crate) async fn sides_for_other(
+    pub(crate) async fn sources_for_other_client(
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-    ) -> Option<Sides> {
-        if !is_in_cluster(path) || !self.is_of_upstream(cache, &path.info) {
+    ) -> Option<RaceSources> {
+        if !is_in_cluster(path) || !self.is_from_upstream(cache, &path.info) {
             return None;
         }
-        if path.nar.spec().file.is_some() && self.nearest(path).is_local() {
+        if path.nar.spec().file.is_some() && self.nearest_tier(path).is_local() {
             return None;
         }
         self.sides(cache, path, Arc::clone(&self.upstreams)).await
@@ -104,22 +104,22 @@ impl RaceFinder {
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-        public_cache: Arc<Upstreams>,
-    ) -> Option<Sides> {
+        public_cache: Arc<UpstreamSource>,
+    ) -> Option<RaceSources> {
         if self.is_barred(cache, &path.info).await {
             return None;
         }
-        let nearest = self.nearest(path);
+        let nearest = self.nearest_tier(path);
         let distance = if nearest.is_local() {
-            Distance::Near
+            HolderDistance::Near
         } else {
-            Distance::Far
+            HolderDistance::Far
         };
         let mut meters = self.meters.lock();
         let meter = meters
             .entry((public_cache.public_url().cloned(), distance))
-            .or_insert_with(|| Arc::new(Mutex::new(Meter::new(distance, Instant::now()))));
-        Some(Sides {
+            .or_insert_with(|| Arc::new(Mutex::new(SpeedMeter::new(distance, Instant::now()))));
+        Some(RaceSources {
             finder: Arc::clone(&self.finder),
             members: Arc::clone(&path.nar),
             is_in_bucket: path.origin == Origin::S3,
@@ -130,15 +130,15 @@ impl RaceFinder {
             spares_members: nearest == Tier::Paused,
             delegation: match distance {
                 // The delegate might be the very neighbour that is too slow.
-                Distance::Near => Delegation::Forbidden,
-                Distance::Far => Delegation::Allowed,
+                HolderDistance::Near => DelegationPolicy::Forbidden,
+                HolderDistance::Far => DelegationPolicy::Allowed,
             },
             meter: Arc::clone(meter),
         })
     }
 
     /// Returns the nearest holder's tier, or `Paused` if all are absent. The bucket is far, even through a neighbour.
-    fn nearest(&self, path: &RemotePath) -> Tier {
+    fn nearest_tier(&self, path: &RemotePath) -> Tier {
         if path.origin == Origin::S3 {
             return Tier::Origin;
         }
@@ -150,19 +150,19 @@ impl RaceFinder {
             .unwrap_or(Tier::Paused)
     }
 
-    fn is_of_upstream(&self, cache: &Cache, info: &PathInfo) -> bool {
+    fn is_from_upstream(&self, cache: &Cache, info: &PathInfo) -> bool {
         self.upstreams.has_any_for(cache) && is_upstream(&self.finder.context.local, cache, info)
     }
 
     /// Records that a client on this machine has got the narinfo of a path.
-    pub(crate) fn narinfo_served(&self, cache: &Cache, path: &RemotePath) {
+    pub(crate) fn on_narinfo_served(&self, cache: &Cache, path: &RemotePath) {
         if !is_in_cluster(path) {
             return;
         }
-        let keys = self.public_caches.keys_of(&path.info);
+        let keys = self.public_caches.signing_keys_of(&path.info);
         if !keys.is_empty() {
-            let build = (cache.serial, *path.info.path.hash(), path.info.nar_hash);
-            self.served.lock().keep(build, keys, 1, Instant::now());
+            let version = (cache.serial, *path.info.path.hash(), path.info.nar_hash);
+            self.served.lock().keep(version, keys, 1, Instant::now());
         }
     }
 
@@ -189,15 +189,15 @@ impl RaceFinder {
                     .finder
                     .find_announced(cache.settings.shared_as?, hash)
                     .await?;
-                self.public_caches.keys_of(&record.info)
+                self.public_caches.signing_keys_of(&record.info)
             }
         };
-        let public_cache = self.public_caches.with_key(cache, keys).await?;
+        let public_cache = self.public_caches.open_for_keys(cache, keys).await?;
         if self.is_hash_barred(cache, hash).await {
             return None;
         }
         let path = public_cache
-            .build(cache, hash, &query.nar, Delegation::Forbidden)
+            .find_version(cache, hash, &query.nar, DelegationPolicy::Forbidden)
             .await?;
         if self.is_barred(cache, &path.info).await {
             return None;

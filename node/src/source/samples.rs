@@ -17,10 +17,10 @@ use crate::download::error::DownloadError;
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
-use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 
-impl Source for SamplePaths {
-    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+impl PathSource for SamplePaths {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let (info, bytes) = self.find(cache, &hash)?;
             Some(RemotePath {
@@ -32,7 +32,7 @@ impl Source for SamplePaths {
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, _: SearchScope) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, _: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             let found = self.find_path(&query.cache, query.path?).await;
             found.filter(|found| found.info.nar_hash == query.nar)

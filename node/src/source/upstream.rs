@@ -25,13 +25,13 @@ use crate::cluster::slot::ClusterSlot;
 use crate::config::UpstreamConfig;
 use crate::local::Local;
 use crate::metrics::{Origin, UpstreamMetrics};
-use crate::source::upstream::delegate::Delegates;
-use crate::source::upstream::failover::Permits;
-use crate::source::upstream::lookup::Lookups;
-use crate::source::upstream::narinfo::Narinfo;
-use crate::source::upstream::server::{Upstream, fetch_priorities};
-use crate::source::upstream::transfer::{Delegation, UpstreamContext, UpstreamNar};
-use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::source::upstream::delegate::DelegateFinder;
+use crate::source::upstream::failover::DownloadPermits;
+use crate::source::upstream::lookup::NarinfoLookups;
+use crate::source::upstream::narinfo::RawNarinfo;
+use crate::source::upstream::server::{UpstreamServer, fetch_priorities};
+use crate::source::upstream::transfer::{DelegationPolicy, UpstreamContext, UpstreamNar};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) mod delegate;
@@ -43,27 +43,27 @@ mod server;
 pub(super) mod transfer;
 
 /// Finds paths at all upstreams for the resolver, or at one public cache for a race. Dropping it stops its lookups.
-pub(crate) struct Upstreams {
-    lookups: Arc<Lookups>,
+pub(crate) struct UpstreamSource {
+    lookups: Arc<NarinfoLookups>,
     context: Arc<UpstreamContext>,
     /// Limits the memory of the blobs (build logs and realisations) in flight, with one permit for each byte.
     blob_memory: Semaphore,
     _stop: DropGuard,
 }
 
-impl Source for Upstreams {
-    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+impl PathSource for UpstreamSource {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
-            let narinfo = self.lookups.path(cache, hash).await?;
-            Some(self.remote(cache, narinfo, Delegation::Allowed))
+            let narinfo = self.lookups.find_path(cache, hash).await?;
+            Some(self.remote(cache, narinfo, DelegationPolicy::Allowed))
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             match (scope, self.lookups.nar(&query.cache, &query.nar)) {
                 (SearchScope::Likely, Some(narinfo)) => {
-                    Some(self.remote(&query.cache, narinfo, Delegation::Allowed))
+                    Some(self.remote(&query.cache, narinfo, DelegationPolicy::Allowed))
                 }
                 (SearchScope::Likely, None) => self.path_with_nar(query).await,
                 (SearchScope::LastResort, _) => None,
@@ -73,7 +73,7 @@ impl Source for Upstreams {
 }
 
 /// A background worker that fetches the upstreams' priorities. A failure shows in that upstream's status, not here.
-pub(crate) struct PriorityFetcher(Arc<Lookups>);
+pub(crate) struct PriorityFetcher(Arc<NarinfoLookups>);
 
 impl Worker for PriorityFetcher {
     type Error = Infallible;
@@ -93,22 +93,22 @@ impl Worker for PriorityFetcher {
     }
 }
 
-impl Upstreams {
+impl UpstreamSource {
     /// `metrics` are in the order of the configured upstreams. This sends no request.
-    pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Upstreams {
-        let lookups = Arc::new(Lookups::new(
+    pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> UpstreamSource {
+        let lookups = Arc::new(NarinfoLookups::new(
             &local.config,
             local.config.upstreams.iter().cloned().zip(metrics),
         ));
-        let permits = || Permits::new(local.config.pull_through.downloads_max);
-        Upstreams {
+        let permits = || DownloadPermits::new(local.config.pull_through.downloads_max);
+        UpstreamSource {
             context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),
                 publisher: local.publisher.clone(),
                 delegates: ClusterSlot::default(),
-                direct: permits(),
-                delegated: permits(),
-                keeps: true,
+                direct_permits: permits(),
+                delegated_permits: permits(),
+                keeps_nars: true,
             }),
             blob_memory: Semaphore::new(BLOB_MEMORY_MAX),
             _stop: lookups.stop.clone().drop_guard(),
@@ -123,7 +123,7 @@ impl Upstreams {
         cache: &Cache,
         url: Url,
         public_keys: Vec<PublicKey>,
-    ) -> Upstreams {
+    ) -> UpstreamSource {
         let config = UpstreamConfig {
             url,
             public_keys,
@@ -137,7 +137,8 @@ impl Upstreams {
             connect_timeout: PUBLIC_CONNECT_TIMEOUT,
             timeout: PUBLIC_TIMEOUT,
         };
-        let mut lookups = Lookups::new(&local.config, [(config, UpstreamMetrics::default())]);
+        let mut lookups =
+            NarinfoLookups::new(&local.config, [(config, UpstreamMetrics::default())]);
         // No client waits for these lookups to get a narinfo, so a slow response is no reason for a pause.
         lookups.deadline = PUBLIC_TIMEOUT;
         for upstream in &mut lookups.upstreams {
@@ -145,14 +146,14 @@ impl Upstreams {
         }
         lookups.closing = self.lookups.closing.clone();
         let lookups = Arc::new(lookups);
-        Upstreams {
+        UpstreamSource {
             context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),
                 publisher: local.publisher.clone(),
                 delegates: ClusterSlot::default(),
-                direct: self.context.direct.clone(),
-                delegated: self.context.delegated.clone(),
-                keeps: false,
+                direct_permits: self.context.direct_permits.clone(),
+                delegated_permits: self.context.delegated_permits.clone(),
+                keeps_nars: false,
             }),
             blob_memory: Semaphore::new(BLOB_MEMORY_MAX),
             _stop: lookups.stop.clone().drop_guard(),
@@ -162,7 +163,7 @@ impl Upstreams {
 
     /// Returns the URL if this source is a public cache, or `None` for the configured upstreams.
     pub(crate) fn public_url(&self) -> Option<&Url> {
-        if self.context.keeps {
+        if self.context.keeps_nars {
             return None;
         }
         Some(&self.lookups.upstreams.first()?.root)
@@ -175,7 +176,7 @@ impl Upstreams {
     }
 
     /// Returns why the last request to a public cache has failed, if it has.
-    pub(crate) fn public_fault(&self) -> Option<String> {
+    pub(crate) fn public_cache_error(&self) -> Option<String> {
         self.public_url()?;
         let health = self.lookups.upstreams.first()?.health();
         health.failing_since.and(health.last_error.clone())
@@ -185,23 +186,28 @@ impl Upstreams {
         PriorityFetcher(Arc::clone(&self.lookups))
     }
 
-    pub(crate) fn set_delegates(&self, delegates: Option<Arc<Delegates>>) {
+    pub(crate) fn set_delegates(&self, delegates: Option<Arc<DelegateFinder>>) {
         self.context.delegates.set(delegates);
     }
 
     /// Finds the path that the query names, if an upstream has it with that NAR.
     pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Option<RemotePath> {
-        self.build(&query.cache, query.path?, &query.nar, Delegation::Allowed)
-            .await
+        self.find_version(
+            &query.cache,
+            query.path?,
+            &query.nar,
+            DelegationPolicy::Allowed,
+        )
+        .await
     }
 
     /// Finds a path with exactly this NAR, if an upstream has it.
-    pub(super) async fn build(
+    pub(super) async fn find_version(
         &self,
         cache: &Arc<Cache>,
         hash: StorePathHash,
         nar: &NarHash,
-        delegation: Delegation,
+        delegation: DelegationPolicy,
     ) -> Option<RemotePath> {
         let narinfo = match self.lookups.nar(cache, nar) {
             Some(known) if *known.info.path.hash() == hash => known,
@@ -213,9 +219,9 @@ impl Upstreams {
     /// Fetches a small object from the first of the cache's upstreams that has it, by priority.
     pub(crate) async fn blob(&self, cache: &Cache, key: &str, len_max: usize) -> Option<Bytes> {
         let all = &self.lookups.upstreams;
-        let mut upstreams: Vec<&Upstream> = self
+        let mut upstreams: Vec<&UpstreamServer> = self
             .lookups
-            .of(cache)
+            .upstreams_of(cache)
             .into_iter()
             .map(|at| &all[at])
             .collect();
@@ -235,8 +241,8 @@ impl Upstreams {
     fn remote(
         &self,
         cache: &Arc<Cache>,
-        narinfo: Arc<Narinfo>,
-        delegation: Delegation,
+        narinfo: Arc<RawNarinfo>,
+        delegation: DelegationPolicy,
     ) -> RemotePath {
         RemotePath {
             info: narinfo.info.clone(),
@@ -247,7 +253,7 @@ impl Upstreams {
     }
 
     pub(crate) fn has_any_for(&self, cache: &Cache) -> bool {
-        !self.lookups.of(cache).is_empty()
+        !self.lookups.upstreams_of(cache).is_empty()
     }
 
     /// Returns the status of each upstream, in configuration order.
@@ -270,7 +276,7 @@ impl Upstreams {
     }
 
     /// Sets the gauges and labels of the upstreams' metrics.
-    pub(crate) fn measure(&self, caches: &CacheRegistry) {
+    pub(crate) fn update_metrics(&self, caches: &CacheRegistry) {
         let all = &self.lookups.upstreams;
         for upstream in all {
             let health = upstream.health();

@@ -89,7 +89,7 @@ async fn a_job_stores_a_nar_on_request_although_a_client_began_its_download() {
     let cluster = site.job.cluster();
     let paths = cluster.paths();
     let record = Arc::new(cluster.view.path(site.wanted.cache, &site.hash).unwrap());
-    let nar = paths.nar(&site.job.cache("main"), Arc::clone(&record));
+    let nar = paths.nar_for_copy(&site.job.cache("main"), Arc::clone(&record));
     let client = paths.downloads.start_spooled(nar, Purpose::Client).unwrap();
     client.until_verified().await.unwrap();
 

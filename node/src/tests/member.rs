@@ -30,7 +30,7 @@ use crate::http::state::HttpServer;
 use crate::http::{nar, narinfo};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::source::chunks::holders::Holders;
+use crate::source::chunks::holders::HolderLookup;
 use crate::sys::clock::unix_now;
 use crate::testing::InProcessNode;
 use crate::tests::world::{Fetcher, available, import, path_info, until};
@@ -327,8 +327,8 @@ impl Member {
 /// Lists one node as the source of every NAR.
 struct Only(NodeId);
 
-impl Holders for Only {
-    fn of(&self, _: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+impl HolderLookup for Only {
+    fn holders_of(&self, _: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         vec![(self.0, Tier::Lan)]
     }
 

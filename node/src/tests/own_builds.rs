@@ -125,8 +125,8 @@ async fn until_server_is(
 async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() {
     let [laptop, colleague, server] = office(&[]).await;
     let paths = Arc::clone(server.cluster().paths());
-    let slots = paths.copies.available_permits() as u32;
-    let busy = paths.copies.acquire_many(slots).await.unwrap();
+    let slots = paths.copy_permits.available_permits() as u32;
+    let busy = paths.copy_permits.acquire_many(slots).await.unwrap();
     colleague.until_signer(laptop.cache_id("main")).await;
     colleague.publish("main", 1, noise("app", 1000)).await;
     let (app, _) = laptop.publish("main", 1, noise("app", 1000)).await;

@@ -149,7 +149,7 @@ async fn a_full_node_passes_nars_from_peers_through() {
     two.until_known(wanted.cache, &hash).await;
     let record = Arc::new(two.cluster().view.path(wanted.cache, &hash).unwrap());
     let paths = Arc::clone(two.cluster().paths());
-    let spec = paths.nar(&two.cache("main"), record).spec();
+    let spec = paths.nar_for_copy(&two.cache("main"), record).spec();
     assert!(!paths.downloads.can_keep(&spec).await);
     assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
     for (suffix, len) in [
@@ -176,7 +176,7 @@ async fn a_busy_node_lets_a_client_wait_and_never_answers_404() {
     busy.until_known(wanted.cache, &hash).await;
     let record = Arc::new(busy.cluster().view.path(wanted.cache, &hash).unwrap());
     let paths = Arc::clone(busy.cluster().paths());
-    let spec = paths.nar(&busy.cache("main"), record).spec();
+    let spec = paths.nar_for_copy(&busy.cache("main"), record).spec();
     let mut slow = Vec::new();
     while let Some(handle) =
         unconstrained(paths.downloads.start_pass_through(Arc::new(Stalled(spec)))).now_or_never()

@@ -46,7 +46,7 @@ use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
 use crate::provider::deltas::DeltaEncoder;
 use crate::service::cluster::Cluster;
 use crate::source::chunks::ChunkFetcher;
-use crate::source::chunks::holders::Holders;
+use crate::source::chunks::holders::HolderLookup;
 use crate::source::deltas::DeltaDecoder;
 
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -196,7 +196,7 @@ impl Fetcher {
         store: &Store,
         spool_dir: &Path,
         exchange: &Exchange,
-        holders: Arc<dyn Holders>,
+        holders: Arc<dyn HolderLookup>,
     ) -> (Fetcher, mpsc::Receiver<attic_p2p::provider::ProviderEvent>) {
         let (chunks, progress) = ChunkFetcher::new(exchange.clone(), None, holders);
         let downloads = Downloads::new(store.clone(), spool_dir.to_owned());
@@ -229,7 +229,7 @@ impl RemoteNar for Unpublished {
     }
 
     fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
-        self.0.transfer(self.1.clone())
+        self.0.new_transfer(self.1.clone())
     }
 }
 
@@ -352,13 +352,13 @@ impl ListedHolders {
     }
 }
 
-impl Holders for ListedHolders {
+impl HolderLookup for ListedHolders {
     fn tier(&self, node: &NodeId) -> Option<Tier> {
         let near = self.near.lock();
         near.contains(node).then_some(Tier::Lan)
     }
 
-    fn of(&self, wanted: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+    fn holders_of(&self, wanted: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         let nodes = self.nodes.lock();
         nodes.get(&wanted.nar).cloned().unwrap_or_default()
     }
@@ -367,7 +367,7 @@ impl Holders for ListedHolders {
         !self.is_strict.load(Ordering::Relaxed)
     }
 
-    fn base(
+    fn find_delta_base(
         self: Arc<Self>,
         _: AnnouncedNar,
         _: Arc<ChunkMap>,

@@ -32,7 +32,7 @@ use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::cluster::start::LogComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::spec::Purpose;
-use crate::source::cluster_path::ClusterPaths;
+use crate::source::cluster_path::PathFetcher;
 use crate::sys::recent::{Recent, recent};
 
 /// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the
@@ -40,7 +40,7 @@ use crate::sys::recent::{Recent, recent};
 pub(crate) struct PromiseResponder {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
-    paths: Arc<ClusterPaths>,
+    paths: Arc<PathFetcher>,
     tasks: ClusterTasks,
     state: Mutex<ResponderState>,
 }
@@ -93,7 +93,7 @@ impl Drop for CopyInProgress {
 impl PromiseResponder {
     pub(crate) fn new(
         owners: &LogComponents,
-        paths: Arc<ClusterPaths>,
+        paths: Arc<PathFetcher>,
         tasks: ClusterTasks,
     ) -> PromiseResponder {
         let state = ResponderState {
@@ -446,7 +446,7 @@ impl CopyInProgress {
 
     async fn check(self, cache: SharedCache, nar: NarHash) {
         let responder = Arc::clone(&self.responder);
-        let Ok(permit) = responder.paths.copies.acquire().await else {
+        let Ok(permit) = responder.paths.copy_permits.acquire().await else {
             return;
         };
         let checked = responder.blocking(move |responder| responder.check(&nar));
@@ -459,13 +459,13 @@ impl CopyInProgress {
 
     async fn fetch(self, cache: SharedCache, record: Arc<PathRecord>, begins: oneshot::Sender<()>) {
         let PromiseResponder { paths, state, .. } = &*self.responder;
-        let Ok(permit) = paths.copies.acquire().await else {
+        let Ok(permit) = paths.copy_permits.acquire().await else {
             return;
         };
         drop(begins);
         let hash = record.info.nar_hash;
         let holders = paths.finder.holders(&hash);
-        let nar = paths.nar(&cache, record);
+        let nar = paths.nar_for_copy(&cache, record);
         let has_capacity = paths.downloads.can_keep(&nar.spec()).await;
         // The handle keeps the path from being evicted until it is promised. A download logs its failure.
         if has_capacity

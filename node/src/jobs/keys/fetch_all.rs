@@ -8,12 +8,12 @@ use futures::{StreamExt, stream};
 
 use crate::caches::SharedCache;
 use crate::download::spec::Purpose;
-use crate::source::cluster_path::ClusterPaths;
+use crate::source::cluster_path::PathFetcher;
 use crate::sys::task::blocking;
 
 /// Downloads the paths that are not stored yet, and skips failures. Returns the paths that are stored afterwards.
 pub(crate) async fn fetch_all(
-    paths: &Arc<ClusterPaths>,
+    paths: &Arc<PathFetcher>,
     cache: &SharedCache,
     mut hashes: Vec<StorePathHash>,
 ) -> Vec<StorePathHash> {
@@ -31,7 +31,7 @@ pub(crate) async fn fetch_all(
     .await
 }
 
-async fn fetch(paths: &Arc<ClusterPaths>, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
+async fn fetch(paths: &Arc<PathFetcher>, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
     let store = paths.context.local.store.clone();
     let name = cache.name.clone();
     let stored = blocking(move || store.path(&name, &hash)).await.ok()?;
@@ -39,11 +39,11 @@ async fn fetch(paths: &Arc<ClusterPaths>, cache: &SharedCache, hash: StorePathHa
         return Some(());
     }
     let record = paths.finder.find_announced_or_query(cache.id, hash).await?;
-    let nar = paths.nar(cache, record);
+    let nar = paths.nar_for_copy(cache, record);
     if !paths.downloads.can_keep(&nar.spec()).await {
         return None;
     }
-    let _permit = paths.copies.acquire().await.ok()?;
+    let _permit = paths.copy_permits.acquire().await.ok()?;
     let handle = paths.downloads.start_spooled(nar, Purpose::Copy).ok()?;
     handle.until_stored().await.ok()
 }

@@ -76,7 +76,7 @@ pub(crate) async fn respond(
         }
         PeerQuery::Store(query) => {
             if query == StoreQuery::Changed {
-                cluster.sources.nix_stores.offer_changed(from);
+                cluster.sources.nix_stores.on_offer_changed(from);
             }
             PeerReply::Store(cluster.providers.nix_store.respond(from, query).await)
         }

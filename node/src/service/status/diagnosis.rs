@@ -23,7 +23,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
 use crate::service::push::servers::SERVER_WAIT;
-use crate::source::race::sides::Sides;
+use crate::source::race::sides::RaceSources;
 use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -302,12 +302,12 @@ async fn find_at_source(
     Some((served, path.origin))
 }
 
-async fn describe_public_cache(served: &mut ServedPath, sides: &Sides) {
+async fn describe_public_cache(served: &mut ServedPath, sides: &RaceSources) {
     let url = sides.public_cache.public_url().map(ToString::to_string);
     let public_cache = url.as_deref().unwrap_or(describe_origin(Origin::Upstream));
-    let found = timeout(TIMEOUT, sides.at_public_cache()).await;
+    let found = timeout(TIMEOUT, sides.find_at_public_cache()).await;
     // The narinfo may be a cached one, so a current fault takes precedence over finding it.
-    served.other_source_fault = match (sides.public_cache.public_fault(), found) {
+    served.other_source_fault = match (sides.public_cache.public_cache_error(), found) {
         (Some(fault), _) => Some(format!("the node cannot use {public_cache}: {fault}")),
         (None, Ok(None)) => Some(format!(
             "{public_cache} has signed it, but does not offer it"

@@ -17,7 +17,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::exchange::link::{ReceivedFrame, matches_entry};
 use crate::metrics::Origin;
-use crate::source::chunks::base::ChunkBase;
+use crate::source::chunks::base::ChunkDeltaBase;
 use crate::sys::task::blocking;
 
 /// A received frame that is not checked yet, with its sender and the request that it belongs to.
@@ -30,15 +30,16 @@ pub(super) struct UncheckedFrame {
 
 /// Passes the valid frames to the download, and returns the scheduler's events for all frames. Frames from `delegates`
 /// count as coming from the bucket, because those members read them there.
-pub(super) async fn accept(
+pub(super) async fn verify_frames(
     download: Arc<Download>,
     map: Arc<ChunkMap>,
-    base: Option<Arc<ChunkBase>>,
+    base: Option<Arc<ChunkDeltaBase>>,
     delegates: BTreeSet<NodeId>,
     arrivals: Vec<UncheckedFrame>,
 ) -> Result<Vec<FetchEvent>, DownloadError> {
     let is_tiny = download.is_tiny();
-    let check = move || accept_blocking(&download, &map, base.as_deref(), &delegates, arrivals);
+    let check =
+        move || verify_frames_blocking(&download, &map, base.as_deref(), &delegates, arrivals);
     if is_tiny {
         check()
     } else {
@@ -46,10 +47,10 @@ pub(super) async fn accept(
     }
 }
 
-fn accept_blocking(
+fn verify_frames_blocking(
     download: &Download,
     map: &ChunkMap,
-    base: Option<&ChunkBase>,
+    base: Option<&ChunkDeltaBase>,
     delegates: &BTreeSet<NodeId>,
     arrivals: Vec<UncheckedFrame>,
 ) -> Result<Vec<FetchEvent>, DownloadError> {
@@ -89,7 +90,7 @@ fn accept_blocking(
                 frame: Some(&decoded.frame),
             })?
         } else {
-            let Some(plain) = checked(&frame.bytes, entry) else {
+            let Some(plain) = decode_if_valid(&frame.bytes, entry) else {
                 events.push(FetchEvent::BadChunk { node });
                 continue;
             };
@@ -105,10 +106,10 @@ fn accept_blocking(
             chunk,
             delta_len: frame.is_delta.then_some(frame.bytes.len() as u32),
         });
-        for place in map.positions(chunk) {
-            blocks.push((place, block.clone()));
-            if place != chunk {
-                events.push(FetchEvent::ChunkStored { chunk: place });
+        for position in map.positions(chunk) {
+            blocks.push((position, block.clone()));
+            if position != chunk {
+                events.push(FetchEvent::ChunkStored { chunk: position });
             }
         }
     }
@@ -117,7 +118,7 @@ fn accept_blocking(
 }
 
 /// Returns the decompressed chunk if both the frame and the chunk match the manifest entry.
-fn checked(frame: &[u8], entry: &ManifestEntry) -> Option<Vec<u8>> {
+fn decode_if_valid(frame: &[u8], entry: &ManifestEntry) -> Option<Vec<u8>> {
     if !matches_entry(frame, entry) {
         return None;
     }

@@ -9,24 +9,24 @@ use attic_store::manifest::ManifestEntry;
 
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::link::matches_entry;
-use crate::source::deltas::{Decoded, DeltaDecoder};
+use crate::source::deltas::{DecodedDelta, DeltaDecoder};
 
 /// The base of one transfer, with the region that each chunk of the new NAR is compared against.
-pub(super) struct ChunkBase {
+pub(super) struct ChunkDeltaBase {
     decoder: DeltaDecoder,
     regions: Vec<BaseRegion>,
 }
 
-impl ChunkBase {
+impl ChunkDeltaBase {
     /// Chooses a region for each chunk. This blocks the thread.
-    pub(super) fn new(decoder: DeltaDecoder, map: &ChunkMap) -> ChunkBase {
+    pub(super) fn new(decoder: DeltaDecoder, map: &ChunkMap) -> ChunkDeltaBase {
         let regions = decoder.base.regions(map.manifest.chunks());
-        ChunkBase { decoder, regions }
+        ChunkDeltaBase { decoder, regions }
     }
 
     /// Returns the base and regions to name in a request for these chunks, or `None` if this peer may not use the base.
-    pub(super) fn offer(&self, peer: &NodeId, ranges: &[ChunkRange]) -> Option<BaseRegions> {
-        if !self.decoder.is_for(peer) {
+    pub(super) fn regions_for(&self, peer: &NodeId, ranges: &[ChunkRange]) -> Option<BaseRegions> {
+        if !self.decoder.may_offer_to(peer) {
             return None;
         }
         let chunks = ranges
@@ -45,7 +45,7 @@ impl ChunkBase {
         chunk: u32,
         entry: &ManifestEntry,
         delta: &[u8],
-    ) -> Option<Decoded> {
+    ) -> Option<DecodedDelta> {
         let region = self.regions[chunk as usize];
         self.decoder
             .decode(region, delta, entry.raw_len as usize, |decoded| {

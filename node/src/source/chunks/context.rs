@@ -11,21 +11,21 @@ use tokio_util::sync::CancellationToken;
 use crate::bucket::chunks::{BUCKET, BucketChunks};
 use crate::exchange::Exchange;
 use crate::exchange::link::{Call, Listener, Request};
-use crate::source::chunks::crowd::Crowds;
-use crate::source::chunks::holders::Holders;
+use crate::source::chunks::crowd::CrowdedHolders;
+use crate::source::chunks::holders::HolderLookup;
 
 /// The `ChunkFetcher` creates this once, and every transfer sends its requests through it.
-pub(super) struct ChunkContext {
+pub(super) struct ChunkTransferContext {
     pub(super) exchange: Exchange,
     pub(super) bucket: Option<Arc<BucketChunks>>,
     /// Tells which peers have a NAR.
-    pub(super) holders: Arc<dyn Holders>,
+    pub(super) holders: Arc<dyn HolderLookup>,
     /// The holders from which many neighbours have lately fetched the same NAR.
-    pub(super) crowds: Crowds,
+    pub(super) crowded_holders: CrowdedHolders,
     /// Tells the provider, which serves other members, which sections a transfer has or is fetching.
     pub(super) progress: mpsc::Sender<provider::ProviderEvent>,
     /// Wakes a transfer that has no open request, when a peer may have capacity for one.
-    pub(super) room: Notify,
+    pub(super) capacity_freed: Notify,
     pub(super) totals: Mutex<ChunkTotals>,
     pub(super) stop: CancellationToken,
 }
@@ -39,7 +39,7 @@ pub(crate) struct ChunkTotals {
     pub(crate) hedged: u64,
 }
 
-impl ChunkContext {
+impl ChunkTransferContext {
     /// Sends a request to a peer or the bucket without blocking. Returns `None` if the node cannot take requests now.
     pub(super) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
         if node == BUCKET {

@@ -15,19 +15,19 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::sys::recent::{Recent, recent};
 
 /// The holders that have lately had a crowd, for any NAR.
-pub(super) struct Crowds(Mutex<Recent<NodeId, ()>>);
+pub(super) struct CrowdedHolders(Mutex<Recent<NodeId, ()>>);
 
-impl Crowds {
-    pub(super) fn new() -> Crowds {
-        Crowds(Mutex::new(recent(CROWDED_FOR, CROWDED_MAX)))
+impl CrowdedHolders {
+    pub(super) fn new() -> CrowdedHolders {
+        CrowdedHolders(Mutex::new(recent(CROWDED_FOR, CROWDED_MAX)))
     }
 
-    pub(super) fn note(&self, holder: NodeId) {
+    pub(super) fn add(&self, holder: NodeId) {
         self.0.lock().keep(holder, (), 1, Instant::now());
     }
 
     /// Gives these holders the tier `Crowded`, if they are near and wired and the NAR is small.
-    pub(super) fn mark(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, Tier)]) {
+    pub(super) fn adjust_tiers(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, Tier)]) {
         let (_, len) = nar.file;
         if !SMALL_LEN.contains(&len) {
             return;

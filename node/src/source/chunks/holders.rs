@@ -25,9 +25,9 @@ use crate::source::deltas::DeltaDecoder;
 use crate::sys::task::blocking;
 
 /// A chunk transfer's view of the cluster. Its methods are called often, and do not block unless they say so.
-pub(crate) trait Holders: Send + Sync + 'static {
+pub(crate) trait HolderLookup: Send + Sync + 'static {
     /// Returns the connected holders of the NAR, and the bucket. A large cluster dials more holders until it has two.
-    fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
+    fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
 
     /// Returns the peers that may be downloading the NAR or have just done so, and that `holders` may not name.
     fn readers(&self, _nar: &AnnouncedNar, _holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
@@ -56,7 +56,7 @@ pub(crate) trait Holders: Send + Sync + 'static {
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
     /// Finds an older version of the NAR that both this node and one of `peers` have, as a base for deltas.
-    fn base(
+    fn find_delta_base(
         self: Arc<Self>,
         _nar: AnnouncedNar,
         _map: Arc<ChunkMap>,
@@ -80,7 +80,7 @@ pub(crate) struct ClusterHolders {
 }
 
 impl ClusterHolders {
-    fn reaches_bucket(&self) -> bool {
+    fn is_bucket_reachable(&self) -> bool {
         self.bucket
             .as_ref()
             .is_some_and(|bucket| bucket.is_reachable())
@@ -124,22 +124,22 @@ impl ClusterHolders {
         peers: Vec<NodeId>,
     ) -> Option<BaseCandidate> {
         let candidates = find_candidates(&self.context, nar.cache, &self.path_of(nar)?, peers);
-        let holds =
+        let has_nar =
             |peer, info: &PathInfo| self.context.view.holders(&info.nar_hash).contains(&peer);
-        let wanted: HashSet<ChunkId> = map.ids().into_iter().collect();
+        let chunk_ids: HashSet<ChunkId> = map.ids().into_iter().collect();
         let shared_chunks = |candidate: &BaseCandidate| {
             let Ok(Some(manifest)) = self.local.store.manifest(&candidate.info.nar_hash) else {
                 return 0;
             };
             let chunks = manifest.chunks().iter();
-            chunks.filter(|entry| wanted.contains(&entry.id)).count()
+            chunks.filter(|entry| chunk_ids.contains(&entry.id)).count()
         };
-        choose_base(candidates, nar.nar_size, holds, shared_chunks)
+        choose_base(candidates, nar.nar_size, has_nar, shared_chunks)
     }
 }
 
-impl Holders for ClusterHolders {
-    fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+impl HolderLookup for ClusterHolders {
+    fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         if self.context.network.is_dialing_on_demand() {
             // A second holder takes over if the first falls asleep.
             let (connected, others) = self
@@ -152,7 +152,7 @@ impl Holders for ClusterHolders {
         }
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
         self.rank_by_speed(&mut sources);
-        if self.reaches_bucket() {
+        if self.is_bucket_reachable() {
             sources.push((BUCKET, Tier::Origin));
         }
         sources
@@ -171,13 +171,13 @@ impl Holders for ClusterHolders {
         self.context.view.retain_readers(&mut nodes, nar.cache);
         rank(nar.nar.as_bytes(), nodes)
             .into_iter()
-            .take(READERS_MAX)
+            .take(DOWNLOADERS_MAX)
             .collect()
     }
 
     fn delegate(self: Arc<Self>, nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {
         Box::pin(async move {
-            if self.reaches_bucket() {
+            if self.is_bucket_reachable() {
                 return None;
             }
             self.context.find_bucket_delegate(&nar).await
@@ -208,7 +208,7 @@ impl Holders for ClusterHolders {
         }
     }
 
-    fn base(
+    fn find_delta_base(
         self: Arc<Self>,
         nar: AnnouncedNar,
         map: Arc<ChunkMap>,
@@ -227,4 +227,4 @@ impl Holders for ClusterHolders {
 }
 
 /// At most this many peers are queried in case they download the same NAR.
-const READERS_MAX: usize = 32;
+const DOWNLOADERS_MAX: usize = 32;

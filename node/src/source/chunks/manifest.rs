@@ -11,28 +11,28 @@ use crate::exchange::link::MANIFEST_PART_LEN_MIN;
 
 /// Collects the parts of a manifest from one peer, and checks the result against the announced manifest id.
 #[derive(Debug, Default)]
-pub(super) struct Parts {
+pub(super) struct ManifestAssembler {
     bytes: BytesMut,
     total: Option<u32>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Joined {
-    More,
-    Whole(Bytes),
+pub(super) enum AssemblyProgress {
+    Incomplete,
+    Complete(Bytes),
     /// The part violates the protocol, or the manifest is not the announced one.
-    Bad,
+    Invalid,
 }
 
-impl Parts {
+impl ManifestAssembler {
     /// Appends the next part. Memory grows with the bytes received, not the announced total.
-    pub(super) fn join(
+    pub(super) fn add_part(
         &mut self,
         announced: &AnnouncedNar,
         offset: u32,
         total: u32,
         part: &[u8],
-    ) -> Joined {
+    ) -> AssemblyProgress {
         let end = self.bytes.len() + part.len();
         let fits = *self.total.get_or_insert(total) == total
             && total as usize <= len_max(announced)
@@ -41,17 +41,17 @@ impl Parts {
             && (part.len() >= MANIFEST_PART_LEN_MIN || end == total as usize)
             && end <= total as usize;
         if !fits {
-            return Joined::Bad;
+            return AssemblyProgress::Invalid;
         }
         self.bytes.extend_from_slice(part);
         if end < total as usize {
-            return Joined::More;
+            return AssemblyProgress::Incomplete;
         }
-        let whole = std::mem::take(&mut self.bytes).freeze();
-        if ManifestId::of(&whole) == announced.manifest {
-            Joined::Whole(whole)
+        let encoded = std::mem::take(&mut self.bytes).freeze();
+        if ManifestId::of(&encoded) == announced.manifest {
+            AssemblyProgress::Complete(encoded)
         } else {
-            Joined::Bad
+            AssemblyProgress::Invalid
         }
     }
 
@@ -64,7 +64,7 @@ impl Parts {
 /// Decodes a manifest. Returns `None` if it does not describe the announced NAR.
 ///
 /// The bytes match the announced id, so a mismatch is the announcer's fault.
-pub(super) fn chunk_map(announced: &AnnouncedNar, encoded: Bytes) -> Option<ChunkMap> {
+pub(super) fn decode_chunk_map(announced: &AnnouncedNar, encoded: Bytes) -> Option<ChunkMap> {
     let manifest = Manifest::decode(&encoded).ok()?;
     let file = (*manifest.file_hash(), manifest.file_size());
     let is_announced = *manifest.nar_hash() == announced.nar
@@ -113,15 +113,21 @@ mod tests {
 
     #[test]
     fn parts_must_add_up_to_the_announced_manifest() {
-        let whole = vec![7; TOTAL as usize];
-        let announced = announced(&whole);
-        let (first, last) = whole.split_at(PART as usize);
-        let mut parts = Parts::default();
-        assert_eq!(parts.join(&announced, 0, TOTAL, first), Joined::More);
-        let joined = parts.join(&announced, PART, TOTAL, last);
-        assert_eq!(joined, Joined::Whole(Bytes::copy_from_slice(&whole)));
-        let other = Parts::default().join(&announced, 0, 500, &[8; 500]);
-        assert_eq!(other, Joined::Bad);
+        let encoded = vec![7; TOTAL as usize];
+        let announced = announced(&encoded);
+        let (first, last) = encoded.split_at(PART as usize);
+        let mut parts = ManifestAssembler::default();
+        assert_eq!(
+            parts.add_part(&announced, 0, TOTAL, first),
+            AssemblyProgress::Incomplete
+        );
+        let joined = parts.add_part(&announced, PART, TOTAL, last);
+        assert_eq!(
+            joined,
+            AssemblyProgress::Complete(Bytes::copy_from_slice(&encoded))
+        );
+        let other = ManifestAssembler::default().add_part(&announced, 0, 500, &[8; 500]);
+        assert_eq!(other, AssemblyProgress::Invalid);
     }
 
     #[test]
@@ -136,17 +142,18 @@ mod tests {
             (0, u32::MAX, PART),
             (0, 0, 1),
         ] {
-            let joined = Parts::default().join(&announced, offset, total, &part(len));
-            assert_eq!(joined, Joined::Bad, "{offset} {total} {len}");
+            let joined =
+                ManifestAssembler::default().add_part(&announced, offset, total, &part(len));
+            assert_eq!(joined, AssemblyProgress::Invalid, "{offset} {total} {len}");
         }
-        let mut parts = Parts::default();
+        let mut parts = ManifestAssembler::default();
         assert_eq!(
-            parts.join(&announced, 0, 3 * PART, &part(PART)),
-            Joined::More
+            parts.add_part(&announced, 0, 3 * PART, &part(PART)),
+            AssemblyProgress::Incomplete
         );
         assert_eq!(
-            parts.join(&announced, PART, 4 * PART, &part(PART)),
-            Joined::Bad
+            parts.add_part(&announced, PART, 4 * PART, &part(PART)),
+            AssemblyProgress::Invalid
         );
     }
 }

@@ -10,7 +10,7 @@ use attic_p2p::progress::RATE_SPAN;
 use tokio::time::Instant;
 
 use crate::exchange::link::{Call, Response, ResponseBody};
-use crate::source::chunks::manifest::Parts;
+use crate::source::chunks::manifest::ManifestAssembler;
 
 /// Tracks the open and refused requests for one manifest. The transfer sends the requests, at most one to each peer.
 pub(super) struct ManifestRequests {
@@ -24,13 +24,13 @@ pub(super) struct ManifestRequests {
     /// The time from which each peer that has refused may get another request.
     refused: BTreeMap<NodeId, Instant>,
     /// The most bytes that each peer has sent for one request.
-    furthest: BTreeMap<NodeId, usize>,
+    best_progress: BTreeMap<NodeId, usize>,
     next_request_at: Option<Instant>,
 }
 
 struct OpenRequest {
     request: Call,
-    parts: Parts,
+    parts: ManifestAssembler,
     /// The time of the request or of the last part.
     active_at: Instant,
 }
@@ -43,7 +43,7 @@ impl ManifestRequests {
             deferred_at: Instant::now(),
             open: BTreeMap::new(),
             refused: BTreeMap::new(),
-            furthest: BTreeMap::new(),
+            best_progress: BTreeMap::new(),
             next_request_at: None,
         }
     }
@@ -58,7 +58,7 @@ impl ManifestRequests {
 
     /// Returns whether to give up. That is so 5 s (`NO_SOURCE_AFTER`) after `deferred_at`, unless a peer still owes a
     /// reply over a link that delivers. It is always so 240 s (`WAIT_MAX`) after `progressed_at`.
-    pub(super) fn have_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         let is_awaited = |(node, open): (&NodeId, &OpenRequest)| {
             let since = match self.refused.get(node) {
                 None => self.deferred_at,
@@ -77,14 +77,14 @@ impl ManifestRequests {
 
     /// Returns whether to send a request to one more peer now. A stalled request stays open but does not count as
     /// active, or two stalled peers would hide every other holder.
-    pub(super) fn need_another(&self) -> bool {
+    pub(super) fn needs_another(&self) -> bool {
         let now = Instant::now();
         let active = self
             .open
             .values()
             .filter(|open| now < open.active_at + STALLED_AFTER);
-        let has_room = self.open.len() < OPEN_MAX && active.count() < ACTIVE_MAX;
-        self.open.is_empty() || (has_room && self.next_request_at <= Some(now))
+        let has_capacity = self.open.len() < OPEN_MAX && active.count() < ACTIVE_MAX;
+        self.open.is_empty() || (has_capacity && self.next_request_at <= Some(now))
     }
 
     /// Returns the peer of the lowest rank that may get a request. Peers of equal rank take turns.
@@ -101,7 +101,7 @@ impl ManifestRequests {
         let now = Instant::now();
         let open = OpenRequest {
             request,
-            parts: Parts::default(),
+            parts: ManifestAssembler::default(),
             active_at: now,
         };
         self.open.insert(node, open);
@@ -109,14 +109,14 @@ impl ManifestRequests {
     }
 
     /// Records a reply, and returns the assembler that it belongs to, or `None` if it is for another request.
-    pub(super) fn parts_for(&mut self, response: &Response) -> Option<&mut Parts> {
+    pub(super) fn parts_for(&mut self, response: &Response) -> Option<&mut ManifestAssembler> {
         let open = self
             .open
             .get_mut(&response.node)
             .filter(|open| open.request.id == response.call)?;
         open.active_at = Instant::now();
         if matches!(response.body, ResponseBody::Busy(_))
-            && !self.furthest.contains_key(&response.node)
+            && !self.best_progress.contains_key(&response.node)
         {
             self.deferred_at = open.active_at;
         }
@@ -124,11 +124,11 @@ impl ManifestRequests {
     }
 
     /// Records a part of the manifest. A peer that starts over again and again makes no progress.
-    pub(super) fn note_part(&mut self, node: NodeId) {
+    pub(super) fn record_part(&mut self, node: NodeId) {
         let len = self.open.get(&node).map_or(0, |open| open.parts.len());
-        let furthest = self.furthest.entry(node).or_default();
-        if len > *furthest {
-            *furthest = len;
+        let best_progress = self.best_progress.entry(node).or_default();
+        if len > *best_progress {
+            *best_progress = len;
             self.progressed_at = Instant::now();
             self.deferred_at = self.progressed_at;
         }
@@ -147,7 +147,7 @@ impl ManifestRequests {
     }
 
     /// Ends a peer's request. The peer gets no new request within `retry`.
-    pub(super) fn refuse(&mut self, node: NodeId, retry: Duration) {
+    pub(super) fn record_refusal(&mut self, node: NodeId, retry: Duration) {
         self.open.remove(&node);
         self.refused.insert(node, Instant::now() + retry);
     }

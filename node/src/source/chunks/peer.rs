@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::exchange::link::Call;
 
-pub(super) struct Peer {
+pub(super) struct TransferPeer {
     /// The peer's distance, where less is nearer. [`Tier::Origin`] is the bucket.
     pub(super) tier: Tier,
     /// Whether the peer is known to have the complete NAR.
@@ -26,51 +26,51 @@ pub(super) struct Peer {
     is_downloader: bool,
     pub(super) query: Call,
     /// Whether any reply to `query` has arrived, if only the names of other downloaders.
-    pub(super) is_answered: bool,
+    pub(super) has_replied: bool,
     /// The sections that the peer has, or `None` until it reports them.
     pub(super) have: Option<Have>,
     /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
-    scheduler_view: SchedulerView,
+    scheduler_sync: SchedulerSyncState,
     /// The sections that the peer is fetching from a far source. They are kept here until the scheduler is told.
     intent: Option<Vec<u32>>,
     link: PeerLink,
-    asked_at: Instant,
+    queried_at: Instant,
 }
 
 /// Whether the scheduler has a peer's latest `tier` and `have`.
 #[derive(PartialEq)]
-enum SchedulerView {
+enum SchedulerSyncState {
     Stale,
     Current,
 }
 
-impl Peer {
-    pub(super) fn new(tier: Tier, query: Call, link: PeerLink) -> Peer {
-        Peer {
+impl TransferPeer {
+    pub(super) fn new(tier: Tier, query: Call, link: PeerLink) -> TransferPeer {
+        TransferPeer {
             tier,
             is_holder: false,
             is_downloader: false,
             query,
-            is_answered: false,
+            has_replied: false,
             have: None,
             has_lost_chunk: false,
-            scheduler_view: SchedulerView::Stale,
+            scheduler_sync: SchedulerSyncState::Stale,
             intent: None,
             link,
-            asked_at: Instant::now(),
+            queried_at: Instant::now(),
         }
     }
 
     pub(super) fn set_tier(&mut self, tier: Tier) {
         if std::mem::replace(&mut self.tier, tier) != tier {
-            self.scheduler_view = SchedulerView::Stale;
+            self.scheduler_sync = SchedulerSyncState::Stale;
         }
     }
 
     pub(super) fn set_have(&mut self, have: Have) {
         self.have = Some(have);
-        self.scheduler_view = SchedulerView::Stale;
+        self.scheduler_sync = SchedulerSyncState::Stale;
     }
 
     pub(super) fn set_intent(&mut self, sections: Vec<u32>) {
@@ -87,51 +87,51 @@ impl Peer {
     /// The scheduler forgets a peer that has nothing, and so has to be told of it again.
     fn expect_chunks(&mut self) {
         if self.have == Some(Have::Nothing) {
-            self.scheduler_view = SchedulerView::Stale;
+            self.scheduler_sync = SchedulerSyncState::Stale;
         }
     }
 
-    pub(super) fn has_news(&self) -> bool {
+    pub(super) fn has_updates(&self) -> bool {
         self.have.is_some()
-            && (self.scheduler_view == SchedulerView::Stale || self.intent.is_some())
+            && (self.scheduler_sync == SchedulerSyncState::Stale || self.intent.is_some())
     }
 
     /// Returns the events that update the scheduler of a NAR with `len` sections. A neighbour that `shares_work` or has
     /// an intent is a source even before it has the manifest.
-    pub(super) fn take_news(
+    pub(super) fn take_updates(
         &mut self,
         node: NodeId,
         len: u32,
         shares_work: bool,
     ) -> Vec<FetchEvent> {
-        let mut news = Vec::new();
-        if self.scheduler_view == SchedulerView::Stale
+        let mut events = Vec::new();
+        if self.scheduler_sync == SchedulerSyncState::Stale
             && let Some(mut have) = self.have.clone()
         {
             if have == Have::Nothing && (shares_work || self.intent.is_some()) {
                 have = Have::Partial(SectionSet::empty(len));
             }
             let tier = self.tier;
-            news.push(FetchEvent::SourceAnnounced { node, tier, have });
-            self.scheduler_view = SchedulerView::Current;
+            events.push(FetchEvent::SourceAnnounced { node, tier, have });
+            self.scheduler_sync = SchedulerSyncState::Current;
         }
         if let Some(sections) = self.intent.take() {
-            news.push(FetchEvent::Intent { node, sections });
+            events.push(FetchEvent::Intent { node, sections });
         }
-        news
+        events
     }
 
     /// Returns whether this peer's reply is worth waiting for before a source of `tier` is used.
-    pub(super) fn holds_back(&self, tier: Tier) -> bool {
+    pub(super) fn is_blocking(&self, tier: Tier) -> bool {
         if self.have.is_some() || self.tier >= tier || !tier.is_far() {
             return false;
         }
-        let patience = if self.is_holder || self.is_downloader {
+        let timeout = if self.is_holder || self.is_downloader {
             STALLED_AFTER
         } else {
-            GUESS_PATIENCE
+            GUESS_TIMEOUT
         };
-        self.asked_at.elapsed() < HOLD_BACK_MAX && !self.link.is_stalled(self.asked_at, patience)
+        self.queried_at.elapsed() < BLOCKING_MAX && !self.link.is_stalled(self.queried_at, timeout)
     }
 
     /// Returns whether this is a holder whose reply is queued behind other data on a live link.
@@ -139,7 +139,7 @@ impl Peer {
         self.is_holder
             && self.have.is_none()
             && self.tier != Tier::Origin
-            && self.asked_at.elapsed() < WAIT_MAX
+            && self.queried_at.elapsed() < WAIT_MAX
             && !self.is_silent()
     }
 
@@ -147,17 +147,17 @@ impl Peer {
         self.have != Some(Have::Nothing) && !self.is_silent()
     }
 
-    pub(super) fn lacks_chunks(&self) -> bool {
+    pub(super) fn is_missing_chunks(&self) -> bool {
         self.has_lost_chunk || matches!(self.have, Some(Have::Nothing | Have::Partial(_)))
     }
 
     fn is_silent(&self) -> bool {
-        self.link.is_stalled(self.asked_at, STALLED_AFTER)
+        self.link.is_stalled(self.queried_at, STALLED_AFTER)
     }
 
     /// Returns whether the peer has chunks, and its link carries more than short replies, to any download.
     pub(super) fn is_delivering(&self) -> bool {
-        let is_alive = self.link.has_delivered_since(self.asked_at) && !self.is_silent();
+        let is_alive = self.link.has_delivered_since(self.queried_at) && !self.is_silent();
         self.has_chunks() && (is_alive || self.tier == Tier::Origin)
     }
 
@@ -174,6 +174,6 @@ impl Peer {
 }
 
 /// Limits the wait for a peer that is not known to have or download the NAR. It overlaps the wait for the manifest.
-const GUESS_PATIENCE: Duration = Duration::from_millis(300);
+const GUESS_TIMEOUT: Duration = Duration::from_millis(300);
 /// This is below the 5 s after which a download without a source fails.
-const HOLD_BACK_MAX: Duration = Duration::from_secs(3);
+const BLOCKING_MAX: Duration = Duration::from_secs(3);

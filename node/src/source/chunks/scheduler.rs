@@ -17,17 +17,17 @@ use crate::download::chunk_map::ChunkMap;
 use crate::exchange::BanCause;
 use crate::exchange::link::{Call, CallId, Listener, Request, Response, ResponseBody};
 use crate::source::chunks::arrival::UncheckedFrame;
-use crate::source::chunks::base::ChunkBase;
-use crate::source::chunks::context::ChunkContext;
+use crate::source::chunks::base::ChunkDeltaBase;
+use crate::source::chunks::context::ChunkTransferContext;
 use crate::sys::random::random;
 
 /// Requests the chunks of one NAR. Its transfer feeds it events, and drains `arrivals`, `gained` and `intent`.
-pub(super) struct Scheduler {
+pub(super) struct ChunkScheduler {
     download: Arc<Download>,
     object: NarObject,
     pub(super) map: Arc<ChunkMap>,
-    pub(super) base: Option<Arc<ChunkBase>>,
-    context: Arc<ChunkContext>,
+    pub(super) base: Option<Arc<ChunkDeltaBase>>,
+    context: Arc<ChunkTransferContext>,
     listener: Listener,
     pub(super) fetch: FetchScheduler,
     /// The open requests, each with the number of chunks that are still to come.
@@ -41,20 +41,20 @@ pub(super) struct Scheduler {
     /// The sections on their way from a far source, until the transfer has reported them to the neighbours.
     pub(super) intent: Option<Vec<u32>>,
     /// Whether the scheduler needs more sources.
-    pub(super) searching: bool,
+    pub(super) needs_sources: bool,
     /// Chunks before this index are no longer needed.
-    passed: u32,
+    skipped_until: u32,
     pub(super) outcome: Option<Result<(), FetchError>>,
 }
 
-impl Scheduler {
+impl ChunkScheduler {
     pub(super) fn new(
         download: Arc<Download>,
         object: NarObject,
         map: Arc<ChunkMap>,
-        context: Arc<ChunkContext>,
+        context: Arc<ChunkTransferContext>,
         listener: Listener,
-    ) -> Scheduler {
+    ) -> ChunkScheduler {
         let options = FetchOptions {
             me: context.exchange.me(),
             nar: object.nar,
@@ -68,7 +68,7 @@ impl Scheduler {
             seed: u64::from_be_bytes(random()),
         };
         let fetch = FetchScheduler::new(context.exchange.with_peers(|now, _| now), options);
-        Scheduler {
+        ChunkScheduler {
             download,
             object,
             map,
@@ -81,8 +81,8 @@ impl Scheduler {
             arrivals: VecDeque::new(),
             gained: Vec::new(),
             intent: None,
-            searching: false,
-            passed: 0,
+            needs_sources: false,
+            skipped_until: 0,
             outcome: None,
         }
     }
@@ -94,16 +94,16 @@ impl Scheduler {
     }
 
     /// Adds chunks that are already in the store to the download, so that they are not requested.
-    pub(super) fn hold(&mut self, chunks: Vec<u32>) {
+    pub(super) fn add_stored_chunks(&mut self, chunks: Vec<u32>) {
         let before = self.fetch.stored().clone();
         self.fetch.mark_stored(chunks.iter().copied());
         let blocks = chunks
             .into_iter()
             .map(|chunk| (chunk, Block::stored(self.map.entry(chunk))));
         self.download.put_chunks(&self.map, blocks);
-        let held = self.fetch.stored().iter();
+        let present = self.fetch.stored().iter();
         self.gained
-            .extend(held.filter(|section| !before.contains(*section)));
+            .extend(present.filter(|section| !before.contains(*section)));
 
         if self.fetch.stored().is_full() {
             self.outcome = Some(Ok(()));
@@ -117,28 +117,28 @@ impl Scheduler {
         wake.saturating_sub(now)
     }
 
-    pub(super) fn readers_moved(&mut self) {
+    pub(super) fn follow_readers(&mut self) {
         let urgency = self.download.urgency();
         if urgency != self.fetch.urgency() {
             self.step(FetchEvent::Urgency(urgency));
         }
         let chunk = self.download.first_needed_chunk();
-        if self.download.is_pass_through() && chunk > self.passed {
+        if self.download.is_pass_through() && chunk > self.skipped_until {
             // The only reader is past these chunks.
-            self.fetch.mark_stored(self.passed..chunk);
-            self.passed = chunk;
+            self.fetch.mark_stored(self.skipped_until..chunk);
+            self.skipped_until = chunk;
         }
         self.step(FetchEvent::ReaderMoved { chunk });
     }
 
     /// Handles a reply to a chunk request, and ignores other replies.
-    pub(super) fn response(&mut self, Response { node, call, body }: Response) {
+    pub(super) fn on_reply(&mut self, Response { node, call, body }: Response) {
         let Some(&request) = self.calls.get(&call) else {
             return;
         };
         match body {
             ResponseBody::Chunk { chunk, bytes } => {
-                self.answered(request);
+                self.count_reply(request);
                 self.arrivals.push_back(UncheckedFrame {
                     node,
                     request,
@@ -147,7 +147,7 @@ impl Scheduler {
                 });
             }
             ResponseBody::Busy(retry) => {
-                self.ended(request);
+                self.end_request(request);
                 self.step(FetchEvent::Busy {
                     node,
                     request,
@@ -156,8 +156,8 @@ impl Scheduler {
             }
             ResponseBody::NotFound(chunk) => {
                 match chunk {
-                    Some(_) => self.answered(request),
-                    None => self.ended(request),
+                    Some(_) => self.count_reply(request),
+                    None => self.end_request(request),
                 }
                 self.step(FetchEvent::NotFound {
                     node,
@@ -166,11 +166,11 @@ impl Scheduler {
                 });
             }
             ResponseBody::Error => {
-                self.ended(request);
+                self.end_request(request);
                 self.step(FetchEvent::Error { node, request });
             }
             // The source's `Have` query reports the disconnect too.
-            ResponseBody::Gone => self.ended(request),
+            ResponseBody::Gone => self.end_request(request),
             ResponseBody::Have(_)
             | ResponseBody::Gained(_)
             | ResponseBody::Intent(_)
@@ -180,13 +180,13 @@ impl Scheduler {
     }
 
     /// Handles the events that checking a batch of frames has produced.
-    pub(super) fn checked(&mut self, events: Vec<FetchEvent>) {
+    pub(super) fn on_frames_checked(&mut self, events: Vec<FetchEvent>) {
         for event in events {
             self.step(event);
         }
         // The first chunk that a reader needs may have changed.
-        self.readers_moved();
-        self.context.room.notify_one();
+        self.follow_readers();
+        self.context.capacity_freed.notify_one();
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -194,23 +194,23 @@ impl Scheduler {
     }
 
     /// Tries to send a request. If a peer had capacity for it, the next idle transfer may try too.
-    pub(super) fn room_freed(&mut self) {
-        self.readers_moved();
+    pub(super) fn on_capacity_freed(&mut self) {
+        self.follow_readers();
         if !self.is_idle() {
-            self.context.room.notify_one();
+            self.context.capacity_freed.notify_one();
         }
     }
 
     /// Counts the reply for one chunk of a request, and ends the request after its last chunk.
-    fn answered(&mut self, request: RequestId) {
+    fn count_reply(&mut self, request: RequestId) {
         match self.requests.get_mut(&request) {
             Some((_, left)) if *left > 1 => *left -= 1,
-            _ => self.ended(request),
+            _ => self.end_request(request),
         }
     }
 
     /// Forgets a request that gets no more replies.
-    fn ended(&mut self, request: RequestId) {
+    fn end_request(&mut self, request: RequestId) {
         if let Some((call, _)) = self.requests.remove(&request) {
             self.calls.remove(&call.id);
         }
@@ -226,13 +226,13 @@ impl Scheduler {
             let handle = |now, peers: &mut _| self.fetch.handle(now, event, peers);
             for action in self.context.exchange.with_peers(handle) {
                 tracing::trace!(nar = %self.object.nar, ?action);
-                events.extend(self.act(action));
+                events.extend(self.perform(action));
             }
         }
     }
 
     /// Performs an action. Returns an immediate failure as an event.
-    fn act(&mut self, action: FetchAction) -> Option<FetchEvent> {
+    fn perform(&mut self, action: FetchAction) -> Option<FetchEvent> {
         match action {
             FetchAction::Request {
                 node,
@@ -247,7 +247,7 @@ impl Scheduler {
                     .filter(|_| self.context.exchange.is_slow(&node));
                 let chunks = Request::Chunks {
                     object: self.object,
-                    base: base.and_then(|base| base.offer(&node, &ranges)),
+                    base: base.and_then(|base| base.regions_for(&node, &ranges)),
                     ranges,
                     priority: match self.fetch.urgency() {
                         DownloadUrgency::Client | DownloadUrgency::Ahead => RequestPriority::Client,
@@ -267,7 +267,7 @@ impl Scheduler {
                     && let Some((&oldest, _)) = self
                         .calls
                         .iter()
-                        .find(|(_, of)| !self.requests.contains_key(of))
+                        .find(|(_, id)| !self.requests.contains_key(id))
                 {
                     self.calls.remove(&oldest);
                 }
@@ -282,7 +282,7 @@ impl Scheduler {
             },
             FetchAction::SectionComplete { section } => self.gained.push(section),
             FetchAction::Intent { sections } => self.intent = Some(sections),
-            FetchAction::FindSources => self.searching = true,
+            FetchAction::FindSources => self.needs_sources = true,
             FetchAction::Done => self.outcome = Some(Ok(())),
             FetchAction::Failed(error) => self.outcome = Some(Err(error)),
         }
@@ -290,7 +290,7 @@ impl Scheduler {
     }
 }
 
-impl Drop for Scheduler {
+impl Drop for ChunkScheduler {
     /// Releases the in-flight counts in the peer table. Requests cancel themselves on drop.
     fn drop(&mut self) {
         let stats = self.fetch.stats();

@@ -24,21 +24,21 @@ use crate::download::remote::NarTransfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
-use crate::source::chunks::arrival::accept;
-use crate::source::chunks::base::ChunkBase;
-use crate::source::chunks::context::ChunkContext;
-use crate::source::chunks::manifest::{Joined, Parts, chunk_map};
+use crate::source::chunks::arrival::verify_frames;
+use crate::source::chunks::base::ChunkDeltaBase;
+use crate::source::chunks::context::ChunkTransferContext;
+use crate::source::chunks::manifest::{AssemblyProgress, ManifestAssembler, decode_chunk_map};
 use crate::source::chunks::manifest_requests::{ManifestRequests, NEXT_REQUEST_AFTER};
-use crate::source::chunks::peer::Peer;
-use crate::source::chunks::scheduler::Scheduler;
+use crate::source::chunks::peer::TransferPeer;
+use crate::source::chunks::scheduler::ChunkScheduler;
 use crate::sys::task::{blocking, joined};
 
 mod search;
-mod whole;
+mod small_nar;
 
 /// Fetches an announced NAR from peers and the bucket. Only chunks that match the manifest reach the download.
 pub(super) struct ChunkTransfer {
-    pub(super) context: Arc<ChunkContext>,
+    pub(super) context: Arc<ChunkTransferContext>,
     pub(super) nar: AnnouncedNar,
 }
 
@@ -48,7 +48,7 @@ impl NarTransfer for ChunkTransfer {
         download: &'a Arc<Download>,
     ) -> BoxFuture<'a, Result<(), DownloadError>> {
         let (listener, inbox) = mpsc::channel(INBOX_MAX);
-        let session = ChunkSession {
+        let session = RunningChunkTransfer {
             context: Arc::clone(&self.context),
             nar: self.nar.clone(),
             download: Arc::clone(download),
@@ -64,7 +64,7 @@ impl NarTransfer for ChunkTransfer {
             delegate_search: JoinSet::new(),
             delegates: BTreeSet::new(),
             repeated_queries: 0,
-            reuses: false,
+            may_reuse: false,
             has_searched_nix_store: false,
             has_sought_base: false,
             is_reported: false,
@@ -78,15 +78,15 @@ impl NarTransfer for ChunkTransfer {
 }
 
 /// The state of one run of a [`ChunkTransfer`]. All replies arrive in `inbox`, and one loop handles them.
-struct ChunkSession {
-    context: Arc<ChunkContext>,
+struct RunningChunkTransfer {
+    context: Arc<ChunkTransferContext>,
     nar: AnnouncedNar,
     download: Arc<Download>,
     listener: Listener,
     inbox: mpsc::Receiver<Response>,
     holders_changed: EventSubscription,
     download_changed: DownloadChanges,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, TransferPeer>,
     /// The peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
     /// The holders whose stream broke and that have not replied since, each with the time of the break.
@@ -101,7 +101,7 @@ struct ChunkSession {
     /// How often a delegate was queried again for the sections (runs of chunks) that it has.
     repeated_queries: u32,
     /// Whether local chunks and the bucket may be used.
-    reuses: bool,
+    may_reuse: bool,
     has_searched_nix_store: bool,
     has_sought_base: bool,
     /// Whether the provider knows of this transfer.
@@ -110,25 +110,25 @@ struct ChunkSession {
     batch: JoinSet<Result<Vec<FetchEvent>, DownloadError>>,
 }
 
-impl ChunkSession {
+impl RunningChunkTransfer {
     async fn run(mut self) -> Result<(), DownloadError> {
         let holders = Arc::clone(&self.context.holders);
         let nar = self.nar.clone();
-        self.reuses = holders.may_reuse_all() || blocking(move || holders.may_reuse(&nar)).await;
-        let (mut map, rest) = self.find_manifest().await?;
+        self.may_reuse = holders.may_reuse_all() || blocking(move || holders.may_reuse(&nar)).await;
+        let (mut map, small_nar_request) = self.find_manifest().await?;
         if self.download.is_pass_through() {
             // A duplicate chunk may occur much later, and its frame would have to stay in memory.
             map.duplicates.clear();
         }
         let map = Arc::new(map);
         self.download.set_chunk_map(Arc::clone(&map));
-        if let Some((node, call)) = rest {
-            if self.receive_whole(node, call, &map).await? {
+        if let Some((node, call)) = small_nar_request {
+            if self.receive_small_nar(node, call, &map).await? {
                 return Ok(());
             }
             self.find_peers();
         }
-        let mut scheduler = Scheduler::new(
+        let mut scheduler = ChunkScheduler::new(
             Arc::clone(&self.download),
             self.nar.object(),
             map,
@@ -143,9 +143,9 @@ impl ChunkSession {
     /// brought the manifest, if the chunks follow on that same request.
     async fn find_manifest(&mut self) -> Result<(ChunkMap, Option<(NodeId, Call)>), DownloadError> {
         let mut requests = ManifestRequests::new(self.context.exchange.links().clone());
-        let whole_call = self.request_whole(&mut requests);
+        let small_nar_call = self.request_small_nar(&mut requests);
         loop {
-            if requests.need_another() {
+            if requests.needs_another() {
                 if !self.has_searched {
                     self.find_peers();
                 }
@@ -154,24 +154,24 @@ impl ChunkSession {
             if self.is_resuming() {
                 requests.defer();
             }
-            if requests.have_failed() {
+            if requests.has_failed() {
                 return Err(DownloadError::unavailable(FetchError::NoSource));
             }
             tokio::select! {
                 Some(response) = self.inbox.recv() => {
                     let node = response.node;
                     let Some(parts) = requests.parts_for(&response) else {
-                        self.handle(response, None);
+                        self.on_reply(response, None);
                         continue;
                     };
                     match self.part(parts, response) {
                         Ok(Some(encoded)) => {
-                            let map = chunk_map(&self.nar, encoded).ok_or(DownloadError::WrongManifest)?;
-                            let rest = requests.into_call(node).filter(|call| Some(call.id) == whole_call);
-                            return Ok((map, rest.map(|call| (node, call))));
+                            let map = decode_chunk_map(&self.nar, encoded).ok_or(DownloadError::WrongManifest)?;
+                            let small_nar_request = requests.into_call(node).filter(|call| Some(call.id) == small_nar_call);
+                            return Ok((map, small_nar_request.map(|call| (node, call))));
                         }
-                        Ok(None) => requests.note_part(node),
-                        Err(retry) => requests.refuse(node, retry),
+                        Ok(None) => requests.record_part(node),
+                        Err(retry) => requests.record_refusal(node, retry),
                     }
                 }
                 Some(found) = self.delegate_search.join_next() => self.add_delegate(joined(found)),
@@ -198,7 +198,7 @@ impl ChunkSession {
             .iter()
             .filter(|(_, peer)| peer.is_holder || peer.have != Some(Have::Nothing))
             .filter(|(node, peer)| {
-                !is_queued || (peer.is_answered && is_idle(*node) && !self.is_held_back(peer))
+                !is_queued || (peer.has_replied && is_idle(*node) && !self.is_blocked(peer))
             })
             .map(|(node, peer)| (*node, peer.manifest_rank()));
         let request = Request::Manifest(self.nar.object());
@@ -211,35 +211,42 @@ impl ChunkSession {
 
     /// Handles a reply to a manifest request, and returns the manifest once it is complete. The error is the time after
     /// which the peer may get another request.
-    fn part(&self, parts: &mut Parts, response: Response) -> Result<Option<Bytes>, Duration> {
+    fn part(
+        &self,
+        parts: &mut ManifestAssembler,
+        response: Response,
+    ) -> Result<Option<Bytes>, Duration> {
         match response.body {
             ResponseBody::Manifest {
                 offset,
                 total,
                 bytes,
-            } => match parts.join(&self.nar, offset, total, &bytes) {
-                Joined::More => Ok(None),
-                Joined::Whole(whole) => Ok(Some(whole)),
-                Joined::Bad => {
+            } => match parts.add_part(&self.nar, offset, total, &bytes) {
+                AssemblyProgress::Incomplete => Ok(None),
+                AssemblyProgress::Complete(encoded) => Ok(Some(encoded)),
+                AssemblyProgress::Invalid => {
                     let why = "sent a manifest that does not match the request";
                     let exchange = &self.context.exchange;
                     exchange.ban(response.node, BanCause::WrongBytes, why);
-                    Err(RETRY_AFTER_NOTHING)
+                    Err(RETRY_AFTER_FAILURE)
                 }
             },
             ResponseBody::Busy(retry) => Err(retry),
-            _ => Err(RETRY_AFTER_NOTHING),
+            _ => Err(RETRY_AFTER_FAILURE),
         }
     }
 
     /// Reuses the chunks that the store already has. If the NAR is damaged, each chunk is verified, because more than
     /// one may be corrupt.
-    async fn reuse_local_chunks(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
-        if !self.reuses {
+    async fn reuse_local_chunks(
+        &mut self,
+        scheduler: &mut ChunkScheduler,
+    ) -> Result<(), DownloadError> {
+        if !self.may_reuse {
             return Ok(());
         }
         let map = Arc::clone(&scheduler.map);
-        let wanted = scheduler.missing_chunks();
+        let missing = scheduler.missing_chunks();
         let download = Arc::clone(&self.download);
         let nar = self.nar.clone();
         let holders = Arc::clone(&self.context.holders);
@@ -247,13 +254,13 @@ impl ChunkSession {
         self.has_searched_nix_store |= searches_nix_store;
         let find = move || -> Result<Vec<u32>, StoreError> {
             let store = download.store();
-            let ids: Vec<_> = wanted.iter().map(|chunk| map.entry(*chunk).id).collect();
+            let ids: Vec<_> = missing.iter().map(|chunk| map.entry(*chunk).id).collect();
             if searches_nix_store {
                 holders.seed(&nar, &download.lease, &ids);
             }
             let is_damaged = store.is_damaged(&nar.nar);
             let mut local = Vec::new();
-            for (chunk, is_missing) in wanted
+            for (chunk, is_missing) in missing
                 .into_iter()
                 .zip(store.missing(&download.lease, &ids)?)
             {
@@ -265,13 +272,13 @@ impl ChunkSession {
             }
             Ok(local)
         };
-        scheduler.hold(blocking(find).await?);
+        scheduler.add_stored_chunks(blocking(find).await?);
         Ok(())
     }
 
     /// Returns whether to seek chunks in an older version in the Nix store. A near holder on a fast link is quicker.
     fn should_search_nix_store(&self) -> bool {
-        if !self.reuses || self.has_searched_nix_store || !self.download.is_kept() {
+        if !self.may_reuse || self.has_searched_nix_store || !self.download.is_kept() {
             return false;
         }
         let holders = self
@@ -289,7 +296,7 @@ impl ChunkSession {
     }
 
     /// Looks for a base (an older version for deltas), the first time that a peer's link is slow.
-    async fn find_base(&mut self, scheduler: &mut Scheduler) {
+    async fn find_base(&mut self, scheduler: &mut ChunkScheduler) {
         if self.has_sought_base
             || scheduler.outcome.is_some()
             || self.download.is_pass_through()
@@ -306,20 +313,20 @@ impl ChunkSession {
         let map = Arc::clone(&scheduler.map);
         let holders = Arc::clone(&self.context.holders);
         if let Some(decoder) = holders
-            .base(self.nar.clone(), Arc::clone(&map), peers)
+            .find_delta_base(self.nar.clone(), Arc::clone(&map), peers)
             .await
         {
-            let base = blocking(move || ChunkBase::new(decoder, &map)).await;
+            let base = blocking(move || ChunkDeltaBase::new(decoder, &map)).await;
             scheduler.base = Some(Arc::new(base));
         }
     }
 
     /// Fetches the missing chunks.
-    async fn fetch(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
+    async fn fetch(&mut self, scheduler: &mut ChunkScheduler) -> Result<(), DownloadError> {
         self.find_base(scheduler).await;
         scheduler.step(FetchEvent::Urgency(self.download.urgency()));
         self.schedule_peers(scheduler);
-        scheduler.readers_moved();
+        scheduler.follow_readers();
         let mut search_at = Instant::now() + SEARCH_EVERY;
         loop {
             self.schedule_peers(scheduler);
@@ -330,16 +337,16 @@ impl ChunkSession {
                 return outcome.map_err(DownloadError::unavailable);
             }
             self.check_arrivals(scheduler);
-            if std::mem::take(&mut scheduler.searching) {
+            if std::mem::take(&mut scheduler.needs_sources) {
                 search_at = Instant::now();
             }
             let wake = Instant::now() + scheduler.until_tick();
             let context = Arc::clone(&self.context);
             let is_idle = scheduler.is_idle() && self.batch.is_empty();
             tokio::select! {
-                Some(response) = self.inbox.recv() => self.handle(response, Some(scheduler)),
+                Some(response) = self.inbox.recv() => self.on_reply(response, Some(scheduler)),
                 Some(checked) = self.batch.join_next() => {
-                    scheduler.checked(joined(checked)?);
+                    scheduler.on_frames_checked(joined(checked)?);
                     // A near link shows that it is slow only once it is used.
                     if scheduler.outcome.is_none() && self.should_search_nix_store() {
                         self.reuse_local_chunks(scheduler).await?;
@@ -348,15 +355,15 @@ impl ChunkSession {
                 }
                 () = self.download_changed.next() => {
                     self.add_downloaders(self.download.take_requesters());
-                    scheduler.readers_moved();
+                    scheduler.follow_readers();
                 }
                 Some(found) = self.delegate_search.join_next() => self.add_delegate(joined(found)),
                 () = self.holders_changed.next() => self.find_peers(),
-                () = context.room.notified(), if is_idle => scheduler.room_freed(),
+                () = context.capacity_freed.notified(), if is_idle => scheduler.on_capacity_freed(),
                 () = sleep_until(search_at) => {
                     self.find_peers();
-                    self.download.set_queued(self.peers.values().any(Peer::is_delivering));
-                    if self.is_resuming() || self.peers.values().any(Peer::is_awaited) {
+                    self.download.set_queued(self.peers.values().any(TransferPeer::is_delivering));
+                    if self.is_resuming() || self.peers.values().any(TransferPeer::is_awaited) {
                         scheduler.step(FetchEvent::Resuming);
                     }
                     self.find_base(scheduler).await;
@@ -368,12 +375,12 @@ impl ChunkSession {
     }
 
     /// Passes the peers' replies to the scheduler, nearest first, because it uses a source at once.
-    fn schedule_peers(&mut self, scheduler: &mut Scheduler) {
+    fn schedule_peers(&mut self, scheduler: &mut ChunkScheduler) {
         let mut due: Vec<(Tier, NodeId)> = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.has_news())
-            .filter(|(_, peer)| !self.is_held_back(peer))
+            .filter(|(_, peer)| peer.has_updates())
+            .filter(|(_, peer)| !self.is_blocked(peer))
             .map(|(node, peer)| (peer.tier, *node))
             .collect();
         due.sort_unstable();
@@ -381,7 +388,7 @@ impl ChunkSession {
             let shares_work =
                 tier == Tier::Lan && self.downloaders.contains(&node) && self.are_holders_far();
             if let Some(peer) = self.peers.get_mut(&node) {
-                for event in peer.take_news(node, scheduler.map.layout.sections(), shares_work) {
+                for event in peer.take_updates(node, scheduler.map.layout.sections(), shares_work) {
                     scheduler.step(event);
                 }
             }
@@ -389,8 +396,10 @@ impl ChunkSession {
     }
 
     /// Returns whether `peer` is far, and a nearer peer has yet to report what it has. That wait lasts 3 s at most.
-    fn is_held_back(&self, peer: &Peer) -> bool {
-        self.peers.values().any(|other| other.holds_back(peer.tier))
+    fn is_blocked(&self, peer: &TransferPeer) -> bool {
+        self.peers
+            .values()
+            .any(|other| other.is_blocking(peer.tier))
     }
 
     /// Returns whether a holder's stream has just broken although it is still connected, as after a change of route.
@@ -409,7 +418,7 @@ impl ChunkSession {
     }
 
     /// Reports the sections that come from a far source to the provider. If its queue is full, the next renewal does.
-    fn report_intent(&self, scheduler: &mut Scheduler) {
+    fn report_intent(&self, scheduler: &mut ChunkScheduler) {
         if let Some(sections) = scheduler.intent.take()
             && !self.download.is_pass_through()
         {
@@ -420,14 +429,14 @@ impl ChunkSession {
     }
 
     /// Starts checking the next batch, unless one is running.
-    fn check_arrivals(&mut self, scheduler: &mut Scheduler) {
+    fn check_arrivals(&mut self, scheduler: &mut ChunkScheduler) {
         let len = scheduler.arrivals.len().min(BATCH_MAX);
         if len > 0 && self.batch.is_empty() {
             let arrivals = scheduler.arrivals.drain(..len).collect();
             let download = Arc::clone(&self.download);
             let map = Arc::clone(&scheduler.map);
             let base = scheduler.base.clone();
-            self.batch.spawn(accept(
+            self.batch.spawn(verify_frames(
                 download,
                 map,
                 base,
@@ -438,7 +447,7 @@ impl ChunkSession {
     }
 
     /// Lets readers begin once every section is local or has a source.
-    fn report_available(&self, scheduler: &Scheduler) {
+    fn report_available(&self, scheduler: &ChunkScheduler) {
         if self.download.is_available() {
             return;
         }
@@ -457,9 +466,9 @@ impl ChunkSession {
 
     /// Reports the start, then new sections, to the provider. If its queue is full, the next
     /// call retries.
-    fn report_gained(&mut self, scheduler: &mut Scheduler) {
-        let has_news = !(self.is_reported && scheduler.gained.is_empty());
-        if has_news
+    fn report_gained(&mut self, scheduler: &mut ChunkScheduler) {
+        let has_updates = !(self.is_reported && scheduler.gained.is_empty());
+        if has_updates
             && !self.download.is_pass_through()
             && let Ok(slot) = self.context.progress.try_reserve()
         {
@@ -475,7 +484,7 @@ impl ChunkSession {
     }
 
     /// Handles a peer's reply and passes it to the scheduler, if that has started.
-    fn handle(&mut self, response: Response, scheduler: Option<&mut Scheduler>) {
+    fn on_reply(&mut self, response: Response, scheduler: Option<&mut ChunkScheduler>) {
         let node = response.node;
         let mut known = self.peers.get_mut(&node);
         if let Some(peer) = &mut known
@@ -485,11 +494,11 @@ impl ChunkSession {
         }
         let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
             if let Some(scheduler) = scheduler {
-                scheduler.response(response);
+                scheduler.on_reply(response);
             }
             return;
         };
-        peer.is_answered = true;
+        peer.has_replied = true;
         if peer.is_holder && matches!(response.body, ResponseBody::Gone) {
             self.stream_broke_at
                 .entry(node)
@@ -554,6 +563,6 @@ const BATCH_MAX: usize = 32;
 const INBOX_MAX: usize = 256;
 /// This is longer than the network takes to look for another relay.
 const RESUME_MAX: Duration = Duration::from_secs(10);
-const RETRY_AFTER_NOTHING: Duration = Duration::from_millis(500);
+const RETRY_AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// The search for sources, which also retries failed links, runs at least this often.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);

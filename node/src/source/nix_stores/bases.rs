@@ -19,15 +19,15 @@ use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
 
 /// Remembers which member has sent which path, and chooses the base for each piece transfer.
-pub(super) struct PieceBases {
+pub(super) struct DeltaBaseFinder {
     context: ClusterContext,
     /// The fetched paths by cache and *family* (all versions of one output of a package), from new to old.
     fetched: Mutex<Recent<(CacheId, u64), Vec<BaseCandidate>>>,
 }
 
-impl PieceBases {
-    pub(super) fn new(context: ClusterContext) -> PieceBases {
-        PieceBases {
+impl DeltaBaseFinder {
+    pub(super) fn new(context: ClusterContext) -> DeltaBaseFinder {
+        DeltaBaseFinder {
             context,
             fetched: Mutex::new(recent(REMEMBERED_FOR, FAMILIES_MAX)),
         }
@@ -85,15 +85,15 @@ impl PieceBases {
         let nix_store = &self.context.local.nix_store;
         let fetched = self.fetched_before(cache, info).into_iter();
         candidates.extend(fetched.filter(|fetched| nix_store.is_valid(&fetched.info.path)));
-        let holds = |node, base: &PathInfo| {
+        let has_base = |node, base: &PathInfo| {
             let Some(member) = members.iter().find(|member| member.link.node == node) else {
                 return false;
             };
-            member.lists(cache, base.path.hash())
+            member.is_in_filter(cache, base.path.hash())
                 || self.context.view.holders(&base.nar_hash).contains(&node)
         };
         // Pieces have no manifest to compare.
-        choose_base(candidates, info.nar_size, holds, |_| 0)
+        choose_base(candidates, info.nar_size, has_base, |_| 0)
     }
 
     /// Returns the other paths of the same family that were fetched earlier.

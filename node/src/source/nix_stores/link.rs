@@ -18,14 +18,14 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::exchange::{BanCause, Exchange};
 use crate::nix_store::archive::PIECE_LEN;
-use crate::source::nix_stores::later::{self, Later};
-use crate::source::nix_stores::window::{PIECES_MAX, Permit, Piece, Window};
+use crate::source::nix_stores::retry::{self, RequestPostponed};
+use crate::source::nix_stores::window::{PIECES_MAX, PiecePermit, PieceWindow, QueuedPiece};
 use crate::sys::task::spawn;
 
 /// The connection to one sharing member, which all lookups and transfers use. A NAR arrives in *pieces* of 512 KiB.
-pub(super) struct StoreLink {
+pub(super) struct MemberStoreLink {
     pub(super) node: NodeId,
-    pub(super) window: Arc<Window>,
+    pub(super) window: Arc<PieceWindow>,
     context: ClusterContext,
     exchange: Exchange,
     link: PeerLink,
@@ -33,14 +33,14 @@ pub(super) struct StoreLink {
     late_pieces: Arc<AtomicUsize>,
 }
 
-impl StoreLink {
+impl MemberStoreLink {
     pub(super) fn new(
         node: NodeId,
         context: ClusterContext,
         exchange: Exchange,
         late_pieces: Arc<AtomicUsize>,
-    ) -> StoreLink {
-        StoreLink {
+    ) -> MemberStoreLink {
+        MemberStoreLink {
             node,
             window: Arc::default(),
             link: context.network.link(node),
@@ -51,7 +51,7 @@ impl StoreLink {
     }
 
     /// Returns whether the member runs a version that takes one path per request, and cuts a reply off after 5 s.
-    pub(super) fn is_older(&self) -> bool {
+    pub(super) fn is_older_version(&self) -> bool {
         !self
             .context
             .view
@@ -92,15 +92,15 @@ impl StoreLink {
 
     /// Returns how long a lookup waits while the link makes no progress. The link allows for one lost packet, and this
     /// timeout for a second one, because Nix would build the path after a miss.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn lookup_timeout(&self) -> Duration {
         let deadline = self.context.local.config.cluster.deadline;
-        deadline.max(PATIENCE_MIN + 4 * self.round_trip())
+        deadline.max(LOOKUP_TIMEOUT_MIN + 4 * self.round_trip())
     }
 
     /// Returns whether lookups have stopped waiting for the member. They wait longer while pieces, also those of other
     /// members, may fill the line, because that causes pauses which the last ping does not show.
     pub(super) fn is_silent(&self) -> bool {
-        self.link.is_silent(self.patience()) && (!self.may_line_be_full() || self.is_asleep())
+        self.link.is_silent(self.lookup_timeout()) && (!self.may_line_be_full() || self.is_asleep())
     }
 
     fn may_line_be_full(&self) -> bool {
@@ -111,31 +111,32 @@ impl StoreLink {
 
     /// Returns whether downloads have stopped waiting for the member.
     pub(super) fn is_asleep(&self) -> bool {
-        self.link.is_silent(REQUEST_DEADLINE.max(self.patience()))
+        self.link
+            .is_silent(REQUEST_DEADLINE.max(self.lookup_timeout()))
     }
 
     /// Returns whether a request may have failed only because the link changed its route.
     pub(super) fn is_worth_retrying(&self) -> bool {
-        self.context.is_connected(&self.node) && !self.is_older() && !self.is_asleep()
+        self.context.is_connected(&self.node) && !self.is_older_version() && !self.is_asleep()
     }
 
-    pub(super) async fn fallen_silent(&self) {
+    pub(super) async fn until_silent(&self) {
         while !self.is_silent() {
-            sleep(PATIENCE_MIN / 16).await;
+            sleep(LOOKUP_TIMEOUT_MIN / 16).await;
         }
     }
 
     /// Waits until the window allows this piece to be requested. This is cancel safe.
-    pub(super) async fn permit(&self, piece: Piece) -> Permit {
-        let bounds = if self.is_older() {
+    pub(super) async fn acquire_permit(&self, piece: QueuedPiece) -> PiecePermit {
+        let bounds = if self.is_older_version() {
             // All pieces in flight must arrive before the member cuts them off, even if none of them compresses.
             let speed = self.exchange.speed(&self.node).unwrap_or_default();
-            let in_time = |rate| rate * OLDER_ANSWER_TIME.as_secs() / PIECE_LEN;
+            let in_time = |rate| rate * OLDER_REPLY_TIME.as_secs() / PIECE_LEN;
             1..=speed.rate().map_or(2, in_time).clamp(1, PIECES_MAX)
         } else {
             2..=PIECES_MAX
         };
-        self.window.permit(piece, bounds).await
+        self.window.acquire_permit(piece, bounds).await
     }
 
     /// Sends a query. If the future is dropped, the request continues, so a late reply still counts as a sign of life.
@@ -149,21 +150,21 @@ impl StoreLink {
         self: &Arc<Self>,
         query: &StoreQuery,
         wait_max: Duration,
-    ) -> Result<Option<StoreReply>, Later> {
+    ) -> Result<Option<StoreReply>, RequestPostponed> {
         let request = || async {
             match self.send(query.clone()).await {
-                Some(StoreReply::RetryLater) => Err(Later),
+                Some(StoreReply::RetryLater) => Err(RequestPostponed),
                 reply => Ok(reply),
             }
         };
-        later::repeat(|waited| waited < wait_max, request).await
+        retry::repeat_while_postponed(|waited| waited < wait_max, request).await
     }
 
     /// Requests a piece. If the future is dropped, the permit stays taken, because the piece is still in flight.
     pub(super) async fn fetch_piece(
         self: &Arc<Self>,
         query: StoreQuery,
-        permit: Permit,
+        permit: PiecePermit,
     ) -> Option<StoreReply> {
         spawn(Arc::clone(self).request_piece(query, permit))
             .await
@@ -173,19 +174,19 @@ impl StoreLink {
     async fn request_piece(
         self: Arc<Self>,
         query: StoreQuery,
-        permit: Permit,
+        permit: PiecePermit,
     ) -> Option<StoreReply> {
         let requested_at = Instant::now().into_std();
         let reply = self.request_counting_late(query).await?;
         if let Some(bytes) = reply.frame() {
-            let answer = TransferSample {
+            let measurement = TransferSample {
                 len: bytes.len() as u64,
                 is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::RegionDelta(..)),
                 requested_at,
             };
-            self.exchange.traffic().received(self.node, answer.len);
-            self.link.measure(answer);
-            permit.answered(answer.len, self.round_trip());
+            self.exchange.traffic().received(self.node, measurement.len);
+            self.link.measure(measurement);
+            permit.record_reply(measurement.len, self.round_trip());
         }
         Some(reply)
     }
@@ -215,12 +216,12 @@ impl StoreLink {
 }
 
 const PIECE_TIME_AT_FIRST: Duration = Duration::from_millis(500);
-const PATIENCE_MIN: Duration = Duration::from_millis(750);
+const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_millis(750);
 /// Late pieces reveal a full line before a lookup gives up. A link counts as congested only after a second or two.
 const LATE_AFTER: Duration = Duration::from_millis(400);
 /// A longer round trip comes from a full queue, not from the distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 /// This is about half of the time after which a member with an older version cuts a reply off.
-const OLDER_ANSWER_TIME: Duration = Duration::from_secs(3);
+const OLDER_REPLY_TIME: Duration = Duration::from_secs(3);
 /// Keeps the waiting requests from flooding a busy member.
 const LATER_PAUSE: Duration = Duration::from_millis(25);

@@ -17,72 +17,72 @@ use tokio::time::timeout;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths, path_weight};
 use crate::cluster::network::query::HASHES_MAX;
-use crate::source::nix_stores::later::Later;
-use crate::source::nix_stores::link::StoreLink;
+use crate::source::nix_stores::link::MemberStoreLink;
+use crate::source::nix_stores::retry::RequestPostponed;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::spawn;
 
 /// Queues and sends the lookups for one `MemberStore`. At most one task runs `send_queue` at a time.
-pub(super) struct Lookups {
-    link: Arc<StoreLink>,
-    queue: Mutex<Queue>,
+pub(super) struct NarinfoBatcher {
+    link: Arc<MemberStoreLink>,
+    queue: Mutex<LookupQueue>,
     requests: Arc<Semaphore>,
-    answers: Mutex<Recent<PathKey, Arc<PathInfo>>>,
+    narinfos: Mutex<Recent<PathKey, Arc<PathInfo>>>,
     /// The time at which the member was last found awake, but unable to read its store.
     unreadable_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct LookupQueue {
     /// The open requests of clients bound the length of this queue.
-    waiting: VecDeque<Waiter>,
+    waiting: VecDeque<QueuedLookup>,
     is_sending: bool,
 }
 
-struct Waiter {
+struct QueuedLookup {
     key: PathKey,
-    answer: oneshot::Sender<Option<Arc<PathInfo>>>,
+    reply: oneshot::Sender<Option<Arc<PathInfo>>>,
 }
 
 /// The member has not said whether it has the path.
-pub(super) struct NoAnswer;
+pub(super) struct NoReply;
 
-impl Lookups {
-    pub(super) fn new(link: Arc<StoreLink>) -> Arc<Lookups> {
-        Arc::new(Lookups {
+impl NarinfoBatcher {
+    pub(super) fn new(link: Arc<MemberStoreLink>) -> Arc<NarinfoBatcher> {
+        Arc::new(NarinfoBatcher {
             link,
             queue: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            answers: Mutex::new(Recent::new(ANSWERS)),
+            narinfos: Mutex::new(Recent::new(NARINFO_BOUNDS)),
             unreadable_at: Mutex::default(),
         })
     }
 
     pub(super) fn remembered(&self, key: PathKey) -> Option<Arc<PathInfo>> {
-        self.answers.lock().find(&key, Instant::now()).cloned()
+        self.narinfos.lock().find(&key, Instant::now()).cloned()
     }
 
     pub(super) fn drop_expired(&self) {
-        self.answers.lock().drop_expired(Instant::now());
+        self.narinfos.lock().drop_expired(Instant::now());
     }
 
     /// Looks up a path, and waits for as long as the link makes progress, up to [`WAIT_MAX`]. This is cancel safe.
-    pub(super) async fn ask(
+    pub(super) async fn look_up(
         self: &Arc<Self>,
         key: PathKey,
-    ) -> Result<Option<Arc<PathInfo>>, NoAnswer> {
-        let (answer, answered) = oneshot::channel();
+    ) -> Result<Option<Arc<PathInfo>>, NoReply> {
+        let (reply, receiver) = oneshot::channel();
         {
             let mut queue = self.queue.lock();
-            queue.waiting.push_back(Waiter { key, answer });
+            queue.waiting.push_back(QueuedLookup { key, reply });
             if !std::mem::replace(&mut queue.is_sending, true) {
                 spawn(Arc::clone(self).send_queue());
             }
         }
         tokio::select! {
             biased;
-            answer = timeout(WAIT_MAX, answered) => answer.ok().and_then(Result::ok).ok_or(NoAnswer),
-            () = self.link.fallen_silent() => Err(NoAnswer),
+            reply = timeout(WAIT_MAX, receiver) => reply.ok().and_then(Result::ok).ok_or(NoReply),
+            () = self.link.until_silent() => Err(NoReply),
         }
     }
 
@@ -103,21 +103,21 @@ impl Lookups {
     }
 
     /// Takes the oldest lookups of one cache. Returns `None` if none is left, and then the sending task must end.
-    fn next_batch(&self) -> Option<(CacheId, Vec<Waiter>)> {
+    fn next_batch(&self) -> Option<(CacheId, Vec<QueuedLookup>)> {
         let mut queue = self.queue.lock();
         let mut cache = None;
         let mut batch = Vec::new();
-        for waiter in std::mem::take(&mut queue.waiting) {
-            if waiter.answer.is_closed() || self.is_unreadable() {
+        for lookup in std::mem::take(&mut queue.waiting) {
+            if lookup.reply.is_closed() || self.is_unreadable() {
                 continue;
             }
-            if let Some(info) = self.remembered(waiter.key) {
-                let _ = waiter.answer.send(Some(info));
-            } else if *cache.get_or_insert(waiter.key.0) == waiter.key.0 && batch.len() < HASHES_MAX
+            if let Some(info) = self.remembered(lookup.key) {
+                let _ = lookup.reply.send(Some(info));
+            } else if *cache.get_or_insert(lookup.key.0) == lookup.key.0 && batch.len() < HASHES_MAX
             {
-                batch.push(waiter);
+                batch.push(lookup);
             } else {
-                queue.waiting.push_back(waiter);
+                queue.waiting.push_back(lookup);
             }
         }
         queue.is_sending = cache.is_some();
@@ -127,35 +127,35 @@ impl Lookups {
     async fn send_batch(
         self: Arc<Self>,
         cache: CacheId,
-        batch: Vec<Waiter>,
+        batch: Vec<QueuedLookup>,
         permit: OwnedSemaphorePermit,
     ) {
-        if !self.link.is_older()
+        if !self.link.is_older_version()
             && let Some(paths) = self.request_paths(cache, &batch).await
         {
             let found: HashMap<_, _> = paths
                 .into_iter()
                 .map(|info| (*info.path.hash(), self.remember(cache, info)))
                 .collect();
-            for Waiter { key, answer } in batch {
-                let _ = answer.send(found.get(&key.1).cloned());
+            for QueuedLookup { key, reply } in batch {
+                let _ = reply.send(found.get(&key.1).cloned());
             }
         } else if !self.is_unreadable() && !self.link.is_silent() {
             // Single requests also help if the narinfos do not fit one reply, or the member was just downgraded.
             drop(permit);
-            join_all(batch.into_iter().map(|waiter| self.send_single(waiter))).await;
+            join_all(batch.into_iter().map(|lookup| self.send_single(lookup))).await;
         }
     }
 
-    async fn request_paths(&self, cache: CacheId, batch: &[Waiter]) -> Option<Vec<PathInfo>> {
-        let mut hashes: Vec<StorePathHash> = batch.iter().map(|waiter| waiter.key.1).collect();
+    async fn request_paths(&self, cache: CacheId, batch: &[QueuedLookup]) -> Option<Vec<PathInfo>> {
+        let mut hashes: Vec<StorePathHash> = batch.iter().map(|lookup| lookup.key.1).collect();
         hashes.sort_unstable();
         hashes.dedup();
         let query = StoreQuery::Paths { cache, hashes };
         match self.link.send_until_ready(&query, READ_TIME_MAX).await {
             Ok(Some(StoreReply::Bytes(frame))) => decode_paths(&frame),
             Ok(_) => None,
-            Err(Later) => {
+            Err(RequestPostponed) => {
                 tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped for five minutes");
                 *self.unreadable_at.lock() = Some(Instant::now());
                 None
@@ -163,22 +163,22 @@ impl Lookups {
         }
     }
 
-    async fn send_single(&self, waiter: Waiter) {
-        let (cache, hash) = waiter.key;
+    async fn send_single(&self, lookup: QueuedLookup) {
+        let (cache, hash) = lookup.key;
         let info = match self.link.send(StoreQuery::Path { cache, hash }).await {
             Some(StoreReply::Bytes(json)) => serde_json::from_slice(&json).ok(),
             Some(_) => None,
             None => return,
         };
-        let _ = waiter
-            .answer
+        let _ = lookup
+            .reply
             .send(info.map(|info| self.remember(cache, info)));
     }
 
     fn remember(&self, cache: CacheId, info: PathInfo) -> Arc<PathInfo> {
         let key = (cache, *info.path.hash());
         let info = Arc::new(info);
-        self.answers
+        self.narinfos
             .lock()
             .keep(key, Arc::clone(&info), path_weight(&info), Instant::now());
         info
@@ -192,7 +192,7 @@ impl Lookups {
 }
 
 /// If the member pauses or collects garbage, this node does not notice that for up to `ttl`.
-const ANSWERS: Bounds = Bounds {
+const NARINFO_BOUNDS: Bounds = Bounds {
     ttl: Duration::from_secs(2),
     len_max: 2048,
     weight_max: 2 << 20,

@@ -15,13 +15,13 @@ use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::filter::{FilterSummary, PathFilterSet};
 use crate::nix_store::rules::OfferScope;
-use crate::source::nix_stores::link::StoreLink;
-use crate::source::nix_stores::lookups::Lookups;
+use crate::source::nix_stores::link::MemberStoreLink;
+use crate::source::nix_stores::lookups::NarinfoBatcher;
 
 /// One member that shares its Nix store. The `NixStoreSource` consults its filters before it queries the member.
 pub(super) struct MemberStore {
-    pub(super) link: Arc<StoreLink>,
-    pub(super) lookups: Arc<Lookups>,
+    pub(super) link: Arc<MemberStoreLink>,
+    pub(super) lookups: Arc<NarinfoBatcher>,
     /// Signals that a [`MemberStore::refresh`] has ended, with or without success.
     pub(super) refreshed: Notify,
     state: Mutex<MemberStoreState>,
@@ -35,7 +35,7 @@ struct MemberStoreState {
     is_stale: bool,
     penalty: MissPenalty,
     /// The last wrong NAR that this member has sent with others, or without hashing it.
-    suspected_of: Option<NarHash>,
+    suspected_nar: Option<NarHash>,
 }
 
 /// Limits the cost of a filter that claims every path to one query in 16 lookups.
@@ -48,12 +48,12 @@ struct MissPenalty {
 
 impl MissPenalty {
     /// Returns whether the member may be queried. Call this once for each lookup, because it also lowers the penalty.
-    fn allows_query(&mut self) -> bool {
+    fn may_query(&mut self) -> bool {
         self.points = self.points.saturating_sub(1);
         self.points < 64 * MISS_COST
     }
 
-    fn answered(&mut self, hash: StorePathHash, had_path: bool) {
+    fn record_reply(&mut self, hash: StorePathHash, had_path: bool) {
         if had_path {
             self.points = self.points.saturating_sub(MISS_COST);
         } else if !self.last_missed.contains(&hash) {
@@ -65,10 +65,10 @@ impl MissPenalty {
 }
 
 impl MemberStore {
-    pub(super) fn new(link: StoreLink) -> MemberStore {
+    pub(super) fn new(link: MemberStoreLink) -> MemberStore {
         let link = Arc::new(link);
         MemberStore {
-            lookups: Lookups::new(Arc::clone(&link)),
+            lookups: NarinfoBatcher::new(Arc::clone(&link)),
             link,
             refreshed: Notify::new(),
             state: Mutex::default(),
@@ -76,12 +76,12 @@ impl MemberStore {
     }
 
     pub(super) fn may_have(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let allows_query = self.state.lock().penalty.allows_query();
-        allows_query && self.lists(cache, hash)
+        let may_query = self.state.lock().penalty.may_query();
+        may_query && self.is_in_filter(cache, hash)
     }
 
     /// Returns whether one of the member's filters has the path.
-    pub(super) fn lists(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+    pub(super) fn is_in_filter(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let state = self.state.lock();
         let mut sets = state
             .sets
@@ -90,15 +90,15 @@ impl MemberStore {
         sets.any(|(_, set)| set.may_contain(short_hash(hash)))
     }
 
-    pub(super) async fn path(
+    pub(super) async fn look_up(
         &self,
         cache: CacheId,
         hash: StorePathHash,
-        is_good: impl Fn(&PathInfo) -> bool,
+        is_valid: impl Fn(&PathInfo) -> bool,
     ) -> Option<Arc<PathInfo>> {
-        let answer = self.lookups.ask((cache, hash)).await.ok()?;
-        let info = answer.filter(|info| is_good(info));
-        self.state.lock().penalty.answered(hash, info.is_some());
+        let reply = self.lookups.look_up((cache, hash)).await.ok()?;
+        let info = reply.filter(|info| is_valid(info));
+        self.state.lock().penalty.record_reply(hash, info.is_some());
         info
     }
 
@@ -131,17 +131,17 @@ impl MemberStore {
             return None;
         };
         let mut sets = Vec::new();
-        let mut room = FILTERS_LEN_MAX;
+        let mut bytes_left = FILTERS_LEN_MAX;
         for (scope, summary) in offer.into_iter().take(SETS_MAX) {
-            room = room.checked_sub(summary.filter_len)?;
-            let filter = self.filter(&summary).await?;
+            bytes_left = bytes_left.checked_sub(summary.filter_len)?;
+            let filter = self.fetch_filter(&summary).await?;
             sets.push((scope, PathFilterSet::from_peer(summary, filter)?));
         }
         Some(sets)
     }
 
     /// Returns a filter, and fetches it from the member unless it is known already.
-    async fn filter(&self, summary: &FilterSummary) -> Option<Bytes> {
+    async fn fetch_filter(&self, summary: &FilterSummary) -> Option<Bytes> {
         let name = summary.filter;
         let known = |(_, set): &(_, PathFilterSet)| set.filter(&name);
         if let Some(filter) = self.state.lock().sets.iter().find_map(known) {
@@ -158,7 +158,7 @@ impl MemberStore {
         Some(filter.into())
     }
 
-    pub(super) fn offers(&self) -> bool {
+    pub(super) fn has_offer(&self) -> bool {
         !self.link.is_banned() && self.filter_bytes() > 0
     }
 
@@ -171,12 +171,12 @@ impl MemberStore {
             .sum()
     }
 
-    pub(super) fn suspect_of(&self, nar: NarHash) {
-        self.state.lock().suspected_of = Some(nar);
+    pub(super) fn mark_suspect(&self, nar: NarHash) {
+        self.state.lock().suspected_nar = Some(nar);
     }
 
-    pub(super) fn suspected_of(&self) -> Option<NarHash> {
-        self.state.lock().suspected_of
+    pub(super) fn suspected_nar(&self) -> Option<NarHash> {
+        self.state.lock().suspected_nar
     }
 
     /// Returns whether the member is unused and its offer is old. A connected member repeats its offer regularly.
@@ -205,14 +205,14 @@ mod tests {
     /// Returns the number of queries that 25,600 misses cause, if a filter claims every `nth` of them.
     fn queries(nth: u32) -> u32 {
         let mut penalty = MissPenalty::default();
-        let mut asked = 0;
+        let mut count = 0;
         for miss in 0..25_600 {
-            if penalty.allows_query() && miss % nth == 0 {
-                penalty.answered(path(miss), false);
-                asked += 1;
+            if penalty.may_query() && miss % nth == 0 {
+                penalty.record_reply(path(miss), false);
+                count += 1;
             }
         }
-        asked
+        count
     }
 
     #[test]
@@ -225,8 +225,8 @@ mod tests {
     fn polling_for_a_few_paths_does_not_shut_a_member_out() {
         let mut penalty = MissPenalty::default();
         for poll in 0..1000 {
-            assert!(penalty.allows_query(), "{poll}");
-            penalty.answered(path(poll % 3), false);
+            assert!(penalty.may_query(), "{poll}");
+            penalty.record_reply(path(poll % 3), false);
         }
     }
 }

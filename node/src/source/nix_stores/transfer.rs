@@ -32,11 +32,11 @@ use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
 use crate::nix_store::checks::CheckLevel;
 use crate::source::deltas::DeltaDecoder;
-use crate::source::nix_stores::bases::PieceBases;
-use crate::source::nix_stores::later::{self, Later};
+use crate::source::nix_stores::bases::DeltaBaseFinder;
 use crate::source::nix_stores::member::MemberStore;
+use crate::source::nix_stores::retry::{self, RequestPostponed};
 use crate::source::nix_stores::unhashed::UnhashedSenders;
-use crate::source::nix_stores::window::{Permit, Piece, Precedence};
+use crate::source::nix_stores::window::{DownloadPriority, PiecePermit, QueuedPiece};
 use crate::sys::task::{blocking, joined, spawn};
 
 /// Appends the pieces of a NAR to its download, in order. After a wrong NAR, the download starts another *run*, and the
@@ -48,7 +48,7 @@ pub(super) struct PieceTransfer {
     /// The members that sent pieces in the current run.
     senders: BTreeMap<NodeId, Arc<MemberStore>>,
     runs: usize,
-    bases: Arc<PieceBases>,
+    bases: Arc<DeltaBaseFinder>,
     first_check: CheckLevel,
     /// The fetcher of the current run.
     fetcher: Option<Arc<PieceFetcher>>,
@@ -59,7 +59,7 @@ impl PieceTransfer {
         cache: CacheId,
         info: PathInfo,
         members: Vec<Arc<MemberStore>>,
-        bases: Arc<PieceBases>,
+        bases: Arc<DeltaBaseFinder>,
         first_check: CheckLevel,
     ) -> Self {
         PieceTransfer {
@@ -79,7 +79,7 @@ impl PieceTransfer {
         let is_suspect = self
             .members
             .iter()
-            .any(|member| member.suspected_of() == Some(nar));
+            .any(|member| member.suspected_nar() == Some(nar));
         // Only the first run may skip the members' hashing, because nobody can then be blamed for a wrong NAR.
         let is_first = self.fetcher.is_none();
         let check = if is_first && !is_suspect {
@@ -89,7 +89,7 @@ impl PieceTransfer {
         };
         let ranked = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
-            precedence: Precedence::new(move || ranked.urgency() == DownloadUrgency::Client),
+            priority: DownloadPriority::new(move || ranked.urgency() == DownloadUrgency::Client),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
             unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.withheld),
@@ -97,7 +97,7 @@ impl PieceTransfer {
             cache: self.cache,
             info: self.info.clone(),
             members: Mutex::new(self.members.clone()),
-            width: if is_suspect { 1 } else { self.members.len() },
+            members_used_max: if is_suspect { 1 } else { self.members.len() },
         });
         self.fetcher = Some(Arc::clone(&fetcher));
         // The base for deltas is sought now, because the search would otherwise occupy a piece's permit.
@@ -109,7 +109,7 @@ impl PieceTransfer {
         // Each piece has its own task, so that a slow reader does not occupy permits that other downloads need.
         let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(fetcher).fetch(number)));
         let numbers = 0..self.info.nar_size.div_ceil(PIECE_LEN);
-        let mut pieces = stream::iter(numbers).map(fetch).buffered(AHEAD);
+        let mut pieces = stream::iter(numbers).map(fetch).buffered(PIECES_AHEAD);
         while let Some(piece) = pieces.next().await {
             let (sender, block) = joined(piece)?;
             self.senders.insert(sender.link.node, sender);
@@ -145,7 +145,7 @@ impl NarTransfer for PieceTransfer {
         let (DownloadError::WrongNar, Some(fetcher)) = (error, &self.fetcher) else {
             return false;
         };
-        if fetcher.unhashed.suspect() || fetcher.decoder().is_some() {
+        if fetcher.unhashed.suspect_all() || fetcher.decoder().is_some() {
             // Nobody is blamed, because a sender's unhashed copy or the local base may be damaged.
             self.runs = 0;
             return true;
@@ -153,7 +153,7 @@ impl NarTransfer for PieceTransfer {
         for sender in self.senders.values() {
             match self.senders.len() {
                 1 => sender.link.ban(),
-                _ => sender.suspect_of(self.info.nar_hash),
+                _ => sender.mark_suspect(self.info.nar_hash),
             }
         }
         self.runs <= self.members.len()
@@ -162,10 +162,10 @@ impl NarTransfer for PieceTransfer {
 
 /// Fetches the pieces of one run from the members that are left.
 struct PieceFetcher {
-    precedence: Arc<Precedence>,
+    priority: Arc<DownloadPriority>,
     download: Arc<Download>,
     /// This is `None` if the run accepts no deltas.
-    bases: Option<Arc<PieceBases>>,
+    bases: Option<Arc<DeltaBaseFinder>>,
     /// This is set once a base for deltas has been sought.
     decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
     unhashed: UnhashedSenders,
@@ -174,7 +174,7 @@ struct PieceFetcher {
     /// The members that have not failed yet.
     members: Mutex<Vec<Arc<MemberStore>>>,
     /// How many members are used at once. After a wrong NAR from several members it is one, to find the culprit.
-    width: usize,
+    members_used_max: usize,
 }
 
 /// A piece and its sender.
@@ -185,10 +185,10 @@ impl PieceFetcher {
         let started = Instant::now();
         let may_wait = |waited| waited < STALL_MAX || self.is_delivering();
         tokio::select! {
-            piece = later::repeat(may_wait, || self.ask_until_answered(number, started)) => {
-                piece.map_err(|Later| DownloadError::unavailable("the members stay busy"))?
+            piece = retry::repeat_while_postponed(may_wait, || self.request_with_hedging(number, started)) => {
+                piece.map_err(|RequestPostponed| DownloadError::unavailable("the members stay busy"))?
             }
-            () = self.all_asleep() => Err(DownloadError::unavailable("the members do not answer")),
+            () = self.until_all_asleep() => Err(DownloadError::unavailable("the members do not answer")),
         }
     }
 
@@ -224,7 +224,7 @@ impl PieceFetcher {
     }
 
     /// Waits until all members are asleep. That ends all pieces after one timeout, instead of one after the other.
-    async fn all_asleep(&self) {
+    async fn until_all_asleep(&self) {
         let is_asleep = |member: &Arc<MemberStore>| member.link.is_asleep();
         let are_asleep = |all: &[Arc<MemberStore>]| !all.is_empty() && all.iter().all(is_asleep);
         while !are_asleep(&self.members.lock()) {
@@ -233,34 +233,34 @@ impl PieceFetcher {
     }
 
     /// Requests a piece, and requests it from one more member whenever the earlier requests take too long.
-    async fn ask_until_answered(
+    async fn request_with_hedging(
         &self,
         number: u64,
         started: Instant,
-    ) -> Result<FetchedPiece, Later> {
+    ) -> Result<FetchedPiece, RequestPostponed> {
         let range = piece_range(number, self.info.nar_size);
         let len = range.end - range.start;
-        let piece = Piece {
-            precedence: Arc::clone(&self.precedence),
+        let piece = QueuedPiece {
+            priority: Arc::clone(&self.priority),
             number,
             len,
         };
-        let mut asked: Vec<NodeId> = Vec::new();
+        let mut requested_from: Vec<NodeId> = Vec::new();
         let mut retries = 0;
-        let mut answers = FuturesUnordered::new();
+        let mut replies = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some((peer, permit)) = self.next_permit(asked.clone(), &piece, started) => {
-                    asked.push(peer.link.node);
-                    answers.push(self.ask(peer, permit, number));
+                Some((peer, permit)) = self.next_permit(requested_from.clone(), &piece, started) => {
+                    requested_from.push(peer.link.node);
+                    replies.push(self.request_piece(peer, permit, number));
                 }
-                Some((peer, region, reply)) = answers.next() => {
+                Some((peer, region, reply)) = replies.next() => {
                     let node = peer.link.node;
-                    asked.retain(|asked| *asked != node);
+                    requested_from.retain(|other| *other != node);
                     if reply == Some(StoreReply::RetryLater) {
                         self.put_last(node);
-                        if answers.is_empty() {
-                            return Err(Later);
+                        if replies.is_empty() {
+                            return Err(RequestPostponed);
                         }
                     } else if reply.is_none() && retries < RETRIES_MAX && peer.link.is_worth_retrying() {
                         retries += 1;
@@ -284,48 +284,49 @@ impl PieceFetcher {
     /// Waits for a permit of a member that is not in `requested_from`. Returns `None` if no such member is left.
     async fn next_permit(
         &self,
-        asked: Vec<NodeId>,
-        piece: &Piece,
-        wanted_since: Instant,
-    ) -> Option<(Arc<MemberStore>, Permit)> {
+        requested_from: Vec<NodeId>,
+        piece: &QueuedPiece,
+        needed_since: Instant,
+    ) -> Option<(Arc<MemberStore>, PiecePermit)> {
         let started = Instant::now();
         let mut sources = self.members.lock().clone();
         sources.retain(|peer| !peer.link.is_banned());
-        sources.truncate(self.width);
-        sources.sort_by_cached_key(|peer| peer.link.window.crawls());
-        let (asked, others): (Vec<_>, Vec<_>) = sources
+        sources.truncate(self.members_used_max);
+        sources.sort_by_cached_key(|peer| peer.link.window.is_very_slow());
+        let (requested_from, others): (Vec<_>, Vec<_>) = sources
             .iter()
             .cloned()
-            .partition(|peer| asked.contains(&peer.link.node));
-        let is_worth_asking = |other: &MemberStore| {
+            .partition(|peer| requested_from.contains(&peer.link.node));
+        let is_worth_requesting = |other: &MemberStore| {
             let overdue_after = HEDGE_AFTER.max(other.link.piece_time() * OUTRUN_FACTOR);
             let tier = other.link.tier();
             let has_nearer = sources
                 .iter()
                 .any(|peer| peer.link.tier() < tier && !peer.link.is_silent());
-            if has_nearer && wanted_since.elapsed() < overdue_after {
+            if has_nearer && needed_since.elapsed() < overdue_after {
                 return false;
             }
-            asked.iter().all(|peer| peer.link.is_silent()) || started.elapsed() >= overdue_after
+            requested_from.iter().all(|peer| peer.link.is_silent())
+                || started.elapsed() >= overdue_after
         };
         let permits = others.into_iter().map(|peer| async {
             if peer.link.is_silent() {
                 sleep(HEDGE_AFTER).await;
             }
-            while !is_worth_asking(&peer) {
+            while !is_worth_requesting(&peer) {
                 sleep(HEDGE_AFTER).await;
             }
-            let permit = peer.link.permit(piece.clone()).await;
+            let permit = peer.link.acquire_permit(piece.clone()).await;
             (peer, permit)
         });
         permits.collect::<FuturesUnordered<_>>().next().await
     }
 
     /// Returns the member, the region that a delta would be against, and the reply.
-    async fn ask(
+    async fn request_piece(
         &self,
         peer: Arc<MemberStore>,
-        permit: Permit,
+        permit: PiecePermit,
         piece: u64,
     ) -> (Arc<MemberStore>, Option<BaseRegion>, Option<StoreReply>) {
         // The member may have failed another piece while this one waited for its permit.
@@ -340,7 +341,7 @@ impl PieceFetcher {
         self.seek_base().await;
         let decoder = self
             .decoder()
-            .filter(|decoder| decoder.is_for(&peer.link.node) && peer.link.is_slow());
+            .filter(|decoder| decoder.may_offer_to(&peer.link.node) && peer.link.is_slow());
         let base = decoder.map(|decoder| {
             let range = piece_range(piece, self.info.nar_size);
             (
@@ -362,12 +363,12 @@ impl PieceFetcher {
         if let Some(frame) = reply.as_ref().and_then(StoreReply::frame) {
             let range = piece_range(piece, self.info.nar_size);
             let Download {
-                wire_bytes: received,
-                nar_bytes: yielded,
+                wire_bytes,
+                nar_bytes,
                 ..
             } = &*self.download;
-            received.fetch_add(frame.len() as u64, Ordering::Relaxed);
-            yielded.fetch_add(range.end - range.start, Ordering::Relaxed);
+            wire_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
+            nar_bytes.fetch_add(range.end - range.start, Ordering::Relaxed);
         }
         let is_unhashed = match reply {
             Some(StoreReply::Unhashed(_)) => true,
@@ -387,7 +388,7 @@ impl PieceFetcher {
     }
 
     fn put_last(&self, node: NodeId) {
-        if self.width > 1 {
+        if self.members_used_max > 1 {
             let mut sources = self.members.lock();
             sources.sort_by_key(|source| source.link.node == node);
         }
@@ -444,7 +445,7 @@ impl PieceFetcher {
 }
 
 /// This many pieces are fetched ahead of the download.
-const AHEAD: usize = 16;
+const PIECES_AHEAD: usize = 16;
 /// A connected member is given up after this many failed requests for one piece.
 const RETRIES_MAX: u32 = 3;
 const HEDGE_AFTER: Duration = Duration::from_millis(400);

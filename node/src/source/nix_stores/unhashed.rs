@@ -24,7 +24,7 @@ pub(super) struct UnhashedSenders {
     nar: NarHash,
     query: StoreQuery,
     check: CheckLevel,
-    holdback: WithheldBytes,
+    withheld: WithheldBytes,
     started_at: Instant,
     senders: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
 }
@@ -35,7 +35,7 @@ impl UnhashedSenders {
         cache: CacheId,
         info: &PathInfo,
         check: CheckLevel,
-        holdback: WithheldBytes,
+        withheld: WithheldBytes,
     ) -> UnhashedSenders {
         let hash = *info.path.hash();
         let nar = info.nar_hash;
@@ -43,7 +43,7 @@ impl UnhashedSenders {
             nar,
             query: StoreQuery::Hash { cache, hash, nar },
             check,
-            holdback,
+            withheld,
             started_at: Instant::now(),
             senders: Mutex::default(),
         }
@@ -51,12 +51,12 @@ impl UnhashedSenders {
 
     /// Returns whether the NAR can be withheld no longer.
     pub(super) fn is_overdue(&self) -> bool {
-        self.holdback == WithheldBytes::Everything && self.started_at.elapsed() >= HOLDBACK_MAX
+        self.withheld == WithheldBytes::Everything && self.started_at.elapsed() >= WITHHOLD_MAX
     }
 
     /// Returns the check to request. A suspected member must hash every path, so it cannot claim damage twice.
     pub(super) fn check_for(&self, member: &MemberStore) -> CheckLevel {
-        if self.is_overdue() || member.suspected_of().is_some() {
+        if self.is_overdue() || member.suspected_nar().is_some() {
             CheckLevel::Hash
         } else {
             self.check
@@ -78,8 +78,8 @@ impl UnhashedSenders {
     /// Makes the senders of an overdue NAR hash their copies. Returns whether all copies are intact.
     pub(super) async fn confirm(&self) -> bool {
         let senders = self.senders.lock().clone();
-        let answers = join_all(senders.values().map(|member| self.has_intact_copy(member))).await;
-        if answers.contains(&false) {
+        let replies = join_all(senders.values().map(|member| self.has_intact_copy(member))).await;
+        if replies.contains(&false) {
             return false;
         }
         self.senders.lock().clear();
@@ -87,10 +87,10 @@ impl UnhashedSenders {
     }
 
     /// Makes the senders of a wrong NAR hash their copies, so that they notice damage. Returns whether there were any.
-    pub(super) fn suspect(&self) -> bool {
+    pub(super) fn suspect_all(&self) -> bool {
         let senders = std::mem::take(&mut *self.senders.lock());
         for member in senders.values() {
-            member.suspect_of(self.nar);
+            member.mark_suspect(self.nar);
             spawn(self.has_intact_copy(member));
         }
         !senders.is_empty()
@@ -99,9 +99,9 @@ impl UnhashedSenders {
     fn has_intact_copy(&self, member: &MemberStore) -> impl Future<Output = bool> + use<> {
         let link = Arc::clone(&member.link);
         let query = self.query.clone();
-        async move { link.send_until_ready(&query, HOLDBACK_MAX).await == Ok(Some(StoreReply::Intact)) }
+        async move { link.send_until_ready(&query, WITHHOLD_MAX).await == Ok(Some(StoreReply::Intact)) }
     }
 }
 
 /// Nix gives up a download that delivers nothing for five minutes.
-const HOLDBACK_MAX: Duration = Duration::from_secs(60);
+const WITHHOLD_MAX: Duration = Duration::from_secs(60);

@@ -17,33 +17,33 @@ use crate::nix_store::archive::PIECE_LEN;
 
 /// The window that all transfers from one member share. It grows while replies are prompt, and shrinks when they lag.
 #[derive(Default)]
-pub(super) struct Window(Mutex<Pieces>);
+pub(super) struct PieceWindow(Mutex<PieceWindowState>);
 
 #[derive(Default)]
-struct Pieces {
+struct PieceWindowState {
     /// The number of downloads, and how far each reads ahead, bound the length of this list.
-    waiting: Vec<(Piece, oneshot::Sender<Permit>)>,
+    waiting: Vec<(QueuedPiece, oneshot::Sender<PiecePermit>)>,
     /// The length and start time of each piece in flight, by the number of its permit.
     in_flight: BTreeMap<u64, (u64, Instant)>,
-    permits: u64,
+    permits_issued: u64,
     /// The uncompressed bytes that may be in flight.
     limit: u64,
     limit_min: u64,
     limit_max: u64,
-    answered_at: Option<Instant>,
+    replied_at: Option<Instant>,
     /// The time of the last long reply, if it took at least [`VERY_SLOW_AFTER`].
-    crawled_at: Option<Instant>,
+    very_slow_at: Option<Instant>,
 }
 
 #[derive(Clone)]
-pub(super) struct Piece {
-    pub(super) precedence: Arc<Precedence>,
+pub(super) struct QueuedPiece {
+    pub(super) priority: Arc<DownloadPriority>,
     pub(super) number: u64,
     pub(super) len: u64,
 }
 
 /// Determines the order in which the pieces of different downloads get permits.
-pub(super) struct Precedence {
+pub(super) struct DownloadPriority {
     is_awaited: Box<dyn Fn() -> bool + Send + Sync>,
     started_at: Instant,
     served_at: Mutex<Option<Instant>>,
@@ -51,7 +51,7 @@ pub(super) struct Precedence {
 
 /// The sort key of a download. The lowest goes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+enum PriorityRank {
     /// A client waits for the download. Such downloads take turns, because Nix gives up on one that gets nothing.
     Awaited { served_at: Option<Instant> },
     /// No client waits yet. Such downloads run one after the other, in the order in which Nix will want them.
@@ -59,18 +59,18 @@ enum Rank {
 }
 
 /// Allows one piece to be in flight. Dropping it lets the next piece start.
-pub(super) struct Permit {
-    window: Arc<Window>,
+pub(super) struct PiecePermit {
+    window: Arc<PieceWindow>,
     number: u64,
 }
 
-impl Window {
+impl PieceWindow {
     /// Waits until the piece may be requested. `bounds` limit the window's size, in pieces. This is cancel safe.
-    pub(super) async fn permit(
+    pub(super) async fn acquire_permit(
         self: &Arc<Self>,
-        piece: Piece,
+        piece: QueuedPiece,
         bounds: RangeInclusive<u64>,
-    ) -> Permit {
+    ) -> PiecePermit {
         let (sender, permit) = oneshot::channel();
         {
             let mut pieces = self.0.lock();
@@ -79,14 +79,15 @@ impl Window {
             pieces.limit = pieces.limit.clamp(pieces.limit_min, pieces.limit_max);
             pieces.waiting.push((piece, sender));
         }
-        self.admit();
+        self.issue_permits();
         permit.await.expect("a piece waits until it has a permit")
     }
 
     /// Returns whether pieces take so long that any other source is worth a try.
-    pub(super) fn crawls(&self) -> bool {
-        let crawled_at = self.0.lock().crawled_at;
-        self.longest_wait() >= CRAWL_TIME || crawled_at.is_some_and(|at| at.elapsed() < CRAWLS_FOR)
+    pub(super) fn is_very_slow(&self) -> bool {
+        let very_slow_at = self.0.lock().very_slow_at;
+        self.longest_wait() >= VERY_SLOW_AFTER
+            || very_slow_at.is_some_and(|at| at.elapsed() < VERY_SLOW_FOR)
     }
 
     pub(super) fn longest_wait(&self) -> Duration {
@@ -106,41 +107,41 @@ impl Window {
     pub(super) fn has_delivered_within(&self, time: Duration) -> bool {
         self.0
             .lock()
-            .answered_at
+            .replied_at
             .is_some_and(|at| at.elapsed() < time)
     }
 
-    fn admit(self: &Arc<Self>) {
+    fn issue_permits(self: &Arc<Self>) {
         loop {
             let Some((number, sender)) = self.0.lock().start_next() else {
                 return;
             };
             let window = Arc::clone(self);
             // The lock must be free here, because a permit that nobody receives is dropped, which takes the lock.
-            let _ = sender.send(Permit { window, number });
+            let _ = sender.send(PiecePermit { window, number });
         }
     }
 }
 
-impl Pieces {
-    fn start_next(&mut self) -> Option<(u64, oneshot::Sender<Permit>)> {
+impl PieceWindowState {
+    fn start_next(&mut self) -> Option<(u64, oneshot::Sender<PiecePermit>)> {
         self.waiting.retain(|(_, sender)| !sender.is_closed());
         if self.in_flight.len() as u64 >= PIECES_MAX {
             return None;
         }
         let pieces = self.waiting.iter().map(|(piece, _)| piece).enumerate();
         let (index, next) =
-            pieces.min_by_key(|(_, piece)| (piece.precedence.rank(), piece.number))?;
-        let may_overtake = next.len < SHORT_LEN && (next.precedence.is_awaited)();
+            pieces.min_by_key(|(_, piece)| (piece.priority.rank(), piece.number))?;
+        let may_overtake = next.len < SHORT_LEN && (next.priority.is_awaited)();
         if self.bytes_in_flight() + next.len > self.limit && !may_overtake {
             return None;
         }
         let (piece, sender) = self.waiting.remove(index);
         let now = Instant::now();
-        *piece.precedence.served_at.lock() = Some(now);
-        self.permits += 1;
-        self.in_flight.insert(self.permits, (piece.len, now));
-        Some((self.permits, sender))
+        *piece.priority.served_at.lock() = Some(now);
+        self.permits_issued += 1;
+        self.in_flight.insert(self.permits_issued, (piece.len, now));
+        Some((self.permits_issued, sender))
     }
 
     fn bytes_in_flight(&self) -> u64 {
@@ -148,67 +149,69 @@ impl Pieces {
     }
 }
 
-impl Precedence {
-    pub(super) fn new(is_awaited: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Precedence> {
-        Arc::new(Precedence {
+impl DownloadPriority {
+    pub(super) fn new(
+        is_awaited: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Arc<DownloadPriority> {
+        Arc::new(DownloadPriority {
             is_awaited: Box::new(is_awaited),
             started_at: Instant::now(),
             served_at: Mutex::default(),
         })
     }
 
-    fn rank(&self) -> Rank {
+    fn rank(&self) -> PriorityRank {
         if (self.is_awaited)() {
-            Rank::Awaited {
+            PriorityRank::Awaited {
                 served_at: *self.served_at.lock(),
             }
         } else {
-            Rank::Ahead {
+            PriorityRank::Ahead {
                 started_at: self.started_at,
             }
         }
     }
 }
 
-impl Permit {
+impl PiecePermit {
     /// Records that the piece has arrived in `received` bytes, and adjusts the window's size.
-    pub(super) fn answered(self, received: u64, round_trip: Duration) {
+    pub(super) fn record_reply(self, received: u64, round_trip: Duration) {
         let mut pieces = self.window.0.lock();
         let (len, since) = pieces.in_flight[&self.number];
         let took = since.elapsed();
-        pieces.answered_at = Some(Instant::now());
+        pieces.replied_at = Some(Instant::now());
         if received >= SAMPLE_LEN {
-            pieces.crawled_at = (took >= CRAWL_TIME).then(Instant::now);
+            pieces.very_slow_at = (took >= VERY_SLOW_AFTER).then(Instant::now);
         }
         // Even on an idle line, a long reply takes up to two round trips.
-        let wanted = DELAY_WANTED + 4 * round_trip;
+        let target = DELAY_TARGET + 4 * round_trip;
         let is_half_full = 2 * pieces.bytes_in_flight() >= pieces.limit;
-        if took < wanted && is_half_full {
+        if took < target && is_half_full {
             pieces.limit = (pieces.limit + GROWTH * len).min(pieces.limit_max);
-        } else if took > 2 * wanted {
+        } else if took > 2 * target {
             pieces.limit = (pieces.limit - len).max(pieces.limit_min);
         }
     }
 }
 
-impl Drop for Permit {
+impl Drop for PiecePermit {
     fn drop(&mut self) {
         self.window.0.lock().in_flight.remove(&self.number);
-        self.window.admit();
+        self.window.issue_permits();
     }
 }
 
 pub(super) const PIECES_MAX: u64 = TRANSFERS_PER_PEER_MAX as u64;
 /// A piece takes two round trips, in which TCP's slow start quadruples its own window.
 const GROWTH: u64 = 3;
-const DELAY_WANTED: Duration = Duration::from_millis(100);
+const DELAY_TARGET: Duration = Duration::from_millis(100);
 /// A shorter piece hardly delays the others.
 const SHORT_LEN: u64 = 64 << 10;
 /// A shorter reply shows the round trip rather than the speed.
 const SAMPLE_LEN: u64 = 16 << 10;
-const CRAWL_TIME: Duration = Duration::from_secs(5);
+const VERY_SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A member that is avoided is no longer measured, so it gets another chance after this time.
-const CRAWLS_FOR: Duration = Duration::from_secs(300);
+const VERY_SLOW_FOR: Duration = Duration::from_secs(300);
 
 #[cfg(test)]
 mod tests {
@@ -218,34 +221,38 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_prompt_answer_makes_room_for_four_pieces() {
-        let window = Arc::new(Window::default());
-        let piece = Piece {
-            precedence: Precedence::new(|| true),
+    async fn a_prompt_reply_grows_the_window_to_four_pieces() {
+        let window = Arc::new(PieceWindow::default());
+        let piece = QueuedPiece {
+            priority: DownloadPriority::new(|| true),
             number: 0,
             len: PIECE_LEN,
         };
-        let take = || window.permit(piece.clone(), 1..=PIECES_MAX).now_or_never();
+        let take = || {
+            window
+                .acquire_permit(piece.clone(), 1..=PIECES_MAX)
+                .now_or_never()
+        };
         let first = take().expect("room for one piece");
         assert!(take().is_none());
-        first.answered(PIECE_LEN, Duration::from_secs(60));
+        first.record_reply(PIECE_LEN, Duration::from_secs(60));
         let permits: Vec<_> = std::iter::from_fn(take).collect();
         assert_eq!(permits.len(), 4);
     }
 
     #[tokio::test]
     async fn awaited_downloads_take_turns_before_those_that_are_ahead() {
-        let window = &Arc::new(Window::default());
+        let window = &Arc::new(PieceWindow::default());
         let mut waiting = FuturesUnordered::new();
         for (name, is_awaited) in [("ahead", false), ("a", true), ("b", true)] {
-            let precedence = Precedence::new(move || is_awaited);
+            let priority = DownloadPriority::new(move || is_awaited);
             for number in 0..2 {
-                let piece = Piece {
-                    precedence: Arc::clone(&precedence),
+                let piece = QueuedPiece {
+                    priority: Arc::clone(&priority),
                     number,
                     len: PIECE_LEN,
                 };
-                waiting.push(async move { (name, window.permit(piece, 1..=1).await) });
+                waiting.push(async move { (name, window.acquire_permit(piece, 1..=1).await) });
             }
         }
         let mut order = Vec::new();

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crate::exchange::crowd::CrowdPlace;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum RaceSide {
     #[default]
     Members,
     /// An upstream or a public cache that has signed the path.
@@ -25,8 +25,8 @@ pub(crate) enum Side {
 
 /// The inputs from which [`should_fetch`] decides which sides fetch one NAR.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Situation {
-    pub(super) standing: Standing,
+pub(super) struct ChoiceInputs {
+    pub(super) ranking: SpeedRanking,
     /// Whether all holders are paused or away.
     pub(super) spares_members: bool,
     /// Whether a side has failed, and has sent nothing since.
@@ -34,43 +34,43 @@ pub(super) struct Situation {
     /// Whether such a side may be tried again now.
     pub(super) may_retry: PerSide<bool>,
     /// The bytes that a side has yet to fetch, if it is fetching the NAR.
-    pub(super) left: PerSide<Option<u64>>,
+    pub(super) bytes_left: PerSide<Option<u64>>,
 }
 
 /// The outcome of the measurements so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Standing {
-    pub(super) leader: Side,
+pub(super) struct SpeedRanking {
+    pub(super) leader: RaceSide,
     pub(super) is_in_speed_test: bool,
     /// The rates in the last speed test, in NAR bytes per second.
     pub(super) rates: PerSide<f64>,
 }
 
 /// Returns whether `side` should fetch a NAR now.
-pub(super) fn should_fetch(side: Side, situation: &Situation) -> bool {
-    let Situation {
-        standing,
+pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
+    let ChoiceInputs {
+        ranking,
         has_failed,
-        left,
+        bytes_left,
         ..
-    } = situation;
+    } = inputs;
     let other = side.other();
     if has_failed[other] {
         return !has_failed[side];
     }
-    if has_failed[side] && !situation.may_retry[side] {
+    if has_failed[side] && !inputs.may_retry[side] {
         return false;
     }
-    if situation.spares_members {
-        return side == Side::PublicCache;
+    if inputs.spares_members {
+        return side == RaceSide::PublicCache;
     }
-    if standing.is_in_speed_test || side == standing.leader {
+    if ranking.is_in_speed_test || side == ranking.leader {
         return true;
     }
     // The leader has to begin at the first byte, so the slower side may still finish sooner.
-    match (left[side], left[other]) {
+    match (bytes_left[side], bytes_left[other]) {
         (Some(own), Some(leaders)) => {
-            (own as f64) * standing.rates[other] < (leaders as f64) * standing.rates[side]
+            (own as f64) * ranking.rates[other] < (leaders as f64) * ranking.rates[side]
         }
         (None, _) | (_, None) => false,
     }
@@ -78,14 +78,14 @@ pub(super) fn should_fetch(side: Side, situation: &Situation) -> bool {
 
 /// Where the nearest holder of a NAR is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Distance {
+pub(super) enum HolderDistance {
     Near,
     Far,
 }
 
 /// The bytes that each side has delivered for one NAR between two moments.
 #[derive(Clone, Copy)]
-pub(super) struct Sample {
+pub(super) struct ProgressSample {
     pub(super) since: Instant,
     pub(super) until: Instant,
     pub(super) nar_bytes: PerSide<u64>,
@@ -93,17 +93,17 @@ pub(super) struct Sample {
     pub(super) wire_bytes: u64,
     pub(super) is_awaited: bool,
     /// Whether one of the sides was absent for this NAR.
-    pub(super) lacks_side: bool,
+    pub(super) is_side_absent: bool,
 }
 
 /// Compares one public cache with the members at one distance. All races between them add their samples to it.
-pub(super) struct Meter {
-    distance: Distance,
-    standing: Standing,
+pub(super) struct SpeedMeter {
+    distance: HolderDistance,
+    ranking: SpeedRanking,
     /// The totals of the running speed test, or else of the latest period in which clients waited.
-    window: Tally,
+    window: ProgressTotals,
     /// The totals of all windows since the last speed test.
-    total: Tally,
+    total: ProgressTotals,
     /// The length of the last speed test, times `queue_len`. A shorter window would mistake a pause between two pieces
     /// for a stall.
     speed_test_time: Option<Duration>,
@@ -111,46 +111,46 @@ pub(super) struct Meter {
     warm_up: Duration,
     is_warm: bool,
     /// The number of nodes that fetch publicly signed paths from the members, including this one.
-    crowd: u32,
+    queue_len: u32,
     /// The number of nodes in the queue that began before this one.
-    ahead: u32,
+    nodes_ahead: u32,
     /// The time at which the queue position is to be queried next, or `None` while a query is running.
-    count_due_at: Option<Instant>,
+    queue_query_at: Option<Instant>,
     /// The end of the time that is already counted. Samples overlap, and each moment must count once.
     counted_until: Instant,
     sampled_at: Instant,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Tally {
+struct ProgressTotals {
     time: Duration,
     nar_bytes: PerSide<u64>,
     wire_bytes: u64,
 }
 
-impl Meter {
-    pub(super) fn new(distance: Distance, now: Instant) -> Meter {
-        Meter {
+impl SpeedMeter {
+    pub(super) fn new(distance: HolderDistance, now: Instant) -> SpeedMeter {
+        SpeedMeter {
             distance,
-            standing: Standing::default(),
-            window: Tally::default(),
-            total: Tally::default(),
+            ranking: SpeedRanking::default(),
+            window: ProgressTotals::default(),
+            total: ProgressTotals::default(),
             speed_test_time: None,
             warm_up: Duration::ZERO,
             is_warm: false,
-            crowd: 1,
-            ahead: 0,
-            count_due_at: Some(now),
+            queue_len: 1,
+            nodes_ahead: 0,
+            queue_query_at: Some(now),
             counted_until: now,
             sampled_at: now,
         }
     }
 
-    pub(super) fn standing(&self, now: Instant) -> Standing {
+    pub(super) fn ranking(&self, now: Instant) -> SpeedRanking {
         if self.is_stale(now) {
-            Standing::default()
+            SpeedRanking::default()
         } else {
-            self.standing
+            self.ranking
         }
     }
 
@@ -159,16 +159,16 @@ impl Meter {
         now.saturating_duration_since(self.sampled_at) > REMEMBERED_FOR
     }
 
-    pub(super) fn add(&mut self, sample: &Sample) {
+    pub(super) fn add(&mut self, sample: &ProgressSample) {
         if self.is_stale(sample.until) {
-            *self = Meter::new(self.distance, sample.until);
+            *self = SpeedMeter::new(self.distance, sample.until);
         }
         self.sampled_at = sample.until;
-        if self.standing.is_in_speed_test && sample.lacks_side {
+        if self.ranking.is_in_speed_test && sample.is_side_absent {
             return;
         }
         let mut time = Duration::ZERO;
-        if sample.is_awaited || self.standing.is_in_speed_test {
+        if sample.is_awaited || self.ranking.is_in_speed_test {
             time = sample
                 .until
                 .saturating_duration_since(sample.since.max(self.counted_until));
@@ -176,109 +176,111 @@ impl Meter {
         }
         self.window.add(time, sample);
         self.total.add(time, sample);
-        if self.standing.is_in_speed_test {
+        if self.ranking.is_in_speed_test {
             self.advance_speed_test();
-        } else if self.window.time >= self.speed_test_time.unwrap_or(self.patience()) {
-            self.standing.is_in_speed_test = self.needs_speed_test();
+        } else if self.window.time >= self.speed_test_time.unwrap_or(self.first_test_delay()) {
+            self.ranking.is_in_speed_test = self.needs_speed_test();
             self.is_warm = false;
-            self.window = Tally::default();
+            self.window = ProgressTotals::default();
         }
     }
 
     /// Returns the wait before the first speed test. Far members use the site's line too, so they are waited for only
     /// to see whether their deltas pay off.
-    fn patience(&self) -> Duration {
-        if self.distance == Distance::Far && self.total.wire_bytes >= YIELD_KNOWN_LEN {
-            PATIENCE / 2
+    fn first_test_delay(&self) -> Duration {
+        if self.distance == HolderDistance::Far && self.total.wire_bytes >= YIELD_KNOWN_LEN {
+            FIRST_TEST_DELAY / 2
         } else {
-            PATIENCE
+            FIRST_TEST_DELAY
         }
     }
 
     /// Returns whether to query the queue now, which also joins it. If so, `set_queue_position` must follow.
-    pub(super) fn begin_count(&mut self) -> bool {
-        let uses_members = self.standing.leader == Side::Members || self.standing.is_in_speed_test;
-        let is_due = self.count_due_at.is_some_and(|at| at <= self.sampled_at);
-        let begins = self.distance == Distance::Near && uses_members && is_due;
+    pub(super) fn begin_queue_query(&mut self) -> bool {
+        let uses_members =
+            self.ranking.leader == RaceSide::Members || self.ranking.is_in_speed_test;
+        let is_due = self.queue_query_at.is_some_and(|at| at <= self.sampled_at);
+        let begins = self.distance == HolderDistance::Near && uses_members && is_due;
         if begins {
-            self.count_due_at = None;
+            self.queue_query_at = None;
         }
         begins
     }
 
-    pub(super) fn set_crowd(&mut self, place: CrowdPlace) {
-        self.count_due_at = Some(self.sampled_at + COUNT_EVERY);
-        self.crowd = place.others.saturating_add(1).min(CROWD_MAX);
-        self.ahead = place.ahead.min(self.crowd - 1);
+    pub(super) fn set_queue_position(&mut self, position: CrowdPlace) {
+        self.queue_query_at = Some(self.sampled_at + QUEUE_QUERY_EVERY);
+        self.queue_len = position.others.saturating_add(1).min(QUEUE_LEN_MAX);
+        self.nodes_ahead = position.ahead.min(self.queue_len - 1);
         // A busy member may reply only after the speed test has begun.
-        if self.standing.is_in_speed_test && self.awaits_turn() {
-            self.standing.is_in_speed_test = false;
-            self.window = Tally::default();
+        if self.ranking.is_in_speed_test && self.is_awaiting_turn() {
+            self.ranking.is_in_speed_test = false;
+            self.window = ProgressTotals::default();
         }
     }
 
     /// Returns whether earlier nodes test first. When one switches to the public cache, the next moves up the queue.
-    fn awaits_turn(&self) -> bool {
-        self.standing.leader == Side::Members && self.total.time < TURN * self.ahead
+    fn is_awaiting_turn(&self) -> bool {
+        self.ranking.leader == RaceSide::Members && self.total.time < TURN * self.nodes_ahead
     }
 
     fn needs_speed_test(&self) -> bool {
-        let Standing { leader, rates, .. } = self.standing;
+        let SpeedRanking { leader, rates, .. } = self.ranking;
         let rate = self.window.rate(leader);
-        let is_ample = leader == Side::Members && rate >= RATE_AMPLE;
-        if is_ample || self.awaits_turn() {
+        let is_ample = leader == RaceSide::Members && rate >= RATE_AMPLE;
+        if is_ample || self.is_awaiting_turn() {
             return false;
         }
         let Some(speed_test_time) = self.speed_test_time else {
             // A speed test would cost more bytes than a short mass rebuild does.
             let deltas_pay =
-                self.total.nar_bytes[Side::Members] > DELTA_YIELD * self.total.wire_bytes;
-            return !deltas_pay || self.total.time >= PATIENCE_WITH_DELTAS;
+                self.total.nar_bytes[RaceSide::Members] > DELTA_YIELD * self.total.wire_bytes;
+            return !deltas_pay || self.total.time >= FIRST_TEST_DELAY_WITH_DELTAS;
         };
         // The members may have finished each small NAR before the public cache was seen to be absent.
         let missed_speed_test =
-            rates[Side::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
+            rates[RaceSide::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
         missed_speed_test
             || 2.0 * rate <= rates[leader.other()]
             || self.total.time >= speed_test_time * SPEED_TESTS_APART
     }
 
     fn advance_speed_test(&mut self) {
-        let Tally {
+        let ProgressTotals {
             time, nar_bytes, ..
         } = self.window;
         if !self.is_warm {
             // The time for handshakes says nothing about the rate, so it is not counted.
-            if nar_bytes[self.standing.leader.other()] > 0 || time >= WARM_UP_MAX {
+            if nar_bytes[self.ranking.leader.other()] > 0 || time >= WARM_UP_MAX {
                 self.is_warm = true;
                 self.warm_up = time;
-                self.window = Tally::default();
+                self.window = ProgressTotals::default();
             }
             return;
         }
         // TCP's slow start takes about as many round trips as the handshakes did.
-        let has_enough = Side::BOTH
+        let has_enough = RaceSide::BOTH
             .iter()
             .any(|side| nar_bytes[*side] >= SPEED_TEST_LEN);
         if has_enough && time >= SPEED_TEST_TIME_MIN.max(self.warm_up) {
-            self.judge();
+            self.choose_leader();
         }
     }
 
-    fn judge(&mut self) {
+    fn choose_leader(&mut self) {
         let mut rates = PerSide::from_fn(|side| self.window.rate(side));
-        if self.crowd > 1 {
-            rates[Side::PublicCache] /= f64::from(self.crowd);
+        if self.queue_len > 1 {
+            rates[RaceSide::PublicCache] /= f64::from(self.queue_len);
             // If many nodes share the members, an entire speed test may fall between two pieces.
-            rates[Side::Members] = rates[Side::Members].max(self.total.rate(Side::Members));
+            rates[RaceSide::Members] =
+                rates[RaceSide::Members].max(self.total.rate(RaceSide::Members));
         }
         // Near members are preferred because they spare the site's line. Far members use it too, and their own as well.
         let favourite = match self.distance {
-            Distance::Near => Side::Members,
-            Distance::Far => Side::PublicCache,
+            HolderDistance::Near => RaceSide::Members,
+            HolderDistance::Far => RaceSide::PublicCache,
         };
         let is_outrun = rates[favourite.other()] > rates[favourite] * MARGIN;
-        self.standing = Standing {
+        self.ranking = SpeedRanking {
             leader: if is_outrun {
                 favourite.other()
             } else {
@@ -287,33 +289,33 @@ impl Meter {
             is_in_speed_test: false,
             rates,
         };
-        self.speed_test_time = Some((self.window.time * self.crowd).min(WINDOW_MAX));
-        self.window = Tally::default();
-        self.total = Tally::default();
+        self.speed_test_time = Some((self.window.time * self.queue_len).min(WINDOW_MAX));
+        self.window = ProgressTotals::default();
+        self.total = ProgressTotals::default();
     }
 }
 
-impl Tally {
-    fn add(&mut self, time: Duration, sample: &Sample) {
+impl ProgressTotals {
+    fn add(&mut self, time: Duration, sample: &ProgressSample) {
         self.time += time;
         self.wire_bytes += sample.wire_bytes;
-        for side in Side::BOTH {
+        for side in RaceSide::BOTH {
             self.nar_bytes[side] += sample.nar_bytes[side];
         }
     }
 
-    fn rate(&self, side: Side) -> f64 {
+    fn rate(&self, side: RaceSide) -> f64 {
         self.nar_bytes[side] as f64 / self.time.as_secs_f64()
     }
 }
 
-impl Side {
-    pub(super) const BOTH: [Side; 2] = [Side::Members, Side::PublicCache];
+impl RaceSide {
+    pub(super) const BOTH: [RaceSide; 2] = [RaceSide::Members, RaceSide::PublicCache];
 
-    pub(super) fn other(self) -> Side {
+    pub(super) fn other(self) -> RaceSide {
         match self {
-            Side::Members => Side::PublicCache,
-            Side::PublicCache => Side::Members,
+            RaceSide::Members => RaceSide::PublicCache,
+            RaceSide::PublicCache => RaceSide::Members,
         }
     }
 }
@@ -323,28 +325,28 @@ impl Side {
 pub(super) struct PerSide<T>(pub(super) [T; 2]);
 
 impl<T> PerSide<T> {
-    pub(super) fn from_fn(value: impl FnMut(Side) -> T) -> PerSide<T> {
-        PerSide(Side::BOTH.map(value))
+    pub(super) fn from_fn(value: impl FnMut(RaceSide) -> T) -> PerSide<T> {
+        PerSide(RaceSide::BOTH.map(value))
     }
 }
 
-impl<T> Index<Side> for PerSide<T> {
+impl<T> Index<RaceSide> for PerSide<T> {
     type Output = T;
 
-    fn index(&self, side: Side) -> &T {
+    fn index(&self, side: RaceSide) -> &T {
         &self.0[side as usize]
     }
 }
 
-impl<T> IndexMut<Side> for PerSide<T> {
-    fn index_mut(&mut self, side: Side) -> &mut T {
+impl<T> IndexMut<RaceSide> for PerSide<T> {
+    fn index_mut(&mut self, side: RaceSide) -> &mut T {
         &mut self.0[side as usize]
     }
 }
 
 /// How long clients wait for the members before the first speed test.
-const PATIENCE: Duration = Duration::from_millis(300);
-const PATIENCE_WITH_DELTAS: Duration = Duration::from_secs(3);
+const FIRST_TEST_DELAY: Duration = Duration::from_millis(300);
+const FIRST_TEST_DELAY_WITH_DELTAS: Duration = Duration::from_secs(3);
 /// Deltas pay off above this many NAR bytes for each transferred byte. xz yields about four.
 const DELTA_YIELD: u64 = 24;
 /// Fewer transferred bytes may all be of tiny paths, which never come as deltas.
@@ -360,11 +362,11 @@ const WINDOW_MAX: Duration = Duration::from_secs(5);
 const SPEED_TESTS_APART: u32 = 30;
 const MISSED_SPEED_TEST_AGAIN: Duration = Duration::from_secs(2);
 /// The first speed test needs a queue position that is younger than [`FIRST_TEST_DELAY`].
-const COUNT_EVERY: Duration = Duration::from_millis(200);
+const QUEUE_QUERY_EVERY: Duration = Duration::from_millis(200);
 /// A node waits this long for each node that is ahead in the queue. A speed test takes about a tenth of this.
 const TURN: Duration = Duration::from_secs(5);
 /// Limits what a member gains by reporting a wrong queue length.
-const CROWD_MAX: u32 = 32;
+const QUEUE_LEN_MAX: u32 = 32;
 /// Rates within this factor are a tie.
 const MARGIN: f64 = 1.3;
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);

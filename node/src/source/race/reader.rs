@@ -17,29 +17,29 @@ use crate::download::error::DownloadError;
 use crate::download::reader::DownloadReader;
 use crate::download::spec::NarEncoding;
 use crate::metrics::Origin;
-use crate::source::race::choice::{PerSide, Side};
-use crate::source::race::running::Race;
-use crate::source::race::splice::Prefix;
+use crate::source::race::choice::{PerSide, RaceSide};
+use crate::source::race::running::DownloadRace;
+use crate::source::race::splice::PrefixHash;
 
 /// Produces one response from a race. It returns each byte once, and fails if the sides' bytes differ.
 pub(crate) struct RaceReader {
-    race: Race,
+    race: DownloadRace,
     range: Range<u64>,
-    inputs: PerSide<Option<(DownloadReader, Prefix)>>,
-    sent: Prefix,
+    inputs: PerSide<Option<(DownloadReader, PrefixHash)>>,
+    sent: PrefixHash,
     /// The bytes that are read but not returned yet. They precede those of `reserve`.
     ready: VecDeque<(Origin, Bytes)>,
     reserve: Option<(Origin, Bytes)>,
 }
 
 impl RaceReader {
-    pub(crate) fn new(race: Race, range: Range<u64>) -> RaceReader {
+    pub(crate) fn new(race: DownloadRace, range: Range<u64>) -> RaceReader {
         race.state.send_modify(|state| state.has_client = true);
         RaceReader {
             race,
             range,
             inputs: PerSide::default(),
-            sent: Prefix::default(),
+            sent: PrefixHash::default(),
             ready: VecDeque::new(),
             reserve: None,
         }
@@ -59,7 +59,7 @@ impl RaceReader {
     async fn fill(&mut self) -> Result<(), DownloadError> {
         while self.ready.is_empty() {
             self.race.is_awaited.store(true, Ordering::Relaxed);
-            let Ok(block) = timeout(TRICKLE_EVERY, self.read()).await else {
+            let Ok(block) = timeout(TRICKLE_EVERY, self.next_block()).await else {
                 self.trickle();
                 continue;
             };
@@ -87,7 +87,7 @@ impl RaceReader {
     }
 
     /// Waits until either side has bytes that were not sent yet. This is cancel safe.
-    async fn read(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
+    async fn next_block(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         let mut state = self.race.state.subscribe();
         loop {
             let is_over = self.follow_race()?;
@@ -96,8 +96,8 @@ impl RaceReader {
                     OptionFuture::from(input.as_mut().map(|(reader, _)| reader.next()))
                 });
             let (side, block) = tokio::select! {
-                Some(block) = members => (Side::Members, block),
-                Some(block) = public_cache => (Side::PublicCache, block),
+                Some(block) = members => (RaceSide::Members, block),
+                Some(block) = public_cache => (RaceSide::PublicCache, block),
                 _ = state.changed() => continue,
             };
             let (reader, prefix) = self.inputs[side].as_mut().expect("it was just read");
@@ -119,9 +119,9 @@ impl RaceReader {
     /// Keeps one reader on each running download. Returns whether the race is over.
     fn follow_race(&mut self) -> Result<bool, DownloadError> {
         let state = self.race.state.borrow();
-        for side in Side::BOTH {
+        for side in RaceSide::BOTH {
             let input = &mut self.inputs[side];
-            let handle = state.lanes[side].as_ref().map(|lane| &lane.handle);
+            let handle = state.side_downloads[side].as_ref().map(|lane| &lane.handle);
             let Some(handle) = handle.filter(|handle| !handle.has_failed()) else {
                 *input = None;
                 continue;
@@ -135,7 +135,7 @@ impl RaceReader {
                     NarEncoding::Plain,
                     self.range.clone(),
                 );
-                (reader, Prefix::default())
+                (reader, PrefixHash::default())
             });
         }
         Ok(state.outcome.clone().transpose()?.is_some())

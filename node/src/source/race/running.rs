@@ -20,13 +20,13 @@ use crate::download::handle::DownloadHandle;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
 use crate::metrics::Origin;
-use crate::source::race::choice::{PerSide, Sample, Side, Situation, should_fetch};
-use crate::source::race::sides::{SILENT_AFTER, Sides};
+use crate::source::race::choice::{ChoiceInputs, PerSide, ProgressSample, RaceSide, should_fetch};
+use crate::source::race::sides::{RaceSources, SILENT_AFTER};
 use crate::sys::task::spawn;
 
 /// Keeps a NAR downloading from one side or both, like a [`DownloadHandle`]. The resolver or the prefetcher starts it,
 /// and dropping it ends the race.
-pub(crate) struct Race {
+pub(crate) struct DownloadRace {
     pub(super) state: watch::Sender<RaceState>,
     /// Whether the client is waiting for bytes.
     pub(super) is_awaited: Arc<AtomicBool>,
@@ -35,14 +35,14 @@ pub(crate) struct Race {
 
 #[derive(Default)]
 pub(super) struct RaceState {
-    pub(super) lanes: PerSide<Option<Lane>>,
+    pub(super) side_downloads: PerSide<Option<SideDownload>>,
     pub(super) has_client: bool,
     /// The side that has the verified NAR, or the error of the second side that failed.
-    pub(super) outcome: Option<Result<Side, DownloadError>>,
+    pub(super) outcome: Option<Result<RaceSide, DownloadError>>,
 }
 
 /// The download of one side, and its bytes at the last sample.
-pub(super) struct Lane {
+pub(super) struct SideDownload {
     pub(super) handle: DownloadHandle,
     nar_bytes: u64,
     wire_bytes: u64,
@@ -50,22 +50,26 @@ pub(super) struct Lane {
 
 /// The activity and the failures of one side, from which the race's task decides when to retry it.
 #[derive(Default)]
-struct Attempts {
+struct AttemptHistory {
     /// The time at which the running attempt began, or last received bytes.
-    heard_at: Option<Instant>,
+    active_at: Option<Instant>,
     /// The last failure, until the side sends bytes again.
-    failure: Option<Failure>,
+    failure: Option<RetryDecision>,
     failures: u32,
 }
 
 #[derive(Clone, Copy)]
-enum Failure {
-    Final,
-    RetryAt(Instant),
+enum RetryDecision {
+    Never,
+    At(Instant),
 }
 
-impl Race {
-    pub(crate) fn start(downloads: &Arc<Downloads>, sides: Sides, purpose: Purpose) -> Race {
+impl DownloadRace {
+    pub(crate) fn start(
+        downloads: &Arc<Downloads>,
+        sources: RaceSources,
+        purpose: Purpose,
+    ) -> DownloadRace {
         let state = watch::Sender::new(RaceState {
             has_client: purpose == Purpose::Client,
             ..RaceState::default()
@@ -73,11 +77,11 @@ impl Race {
         let is_awaited = Arc::default();
         let task = RaceTask {
             downloads: Arc::clone(downloads),
-            sides,
+            sources,
             state: state.clone(),
             is_awaited: Arc::clone(&is_awaited),
         };
-        Race {
+        DownloadRace {
             state,
             is_awaited,
             _task: AbortOnDropHandle::new(spawn(task.run())),
@@ -85,7 +89,7 @@ impl Race {
     }
 
     /// Waits until one side has the verified NAR. The returned future does not keep the race running.
-    pub(crate) fn verified(&self) -> impl Future<Output = Result<(), DownloadError>> + use<> {
+    pub(crate) fn until_verified(&self) -> impl Future<Output = Result<(), DownloadError>> + use<> {
         let mut state = self.state.subscribe();
         async move {
             let ended = state.wait_for(|state| state.outcome.is_some()).await;
@@ -102,13 +106,13 @@ impl Race {
     pub(crate) fn origin(&self) -> Option<Origin> {
         let state = self.state.borrow();
         let side = state.outcome.clone()?.ok()?;
-        Some(state.lanes[side].as_ref()?.handle.spec.key.origin)
+        Some(state.side_downloads[side].as_ref()?.handle.spec.key.origin)
     }
 }
 
 struct RaceTask {
     downloads: Arc<Downloads>,
-    sides: Sides,
+    sources: RaceSources,
     state: watch::Sender<RaceState>,
     is_awaited: Arc<AtomicBool>,
 }
@@ -116,17 +120,17 @@ struct RaceTask {
 impl RaceTask {
     async fn run(self) {
         let mut fetches: PerSide<Option<BoxFuture<_>>> = PerSide::default();
-        let mut attempts: PerSide<Attempts> = PerSide::default();
+        let mut attempts: PerSide<AttemptHistory> = PerSide::default();
         let mut has_last_chance = true;
         let mut sampled_at = Instant::now();
         let outcome = loop {
-            let situation = self.situation(&attempts);
-            for side in Side::BOTH {
-                if should_fetch(side, &situation) {
+            let inputs = self.choice_inputs(&attempts);
+            for side in RaceSide::BOTH {
+                if should_fetch(side, &inputs) {
                     fetches[side].get_or_insert_with(|| self.fetch(side).boxed());
-                    attempts[side].heard_at.get_or_insert(sampled_at);
+                    attempts[side].active_at.get_or_insert(sampled_at);
                 } else if fetches[side].take().is_some() {
-                    attempts[side].heard_at = None;
+                    attempts[side].active_at = None;
                     self.stop(side);
                 }
             }
@@ -135,11 +139,11 @@ impl RaceTask {
                 .each_mut()
                 .map(|fetch| OptionFuture::from(fetch.as_mut()));
             let ended = tokio::select! {
-                Some(outcome) = members => Some((Side::Members, outcome)),
-                Some(outcome) = public_cache => Some((Side::PublicCache, outcome)),
+                Some(outcome) = members => Some((RaceSide::Members, outcome)),
+                Some(outcome) = public_cache => Some((RaceSide::PublicCache, outcome)),
                 () = sleep(SAMPLE_EVERY) => None,
             };
-            sampled_at = self.sample(sampled_at, &mut attempts);
+            sampled_at = self.take_sample(sampled_at, &mut attempts);
             match ended {
                 Some((side, Ok(()))) => {
                     self.stop(side.other());
@@ -158,7 +162,7 @@ impl RaceTask {
                     }
                     fetches[side] = None;
                     self.stop(side);
-                    attempts[side].note_failure(&failure, sampled_at);
+                    attempts[side].record_failure(&failure, sampled_at);
                 }
                 None => {}
             }
@@ -167,52 +171,60 @@ impl RaceTask {
             .send_modify(|state| state.outcome = Some(outcome));
     }
 
-    fn situation(&self, attempts: &PerSide<Attempts>) -> Situation {
-        let at_start = self.sides.situation();
+    fn choice_inputs(&self, attempts: &PerSide<AttemptHistory>) -> ChoiceInputs {
+        let at_start = self.sources.choice_inputs();
         let may_retry = PerSide::from_fn(|side| self.may_retry(side, &attempts[side]));
         let state = self.state.borrow();
-        let left = |lane: &Lane| lane.handle.spec.nar_size.saturating_sub(lane.nar_bytes);
-        Situation {
+        let left = |download: &SideDownload| {
+            download
+                .handle
+                .spec
+                .nar_size
+                .saturating_sub(download.nar_bytes)
+        };
+        ChoiceInputs {
             has_failed: PerSide::from_fn(|side| attempts[side].failure.is_some()),
             may_retry,
-            left: PerSide::from_fn(|side| state.lanes[side].as_ref().map(left)),
+            bytes_left: PerSide::from_fn(|side| state.side_downloads[side].as_ref().map(left)),
             ..at_start
         }
     }
 
     /// The members are not retried before their link responds. The public cache has its own circuit breaker.
-    fn may_retry(&self, side: Side, attempts: &Attempts) -> bool {
-        let Some(Failure::RetryAt(at)) = attempts.failure else {
+    fn may_retry(&self, side: RaceSide, attempts: &AttemptHistory) -> bool {
+        let Some(RetryDecision::At(at)) = attempts.failure else {
             return false;
         };
-        at <= Instant::now() && (side == Side::PublicCache || !self.sides.are_members_silent())
+        at <= Instant::now()
+            && (side == RaceSide::PublicCache || !self.sources.are_members_silent())
     }
 
-    fn is_absent(&self, side: Side, attempts: &Attempts) -> bool {
+    fn is_absent(&self, side: RaceSide, attempts: &AttemptHistory) -> bool {
         let is_quiet = attempts
-            .heard_at
+            .active_at
             .is_some_and(|at| at.elapsed() >= SILENT_AFTER);
         // A slow member's bytes count only as complete pieces, so its link has to be silent too.
-        let is_silent = is_quiet && (side == Side::PublicCache || self.sides.are_members_silent());
+        let is_silent =
+            is_quiet && (side == RaceSide::PublicCache || self.sources.are_members_silent());
         attempts.failure.is_some() || is_silent
     }
 
-    async fn fetch(&self, side: Side) -> Result<(), FailedAttempt> {
+    async fn fetch(&self, side: RaceSide) -> Result<(), FailedAttempt> {
         let nar = match side {
-            Side::Members => Arc::clone(&self.sides.members),
-            Side::PublicCache => match self.sides.at_public_cache().await {
+            RaceSide::Members => Arc::clone(&self.sources.members),
+            RaceSide::PublicCache => match self.sources.find_at_public_cache().await {
                 Some(path) => path.nar,
                 None => {
                     return Err(FailedAttempt {
                         error: DownloadError::unavailable("its public cache does not offer it"),
-                        is_final: !self.sides.public_cache.is_failing(),
+                        is_final: !self.sources.public_cache.is_failing(),
                     });
                 }
             },
         };
         let handle = self.open(Arc::clone(&nar)).await?;
         let download = handle.download();
-        let mut lane = Lane {
+        let mut lane = SideDownload {
             handle,
             nar_bytes: 0,
             wire_bytes: 0,
@@ -220,7 +232,7 @@ impl RaceTask {
         // Another client may have begun this download long ago.
         lane.take_progress();
         self.state
-            .send_modify(|state| state.lanes[side] = Some(lane));
+            .send_modify(|state| state.side_downloads[side] = Some(lane));
         let outcome = download.until_verified().await;
         if let Err(DownloadError::Unavailable(_)) = outcome {
             nar.report_unavailable();
@@ -248,39 +260,39 @@ impl RaceTask {
         self.downloads.start_for_client(nar).await
     }
 
-    fn stop(&self, side: Side) {
+    fn stop(&self, side: RaceSide) {
         self.state.send_modify(|state| {
-            if let Some(lane) = state.lanes[side].take() {
-                lane.handle.give_up();
+            if let Some(download) = state.side_downloads[side].take() {
+                download.handle.give_up();
             }
         });
     }
 
     /// Reports the progress up to now to the speed meter, and returns the current time.
-    fn sample(&self, since: Instant, attempts: &mut PerSide<Attempts>) -> Instant {
+    fn take_sample(&self, since: Instant, attempts: &mut PerSide<AttemptHistory>) -> Instant {
         let until = Instant::now();
         let mut progress: PerSide<(u64, u64)> = PerSide::default();
         self.state.send_if_modified(|state| {
-            for side in Side::BOTH {
-                if let Some(lane) = &mut state.lanes[side] {
-                    progress[side] = lane.take_progress();
+            for side in RaceSide::BOTH {
+                if let Some(download) = &mut state.side_downloads[side] {
+                    progress[side] = download.take_progress();
                 }
             }
             false
         });
-        for side in Side::BOTH {
+        for side in RaceSide::BOTH {
             if progress[side] != (0, 0) {
-                attempts[side].heard_at = Some(until);
+                attempts[side].active_at = Some(until);
                 attempts[side].failure = None;
             }
         }
-        self.sides.measure(&Sample {
+        self.sources.measure(&ProgressSample {
             since,
             until,
             nar_bytes: PerSide::from_fn(|side| progress[side].0),
-            wire_bytes: progress[Side::Members].1,
+            wire_bytes: progress[RaceSide::Members].1,
             is_awaited: self.is_awaited.load(Ordering::Relaxed),
-            lacks_side: Side::BOTH
+            is_side_absent: RaceSide::BOTH
                 .into_iter()
                 .any(|side| self.is_absent(side, &attempts[side])),
         });
@@ -303,19 +315,19 @@ impl From<DownloadError> for FailedAttempt {
     }
 }
 
-impl Attempts {
-    fn note_failure(&mut self, failed: &FailedAttempt, now: Instant) {
-        self.heard_at = None;
+impl AttemptHistory {
+    fn record_failure(&mut self, failed: &FailedAttempt, now: Instant) {
+        self.active_at = None;
         self.failure = Some(if failed.is_final {
-            Failure::Final
+            RetryDecision::Never
         } else {
-            Failure::RetryAt(now + RETRY_PAUSE.pause(self.failures))
+            RetryDecision::At(now + RETRY_PAUSE.pause(self.failures))
         });
         self.failures += 1;
     }
 }
 
-impl Lane {
+impl SideDownload {
     /// Returns the NAR bytes and the transferred bytes since the last call.
     fn take_progress(&mut self) -> (u64, u64) {
         let before = (self.nar_bytes, self.wire_bytes);

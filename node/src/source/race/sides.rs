@@ -13,39 +13,41 @@ use crate::cluster::requests::finder::PathFinder;
 use crate::download::remote::RemoteNar;
 use crate::exchange::crowd::CrowdPlace;
 use crate::source::RemotePath;
-use crate::source::race::choice::{Meter, Sample, Side, Situation, should_fetch};
-use crate::source::upstream::Upstreams;
-use crate::source::upstream::transfer::Delegation;
+use crate::source::race::choice::{
+    ChoiceInputs, ProgressSample, RaceSide, SpeedMeter, should_fetch,
+};
+use crate::source::upstream::UpstreamSource;
+use crate::source::upstream::transfer::DelegationPolicy;
 use crate::sys::task::spawn;
 
 /// Describes both sides of a race, with the speed meter that compares them. The `RaceFinder` creates it.
-pub(crate) struct Sides {
+pub(crate) struct RaceSources {
     pub(super) finder: Arc<PathFinder>,
     pub(super) members: Arc<dyn RemoteNar>,
     /// Whether the members' side reads the bucket, and so depends on no particular holder.
     pub(super) is_in_bucket: bool,
-    pub(crate) public_cache: Arc<Upstreams>,
+    pub(crate) public_cache: Arc<UpstreamSource>,
     pub(super) cache: Arc<Cache>,
     pub(super) path: StorePathHash,
     pub(super) nar: NarHash,
     pub(crate) spares_members: bool,
-    pub(super) delegation: Delegation,
-    pub(super) meter: Arc<Mutex<Meter>>,
+    pub(super) delegation: DelegationPolicy,
+    pub(super) meter: Arc<Mutex<SpeedMeter>>,
 }
 
-impl Sides {
+impl RaceSources {
     /// Returns the inputs for choosing a side, as they are before either side has begun.
-    pub(super) fn situation(&self) -> Situation {
-        Situation {
-            standing: self.meter.lock().standing(Instant::now()),
+    pub(super) fn choice_inputs(&self) -> ChoiceInputs {
+        ChoiceInputs {
+            ranking: self.meter.lock().ranking(Instant::now()),
             spares_members: self.spares_members,
-            ..Situation::default()
+            ..ChoiceInputs::default()
         }
     }
 
     /// Returns whether the public cache alone would fetch the NAR now.
     pub(crate) fn prefers_public_cache(&self) -> bool {
-        !should_fetch(Side::Members, &self.situation())
+        !should_fetch(RaceSide::Members, &self.choice_inputs())
     }
 
     /// Returns whether no holder is connected, or none has replied for [`SILENT_AFTER`].
@@ -59,21 +61,21 @@ impl Sides {
     }
 
     /// Reports the progress of this NAR to the speed meter.
-    pub(super) fn measure(&self, sample: &Sample) {
+    pub(super) fn measure(&self, sample: &ProgressSample) {
         // Members that get no requests must not count as slow.
         if self.spares_members {
             return;
         }
         let mut meter = self.meter.lock();
-        update(&mut meter, |meter| meter.add(sample));
-        if meter.begin_count() {
+        update_meter(&mut meter, |meter| meter.add(sample));
+        if meter.begin_queue_query() {
             // This task may outlive the race, up to the deadline of its request.
-            spawn(self.count_crowd());
+            spawn(self.query_queue_position());
         }
     }
 
     /// Queries the nearest holders for this node's position among their downloaders, and tells the speed meter.
-    fn count_crowd(&self) -> impl Future<Output = ()> + use<> {
+    fn query_queue_position(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);
         let meter = Arc::clone(&self.meter);
@@ -81,41 +83,43 @@ impl Sides {
             let mut holders = finder.context.source_tiers(&members.members());
             holders.retain(|(_, tier)| tier.is_local());
             holders.sort_by_key(|(_, tier)| *tier);
-            let asked: Vec<_> = holders
+            let queried: Vec<_> = holders
                 .iter()
-                .take(HOLDERS_ASKED_MAX)
+                .take(HOLDERS_QUERIED_MAX)
                 .map(|(node, _)| *node)
                 .collect();
-            let mut answers = finder.context.call_each(&asked, EnterCrowd);
-            let mut place = CrowdPlace::default();
-            while place.others == 0
-                && let Some((_, answer)) = answers.next().await
+            let mut replies = finder.context.call_each(&queried, EnterCrowd);
+            let mut position = CrowdPlace::default();
+            while position.others == 0
+                && let Some((_, reply)) = replies.next().await
             {
-                place = answer.unwrap_or_default();
+                position = reply.unwrap_or_default();
             }
-            update(&mut meter.lock(), |meter| meter.set_crowd(place));
+            update_meter(&mut meter.lock(), |meter| {
+                meter.set_queue_position(position)
+            });
         }
     }
 
     /// Looks up this version of the path at the public cache. This is cancel safe.
-    pub(crate) async fn at_public_cache(&self) -> Option<RemotePath> {
+    pub(crate) async fn find_at_public_cache(&self) -> Option<RemotePath> {
         self.public_cache
-            .build(&self.cache, self.path, &self.nar, self.delegation)
+            .find_version(&self.cache, self.path, &self.nar, self.delegation)
             .await
     }
 }
 
 /// Changes a meter, and logs the start or end of a speed test.
-fn update(meter: &mut Meter, change: impl FnOnce(&mut Meter)) {
+fn update_meter(meter: &mut SpeedMeter, change: impl FnOnce(&mut SpeedMeter)) {
     let now = Instant::now();
-    let was_in_speed_test = meter.standing(now).is_in_speed_test;
+    let was_in_speed_test = meter.ranking(now).is_in_speed_test;
     change(meter);
-    let ranking = meter.standing(now);
+    let ranking = meter.ranking(now);
     if ranking.is_in_speed_test != was_in_speed_test {
         tracing::debug!(standing = ?ranking, "a speed test begins or ends");
     }
 }
 
-const HOLDERS_ASKED_MAX: usize = 4;
+const HOLDERS_QUERIED_MAX: usize = 4;
 /// This is shorter than the first speed test with its delay, so that an outage is noticed before it decides the test.
 pub(super) const SILENT_AFTER: Duration = Duration::from_millis(500);

@@ -10,9 +10,9 @@ use crate::download::error::DownloadError;
 
 /// The length and hash of the bytes that a stream has had so far.
 #[derive(Clone, Default)]
-pub(super) struct Prefix(Hasher);
+pub(super) struct PrefixHash(Hasher);
 
-impl Prefix {
+impl PrefixHash {
     pub(super) fn is_empty(&self) -> bool {
         self.0.count() == 0
     }
@@ -20,7 +20,7 @@ impl Prefix {
     /// Adds one side's `bytes` to its `input`. Returns those that go beyond `self`, the output, and adds them to it.
     pub(super) fn splice(
         &mut self,
-        input: &mut Prefix,
+        input: &mut PrefixHash,
         mut bytes: Bytes,
     ) -> Result<Bytes, DownloadError> {
         let behind = self.0.count() - input.0.count();
@@ -44,8 +44,8 @@ mod tests {
     use super::*;
 
     fn spliced(blocks: &[(usize, &'static str)]) -> Option<String> {
-        let mut sent = Prefix::default();
-        let mut inputs = [Prefix::default(), Prefix::default()];
+        let mut sent = PrefixHash::default();
+        let mut inputs = [PrefixHash::default(), PrefixHash::default()];
         let mut all = Vec::new();
         for (input, block) in blocks {
             all.extend(sent.splice(&mut inputs[*input], Bytes::from(*block)).ok()?);

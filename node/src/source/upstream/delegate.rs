@@ -32,7 +32,7 @@ use crate::sys::pipe::Piece;
 use crate::sys::recent::{Recent, recent};
 
 /// Chooses the delegates for each upstream transfer. It exists only while the node is in a cluster.
-pub(crate) struct Delegates {
+pub(crate) struct DelegateFinder {
     context: ClusterContext,
     pulls: Arc<PullClient>,
     planner: Arc<PathPlanner>,
@@ -43,21 +43,21 @@ pub(crate) struct Delegates {
 
 /// A peer to try before the upstreams.
 #[derive(Clone)]
-pub(super) struct Delegate {
-    delegates: Arc<Delegates>,
+pub(super) struct DownloadDelegate {
+    finder: Arc<DelegateFinder>,
     pub(super) node: NodeId,
     cache: CacheId,
     time_limit: TimeLimit,
 }
 
-impl Delegates {
+impl DelegateFinder {
     pub(crate) fn new(
         context: ClusterContext,
         pulls: Arc<PullClient>,
         planner: Arc<PathPlanner>,
         finder: Arc<PathFinder>,
-    ) -> Delegates {
-        Delegates {
+    ) -> DelegateFinder {
+        DelegateFinder {
             context,
             pulls,
             planner,
@@ -68,13 +68,13 @@ impl Delegates {
 
     /// Returns the peers to try for a path, best first. `direct` is the time that the upstream would take, if that
     /// is known, and `running` is the number of downloads. This blocks the thread.
-    pub(super) fn of(
+    pub(super) fn delegates_for(
         self: &Arc<Self>,
         cache: CacheId,
         info: &PathInfo,
         direct: Option<Duration>,
         running: u32,
-    ) -> VecDeque<Delegate> {
+    ) -> VecDeque<DownloadDelegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
         let mut nodes = context.audience(key, context.sources_within(Tier::Wireless));
@@ -97,8 +97,8 @@ impl Delegates {
         above
             .take(DELEGATES_MAX)
             .filter(|node| skipped.find(&(*node, cache), now).is_none())
-            .map(|node| Delegate {
-                delegates: Arc::clone(self),
+            .map(|node| DownloadDelegate {
+                finder: Arc::clone(self),
                 node,
                 cache,
                 time_limit,
@@ -141,10 +141,10 @@ impl Delegates {
     }
 }
 
-impl Delegate {
+impl DownloadDelegate {
     /// Skips this peer for a while.
     pub(super) fn skip(&self) {
-        let mut skipped = self.delegates.skipped.lock();
+        let mut skipped = self.finder.skipped.lock();
         skipped.keep((self.node, self.cache), (), 1, Instant::now());
     }
 
@@ -152,7 +152,7 @@ impl Delegate {
     pub(super) async fn pull(
         &self,
         info: &PathInfo,
-        pieces: &Sender<Piece>,
+        parts: &Sender<Piece>,
         received: &AtomicU64,
     ) -> Result<(), &'static str> {
         let pull = PullRequest {
@@ -165,11 +165,11 @@ impl Delegate {
             node: self.node,
             pull,
             nar_size: info.nar_size,
-            frames: pieces,
+            frames: parts,
             received,
             time_limit: Some(self.time_limit),
         };
-        self.delegates.pulls.pull_nar(nar).await
+        self.finder.pulls.pull_nar(nar).await
     }
 }
 
@@ -178,7 +178,7 @@ fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u3
     let expected = direct
         .unwrap_or(unknown)
         .max(DIRECT_MIN + QUEUED_TIME * running);
-    let transfer = expected.saturating_mul(2).min(WHOLE_MAX);
+    let transfer = expected.saturating_mul(2).min(TRANSFER_TIME_MAX);
     let peer_download = match direct {
         // The members may share one line, and then each gets only a part of it.
         Some(_) => transfer * members,
@@ -201,7 +201,7 @@ const QUEUED_TIME: Duration = Duration::from_millis(60);
 /// At most this many peers are tried, one after the other, before the upstream.
 const DELEGATES_MAX: usize = 2;
 /// Limits a complete transfer. This is shorter than the time that clients wait for the first byte.
-const WHOLE_MAX: Duration = Duration::from_secs(150);
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(150);
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(2);
 const SKIPPED_FOR: Duration = Duration::from_secs(300);
 const SKIPPED_MAX: usize = 4096;

@@ -20,10 +20,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::source::upstream::delegate::Delegate;
+use crate::source::upstream::delegate::DownloadDelegate;
 
-use crate::source::upstream::lookup::Lookups;
-use crate::source::upstream::narinfo::Narinfo;
+use crate::source::upstream::lookup::NarinfoLookups;
+use crate::source::upstream::narinfo::RawNarinfo;
 use crate::sys::decode::{Decoder, Encoding};
 use crate::sys::http_client::{FetchError, Resume, Retries};
 use crate::sys::log::chain;
@@ -32,18 +32,18 @@ use crate::sys::task::spawn;
 
 /// Reads a NAR for an upstream transfer, and returns each byte once. It must be used on a blocking thread.
 pub(super) struct FailoverReader {
-    lookups: Arc<Lookups>,
+    lookups: Arc<NarinfoLookups>,
     /// The first upstream to try.
-    first: Arc<Narinfo>,
+    first: Arc<RawNarinfo>,
     control: Arc<TransferControl>,
-    delegates: VecDeque<Delegate>,
+    delegates: VecDeque<DownloadDelegate>,
     /// The indices of the upstreams that were tried.
     tried: BTreeSet<usize>,
-    current: Option<Attempt>,
+    current: Option<DownloadAttempt>,
     /// The earlier sources that supplied a part of the NAR.
-    earlier: Vec<Supplier>,
+    earlier: Vec<NarSupplier>,
     /// The number of bytes of the NAR that were read.
-    read: u64,
+    read_len: u64,
     /// Whether a peer failed midway. The NAR is then read again from the start, so that it can be streamed to clients.
     peer_broke_off: bool,
     /// Whether any byte came from a peer.
@@ -57,21 +57,21 @@ pub(super) struct FailoverReader {
 /// Admits, counts and stops the requests of one transfer.
 pub(super) struct TransferControl {
     /// Limits the downloads from upstreams.
-    pub(super) permits: Permits,
+    pub(super) permits: DownloadPermits,
     pub(super) stop: CancellationToken,
     /// Counts the bytes from all sources, as they were transferred.
-    pub(super) received: Arc<AtomicU64>,
+    pub(super) wire_bytes: Arc<AtomicU64>,
     /// Counts the uncompressed NAR bytes that were decoded from them.
-    pub(super) yielded: Arc<AtomicU64>,
+    pub(super) nar_bytes: Arc<AtomicU64>,
 }
 
 /// Limits the number of concurrent downloads. The second field is that limit.
 #[derive(Clone)]
-pub(super) struct Permits(Arc<Semaphore>, usize);
+pub(super) struct DownloadPermits(Arc<Semaphore>, usize);
 
-impl Permits {
-    pub(super) fn new(count: usize) -> Permits {
-        Permits(Arc::new(Semaphore::new(count)), count)
+impl DownloadPermits {
+    pub(super) fn new(count: usize) -> DownloadPermits {
+        DownloadPermits(Arc::new(Semaphore::new(count)), count)
     }
 
     pub(super) fn taken(&self) -> u32 {
@@ -81,7 +81,7 @@ impl Permits {
 
 impl TransferControl {
     /// Waits for a permit. Returns `None` if the transfer is cancelled.
-    pub(super) async fn permit(&self, permits: &Permits) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn permit(&self, permits: &DownloadPermits) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(&permits.0).acquire_owned();
         self.stop.run_until_cancelled(permit).await?.ok()
     }
@@ -89,24 +89,24 @@ impl TransferControl {
 
 /// The source of a download.
 #[derive(Clone)]
-enum Supplier {
-    Upstream(Arc<Narinfo>),
-    Peer(Delegate),
+enum NarSupplier {
+    Upstream(Arc<RawNarinfo>),
+    Peer(DownloadDelegate),
 }
 
 /// A download in flight and its decoder.
-struct Attempt {
-    supplier: Supplier,
+struct DownloadAttempt {
+    supplier: NarSupplier,
     /// The number of NAR bytes that earlier sources have supplied.
     begun_at: u64,
-    decoder: Decoder<Hashed>,
+    decoder: Decoder<HashingReader>,
     /// The [`BodyForwarder`] sets this before its channel closes, which is when the reader checks it.
-    interruption: Arc<OnceLock<Interruption>>,
+    interruption: Arc<OnceLock<InterruptionCause>>,
     hash: Arc<Mutex<Sha256>>,
 }
 
 /// Why a download broke off.
-enum Interruption {
+enum InterruptionCause {
     Upstream(FetchError),
     Peer(&'static str),
 }
@@ -114,10 +114,10 @@ enum Interruption {
 impl FailoverReader {
     /// Creates a reader that tries `delegates` first. Without a `permit`, it acquires one when it needs an upstream.
     pub(super) fn new(
-        lookups: &Arc<Lookups>,
-        first: Arc<Narinfo>,
+        lookups: &Arc<NarinfoLookups>,
+        first: Arc<RawNarinfo>,
         control: &Arc<TransferControl>,
-        delegates: VecDeque<Delegate>,
+        delegates: VecDeque<DownloadDelegate>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> FailoverReader {
         FailoverReader {
@@ -128,7 +128,7 @@ impl FailoverReader {
             tried: BTreeSet::new(),
             current: None,
             earlier: Vec::new(),
-            read: 0,
+            read_len: 0,
             peer_broke_off: false,
             used_peer: false,
             fault: None,
@@ -140,7 +140,7 @@ impl FailoverReader {
     /// were blamed.
     pub(super) fn restart(&mut self) {
         self.current = None;
-        self.read = 0;
+        self.read_len = 0;
         self.peer_broke_off = false;
         self.used_peer = false;
         self.tried.clear();
@@ -150,7 +150,7 @@ impl FailoverReader {
     /// Returns whether the entire NAR came from a peer.
     pub(super) fn came_from_peer(&self) -> bool {
         let supplier = self.current.as_ref().map(|attempt| &attempt.supplier);
-        self.earlier.is_empty() && matches!(supplier, Some(Supplier::Peer(..)))
+        self.earlier.is_empty() && matches!(supplier, Some(NarSupplier::Peer(..)))
     }
 
     /// Records that the data read is not the expected NAR.
@@ -171,11 +171,11 @@ impl FailoverReader {
         self.fault = Some(fault.to_owned());
     }
 
-    fn blame(&self, supplier: &Supplier, fault: &str) {
+    fn blame(&self, supplier: &NarSupplier, fault: &str) {
         match supplier {
-            Supplier::Upstream(found) => self.lookups.mark_wrong(found, fault),
+            NarSupplier::Upstream(narinfo) => self.lookups.mark_wrong(narinfo, fault),
             // The peer may have combined two upstreams, one of them faulty.
-            Supplier::Peer(peer) => peer.skip(),
+            NarSupplier::Peer(peer) => peer.skip(),
         }
     }
 
@@ -186,12 +186,12 @@ impl FailoverReader {
             tracing::info!(nar = %self.first.info.nar_hash, fault, "NAR taken from elsewhere");
         }
         if let Some(attempt) = &self.current
-            && let Supplier::Upstream(found) = &attempt.supplier
-            && let Some(expected) = found.file_hash
+            && let NarSupplier::Upstream(narinfo) = &attempt.supplier
+            && let Some(expected) = narinfo.file_hash
             && expected != FileHash::from_bytes(attempt.hash.lock().finish())
         {
             let fault = "a file's hash does not match its narinfo, but its NAR is right";
-            self.lookups.upstreams[found.upstream].unexpected(fault);
+            self.lookups.upstreams[narinfo.upstream].record_anomaly(fault);
         }
     }
 
@@ -200,16 +200,17 @@ impl FailoverReader {
         let Some(attempt) = self.current.take() else {
             return;
         };
-        if self.read > attempt.begun_at {
-            self.peer_broke_off |= matches!(attempt.supplier, Supplier::Peer(..));
+        if self.read_len > attempt.begun_at {
+            self.peer_broke_off |= matches!(attempt.supplier, NarSupplier::Peer(..));
             self.earlier.push(attempt.supplier.clone());
         }
         self.fault = Some(match attempt.interruption.get() {
-            Some(Interruption::Peer(why)) => (*why).to_owned(),
-            Some(Interruption::Upstream(error)) => {
-                if let (Supplier::Upstream(found), true) = (&attempt.supplier, error.is_not_found())
+            Some(InterruptionCause::Peer(why)) => (*why).to_owned(),
+            Some(InterruptionCause::Upstream(error)) => {
+                if let (NarSupplier::Upstream(narinfo), true) =
+                    (&attempt.supplier, error.is_not_found())
                 {
-                    self.lookups.skip_nar(found);
+                    self.lookups.skip_nar(narinfo);
                 }
                 chain(error)
             }
@@ -223,14 +224,14 @@ impl FailoverReader {
     }
 
     /// Switches to the next peer or upstream. Fails when no source is left.
-    fn switch(&mut self) -> io::Result<()> {
+    fn switch_supplier(&mut self) -> io::Result<()> {
         while let Some(supplier) = Handle::current().block_on(self.next_supplier()) {
-            let mut attempt = self.begin(supplier)?;
-            let mut known = attempt.decoder.by_ref().take(self.read);
+            let mut attempt = self.begin_attempt(supplier)?;
+            let mut known = attempt.decoder.by_ref().take(self.read_len);
             let skipped = io::copy(&mut known, &mut io::sink());
             self.current = Some(attempt);
             match skipped {
-                Ok(skipped) if skipped == self.read => return Ok(()),
+                Ok(skipped) if skipped == self.read_len => return Ok(()),
                 Ok(_) => self.abandon(&io::ErrorKind::UnexpectedEof.into()),
                 Err(error) => self.abandon(&error),
             }
@@ -239,7 +240,7 @@ impl FailoverReader {
         Err(io::Error::new(io::ErrorKind::UnexpectedEof, fault))
     }
 
-    async fn next_supplier(&mut self) -> Option<Supplier> {
+    async fn next_supplier(&mut self) -> Option<NarSupplier> {
         let lookups = &self.lookups;
         let first = &self.first;
         let control = &self.control;
@@ -247,47 +248,47 @@ impl FailoverReader {
             return None;
         }
         // Peers send NARs from the start only.
-        if self.read == 0 && !self.delegates.is_empty() {
-            return self.delegates.pop_front().map(Supplier::Peer);
+        if self.read_len == 0 && !self.delegates.is_empty() {
+            return self.delegates.pop_front().map(NarSupplier::Peer);
         }
         let is_untried = self.tried.insert(first.upstream);
         let upstream = &lookups.upstreams[first.upstream];
-        let found = if is_untried && lookups.is_usable(first) && upstream.admits_download() {
+        let narinfo = if is_untried && lookups.is_usable(first) && upstream.try_admit_download() {
             Arc::clone(first)
         } else {
-            let wanted = (first.info.nar_hash, first.info.nar_size);
-            let another = lookups.another(first, &self.tried, |info: &PathInfo| {
-                (info.nar_hash, info.nar_size) == wanted
+            let expected = (first.info.nar_hash, first.info.nar_size);
+            let another = lookups.find_elsewhere(first, &self.tried, |info: &PathInfo| {
+                (info.nar_hash, info.nar_size) == expected
             });
             control.stop.run_until_cancelled(another).await??
         };
-        self.tried.insert(found.upstream);
+        self.tried.insert(narinfo.upstream);
         if self.permit.is_none() {
             self.permit = control.permit(&control.permits).await;
         }
-        Some(Supplier::Upstream(found))
+        Some(NarSupplier::Upstream(narinfo))
     }
 
-    fn begin(&self, supplier: Supplier) -> io::Result<Attempt> {
-        let (pieces, mut body) = BodyReader::channel();
+    fn begin_attempt(&self, supplier: NarSupplier) -> io::Result<DownloadAttempt> {
+        let (parts, mut body) = BodyReader::channel();
         let hash = Arc::default();
         let interruption = Arc::default();
         let content_encoding = Arc::new(OnceLock::new());
-        let (found, encoding) = match &supplier {
-            Supplier::Upstream(found) => (found, found.compression.into()),
-            Supplier::Peer(_) => (&self.first, Encoding::Zstd),
+        let (narinfo, encoding) = match &supplier {
+            NarSupplier::Upstream(narinfo) => (narinfo, narinfo.compression.into()),
+            NarSupplier::Peer(_) => (&self.first, Encoding::Zstd),
         };
-        let pump = Pump {
+        let forwarder = BodyForwarder {
             lookups: Arc::clone(&self.lookups),
-            found: Arc::clone(found),
+            narinfo: Arc::clone(narinfo),
             control: Arc::clone(&self.control),
-            pieces,
+            parts,
             interruption: Arc::clone(&interruption),
             content_encoding: Arc::clone(&content_encoding),
         };
         match &supplier {
-            Supplier::Upstream(_) => spawn(pump.read_upstream()),
-            Supplier::Peer(peer) => spawn(pump.read_peer(peer.clone())),
+            NarSupplier::Upstream(_) => spawn(forwarder.read_upstream()),
+            NarSupplier::Peer(peer) => spawn(forwarder.read_peer(peer.clone())),
         };
         // This waits for the response. The first read returns any error again.
         let _ = body.fill_buf();
@@ -295,13 +296,13 @@ impl FailoverReader {
             None | Some(Encoding::Identity) => Box::new(body),
             Some(outer) => Box::new(BufReader::new(Decoder::new(*outer, body)?)),
         };
-        let file = Hashed {
+        let file = HashingReader {
             input,
             hash: Arc::clone(&hash),
         };
-        Ok(Attempt {
+        Ok(DownloadAttempt {
             decoder: Decoder::new(encoding, file)?,
-            begun_at: self.read,
+            begun_at: self.read_len,
             supplier,
             interruption,
             hash,
@@ -314,21 +315,21 @@ impl Read for FailoverReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let Some(attempt) = &mut self.current else {
-                self.switch()?;
+                self.switch_supplier()?;
                 continue;
             };
             match attempt.decoder.read(buffer) {
-                Ok(0) if self.read < self.first.info.nar_size => {
+                Ok(0) if self.read_len < self.first.info.nar_size => {
                     let short = io::Error::new(io::ErrorKind::UnexpectedEof, "it is too short");
                     self.abandon(&short);
                 }
                 Ok(len) => {
-                    self.used_peer |= matches!(attempt.supplier, Supplier::Peer(..));
-                    self.read += len as u64;
+                    self.used_peer |= matches!(attempt.supplier, NarSupplier::Peer(..));
+                    self.read_len += len as u64;
                     self.control
-                        .yielded
+                        .nar_bytes
                         .fetch_add(len as u64, Ordering::Relaxed);
-                    if self.read <= self.first.info.nar_size {
+                    if self.read_len <= self.first.info.nar_size {
                         return Ok(len);
                     }
                     let long = io::Error::new(io::ErrorKind::InvalidData, "it is too long");
@@ -343,43 +344,44 @@ impl Read for FailoverReader {
 }
 
 /// A task that streams a file to the reader, until the file is complete, the reader is dropped, or it is cancelled.
-struct Pump {
-    lookups: Arc<Lookups>,
-    found: Arc<Narinfo>,
-    pieces: Sender<Piece>,
+struct BodyForwarder {
+    lookups: Arc<NarinfoLookups>,
+    narinfo: Arc<RawNarinfo>,
+    parts: Sender<Piece>,
     control: Arc<TransferControl>,
-    interruption: Arc<OnceLock<Interruption>>,
+    interruption: Arc<OnceLock<InterruptionCause>>,
     /// The HTTP content encoding, which is set before the first part. Nix decodes it before the narinfo's compression.
     content_encoding: Arc<OnceLock<Encoding>>,
 }
 
-impl Pump {
-    async fn read_peer(self, peer: Delegate) {
-        let info = &self.found.info;
-        let received = &self.control.received;
-        let pull = peer.pull(info, &self.pieces, received);
+impl BodyForwarder {
+    async fn read_peer(self, peer: DownloadDelegate) {
+        let info = &self.narinfo.info;
+        let wire_bytes = &self.control.wire_bytes;
+        let pull = peer.pull(info, &self.parts, wire_bytes);
         let outcome = self.control.stop.run_until_cancelled(pull).await;
         // The cancellation may be due to this peer stalling.
         if let Err(why) = outcome.unwrap_or(Err("it was not quick enough")) {
             peer.skip();
             tracing::debug!(peer = %peer.node, nar = %info.nar_hash, why, "fetch upstream NAR from a peer");
-            self.interruption.get_or_init(|| Interruption::Peer(why));
+            self.interruption
+                .get_or_init(|| InterruptionCause::Peer(why));
         }
     }
 
     async fn read_upstream(self) {
-        let upstream = &self.lookups.upstreams[self.found.upstream];
+        let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let begun = Instant::now();
         let running = self.control.permits.taken();
         match self.control.stop.run_until_cancelled(self.all()).await {
-            Some(Ok(())) => upstream.answered(|health| {
-                health.recovered();
-                health.downloaded(self.found.info.nar_size, running, begun.elapsed());
+            Some(Ok(())) => upstream.record_success(|health| {
+                health.record_recovery();
+                health.record_download(self.narinfo.info.nar_size, running, begun.elapsed());
             }),
             Some(Err(error)) => {
-                upstream.failed(&error);
+                upstream.record_fetch_error(&error);
                 self.interruption
-                    .get_or_init(|| Interruption::Upstream(error));
+                    .get_or_init(|| InterruptionCause::Upstream(error));
             }
             None => {}
         }
@@ -390,13 +392,13 @@ impl Pump {
     /// An upstream that seems dead before its first byte is not retried, because a client is waiting and other
     /// upstreams may have the file.
     async fn all(&self) -> Result<(), FetchError> {
-        let upstream = &self.lookups.upstreams[self.found.upstream];
+        let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let was_failing = upstream.health().is_failing();
         let mut resume = Resume::default();
         let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             let before = resume.at;
-            let Err(error) = self.rest(&mut resume).await else {
+            let Err(error) = self.download_rest(&mut resume).await else {
                 return Ok(());
             };
             if resume.at - before >= PROGRESS_MIN {
@@ -407,48 +409,48 @@ impl Pump {
                 Some(pause) if !seems_dead => pause,
                 _ => return Err(error),
             };
-            upstream.unexpected(&format!("a download is tried again: {}", chain(&error)));
+            upstream.record_anomaly(&format!("a download is tried again: {}", chain(&error)));
             sleep(pause).await;
         }
     }
 
     /// Downloads from [`Resume::at`] onward. A dropped reader is not an error.
-    async fn rest(&self, resume: &mut Resume) -> Result<(), FetchError> {
-        let upstream = &self.lookups.upstreams[self.found.upstream];
+    async fn download_rest(&self, resume: &mut Resume) -> Result<(), FetchError> {
+        let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let client = &upstream.client;
-        let opened = client.open(&self.found.url, resume).await?;
+        let opened = client.open(&self.narinfo.url, resume).await?;
         let mut skip = opened.skip;
         // A compressed NAR is hardly longer than a plain one.
-        let len_max = self.found.info.nar_size.saturating_mul(2) + LEN_SLACK;
+        let len_max = self.narinfo.info.nar_size.saturating_mul(2) + LEN_SLACK;
         let mut body = opened.body;
-        while let Some(mut piece) = client.next_piece(&mut body).await? {
-            let len = piece.len() as u64;
-            self.control.received.fetch_add(len, Ordering::Relaxed);
+        while let Some(mut part) = client.next_piece(&mut body).await? {
+            let len = part.len() as u64;
+            self.control.wire_bytes.fetch_add(len, Ordering::Relaxed);
             let skipped = skip.min(len);
             skip -= skipped;
-            let piece = piece.split_off(skipped as usize);
-            upstream.metrics.bytes.inc_by(piece.len() as u64);
-            resume.at += piece.len() as u64;
+            let part = part.split_off(skipped as usize);
+            upstream.metrics.bytes.inc_by(part.len() as u64);
+            resume.at += part.len() as u64;
             if resume.at > len_max {
                 return Err(FetchError::TooLong(len_max));
             }
             self.content_encoding.get_or_init(|| resume.encoding);
-            if !piece.is_empty() && self.pieces.send(Piece::Data(piece)).await.is_err() {
+            if !part.is_empty() && self.parts.send(Piece::Data(part)).await.is_err() {
                 return Ok(());
             }
         }
-        let _ = self.pieces.send(Piece::End).await;
+        let _ = self.parts.send(Piece::End).await;
         Ok(())
     }
 }
 
 /// A reader that hashes what is read through it.
-struct Hashed {
+struct HashingReader {
     input: Box<dyn BufRead + Send>,
     hash: Arc<Mutex<Sha256>>,
 }
 
-impl BufRead for Hashed {
+impl BufRead for HashingReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         self.input.fill_buf()
     }
@@ -461,7 +463,7 @@ impl BufRead for Hashed {
     }
 }
 
-impl Read for Hashed {
+impl Read for HashingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.fill_buf()?.read(buffer)?;
         self.consume(len);

@@ -15,18 +15,18 @@ use crate::sys::http_client::FailureKind;
 
 /// The breaker and the statistics of one upstream. Lookups and downloads consult it, and record their results in it.
 #[derive(Clone, Debug)]
-pub(crate) struct Health {
+pub(crate) struct UpstreamHealth {
     /// The exponentially weighted mean of the response times of narinfo requests.
     pub(super) latency: Option<Duration>,
     /// The uncompressed bytes and the seconds of all downloads, in which older downloads weigh less.
-    downloaded: (f64, f64),
+    download_totals: (f64, f64),
     breaker: CircuitBreaker,
     /// Whether a late response arrived since the last failure.
-    slow: bool,
+    is_slow: bool,
     /// Whether the last response did not look like a binary cache's.
-    invalid: bool,
+    is_invalid: bool,
     /// Whether `nix-cache-info` was forbidden, so that a 403 or 404 does not mean a missing path.
-    pub(super) forbids_all: bool,
+    pub(super) is_all_forbidden: bool,
     access_checked_at: Option<Instant>,
     /// The start of the current series of failures, or `None` if the last request did not fail.
     pub(super) failing_since: Option<Instant>,
@@ -36,15 +36,15 @@ pub(crate) struct Health {
     pub(super) is_refused: bool,
 }
 
-impl Default for Health {
-    fn default() -> Health {
-        Health {
+impl Default for UpstreamHealth {
+    fn default() -> UpstreamHealth {
+        UpstreamHealth {
             latency: None,
-            downloaded: (0.0, 0.0),
+            download_totals: (0.0, 0.0),
             breaker: CircuitBreaker::new(BREAKER),
-            slow: false,
-            invalid: false,
-            forbids_all: false,
+            is_slow: false,
+            is_invalid: false,
+            is_all_forbidden: false,
             access_checked_at: None,
             failing_since: None,
             last_error: None,
@@ -53,20 +53,20 @@ impl Default for Health {
     }
 }
 
-impl Health {
+impl UpstreamHealth {
     /// Returns whether a request may be sent now. An open breaker admits at most one probe per [`PAUSE_MAX`], even if
     /// the probe never completes.
-    pub(crate) fn admits(&mut self, now: Instant) -> bool {
+    pub(crate) fn try_admit(&mut self, now: Instant) -> bool {
         self.breaker.try_admit(now)
     }
 
     /// Returns whether requests are blocked.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn is_breaker_open(&self) -> bool {
         self.breaker.open_until().is_some()
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
-        !self.is_open() && !self.invalid
+        !self.is_breaker_open() && !self.is_invalid
     }
 
     /// Returns whether the last request failed.
@@ -75,7 +75,7 @@ impl Health {
     }
 
     /// Returns whether to check now if a 403 or 404 means a refusal. This is true at most once per [`PAUSE_MAX`].
-    pub(super) fn admits_access_check(&mut self, now: Instant) -> bool {
+    pub(super) fn try_admit_access_check(&mut self, now: Instant) -> bool {
         let is_due = self
             .access_checked_at
             .is_none_or(|at| now >= at + PAUSE_MAX);
@@ -87,29 +87,29 @@ impl Health {
 
     /// Returns whether the upstream is unusable. A merely slow one still serves the NARs that it advertised.
     pub(crate) fn is_dead(&self) -> bool {
-        self.is_open() && !self.slow
+        self.is_breaker_open() && !self.is_slow
     }
 
     /// Records a response, hit or miss. One slower than `timeout` does not close the breaker.
-    pub(crate) fn answered(&mut self, took: Duration, timeout: Duration) {
+    pub(crate) fn record_response(&mut self, took: Duration, timeout: Duration) {
         self.latency = Some(self.latency.map_or(took, |mean| (mean * 7 + took) / 8));
         if took <= timeout {
-            self.recovered();
+            self.record_recovery();
         } else {
-            self.slow = true;
+            self.is_slow = true;
         }
     }
 
     /// Records a download that was one of `running` concurrent downloads.
-    pub(super) fn downloaded(&mut self, nar_size: u64, running: u32, took: Duration) {
-        let (bytes, seconds) = &mut self.downloaded;
+    pub(super) fn record_download(&mut self, nar_size: u64, running: u32, took: Duration) {
+        let (bytes, seconds) = &mut self.download_totals;
         *bytes = *bytes * 0.9 + nar_size as f64 * f64::from(running);
         *seconds = *seconds * 0.9 + took.as_secs_f64();
     }
 
     /// Estimates how long a download would take as one of `running`. Returns `None` before the first download.
     pub(super) fn download_time(&self, nar_size: u64, running: u32) -> Option<Duration> {
-        let (bytes, seconds) = self.downloaded;
+        let (bytes, seconds) = self.download_totals;
         let transfer = nar_size as f64 * f64::from(running) * seconds / bytes;
         // The round trips are those of a new connection, a narinfo and the request itself.
         let round_trips = self.latency? * 6;
@@ -117,25 +117,25 @@ impl Health {
     }
 
     /// Closes the breaker.
-    pub(crate) fn recovered(&mut self) {
+    pub(crate) fn record_recovery(&mut self) {
         self.breaker.close();
-        self.slow = false;
-        self.invalid = false;
-        self.forbids_all = false;
+        self.is_slow = false;
+        self.is_invalid = false;
+        self.is_all_forbidden = false;
         self.failing_since = None;
     }
 
     /// Records a response that does not look like a binary cache's, as from a captive portal. That
     /// costs no time, so it does not open the breaker.
-    pub(crate) fn answered_invalid(&mut self, now: Instant, error: String) {
-        self.invalid = true;
+    pub(crate) fn record_invalid_response(&mut self, now: Instant, error: String) {
+        self.is_invalid = true;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
         self.is_refused = false;
     }
 
-    pub(crate) fn failed(&mut self, now: Instant, kind: FailureKind, error: String) {
-        self.slow = false;
+    pub(crate) fn record_failure(&mut self, now: Instant, kind: FailureKind, error: String) {
+        self.is_slow = false;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
         self.is_refused = false;
@@ -161,16 +161,16 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const TIMEOUT: Duration = Duration::from_secs(2);
 
-    fn fails(health: &mut Health, now: Instant, kind: FailureKind) {
-        health.failed(now, kind, "x".to_owned());
+    fn fails(health: &mut UpstreamHealth, now: Instant, kind: FailureKind) {
+        health.record_failure(now, kind, "x".to_owned());
     }
 
     #[test]
     fn the_time_of_a_download_follows_from_earlier_ones() {
-        let mut health = Health::default();
-        health.answered(SECOND / 2, TIMEOUT);
+        let mut health = UpstreamHealth::default();
+        health.record_response(SECOND / 2, TIMEOUT);
         assert_eq!(health.download_time(1000, 1), None);
-        health.downloaded(1000, 4, 2 * SECOND);
+        health.record_download(1000, 4, 2 * SECOND);
         assert_eq!(health.download_time(2000, 1), Some(4 * SECOND));
         assert_eq!(health.download_time(2000, 3), Some(6 * SECOND));
     }
@@ -178,15 +178,15 @@ mod tests {
     /// A dead upstream costs at most one timeout per 60 s.
     #[test]
     fn a_timeout_allows_one_probe_per_minute() {
-        let mut health = Health::default();
+        let mut health = UpstreamHealth::default();
         let start = Instant::now();
-        assert!(health.admits(start) && health.admits(start));
+        assert!(health.try_admit(start) && health.try_admit(start));
         fails(&mut health, start, FailureKind::Timeout);
         let mut admitted = Vec::new();
         for second in 0..600 {
             let now = start + SECOND * second;
             for _ in 0..3 {
-                if health.admits(now) {
+                if health.try_admit(now) {
                     admitted.push(second);
                     fails(&mut health, now + TIMEOUT, FailureKind::Timeout);
                 }
@@ -198,44 +198,44 @@ mod tests {
 
     #[test]
     fn an_unfinished_probe_still_counts() {
-        let mut health = Health::default();
+        let mut health = UpstreamHealth::default();
         let start = Instant::now();
         fails(&mut health, start, FailureKind::Timeout);
-        assert!(health.admits(start + PAUSE_MAX));
-        assert!(!health.admits(start + PAUSE_MAX * 2 - SECOND));
-        assert!(health.admits(start + PAUSE_MAX * 2));
+        assert!(health.try_admit(start + PAUSE_MAX));
+        assert!(!health.try_admit(start + PAUSE_MAX * 2 - SECOND));
+        assert!(health.try_admit(start + PAUSE_MAX * 2));
     }
 
     #[test]
-    fn an_answer_in_time_closes_and_a_late_one_does_not() {
-        let mut health = Health::default();
+    fn a_timely_response_closes_the_breaker_and_a_late_one_does_not() {
+        let mut health = UpstreamHealth::default();
         let start = Instant::now();
         fails(&mut health, start, FailureKind::Timeout);
-        health.answered(TIMEOUT + SECOND, TIMEOUT);
-        assert!(health.is_open() && !health.admits(start + SECOND));
+        health.record_response(TIMEOUT + SECOND, TIMEOUT);
+        assert!(health.is_breaker_open() && !health.try_admit(start + SECOND));
         assert!(!health.is_dead() && health.failing_since.is_some());
         fails(&mut health, start, FailureKind::Immediate);
         assert!(health.is_dead(), "it was slow, and failed then");
-        health.answered(SECOND, TIMEOUT);
-        assert!(!health.is_open() && health.admits(start + SECOND));
+        health.record_response(SECOND, TIMEOUT);
+        assert!(!health.is_breaker_open() && health.try_admit(start + SECOND));
         assert_eq!(health.failing_since, None);
         assert_eq!(health.last_error.as_deref(), Some("x"), "still reported");
     }
 
     #[test]
     fn consecutive_fast_failures_back_off_exponentially() {
-        let mut health = Health::default();
+        let mut health = UpstreamHealth::default();
         let start = Instant::now();
         for _ in 0..10 {
             fails(&mut health, start, FailureKind::Immediate);
             fails(&mut health, start, FailureKind::Immediate);
-            assert!(health.admits(start));
-            health.answered(SECOND, TIMEOUT);
+            assert!(health.try_admit(start));
+            health.record_response(SECOND, TIMEOUT);
         }
         let pauses = (0..12).map(|_| {
             fails(&mut health, start, FailureKind::Immediate);
             let seconds = 0..=60;
-            let opens = |second: &u32| health.clone().admits(start + SECOND * *second);
+            let opens = |second: &u32| health.clone().try_admit(start + SECOND * *second);
             seconds.into_iter().find(opens).unwrap()
         });
         let pauses: Vec<u32> = pauses.collect();
@@ -244,26 +244,26 @@ mod tests {
 
     #[test]
     fn invalid_responses_are_unhealthy_but_keep_the_breaker_closed() {
-        let mut health = Health::default();
+        let mut health = UpstreamHealth::default();
         let start = Instant::now();
         for _ in 0..10 {
-            health.answered_invalid(start, "a web page".to_owned());
+            health.record_invalid_response(start, "a web page".to_owned());
         }
-        assert!(health.admits(start) && !health.is_healthy());
+        assert!(health.try_admit(start) && !health.is_healthy());
         assert_eq!(health.failing_since, Some(start));
-        health.answered(SECOND, TIMEOUT);
+        health.record_response(SECOND, TIMEOUT);
         assert!(health.is_healthy() && health.failing_since.is_none());
     }
 
     #[test]
     fn latency_is_a_moving_average() {
-        let mut health = Health::default();
+        let mut health = UpstreamHealth::default();
         assert_eq!(health.latency, None);
-        health.answered(Duration::from_millis(800), TIMEOUT);
+        health.record_response(Duration::from_millis(800), TIMEOUT);
         assert_eq!(health.latency, Some(Duration::from_millis(800)));
-        health.answered(Duration::ZERO, TIMEOUT);
+        health.record_response(Duration::ZERO, TIMEOUT);
         assert_eq!(health.latency, Some(Duration::from_millis(700)));
-        (0..100).for_each(|_| health.answered(Duration::from_millis(40), TIMEOUT));
+        (0..100).for_each(|_| health.record_response(Duration::from_millis(40), TIMEOUT));
         let latency = health.latency.unwrap();
         assert!((40..42).contains(&latency.as_millis()), "{latency:?}");
     }

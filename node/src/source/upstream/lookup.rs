@@ -20,8 +20,8 @@ use crate::caches::Cache;
 use crate::caches::signatures::may_show;
 use crate::config::{Config, UpstreamConfig};
 use crate::metrics::UpstreamMetrics;
-use crate::source::upstream::narinfo::{Narinfo, NarinfoQuery};
-use crate::source::upstream::server::Upstream;
+use crate::source::upstream::narinfo::{NarinfoQuery, RawNarinfo};
+use crate::source::upstream::server::UpstreamServer;
 use crate::sys::http_client::{Client, FailureKind};
 use crate::sys::log::{TRACED, chain};
 use crate::sys::recent::{Bounds, Recent};
@@ -29,8 +29,8 @@ use crate::sys::task::spawn;
 use crate::sys::tls::client_config;
 
 /// Finds narinfos for the `UpstreamSource`, and caches hits and misses. Every result has a trusted signature.
-pub(super) struct Lookups {
-    pub(super) upstreams: Vec<Upstream>,
+pub(super) struct NarinfoLookups {
+    pub(super) upstreams: Vec<UpstreamServer>,
     /// An upstream that responds later than this is paused.
     pub(super) deadline: Duration,
     nar_size_max: u64,
@@ -44,16 +44,16 @@ pub(super) struct Lookups {
 }
 
 /// Identifies a path of a cache by [`Cache::serial`] and the path's hash part.
-type Key = (u32, StorePathHash);
+type LookupKey = (u32, StorePathHash);
 
 struct LookupState {
     /// The lookups in flight.
-    lookups: BTreeMap<Key, RunningLookup>,
-    known: Recent<Key, Arc<Narinfo>>,
+    lookups: BTreeMap<LookupKey, RunningLookup>,
+    hits: Recent<LookupKey, Arc<RawNarinfo>>,
     /// The hits by cache and NAR, which are retained longer because clients cache narinfos. After that, the path in the
     /// NAR's URL is looked up again.
-    nars: Recent<(u32, NarHash), Arc<Narinfo>>,
-    absent: Recent<Key, ()>,
+    nars: Recent<(u32, NarHash), Arc<RawNarinfo>>,
+    misses: Recent<LookupKey, ()>,
     /// The NARs that an upstream advertised but did not deliver correctly, by the upstream's index.
     skipped: Recent<(usize, NarHash), ()>,
 }
@@ -63,22 +63,22 @@ struct LookupState {
 struct RunningLookup {
     query: Arc<NarinfoQuery>,
     /// Changes once, when the lookup ends.
-    outcome: watch::Receiver<Option<Arc<Narinfo>>>,
+    outcome: watch::Receiver<Option<Arc<RawNarinfo>>>,
 }
 
 /// An upstream's response to a query.
-enum Reply {
-    Found(Arc<Narinfo>),
+enum UpstreamReply {
+    Found(Arc<RawNarinfo>),
     Absent,
     /// The query was skipped or failed, or the response is untrusted.
     Unknown,
 }
 
-impl Lookups {
+impl NarinfoLookups {
     pub(super) fn new(
         config: &Config,
         upstreams: impl IntoIterator<Item = (UpstreamConfig, UpstreamMetrics)>,
-    ) -> Lookups {
+    ) -> NarinfoLookups {
         let tls = client_config(Vec::new());
         let proxies = &config.pull_through.proxies;
         let upstreams = upstreams.into_iter().map(|(config, metrics)| {
@@ -88,9 +88,9 @@ impl Lookups {
                 config.connect_timeout,
                 config.timeout,
             );
-            Upstream::new(config, client, metrics)
+            UpstreamServer::new(config, client, metrics)
         });
-        Lookups {
+        NarinfoLookups {
             upstreams: upstreams.collect(),
             nar_size_max: config.store.nar_size_max,
             state: Mutex::new(LookupState::new(config.pull_through.negative_ttl)),
@@ -107,11 +107,11 @@ impl Lookups {
     /// for. A retry renews the deadline. Dropping the future does not stop the lookup, and its
     /// result is cached.
     #[instrument(target = TRACED, level = "debug", name = "upstream lookup", skip_all)]
-    pub(super) async fn path(
+    pub(super) async fn find_path(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
         hash: StorePathHash,
-    ) -> Option<Arc<Narinfo>> {
+    ) -> Option<Arc<RawNarinfo>> {
         let time_limit = self.deadline;
         self.look_up(cache, hash, |asked_at| asked_at + time_limit)
             .await
@@ -127,18 +127,18 @@ impl Lookups {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         nar: &NarHash,
-    ) -> Option<Arc<Narinfo>> {
+    ) -> Option<Arc<RawNarinfo>> {
         let deadline = Instant::now() + NAR_LOOKUP_MAX;
         let found = self.look_up(cache, hash, |_| deadline).await?;
         if found.info.nar_hash == *nar {
             return Some(found);
         }
         // Upstreams may have different NARs for one path.
-        let is_it = |info: &PathInfo| info.nar_hash == *nar && may_show(cache, info);
+        let is_match = |info: &PathInfo| info.nar_hash == *nar && may_show(cache, info);
         let tried = BTreeSet::from([found.upstream]);
-        let other = self.another(&found, &tried, is_it);
+        let other = self.find_elsewhere(&found, &tried, is_match);
         let found = timeout_at(deadline.into(), other).await.ok()??;
-        self.state().found_nar(cache.serial, &found);
+        self.state().remember_nar(cache.serial, &found);
         Some(found)
     }
 
@@ -149,17 +149,17 @@ impl Lookups {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         until: impl Fn(Instant) -> Instant,
-    ) -> Option<Arc<Narinfo>> {
-        let asked = self.of(cache);
-        if asked.is_empty() {
+    ) -> Option<Arc<RawNarinfo>> {
+        let eligible = self.upstreams_of(cache);
+        if eligible.is_empty() {
             return None;
         }
         let key = (cache.serial, hash);
-        if let Some(found) = self.known(cache, &key) {
+        if let Some(found) = self.cached_hit(cache, &key) {
             return Some(found);
         }
-        let RunningLookup { query, mut outcome } = self.start(cache, key, asked)?;
-        let deadline = || until(*query.asked_at.lock());
+        let RunningLookup { query, mut outcome } = self.start(cache, key, eligible)?;
+        let deadline = || until(*query.requested_at.lock());
         loop {
             let over = timeout_at(deadline().into(), outcome.changed());
             if self.closing.run_until_cancelled(over).await?.is_ok() {
@@ -172,8 +172,8 @@ impl Lookups {
     }
 
     /// Returns a cached hit with this NAR, if there is one.
-    pub(super) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<Narinfo>> {
-        if self.of(cache).is_empty() {
+    pub(super) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<RawNarinfo>> {
+        if self.upstreams_of(cache).is_empty() {
             return None;
         }
         let key = (cache.serial, *nar);
@@ -183,7 +183,7 @@ impl Lookups {
     }
 
     /// Returns the indices of the cache's upstreams.
-    pub(super) fn of(&self, cache: &Cache) -> Vec<usize> {
+    pub(super) fn upstreams_of(&self, cache: &Cache) -> Vec<usize> {
         let name = &cache.name;
         let public = cache.settings.public;
         (0..self.upstreams.len())
@@ -192,8 +192,8 @@ impl Lookups {
     }
 
     /// Returns a cached hit, if it is still usable.
-    fn known(&self, cache: &Cache, key: &Key) -> Option<Arc<Narinfo>> {
-        let found = self.state().known.find(key, Instant::now()).cloned()?;
+    fn cached_hit(&self, cache: &Cache, key: &LookupKey) -> Option<Arc<RawNarinfo>> {
+        let found = self.state().hits.find(key, Instant::now()).cloned()?;
         let is_good = self.is_usable(&found)
             && !self.upstreams[found.upstream].health().is_dead()
             && may_show(cache, &found.info);
@@ -201,7 +201,7 @@ impl Lookups {
     }
 
     /// Returns whether this upstream's copy of the NAR is not marked as bad.
-    pub(super) fn is_usable(&self, found: &Narinfo) -> bool {
+    pub(super) fn is_usable(&self, found: &RawNarinfo) -> bool {
         let key = (found.upstream, found.info.nar_hash);
         self.state().skipped.find(&key, Instant::now()).is_none()
     }
@@ -210,11 +210,11 @@ impl Lookups {
     fn start(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
-        key: Key,
-        asked: Vec<usize>,
+        key: LookupKey,
+        eligible: Vec<usize>,
     ) -> Option<RunningLookup> {
         let mut state = self.state();
-        if state.absent.find(&key, Instant::now()).is_some() {
+        if state.misses.find(&key, Instant::now()).is_some() {
             return None;
         }
         if let Some(lookup) = state.lookups.get(&key) {
@@ -225,8 +225,8 @@ impl Lookups {
         let query = Arc::new(NarinfoQuery {
             hash: key.1,
             store_dir: cache.settings.store_dir.clone(),
-            asked,
-            asked_at: Mutex::new(Instant::now()),
+            eligible,
+            requested_at: Mutex::new(Instant::now()),
         });
         let lookup = RunningLookup {
             query: Arc::clone(&query),
@@ -250,47 +250,49 @@ impl Lookups {
         self: &Arc<Self>,
         cache: &Cache,
         query: Arc<NarinfoQuery>,
-        done: watch::Sender<Option<Arc<Narinfo>>>,
+        done: watch::Sender<Option<Arc<RawNarinfo>>>,
     ) {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
-        let mut groups = groups(&query.asked, priority);
+        let mut groups = groups(&query.eligible, priority);
         let deadline = self.deadline;
         // Upstreams count as late just before callers time out, so that their next query sees the updated health.
         let late_at = Instant::now() + deadline - deadline / 10;
         let mut requests = JoinSet::new();
         let mut found = None;
-        let mut all_lack_it = true;
+        let mut is_absent = true;
         while found.is_none() && !(groups.is_empty() && requests.is_empty()) {
-            let head_start = deadline / HEAD_START;
-            let answer = tokio::select! {
-                Some(answer) = requests.join_next() => Some(answer.unwrap_or(Reply::Unknown)),
+            let head_start = deadline / HEAD_START_DIVISOR;
+            let response = tokio::select! {
+                Some(response) = requests.join_next() => Some(response.unwrap_or(UpstreamReply::Unknown)),
                 () = sleep(head_start), if !requests.is_empty() && !groups.is_empty() => None,
                 else => None,
             };
-            let Some(answer) = answer else {
+            let Some(response) = response else {
                 let left = late_at.saturating_duration_since(Instant::now());
                 // An upstream must not be marked slow just because it was queried late.
                 let time_limit = left.max(head_start);
                 for index in groups.pop_front().unwrap_or_default() {
-                    if self.upstreams[index].admits() {
+                    if self.upstreams[index].try_admit() {
                         let lookups = Arc::clone(self);
                         let query = Arc::clone(&query);
                         requests
                             .spawn(async move { lookups.request(index, &query, time_limit).await });
                     } else {
-                        all_lack_it = false;
+                        is_absent = false;
                     }
                 }
                 continue;
             };
-            match answer {
-                Reply::Found(answer) if may_show(cache, &answer.info) => found = Some(answer),
-                Reply::Absent => {}
-                Reply::Found(_) | Reply::Unknown => all_lack_it = false,
+            match response {
+                UpstreamReply::Found(response) if may_show(cache, &response.info) => {
+                    found = Some(response)
+                }
+                UpstreamReply::Absent => {}
+                UpstreamReply::Found(_) | UpstreamReply::Unknown => is_absent = false,
             }
         }
         let key = (cache.serial, query.hash);
-        self.state().finished(key, found.as_ref(), all_lack_it);
+        self.state().record_outcome(key, found.as_ref(), is_absent);
         // If no caller is waiting, the result is still cached.
         let _ = done.send(found);
         while requests.join_next().await.is_some() {}
@@ -302,45 +304,50 @@ impl Lookups {
         index: usize,
         query: &Arc<NarinfoQuery>,
         time_limit: Duration,
-    ) -> Reply {
+    ) -> UpstreamReply {
         let upstream = &self.upstreams[index];
         let name = format!("{}.narinfo", query.hash);
         let Ok(url) = upstream.root.join(&name) else {
-            return Reply::Unknown;
+            return UpstreamReply::Unknown;
         };
-        let Some((text, took)) = upstream.narinfo(&url, query, time_limit).await else {
-            return Reply::Unknown;
+        let Some((text, took)) = upstream.fetch_narinfo(&url, query, time_limit).await else {
+            return UpstreamReply::Unknown;
         };
         let parsed = text.map(|text| NarInfo::parse(&text, &query.store_dir));
         // A response with a malformed field is still a narinfo.
         if let Some(Err(error)) = &parsed
             && !matches!(error, NarInfoError::Field { .. })
         {
-            upstream.not_a_cache(&format!("{name} is not a narinfo: {error}"));
-            return Reply::Unknown;
+            upstream.record_invalid_response(&format!("{name} is not a narinfo: {error}"));
+            return UpstreamReply::Unknown;
         }
-        upstream.answered(|health| health.answered(took, time_limit));
+        upstream.record_success(|health| health.record_response(took, time_limit));
         let fault = match parsed {
-            None => return Reply::Absent,
+            None => return UpstreamReply::Absent,
             Some(Ok(narinfo)) if *narinfo.info.path.hash() == query.hash => {
                 let found = self.verify(index, query, narinfo).map(Arc::new);
-                return found.map_or(Reply::Unknown, Reply::Found);
+                return found.map_or(UpstreamReply::Unknown, UpstreamReply::Found);
             }
             Some(Ok(_)) => "that of another path".to_owned(),
             Some(Err(error)) => format!("malformed: {error}"),
         };
-        upstream.unexpected(&format!("the narinfo of {} is {fault}", query.hash));
-        Reply::Unknown
+        upstream.record_anomaly(&format!("the narinfo of {} is {fault}", query.hash));
+        UpstreamReply::Unknown
     }
 
     /// Accepts a narinfo that is signed by one of the upstream's keys.
-    fn verify(&self, index: usize, query: &Arc<NarinfoQuery>, narinfo: NarInfo) -> Option<Narinfo> {
+    fn verify(
+        &self,
+        index: usize,
+        query: &Arc<NarinfoQuery>,
+        narinfo: NarInfo,
+    ) -> Option<RawNarinfo> {
         let upstream = &self.upstreams[index];
         let narinfo = Unverified::new(narinfo).verify(&upstream.keys, &query.store_dir);
         let narinfo = narinfo
-            .map_err(|why| upstream.untrusted(&chain(&why)))
+            .map_err(|why| upstream.record_untrusted(&chain(&why)))
             .ok()?;
-        let found = Narinfo {
+        let found = RawNarinfo {
             url: upstream.root.join(&narinfo.url).ok()?,
             upstream: index,
             compression: narinfo.compression,
@@ -354,23 +361,23 @@ impl Lookups {
     }
 
     /// Queries the untried upstreams for the same path, in turn, until a result satisfies `is_match`.
-    pub(super) async fn another(
+    pub(super) async fn find_elsewhere(
         &self,
-        first: &Narinfo,
+        first: &RawNarinfo,
         tried: &BTreeSet<usize>,
-        is_it: impl Fn(&PathInfo) -> bool,
-    ) -> Option<Arc<Narinfo>> {
+        is_match: impl Fn(&PathInfo) -> bool,
+    ) -> Option<Arc<RawNarinfo>> {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let query = &first.query;
         let time_limit = self.deadline;
-        for index in groups(&query.asked, priority).into_iter().flatten() {
-            if tried.contains(&index) || !self.upstreams[index].admits() {
+        for index in groups(&query.eligible, priority).into_iter().flatten() {
+            if tried.contains(&index) || !self.upstreams[index].try_admit() {
                 continue;
             }
             // A slow upstream is recorded as failing, then abandoned.
-            let answer = timeout(time_limit * 2, self.request(index, query, time_limit)).await;
-            if let Ok(Reply::Found(found)) = answer
-                && is_it(&found.info)
+            let response = timeout(time_limit * 2, self.request(index, query, time_limit)).await;
+            if let Ok(UpstreamReply::Found(found)) = response
+                && is_match(&found.info)
             {
                 return Some(found);
             }
@@ -379,17 +386,17 @@ impl Lookups {
     }
 
     /// Records that an upstream's NAR does not match its narinfo, and distrusts it for a while.
-    pub(super) fn mark_wrong(&self, found: &Narinfo, fault: &str) {
+    pub(super) fn mark_wrong(&self, found: &RawNarinfo, fault: &str) {
         let upstream = &self.upstreams[found.upstream];
         let url = &upstream.config.url;
         let path = &found.info.path;
         tracing::warn!(%url, %path, fault, "upstream sent a wrong NAR");
-        upstream.note(FailureKind::Immediate, fault.to_owned());
+        upstream.record_failure(FailureKind::Immediate, fault.to_owned());
         self.skip_nar(found);
     }
 
     /// Temporarily skips this upstream for the NAR; others may have it.
-    pub(super) fn skip_nar(&self, found: &Narinfo) {
+    pub(super) fn skip_nar(&self, found: &RawNarinfo) {
         let key = (found.upstream, found.info.nar_hash);
         self.state().skipped.keep(key, (), 1, Instant::now());
     }
@@ -398,7 +405,7 @@ impl Lookups {
     /// remaining trusted upstreams.
     pub(super) fn forget(&self, cache: &Cache, info: &PathInfo) {
         let mut state = self.state();
-        state.known.forget(&(cache.serial, *info.path.hash()));
+        state.hits.forget(&(cache.serial, *info.path.hash()));
         state.nars.forget(&(cache.serial, info.nar_hash));
     }
 
@@ -416,26 +423,26 @@ impl LookupState {
         };
         LookupState {
             lookups: BTreeMap::new(),
-            known: Recent::new(bounds(KNOWN_FOR, KNOWN_MAX)),
+            hits: Recent::new(bounds(KNOWN_FOR, KNOWN_MAX)),
             nars: Recent::new(bounds(NARS_KNOWN_FOR, KNOWN_MAX)),
-            absent: Recent::new(bounds(negative_ttl, ABSENT_MAX)),
+            misses: Recent::new(bounds(negative_ttl, ABSENT_MAX)),
             skipped: Recent::new(bounds(negative_ttl.min(SKIPPED_FOR_MAX), SKIPPED_MAX)),
         }
     }
 
     /// Ends a lookup, and caches its hit, or its miss if every upstream has confirmed that.
-    fn finished(&mut self, key: Key, found: Option<&Arc<Narinfo>>, all_lack_it: bool) {
+    fn record_outcome(&mut self, key: LookupKey, found: Option<&Arc<RawNarinfo>>, is_absent: bool) {
         self.lookups.remove(&key);
         let now = Instant::now();
         if let Some(found) = found {
-            self.known.keep(key, Arc::clone(found), found.weight(), now);
-            self.found_nar(key.0, found);
-        } else if all_lack_it {
-            self.absent.keep(key, (), 1, now);
+            self.hits.keep(key, Arc::clone(found), found.weight(), now);
+            self.remember_nar(key.0, found);
+        } else if is_absent {
+            self.misses.keep(key, (), 1, now);
         }
     }
 
-    fn found_nar(&mut self, cache: u32, found: &Arc<Narinfo>) {
+    fn remember_nar(&mut self, cache: u32, found: &Arc<RawNarinfo>) {
         let nar = (cache, found.info.nar_hash);
         let now = Instant::now();
         self.nars.keep(nar, Arc::clone(found), found.weight(), now);
@@ -443,16 +450,16 @@ impl LookupState {
 }
 
 /// Groups upstreams by priority, in the order in which they are queried.
-fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usize>> {
+fn groups(eligible: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usize>> {
     let mut groups: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
-    for &index in asked {
+    for &index in eligible {
         groups.entry(priority(index)).or_default().push(index);
     }
     groups.into_values().collect()
 }
 
 /// Each priority group gets a head start of the deadline divided by this.
-const HEAD_START: u32 = 4;
+const HEAD_START_DIVISOR: u32 = 4;
 /// Limits the concurrent lookups. Further lookups are treated as misses.
 const LOOKUPS_MAX: usize = 1024;
 /// Limits a lookup for a NAR request. This exceeds the default timeout of an upstream.
@@ -473,14 +480,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upstreams_are_asked_by_priority_and_equal_ones_at_once() {
+    fn upstreams_are_queried_by_priority_and_equal_ones_at_once() {
         let priorities = [40, 10, 40, -1, 50];
-        let asked = |asked: &[usize]| Vec::from(groups(asked, |index| priorities[index]));
+        let eligible = |eligible: &[usize]| Vec::from(groups(eligible, |index| priorities[index]));
         assert_eq!(
-            asked(&[0, 1, 2, 3, 4]),
+            eligible(&[0, 1, 2, 3, 4]),
             [vec![3], vec![1], vec![0, 2], vec![4]]
         );
-        assert_eq!(asked(&[2, 0]), [vec![2, 0]]);
-        assert_eq!(asked(&[]), Vec::<Vec<usize>>::new());
+        assert_eq!(eligible(&[2, 0]), [vec![2, 0]]);
+        assert_eq!(eligible(&[]), Vec::<Vec<usize>>::new());
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use url::Url;
 
 /// An upstream's narinfo with a verified signature.
-pub(super) struct Narinfo {
+pub(super) struct RawNarinfo {
     pub(super) info: PathInfo,
     /// The index of the upstream in `NarinfoLookups::upstreams`.
     pub(super) upstream: usize,
@@ -20,11 +20,11 @@ pub(super) struct Narinfo {
     pub(super) query: Arc<NarinfoQuery>,
 }
 
-impl Narinfo {
+impl RawNarinfo {
     /// Returns the approximate memory use in bytes.
     pub(super) fn weight(&self) -> usize {
         let info = &self.info;
-        FOUND_BYTES + info.references.len() * REFERENCE_BYTES + info.other_lines.len()
+        NARINFO_BYTES + info.references.len() * REFERENCE_BYTES + info.other_lines.len()
     }
 }
 
@@ -33,19 +33,19 @@ pub(super) struct NarinfoQuery {
     pub(super) hash: StorePathHash,
     pub(super) store_dir: StoreDir,
     /// The indices of all upstreams that serve the cache.
-    pub(super) asked: Vec<usize>,
+    pub(super) eligible: Vec<usize>,
     /// The time at which the query was sent, or will be sent again to an overloaded upstream.
-    pub(super) asked_at: Mutex<Instant>,
+    pub(super) requested_at: Mutex<Instant>,
 }
 
 impl NarinfoQuery {
     /// Makes callers wait for a retry at `retry_at`.
     pub(super) fn postpone(&self, retry_at: Instant) {
-        let mut asked_at = self.asked_at.lock();
-        *asked_at = retry_at.max(*asked_at);
+        let mut requested_at = self.requested_at.lock();
+        *requested_at = retry_at.max(*requested_at);
     }
 }
 
 /// These estimate the memory of a narinfo, and of each of its references.
-const FOUND_BYTES: usize = 1 << 10;
+const NARINFO_BYTES: usize = 1 << 10;
 const REFERENCE_BYTES: usize = 128;

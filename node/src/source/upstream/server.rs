@@ -15,14 +15,14 @@ use crate::caches::CacheRegistry;
 use crate::config::UpstreamConfig;
 use crate::config::value::priority_in;
 use crate::metrics::UpstreamMetrics;
-use crate::source::upstream::health::Health;
+use crate::source::upstream::health::UpstreamHealth;
 use crate::source::upstream::narinfo::NarinfoQuery;
 use crate::sys::clock::unix_now;
 use crate::sys::http_client::{Client, FailureKind, FetchError, Retries};
 use crate::sys::log::chain;
 
 /// Sends the requests to one upstream, and records their results in its health, its metrics and the log.
-pub(super) struct Upstream {
+pub(super) struct UpstreamServer {
     pub(super) config: UpstreamConfig,
     /// The HTTP URL below which the upstream's files are.
     pub(super) root: Url,
@@ -30,29 +30,29 @@ pub(super) struct Upstream {
     pub(super) client: Client,
     /// The priority as configured, or else as the upstream advertises it. Lower values are queried first.
     pub(super) priority: AtomicI32,
-    pub(super) health: Mutex<Health>,
+    pub(super) health: Mutex<UpstreamHealth>,
     pub(super) metrics: UpstreamMetrics,
     /// Whether an untrusted narinfo was already logged.
-    pub(super) logged_untrusted: AtomicBool,
+    pub(super) has_logged_untrusted: AtomicBool,
     /// Whether clients wait for this upstream's narinfos. If not, a timeout delays nobody and starts no long pause.
     pub(super) delays_lookups: bool,
 }
 
-impl Upstream {
+impl UpstreamServer {
     pub(super) fn new(
         mut config: UpstreamConfig,
         client: Client,
         metrics: UpstreamMetrics,
-    ) -> Upstream {
+    ) -> UpstreamServer {
         config.priority = config.priority.or_else(|| priority_in(&config.url));
         let (root, login) = config.root_and_login();
-        Upstream {
+        UpstreamServer {
             client: client.with_login(login),
             root,
             keys: TrustedKeys::new(config.public_keys.clone()),
             priority: AtomicI32::new(config.priority.unwrap_or(PRIORITY_UNKNOWN)),
             health: Mutex::default(),
-            logged_untrusted: AtomicBool::new(false),
+            has_logged_untrusted: AtomicBool::new(false),
             delays_lookups: true,
             config,
             metrics,
@@ -63,53 +63,53 @@ impl Upstream {
         self.config.priority.is_none()
     }
 
-    pub(super) fn health(&self) -> MutexGuard<'_, Health> {
+    pub(super) fn health(&self) -> MutexGuard<'_, UpstreamHealth> {
         self.health.lock()
     }
 
     /// Returns whether the circuit breaker allows a query now.
-    pub(super) fn admits(&self) -> bool {
-        self.health().admits(Instant::now())
+    pub(super) fn try_admit(&self) -> bool {
+        self.health().try_admit(Instant::now())
     }
 
     /// Returns whether the circuit breaker allows the download of an advertised NAR now.
-    pub(super) fn admits_download(&self) -> bool {
+    pub(super) fn try_admit_download(&self) -> bool {
         let mut health = self.health();
-        !health.is_dead() || health.admits(Instant::now())
+        !health.is_dead() || health.try_admit(Instant::now())
     }
 
     /// Records a good response, and logs the end of an outage.
-    pub(super) fn answered(&self, note: impl FnOnce(&mut Health)) {
+    pub(super) fn record_success(&self, update: impl FnOnce(&mut UpstreamHealth)) {
         let mut health = self.health();
         let failing_since = if health.is_healthy() {
             None
         } else {
             health.failing_since
         };
-        note(&mut health);
-        let is_well = health.is_healthy();
+        update(&mut health);
+        let is_healthy = health.is_healthy();
         drop(health);
-        if is_well && let Some(since) = failing_since {
+        if is_healthy && let Some(since) = failing_since {
             let url = &self.config.url;
             let seconds = since.elapsed().as_secs();
             tracing::warn!(%url, seconds, "upstream answers again");
         }
     }
 
-    pub(super) fn failed(&self, error: &FetchError) {
-        self.note(error.kind(), chain(error));
+    pub(super) fn record_fetch_error(&self, error: &FetchError) {
+        self.record_failure(error.kind(), chain(error));
         self.health().is_refused = error.is_refusal();
     }
 
-    pub(super) fn note(&self, mut kind: FailureKind, cause: String) {
+    pub(super) fn record_failure(&self, mut kind: FailureKind, cause: String) {
         if !self.delays_lookups {
             kind = FailureKind::Immediate;
         }
         self.metrics.errors.inc();
         let mut health = self.health();
-        let was_open = health.is_open();
-        health.failed(Instant::now(), kind, cause.clone());
-        let opens = !was_open && health.is_open();
+        let was_open = health.is_breaker_open();
+        health.record_failure(Instant::now(), kind, cause.clone());
+        let opens = !was_open && health.is_breaker_open();
         drop(health);
         if opens {
             let url = &self.config.url;
@@ -118,28 +118,28 @@ impl Upstream {
     }
 
     /// Records a response that does not look like a binary cache's.
-    pub(super) fn not_a_cache(&self, fault: &str) {
+    pub(super) fn record_invalid_response(&self, fault: &str) {
         self.metrics.errors.inc();
         let mut health = self.health();
-        let was_well = health.is_healthy();
-        health.answered_invalid(Instant::now(), fault.to_owned());
+        let was_healthy = health.is_healthy();
+        health.record_invalid_response(Instant::now(), fault.to_owned());
         drop(health);
-        if was_well {
+        if was_healthy {
             let url = &self.config.url;
             tracing::warn!(%url, fault, "upstream does not answer as a binary cache");
         }
     }
 
     /// Records an error without affecting the breaker.
-    pub(super) fn unexpected(&self, fault: &str) {
+    pub(super) fn record_anomaly(&self, fault: &str) {
         self.metrics.errors.inc();
         tracing::info!(url = %self.config.url, fault, "unexpected upstream behaviour");
     }
 
     /// Records a path not signed by any of the upstream's keys.
-    pub(super) fn untrusted(&self, fault: &str) {
+    pub(super) fn record_untrusted(&self, fault: &str) {
         self.metrics.errors.inc();
-        if !self.logged_untrusted.swap(true, Ordering::Relaxed) {
+        if !self.has_logged_untrusted.swap(true, Ordering::Relaxed) {
             let url = &self.config.url;
             tracing::warn!(%url, fault, "upstream narinfo has no trusted signature: see its public-keys");
         }
@@ -194,7 +194,7 @@ impl Upstream {
     /// after a failure, which it records.
     ///
     /// An upstream that failed before gets one attempt, so a dead one delays Nix only once.
-    pub(super) async fn narinfo(
+    pub(super) async fn fetch_narinfo(
         &self,
         url: &Url,
         query: &NarinfoQuery,
@@ -204,14 +204,14 @@ impl Upstream {
         let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             let begun = Instant::now();
-            let text = self.attempt(url, time_limit).await;
+            let text = self.fetch_once(url, time_limit).await;
             let took = begun.elapsed();
             let error = match text {
                 Ok(text) => return Some((Some(text), took)),
                 Err(error) => error,
             };
-            if self.may_be_refusal(&error) && self.forbids_all(time_limit).await {
-                self.not_a_cache(&format!("{error} for nix-cache-info"));
+            if self.may_be_refusal(&error) && self.is_all_forbidden(time_limit).await {
+                self.record_invalid_response(&format!("{error} for nix-cache-info"));
                 self.health().is_refused = true;
                 return None;
             }
@@ -222,23 +222,23 @@ impl Upstream {
             let pause = match retries.pause_after(&error) {
                 Some(pause) if may_retry => pause,
                 _ => {
-                    self.failed(&error);
+                    self.record_fetch_error(&error);
                     return None;
                 }
             };
-            self.unexpected(&format!("a lookup is tried again: {}", chain(&error)));
+            self.record_anomaly(&format!("a lookup is tried again: {}", chain(&error)));
             query.postpone(Instant::now() + pause);
             sleep(pause).await;
         }
     }
 
     /// Sends one request. After `time_limit` it records a timeout, but still waits for the response.
-    async fn attempt(&self, url: &Url, time_limit: Duration) -> Result<Bytes, FetchError> {
+    async fn fetch_once(&self, url: &Url, time_limit: Duration) -> Result<Bytes, FetchError> {
         let mut reply = pin!(self.client.required(url, NarInfo::LEN_MAX));
         if let Ok(text) = timeout(time_limit, &mut reply).await {
             return text;
         }
-        self.failed(&FetchError::Timeout(time_limit));
+        self.record_fetch_error(&FetchError::Timeout(time_limit));
         reply.await
     }
 
@@ -252,13 +252,13 @@ impl Upstream {
     }
 
     /// Returns whether the upstream refuses even `nix-cache-info`. If not, its 403 or 404 means a missing file.
-    async fn forbids_all(&self, time_limit: Duration) -> bool {
-        if self.health().admits_access_check(Instant::now()) {
-            let info = timeout(time_limit, self.cache_info()).await;
+    async fn is_all_forbidden(&self, time_limit: Duration) -> bool {
+        if self.health().try_admit_access_check(Instant::now()) {
+            let info = timeout(time_limit, self.fetch_cache_info()).await;
             let is_forbidden = matches!(info, Ok(Err(error)) if self.may_be_refusal(&error));
-            self.health().forbids_all = is_forbidden;
+            self.health().is_all_forbidden = is_forbidden;
         }
-        self.health().forbids_all
+        self.health().is_all_forbidden
     }
 
     /// Fetches a build log or a realisation. Most caches have none, so a failure does not count against the upstream.
@@ -280,7 +280,7 @@ impl Upstream {
         }
     }
 
-    async fn cache_info(&self) -> Result<Bytes, FetchError> {
+    async fn fetch_cache_info(&self) -> Result<Bytes, FetchError> {
         let url = self
             .root
             .join("nix-cache-info")
@@ -289,16 +289,16 @@ impl Upstream {
     }
 
     async fn fetch_priority(&self) -> Option<i32> {
-        let text = self.cache_info().await;
+        let text = self.fetch_cache_info().await;
         if let Err(error) = &text
             && (error.status() == Some(401) || self.may_be_refusal(error))
         {
-            self.not_a_cache(&format!("{error} for nix-cache-info"));
+            self.record_invalid_response(&format!("{error} for nix-cache-info"));
             self.health().is_refused = true;
         }
         let text = text.ok()?;
         if text.trim_ascii_start().starts_with(b"<") {
-            self.not_a_cache("nix-cache-info is a web page");
+            self.record_invalid_response("nix-cache-info is a web page");
             return None;
         }
         let info = NixCacheInfo::parse(&text, &StoreDir::default()).ok()?;
@@ -313,7 +313,7 @@ impl Upstream {
 }
 
 /// Fetches the priorities that are not configured. Returns the time until the next attempt.
-pub(super) async fn fetch_priorities(upstreams: &[Upstream]) -> Duration {
+pub(super) async fn fetch_priorities(upstreams: &[UpstreamServer]) -> Duration {
     let mut pause = PRIORITIES_EVERY;
     for upstream in upstreams.iter().filter(|up| up.needs_priority()) {
         match upstream.fetch_priority().await {

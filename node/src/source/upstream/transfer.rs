@@ -23,29 +23,29 @@ use crate::download::publish::{PathPublication, PublicationKind};
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
-use crate::source::upstream::delegate::{Delegate, Delegates};
-use crate::source::upstream::failover::{FailoverReader, Permits, TransferControl};
-use crate::source::upstream::lookup::Lookups;
-use crate::source::upstream::narinfo::Narinfo;
+use crate::source::upstream::delegate::{DelegateFinder, DownloadDelegate};
+use crate::source::upstream::failover::{DownloadPermits, FailoverReader, TransferControl};
+use crate::source::upstream::lookup::NarinfoLookups;
+use crate::source::upstream::narinfo::RawNarinfo;
 use crate::sys::task::blocking;
 
 /// The state that all downloads from upstreams share.
 pub(super) struct UpstreamContext {
-    pub(super) lookups: Arc<Lookups>,
+    pub(super) lookups: Arc<NarinfoLookups>,
     pub(super) publisher: Publisher,
-    pub(super) delegates: ClusterSlot<Arc<Delegates>>,
+    pub(super) delegates: ClusterSlot<Arc<DelegateFinder>>,
     /// Limits the NARs that are read from an upstream.
-    pub(super) direct: Permits,
+    pub(super) direct_permits: DownloadPermits,
     /// Limits the NARs that are requested from peers first. A transfer with such a permit may wait for an upstream, or
     /// for peers that wait for one. Those never wait for one of these permits, so there is no deadlock.
-    pub(super) delegated: Permits,
+    pub(super) delegated_permits: DownloadPermits,
     /// Whether the NARs are stored. This is false for a public cache.
-    pub(super) keeps: bool,
+    pub(super) keeps_nars: bool,
 }
 
 /// Whether a NAR may come through another member.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Delegation {
+pub(crate) enum DelegationPolicy {
     Allowed,
     Forbidden,
 }
@@ -54,8 +54,8 @@ pub(crate) enum Delegation {
 pub(super) struct UpstreamNar {
     context: Arc<UpstreamContext>,
     cache: Arc<Cache>,
-    narinfo: Arc<Narinfo>,
-    delegation: Delegation,
+    narinfo: Arc<RawNarinfo>,
+    delegation: DelegationPolicy,
     came_from_peer: AtomicBool,
 }
 
@@ -63,8 +63,8 @@ impl UpstreamNar {
     pub(super) fn new(
         context: &Arc<UpstreamContext>,
         cache: &Arc<Cache>,
-        narinfo: Arc<Narinfo>,
-        delegation: Delegation,
+        narinfo: Arc<RawNarinfo>,
+        delegation: DelegationPolicy,
     ) -> Self {
         UpstreamNar {
             context: Arc::clone(context),
@@ -96,11 +96,11 @@ impl UpstreamNar {
     }
 
     /// Returns the peers to try first, and blocks. A download that is not stored has none: its bytes would fill memory.
-    fn delegates(&self, download: &Download) -> VecDeque<Delegate> {
+    fn delegates(&self, download: &Download) -> VecDeque<DownloadDelegate> {
         let Some(id) = self.cache.settings.shared_as else {
             return VecDeque::new();
         };
-        if download.is_pass_through() || self.delegation == Delegation::Forbidden {
+        if download.is_pass_through() || self.delegation == DelegationPolicy::Forbidden {
             return VecDeque::new();
         }
         let Some(delegates) = self.context.delegates.get() else {
@@ -108,10 +108,10 @@ impl UpstreamNar {
         };
         let context = &self.context;
         let info = &self.narinfo.info;
-        let running = context.direct.taken() + context.delegated.taken() + 1;
+        let running = context.direct_permits.taken() + context.delegated_permits.taken() + 1;
         let upstream = &context.lookups.upstreams[self.narinfo.upstream];
         let direct = upstream.health().download_time(info.nar_size, running);
-        delegates.of(id, info, direct, running)
+        delegates.delegates_for(id, info, direct, running)
     }
 }
 
@@ -133,7 +133,7 @@ impl RemoteNar for UpstreamNar {
             timeout: FIRST_BYTES_MAX,
             linger: LINGER,
         };
-        if !self.context.keeps {
+        if !self.context.keeps_nars {
             spec.key.cache = self.cache.settings.shared_as;
             spec.keep_as = None;
             spec.withheld = match info.nar_size {
@@ -150,7 +150,7 @@ impl RemoteNar for UpstreamNar {
             nar: self,
             reader: None,
             wrong_nars: 0,
-            _delegated: None,
+            _delegated_permit: None,
             _cancel: stop.clone().drop_guard(),
             stop,
         })
@@ -179,7 +179,7 @@ struct UpstreamTransfer {
     /// The reader is kept between runs, because it knows which sources to blame.
     reader: Option<FailoverReader>,
     wrong_nars: u32,
-    _delegated: Option<OwnedSemaphorePermit>,
+    _delegated_permit: Option<OwnedSemaphorePermit>,
     /// Ends the reader's thread and requests.
     stop: CancellationToken,
     _cancel: DropGuard,
@@ -194,7 +194,7 @@ impl NarTransfer for UpstreamTransfer {
         Box::pin(async move {
             tokio::select! {
                 outcome = self.fetch(download) => outcome,
-                () = stalled_at_shutdown(closing, &download.wire_bytes) => Err(DownloadError::Cancelled),
+                () = until_stalled_at_shutdown(closing, &download.wire_bytes) => Err(DownloadError::Cancelled),
             }
         })
     }
@@ -233,8 +233,8 @@ impl UpstreamTransfer {
             None => {
                 let nar = Arc::clone(&self.nar);
                 let shared = Arc::clone(download);
-                let look = move || (nar.stored_chunks(&shared), nar.delegates(&shared));
-                let (stored, delegates) = blocking(look).await;
+                let prepare = move || (nar.stored_chunks(&shared), nar.delegates(&shared));
+                let (stored, delegates) = blocking(prepare).await;
                 if let Some(blocks) = stored? {
                     for block in blocks {
                         download.append(block).await;
@@ -255,21 +255,25 @@ impl UpstreamTransfer {
     }
 
     /// Creates the reader, after waiting for a download permit.
-    async fn open(&mut self, download: &Download, delegates: VecDeque<Delegate>) -> FailoverReader {
+    async fn open(
+        &mut self,
+        download: &Download,
+        delegates: VecDeque<DownloadDelegate>,
+    ) -> FailoverReader {
         let UpstreamNar {
             context, narinfo, ..
         } = &*self.nar;
         let control = Arc::new(TransferControl {
-            permits: context.direct.clone(),
+            permits: context.direct_permits.clone(),
             stop: self.stop.clone(),
-            received: Arc::clone(&download.wire_bytes),
-            yielded: Arc::clone(&download.nar_bytes),
+            wire_bytes: Arc::clone(&download.wire_bytes),
+            nar_bytes: Arc::clone(&download.nar_bytes),
         });
         let mut permit = None;
         if delegates.is_empty() {
-            permit = control.permit(&context.direct).await;
+            permit = control.permit(&context.direct_permits).await;
         } else {
-            self._delegated = control.permit(&context.delegated).await;
+            self._delegated_permit = control.permit(&context.delegated_permits).await;
         }
         let lookups = &context.lookups;
         let narinfo = Arc::clone(narinfo);
@@ -313,7 +317,7 @@ fn read_all(
 }
 
 /// Waits until the node stops and then nothing is received for [`STALLED_MAX`], or up to twice that.
-async fn stalled_at_shutdown(closing: CancellationToken, received: &AtomicU64) {
+async fn until_stalled_at_shutdown(closing: CancellationToken, received: &AtomicU64) {
     closing.cancelled().await;
     loop {
         let before = received.load(Ordering::Relaxed);

@@ -10,25 +10,27 @@ use crate::bucket::chunks::BUCKET;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::Request;
 use crate::source::chunks::crowd::SMALL_LEN;
-use crate::source::chunks::peer::Peer;
-use crate::source::chunks::transfer::ChunkSession;
+use crate::source::chunks::peer::TransferPeer;
+use crate::source::chunks::transfer::RunningChunkTransfer;
 
-impl ChunkSession {
+impl RunningChunkTransfer {
     /// Sends a `Have` query for its sections to each possible source: the holders, and peers that may be downloading.
     pub(super) fn find_peers(&mut self) {
         for holder in self.crowded_holders() {
-            self.context.crowds.note(holder);
+            self.context.crowded_holders.add(holder);
         }
-        let mut holders = self.context.holders.of(&self.nar);
-        self.context.crowds.mark(&self.nar, &mut holders);
+        let mut holders = self.context.holders.holders_of(&self.nar);
+        self.context
+            .crowded_holders
+            .adjust_tiers(&self.nar, &mut holders);
         self.nearest = holders
             .iter()
-            .filter(|(node, _)| self.peers.get(node).is_none_or(Peer::may_deliver))
+            .filter(|(node, _)| self.peers.get(node).is_none_or(TransferPeer::may_deliver))
             .map(|(_, tier)| *tier)
             .min();
         self.has_searched = true;
         for (_, tier) in &mut holders {
-            *tier = beside(*tier, self.nearest);
+            *tier = effective_tier(*tier, self.nearest);
         }
         for &(node, tier) in &holders {
             self.query_holder(node, tier);
@@ -49,7 +51,7 @@ impl ChunkSession {
         let has_holder = self
             .peers
             .values()
-            .any(|peer| peer.is_holder && peer.may_deliver() && !peer.lacks_chunks());
+            .any(|peer| peer.is_holder && peer.may_deliver() && !peer.is_missing_chunks());
         if !has_holder && self.delegate_search.is_empty() {
             let holders = Arc::clone(&self.context.holders);
             self.delegate_search
@@ -62,14 +64,17 @@ impl ChunkSession {
             && let Some(tier) = self.context.holders.tier(&node)
         {
             // The delegate's earlier reply dates from before it offered the NAR, or before a read of the bucket failed.
-            if self.peers.get(&node).is_some_and(Peer::lacks_chunks)
+            if self
+                .peers
+                .get(&node)
+                .is_some_and(TransferPeer::is_missing_chunks)
                 && self.repeated_queries < REPEATED_QUERIES_MAX
             {
                 self.repeated_queries += 1;
                 self.peers.remove(&node);
             }
             self.delegates.insert(node);
-            self.query_holder(node, beside(tier, self.nearest));
+            self.query_holder(node, effective_tier(tier, self.nearest));
         }
     }
 
@@ -85,11 +90,11 @@ impl ChunkSession {
         let request = Request::Have(self.nar.object());
         if let Some(bucket) = self.peers.get_mut(&BUCKET)
             && matches!(bucket.have, Some(Have::Nothing | Have::Partial(_)))
-            && bucket.is_answered
+            && bucket.has_replied
             && let Some(query) = self.context.send(BUCKET, request, &self.listener)
         {
             bucket.query = query;
-            bucket.is_answered = false;
+            bucket.has_replied = false;
         }
     }
 
@@ -120,9 +125,9 @@ impl ChunkSession {
         if self.has_searched
             && !self.peers.get(&node).is_some_and(|peer| peer.is_holder)
             && let Some(tier) = self.context.holders.tier(&node)
-            && is_worth_trading(&self.nar, tier, self.nearest)
+            && is_worth_querying(&self.nar, tier, self.nearest)
         {
-            self.query_have(node, beside(tier, self.nearest));
+            self.query_have(node, effective_tier(tier, self.nearest));
         }
     }
 
@@ -153,20 +158,21 @@ impl ChunkSession {
             return;
         }
         // The bucket has chunks of private caches, so only a transfer with `may_reuse` may read from it.
-        let is_barred = tier == Tier::Origin && !self.reuses;
+        let is_barred = tier == Tier::Origin && !self.may_reuse;
         if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
             return;
         }
         let request = Request::Have(self.nar.object());
         if let Some(query) = self.context.send(node, request, &self.listener) {
             let link = self.context.exchange.links().link_to(node);
-            self.peers.insert(node, Peer::new(tier, query, link));
+            self.peers
+                .insert(node, TransferPeer::new(tier, query, link));
         }
     }
 }
 
 /// Returns the tier to use for a source. Unless the `nearest` holder is near and wired, Wi-Fi counts as wired.
-fn beside(tier: Tier, nearest: Option<Tier>) -> Tier {
+fn effective_tier(tier: Tier, nearest: Option<Tier>) -> Tier {
     if tier == Tier::Wireless && !matches!(nearest, Some(Tier::Lan | Tier::Crowded)) {
         Tier::Lan
     } else {
@@ -176,7 +182,7 @@ fn beside(tier: Tier, nearest: Option<Tier>) -> Tier {
 
 /// Returns whether a NAR is worth the messages to another node that fetches it. If the `nearest` holder is wired, the
 /// NAR must have 32 KiB, or 4 MiB if the other node is not wired.
-fn is_worth_trading(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> bool {
+fn is_worth_querying(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> bool {
     let (_, len) = nar.file;
     match nearest {
         Some(Tier::Lan | Tier::Crowded) if other > Tier::Lan => len >= SMALL_LEN.end,

@@ -1,34 +1,34 @@
 //! Tests the choice between the members and a public cache, with simulated downloads at given rates.
 
-use super::Distance::{Far, Near};
-use super::Side::{Members, PublicCache};
+use super::HolderDistance::{Far, Near};
+use super::RaceSide::{Members, PublicCache};
 use super::*;
 
 #[test]
 fn each_situation_has_its_sides() {
-    let new = Situation::default();
+    let new = ChoiceInputs::default();
     let mut speed_test = new;
-    speed_test.standing.is_in_speed_test = true;
+    speed_test.ranking.is_in_speed_test = true;
     let mut outrun = new;
-    outrun.standing.leader = PublicCache;
-    outrun.standing.rates = PerSide([1.0, 5.0]);
-    let paused = Situation {
+    outrun.ranking.leader = PublicCache;
+    outrun.ranking.rates = PerSide([1.0, 5.0]);
+    let paused = ChoiceInputs {
         spares_members: true,
         ..speed_test
     };
-    let failed = |sides, rest| Situation {
+    let failed = |sides, rest| ChoiceInputs {
         has_failed: PerSide(sides),
         ..rest
     };
-    let retried = |rest| Situation {
+    let retried = |rest| ChoiceInputs {
         may_retry: PerSide([true; 2]),
         ..failed([false, true], rest)
     };
-    let left = |bytes: [u64; 2]| Situation {
-        left: PerSide(bytes.map(Some)),
+    let left = |bytes: [u64; 2]| ChoiceInputs {
+        bytes_left: PerSide(bytes.map(Some)),
         ..outrun
     };
-    for (name, situation, expected) in [
+    for (name, inputs, expected) in [
         ("nothing is measured", new, &[Members][..]),
         ("a speed test", speed_test, &[Members, PublicCache]),
         ("the public cache was faster", outrun, &[PublicCache]),
@@ -54,38 +54,38 @@ fn each_situation_has_its_sides() {
         ),
         ("both have failed", failed([true, true], speed_test), &[]),
     ] {
-        let mut sides = Side::BOTH.to_vec();
-        sides.retain(|side| should_fetch(*side, &situation));
+        let mut sides = RaceSide::BOTH.to_vec();
+        sides.retain(|side| should_fetch(*side, &inputs));
         assert_eq!(sides, expected, "{name}");
     }
 }
 
 /// An endless download that feeds a speed meter in steps of 10 ms.
-struct Fetch {
-    meter: Meter,
+struct SimulatedDownload {
+    meter: SpeedMeter,
     now: Instant,
     /// The NAR bytes for each byte that the members transfer.
     ratio: u64,
     is_awaited: bool,
     /// The number of steps for which the public cache still sends nothing.
     handshake: u32,
-    lacks_side: bool,
+    is_side_absent: bool,
     /// The number of neighbours that download from the members too.
     others: u32,
     /// The number of neighbours that began before this node.
     ahead: u32,
 }
 
-impl Fetch {
-    fn new(distance: Distance) -> Fetch {
+impl SimulatedDownload {
+    fn new(distance: HolderDistance) -> SimulatedDownload {
         let now = Instant::now();
-        Fetch {
-            meter: Meter::new(distance, now),
+        SimulatedDownload {
+            meter: SpeedMeter::new(distance, now),
             now,
             ratio: 2,
             is_awaited: true,
             handshake: 0,
-            lacks_side: false,
+            is_side_absent: false,
             others: 0,
             ahead: 0,
         }
@@ -93,31 +93,31 @@ impl Fetch {
 
     /// Runs with the `rates` of members and public cache, in MB/s. Returns the public cache's share of the bytes.
     fn run(&mut self, seconds: u32, rates: [u64; 2]) -> f64 {
-        let mut all = Tally::default();
+        let mut all = ProgressTotals::default();
         for _ in 0..seconds * 100 {
-            let situation = Situation {
-                standing: self.meter.standing(self.now),
-                ..Situation::default()
+            let inputs = ChoiceInputs {
+                ranking: self.meter.ranking(self.now),
+                ..ChoiceInputs::default()
             };
             let mut nar_bytes = PerSide::from_fn(|side| {
-                u64::from(should_fetch(side, &situation)) * PerSide(rates)[side] * 10_000
+                u64::from(should_fetch(side, &inputs)) * PerSide(rates)[side] * 10_000
             });
             if nar_bytes[PublicCache] > 0 && self.handshake > 0 {
                 self.handshake -= 1;
                 nar_bytes[PublicCache] = 0;
             }
-            let sample = Sample {
+            let sample = ProgressSample {
                 since: self.now,
                 until: self.now + Duration::from_millis(10),
                 nar_bytes,
                 wire_bytes: nar_bytes[Members] / self.ratio,
                 is_awaited: self.is_awaited,
-                lacks_side: self.lacks_side,
+                is_side_absent: self.is_side_absent,
             };
             self.now = sample.until;
             self.meter.add(&sample);
-            if self.meter.begin_count() {
-                self.meter.set_crowd(CrowdPlace {
+            if self.meter.begin_queue_query() {
+                self.meter.set_queue_position(CrowdPlace {
                     others: self.others,
                     ahead: self.ahead,
                 });
@@ -127,8 +127,8 @@ impl Fetch {
         all.nar_bytes[PublicCache] as f64 / all.nar_bytes.0.iter().sum::<u64>() as f64
     }
 
-    fn leader(&self) -> Side {
-        self.meter.standing(self.now).leader
+    fn leader(&self) -> RaceSide {
+        self.meter.ranking(self.now).leader
     }
 }
 
@@ -144,7 +144,7 @@ fn the_faster_side_sends_nearly_everything_and_a_tie_goes_by_distance() {
         (Far, [20, 10], 0.0),
         (Far, [0, 1], 1.0),
     ] {
-        let share = Fetch::new(distance).run(120, rates);
+        let share = SimulatedDownload::new(distance).run(120, rates);
         assert!(
             (share - public_caches_share).abs() < 0.05,
             "{distance:?} {rates:?}: {share}"
@@ -153,7 +153,7 @@ fn the_faster_side_sends_nearly_everything_and_a_tie_goes_by_distance() {
 }
 
 #[test]
-fn a_crowd_stays_with_near_members_unless_their_sum_is_slower_than_the_line() {
+fn neighbours_stay_with_near_members_unless_their_sum_is_slower_than_the_line() {
     for (distance, others, rates, public_caches_share) in [
         (Near, 9, [2, 5], 0.0),
         (Near, 1, [2, 5], 0.0),
@@ -162,9 +162,9 @@ fn a_crowd_stays_with_near_members_unless_their_sum_is_slower_than_the_line() {
         (Near, 9, [0, 5], 1.0),
         (Far, 9, [2, 5], 1.0),
     ] {
-        let mut fetch = Fetch {
+        let mut fetch = SimulatedDownload {
             others,
-            ..Fetch::new(distance)
+            ..SimulatedDownload::new(distance)
         };
         let share = fetch.run(120, rates);
         assert!(
@@ -175,11 +175,11 @@ fn a_crowd_stays_with_near_members_unless_their_sum_is_slower_than_the_line() {
 }
 
 #[test]
-fn the_nodes_of_a_crowd_try_the_public_cache_in_turn() {
-    let third = || Fetch {
+fn queued_nodes_try_the_public_cache_in_turn() {
+    let third = || SimulatedDownload {
         others: 9,
         ahead: 2,
-        ..Fetch::new(Near)
+        ..SimulatedDownload::new(Near)
     };
     let mut fetch = third();
     assert_eq!(fetch.run(9, [1, 50]), 0.0);
@@ -194,47 +194,47 @@ fn the_nodes_of_a_crowd_try_the_public_cache_in_turn() {
 }
 
 #[test]
-fn one_count_runs_at_a_time_and_only_while_near_members_deliver() {
-    assert!(!Fetch::new(Far).meter.begin_count());
-    let mut gone = Fetch::new(Near);
+fn one_queue_query_runs_at_a_time_and_only_while_near_members_deliver() {
+    assert!(!SimulatedDownload::new(Far).meter.begin_queue_query());
+    let mut gone = SimulatedDownload::new(Near);
     gone.run(2, [1, 50]);
     gone.others = 9;
     gone.run(2, [1, 50]);
-    assert_eq!(gone.meter.crowd, 1);
+    assert_eq!(gone.meter.queue_len, 1);
 
-    let mut fetch = Fetch {
+    let mut fetch = SimulatedDownload {
         others: 9,
-        ..Fetch::new(Near)
+        ..SimulatedDownload::new(Near)
     };
-    assert!(fetch.meter.begin_count());
+    assert!(fetch.meter.begin_queue_query());
     fetch.run(10, [1, 1]);
-    assert_eq!(fetch.meter.crowd, 1);
+    assert_eq!(fetch.meter.queue_len, 1);
 }
 
 #[test]
-fn a_late_count_ends_a_speed_test_that_is_out_of_turn() {
-    let mut fetch = Fetch::new(Near);
+fn a_late_queue_position_ends_a_speed_test_that_is_out_of_turn() {
+    let mut fetch = SimulatedDownload::new(Near);
     fetch.run(1, [0, 0]);
-    assert!(fetch.meter.standing(fetch.now).is_in_speed_test);
-    fetch.meter.set_crowd(CrowdPlace {
+    assert!(fetch.meter.ranking(fetch.now).is_in_speed_test);
+    fetch.meter.set_queue_position(CrowdPlace {
         others: 9,
         ahead: 2,
     });
-    assert!(!fetch.meter.standing(fetch.now).is_in_speed_test);
+    assert!(!fetch.meter.ranking(fetch.now).is_in_speed_test);
     assert_eq!(fetch.leader(), Members);
 }
 
 #[test]
 fn the_public_cache_is_not_tried_while_there_is_little_to_gain() {
-    assert_eq!(Fetch::new(Near).run(60, [200, 400]), 0.0);
-    let mut ahead = Fetch {
+    assert_eq!(SimulatedDownload::new(Near).run(60, [200, 400]), 0.0);
+    let mut ahead = SimulatedDownload {
         is_awaited: false,
-        ..Fetch::new(Near)
+        ..SimulatedDownload::new(Near)
     };
     assert_eq!(ahead.run(60, [1, 10]), 0.0);
-    let mut rebuild = Fetch {
+    let mut rebuild = SimulatedDownload {
         ratio: 100,
-        ..Fetch::new(Far)
+        ..SimulatedDownload::new(Far)
     };
     assert_eq!(rebuild.run(2, [10, 50]), 0.0);
     rebuild.run(2, [10, 50]);
@@ -251,25 +251,25 @@ fn the_first_speed_test_comes_early_only_after_far_members_have_sent_plain_bytes
         ("a long round trip", Far, 0, 0, false),
     ] {
         let since = Instant::now();
-        let until = since + PATIENCE / 2;
-        let mut meter = Meter::new(distance, since);
-        meter.add(&Sample {
+        let until = since + FIRST_TEST_DELAY / 2;
+        let mut meter = SpeedMeter::new(distance, since);
+        meter.add(&ProgressSample {
             since,
             until,
             nar_bytes: PerSide([nar_bytes, 0]),
             wire_bytes,
             is_awaited: true,
-            lacks_side: false,
+            is_side_absent: false,
         });
-        assert_eq!(meter.standing(until).is_in_speed_test, is_early, "{name}");
+        assert_eq!(meter.ranking(until).is_in_speed_test, is_early, "{name}");
     }
 }
 
 #[test]
 fn a_handshake_does_not_count_against_the_public_cache() {
-    let mut fetch = Fetch {
+    let mut fetch = SimulatedDownload {
         handshake: 60,
-        ..Fetch::new(Near)
+        ..SimulatedDownload::new(Near)
     };
     fetch.run(2, [10, 20]);
     assert_eq!(fetch.leader(), PublicCache);
@@ -277,7 +277,7 @@ fn a_handshake_does_not_count_against_the_public_cache() {
 
 #[test]
 fn the_lead_changes_with_the_rates_and_is_forgotten_after_a_pause() {
-    let mut fetch = Fetch::new(Near);
+    let mut fetch = SimulatedDownload::new(Near);
     for (seconds, rates, leader) in [
         (2, [30, 10], Members),
         (1, [0, 10], PublicCache),
@@ -294,22 +294,22 @@ fn the_lead_changes_with_the_rates_and_is_forgotten_after_a_pause() {
 #[test]
 fn a_speed_test_stays_open_while_a_side_is_absent() {
     for (outage, after, leader) in [([1, 0], [1, 10], PublicCache), ([0, 3], [30, 3], Members)] {
-        let mut fetch = Fetch {
-            lacks_side: true,
-            ..Fetch::new(Near)
+        let mut fetch = SimulatedDownload {
+            is_side_absent: true,
+            ..SimulatedDownload::new(Near)
         };
         fetch.run(20, outage);
-        assert!(fetch.meter.standing(fetch.now).is_in_speed_test);
-        fetch.lacks_side = false;
+        assert!(fetch.meter.ranking(fetch.now).is_in_speed_test);
+        fetch.is_side_absent = false;
         fetch.run(1, after);
-        assert!(!fetch.meter.standing(fetch.now).is_in_speed_test);
+        assert!(!fetch.meter.ranking(fetch.now).is_in_speed_test);
         assert_eq!(fetch.leader(), leader, "{outage:?}");
     }
 }
 
 #[test]
 fn a_public_cache_that_sent_nothing_in_a_speed_test_is_soon_tried_again() {
-    let mut fetch = Fetch::new(Near);
+    let mut fetch = SimulatedDownload::new(Near);
     fetch.run(4, [1, 0]);
     fetch.run(4, [1, 10]);
     assert_eq!(fetch.leader(), PublicCache);

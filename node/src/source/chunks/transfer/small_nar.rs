@@ -15,20 +15,20 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::exchange::BanCause;
 use crate::exchange::link::{Call, CallId, Request, ResponseBody};
-use crate::source::chunks::arrival::{UncheckedFrame, accept};
+use crate::source::chunks::arrival::{UncheckedFrame, verify_frames};
 use crate::source::chunks::crowd::SMALL_LEN;
 use crate::source::chunks::manifest_requests::ManifestRequests;
-use crate::source::chunks::transfer::ChunkSession;
+use crate::source::chunks::transfer::RunningChunkTransfer;
 
-impl ChunkSession {
+impl RunningChunkTransfer {
     /// Requests the manifest and the chunks at once from a near holder, unless deltas or neighbours would save more.
-    pub(super) fn request_whole(&self, requests: &mut ManifestRequests) -> Option<CallId> {
+    pub(super) fn request_small_nar(&self, requests: &mut ManifestRequests) -> Option<CallId> {
         let (_, len) = self.nar.file;
         if len >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
             return None;
         }
         let exchange = &self.context.exchange;
-        let holders = self.context.holders.of(&self.nar);
+        let holders = self.context.holders.holders_of(&self.nar);
         // Only the scheduler can switch away from a slow holder. So with several holders, it fetches all but tiny NARs.
         let peers = holders.iter().filter(|(_, tier)| *tier < Tier::Origin);
         if peers.count() > 1 && !self.download.is_tiny() {
@@ -37,7 +37,7 @@ impl ChunkSession {
         let (node, tier) = holders
             .into_iter()
             .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
-        if !tier.is_local() || exchange.speed(&node)?.time_for(len) > TIME_MAX {
+        if !tier.is_local() || exchange.speed(&node)?.time_for(len) > TRANSFER_TIME_MAX {
             return None;
         }
         let call = exchange.send(node, Request::Whole(self.nar.object()), &self.listener)?;
@@ -47,7 +47,7 @@ impl ChunkSession {
     }
 
     /// Passes the frames that follow the manifest to the download. Returns whether all arrived and were valid.
-    pub(super) async fn receive_whole(
+    pub(super) async fn receive_small_nar(
         &mut self,
         node: NodeId,
         call: Call,
@@ -56,7 +56,7 @@ impl ChunkSession {
         let Ok(Some(frames)) = timeout(WAIT_MAX, self.receive_frames(node, call, map)).await else {
             return Ok(false);
         };
-        let events = accept(
+        let events = verify_frames(
             Arc::clone(&self.download),
             Arc::clone(map),
             None,
@@ -85,7 +85,7 @@ impl ChunkSession {
         while frames.len() < map.layout.chunk_count() as usize {
             let response = link.wait(STALLED_AFTER, self.inbox.recv()).await.ok()??;
             if response.call != call.id {
-                self.handle(response, None);
+                self.on_reply(response, None);
             } else if let ResponseBody::Chunk { chunk, bytes } = response.body
                 && chunk as usize == frames.len()
             {
@@ -108,6 +108,6 @@ impl ChunkSession {
 const NAR_LEN_MAX: u64 = 512 << 10;
 /// Up to this transfer time, a delta saves less than its requests take. `is_slow` is no use here, because many small
 /// NARs keep both nodes so busy that any link looks slow.
-const TIME_MAX: Duration = Duration::from_millis(20);
+const TRANSFER_TIME_MAX: Duration = Duration::from_millis(20);
 /// The chunks soon follow the manifest, unless the holder withholds them.
 const WAIT_MAX: Duration = Duration::from_secs(20);
