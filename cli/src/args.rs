@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use attic_node_core::config::{duration, size};
-use attic_node_core::pasted::{NoKey, public_key};
+use attic_node_core::pasted::{PastedKeyError, public_key};
 use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use attic_store::store_path::StoreDir;
@@ -782,7 +782,7 @@ pub(crate) enum ConfigVerb {
 /// A key, or the empty argument that empties a list of keys.
 pub(crate) type OptionalKey = Option<Box<PublicKey>>;
 
-fn key_or_empty(text: &str) -> Result<OptionalKey, NoKey> {
+fn key_or_empty(text: &str) -> Result<OptionalKey, PastedKeyError> {
     if text.is_empty() {
         return Ok(None);
     }

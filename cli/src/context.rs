@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::config::{Config, Layers, Sources};
+use attic_node_core::config::{Config, ConfigLayers, ConfigSources};
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::pasted;
 use attic_node_core::sys::file::read_secret;
@@ -24,7 +24,7 @@ mod shell;
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) ui: Ui,
-    pub(crate) sources: Sources,
+    pub(crate) sources: ConfigSources,
     /// The directory of the stored logins. It may be that of the user who ran sudo, if that user has logins.
     logins_dir: Option<PathBuf>,
     args: GlobalArgs,
@@ -47,7 +47,7 @@ impl Context {
             flags.push(("data-dir", dir.to_string_lossy().into_owned()));
         }
         let env = std::env::vars_os().collect();
-        let mut sources = Sources {
+        let mut sources = ConfigSources {
             file: args.config.clone(),
             env,
             flags,
@@ -82,10 +82,10 @@ impl Context {
     fn service(&self) -> Context {
         Context {
             ui: self.ui.clone(),
-            sources: Sources {
+            sources: ConfigSources {
                 // systemd sets HOME like this.
                 env: [("HOME".into(), service::DATA_DIR.into())].into(),
-                ..Sources::default()
+                ..ConfigSources::default()
             },
             logins_dir: None,
             args: GlobalArgs::default(),
@@ -137,12 +137,12 @@ impl Context {
     }
 
     pub(crate) fn config(&self) -> Result<Config> {
-        Ok(self.layers()?.config()?)
+        Ok(self.layers()?.validate()?)
     }
 
     /// Reads the configuration. With the service's file, the data directory is the service's, whatever `HOME` is.
-    pub(crate) fn layers(&self) -> Result<Layers> {
-        let mut layers = Layers::read(&self.sources)?;
+    pub(crate) fn layers(&self) -> Result<ConfigLayers> {
+        let mut layers = ConfigLayers::read(&self.sources)?;
         if layers.file().is_some_and(service::is_config)
             && (self.is_service || service::is_set_up())
         {
@@ -150,7 +150,7 @@ impl Context {
             // The operator's own systemd unit may run the node with another home, which then has its data.
             let has_own_data = || {
                 layers
-                    .config()
+                    .validate()
                     .is_ok_and(|own| service::has_node(&own.data_dir))
             };
             if service::has_node(&dir) || service::is_closed(&dir) || !has_own_data() {
@@ -270,7 +270,7 @@ impl Context {
     }
 
     fn has_service_settings(&self) -> Result<bool> {
-        Ok(Layers::read(&self.sources)?
+        Ok(ConfigLayers::read(&self.sources)?
             .file()
             .is_some_and(service::is_config))
     }

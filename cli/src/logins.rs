@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use attic_node_core::sys::file::read_secret;
-use attic_node_core::sys::text::odd_space;
+use attic_node_core::sys::text::invisible_space_hint;
 use serde::{Deserialize, Serialize};
 
 use crate::client::Endpoint;
@@ -62,7 +62,7 @@ impl Logins {
             CliError::Usage(format!(
                 "{}:{line}: {}; correct that line, or delete the file and log in again",
                 file.display(),
-                odd_space(&text, offset).unwrap_or(error.message())
+                invisible_space_hint(&text, offset).unwrap_or(error.message())
             ))
         })
     }

@@ -16,7 +16,7 @@
 //! records whether a final line break had to be added or the file created. What a person writes
 //! into a block moves below it when the block changes.
 
-use attic_node_core::nix_conf::syntax::{Line, lines};
+use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
 use attic_store::cache_name::CacheName;
 
 use self::block::{Adjustment, Block, body_of};
@@ -283,8 +283,9 @@ impl NixConf {
 
     /// Puts a person's lines below the block at `index`.
     fn keep(&mut self, at: usize, foreign: Vec<u8>) {
-        let kept =
-            |line: Line| format!("kept, since it is not attic-node's: {}", line.normalised());
+        let kept = |line: NixConfLine| {
+            format!("kept, since it is not attic-node's: {}", line.normalised())
+        };
         self.warnings.extend(lines(&foreign).map(kept));
         let others = lines(&foreign).map(|line| Part::Other(line.raw.to_vec()));
         self.parts.splice(at + 1..at + 1, others);

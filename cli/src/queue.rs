@@ -26,11 +26,11 @@ use std::thread;
 use std::time::Duration;
 
 use attic_node_core::api::path_filter::QueuePushTarget;
-pub(crate) use attic_node_core::push_queue::INCOMING;
-use attic_node_core::push_queue::dropped::{DropCause, Dropped};
-use attic_node_core::push_queue::stayed;
+pub(crate) use attic_node_core::push_queue::INCOMING_FILE;
+use attic_node_core::push_queue::dropped::{DropCause, DroppedCounts};
+use attic_node_core::push_queue::kept_local;
 use attic_node_core::push_queue::{
-    LOCK, PENDING, RECORD_FILES, Record, TAKEN, TARGET, visit_records,
+    LOCK_FILE, PENDING_FILE, QueueRecord, RECORD_FILES, TAKEN_FILE, TARGET_FILE, visit_records,
 };
 use attic_node_core::sys::clock::unix_now;
 use attic_store::StorePath;
@@ -148,22 +148,22 @@ impl Queue {
 
     /// Counts dropped paths for `status`. The caller also prints their names, so a failure loses only the count.
     pub(crate) fn count_dropped(&self, cause: DropCause, paths: usize) {
-        let _ = Dropped::add(&self.dir, cause, paths, unix_now());
+        let _ = DroppedCounts::add(&self.dir, cause, paths, unix_now());
     }
 
     /// The same for a build that is left to another command.
     pub(crate) fn count_reserved(&self, build: &StorePath) {
-        let _ = Dropped::add_reserved(&self.dir, build);
+        let _ = DroppedCounts::add_reserved(&self.dir, build);
     }
 
     /// The same for builds that `--packages-only` keeps on this machine.
     pub(crate) fn record_stayed<'a>(&self, builds: impl Iterator<Item = &'a StorePath>) {
         let builds: Vec<&StorePath> = builds.collect();
-        let _ = stayed::add(&self.dir, &builds, unix_now());
+        let _ = kept_local::add(&self.dir, &builds, unix_now());
     }
 
     pub(crate) fn set_target(&self, target: &QueuePushTarget) -> Result<(), QueueError> {
-        let file = self.dir.join(TARGET);
+        let file = self.dir.join(TARGET_FILE);
         let text = serde_json::to_vec(target).expect("plain data");
         files::write(&file, &text, PRIVATE_MODE).map_err(failed("write", &file))
     }
@@ -181,7 +181,7 @@ impl Queue {
     ///
     /// **Errors**: [`QueueError::Io`]; [`QueueError::Busy`] if a hook does not release its lock.
     pub(crate) fn begin(&self) -> Result<Option<LockedQueue>, QueueError> {
-        let path = self.dir.join(LOCK);
+        let path = self.dir.join(LOCK_FILE);
         let lock = private_file().open(&path).map_err(failed("open", &path))?;
         if !is_locked(lock.try_lock(), &path)? {
             return Ok(None);
@@ -223,15 +223,15 @@ impl Queue {
     }
 
     fn incoming(&self) -> PathBuf {
-        self.dir.join(INCOMING)
+        self.dir.join(INCOMING_FILE)
     }
 
     fn taken(&self) -> PathBuf {
-        self.dir.join(TAKEN)
+        self.dir.join(TAKEN_FILE)
     }
 
     fn pending(&self) -> PathBuf {
-        self.dir.join(PENDING)
+        self.dir.join(PENDING_FILE)
     }
 }
 
@@ -268,7 +268,7 @@ fn write_records(to: &mut impl Write, batch: &Batch) -> io::Result<()> {
     for (path, entry) in batch {
         let path = path.clone();
         let entry = entry.clone();
-        serde_json::to_writer(&mut *to, &Record { path, entry })?;
+        serde_json::to_writer(&mut *to, &QueueRecord { path, entry })?;
         to.write_all(b"\n")?;
     }
     Ok(())

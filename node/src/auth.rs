@@ -12,8 +12,8 @@ use attic_p2p::membership::scopes::CachePattern;
 use data_encoding::{BASE64, HEXLOWER};
 use parking_lot::RwLock;
 
-use crate::auth::token::{Token, TokenError, TokenKeys};
-use crate::sys::file::{FileError, Secrecy, read_secret, replace_file};
+use crate::auth::token::{AuthToken, TokenError, TokenKeys};
+use crate::sys::file::{FileError, FileMode, read_secret, replace_file};
 use crate::sys::random::random;
 
 pub(crate) mod key_files;
@@ -39,7 +39,7 @@ pub(crate) enum Caller {
     /// The admin token.
     Admin,
     /// A token with rights, possibly revoked.
-    Token(Box<Token>),
+    Token(Box<AuthToken>),
     /// No credentials.
     Anonymous,
     /// Invalid credentials.
@@ -77,7 +77,7 @@ impl Authenticator {
         let Some(value) = authorization else {
             return Caller::Anonymous;
         };
-        match scheme(value, b"bearer") {
+        match strip_scheme(value, b"bearer") {
             Some(token) => self.identify(token),
             None => self.identify(&basic_password(value).unwrap_or_default()),
         }
@@ -88,7 +88,7 @@ impl Authenticator {
         if token.is_empty() {
             return Caller::Invalid(TokenError::Malformed);
         }
-        if self.admin.is(token) {
+        if self.admin.matches(token) {
             return Caller::Admin;
         }
         let text = std::str::from_utf8(token);
@@ -108,7 +108,7 @@ impl AdminToken {
         let text = match read_secret(file) {
             Err(error) if error.is_not_found() => AdminToken::create(file)?,
             Err(error) if error.is_damage() => AdminToken::replace(file)?,
-            Ok(text) if !is_token(text.trim()) => AdminToken::replace(file)?,
+            Ok(text) if !is_header_safe(text.trim()) => AdminToken::replace(file)?,
             read => read?,
         };
         Ok(AdminToken::new(text.trim()))
@@ -121,7 +121,7 @@ impl AdminToken {
 
     fn create(file: &Path) -> Result<String, FileError> {
         let token = HEXLOWER.encode(&random::<32>()) + "\n";
-        replace_file(file, &token, Secrecy::Secret)?;
+        replace_file(file, &token, FileMode::Secret)?;
         Ok(token)
     }
 
@@ -130,7 +130,7 @@ impl AdminToken {
     }
 
     /// Whether `token` is the admin token, compared in constant time.
-    fn is(&self, token: &[u8]) -> bool {
+    fn matches(&self, token: &[u8]) -> bool {
         blake3::hash(token) == self.0
     }
 }
@@ -142,18 +142,18 @@ impl Debug for AdminToken {
 }
 
 /// Whether `text` can be sent in a header.
-fn is_token(text: &str) -> bool {
+fn is_header_safe(text: &str) -> bool {
     !text.is_empty() && !text.contains(char::is_control)
 }
 
 fn basic_password(value: &[u8]) -> Option<Vec<u8>> {
-    let pair = BASE64.decode(scheme(value, b"basic")?).ok()?;
+    let pair = BASE64.decode(strip_scheme(value, b"basic")?).ok()?;
     let colon = pair.iter().position(|byte| *byte == b':')?;
     Some(pair[colon + 1..].to_vec())
 }
 
 /// The credentials after the scheme `name`, which is matched case-insensitively.
-fn scheme<'a>(value: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+fn strip_scheme<'a>(value: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (head, rest) = value.split_at_checked(name.len())?;
     let rest = rest.strip_prefix(b" ")?.trim_ascii();
     head.eq_ignore_ascii_case(name).then_some(rest)
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(text.trim().len(), 64);
         let again = AdminToken::load_or_create(&file).unwrap();
         assert_eq!(first.0, again.0);
-        assert!(again.is(text.trim().as_bytes()));
+        assert!(again.matches(text.trim().as_bytes()));
         assert!(!format!("{first:?}").contains(text.trim()));
     }
 
@@ -189,10 +189,10 @@ mod tests {
         let file = dir.path().join("admin-token");
         for damaged in [&b""[..], b"\0\0\0\0", b"\xff\xfe\xfd"] {
             std::fs::remove_file(&file).ok();
-            replace_file(&file, "", Secrecy::Secret).unwrap();
+            replace_file(&file, "", FileMode::Secret).unwrap();
             std::fs::write(&file, damaged).unwrap();
             let made = AdminToken::load_or_create(&file).unwrap();
-            assert!(made.is(read_secret(&file).unwrap().trim().as_bytes()));
+            assert!(made.matches(read_secret(&file).unwrap().trim().as_bytes()));
         }
     }
 

@@ -5,7 +5,7 @@
 //! may write the bucket). The index may be stale, so data may be gone, and is verified before use.
 
 use crate::bucket::losses::LossTracker;
-use crate::sys::recent::recent;
+use crate::sys::expiring_map::expiring_map;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -29,8 +29,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::damage::PackDamage;
 use crate::bucket::outage::OutageLog;
+use crate::sys::expiring_map::ExpiringMap;
 use crate::sys::log::chain;
-use crate::sys::recent::Recent;
 use crate::sys::task::{blocking, joined, spawn};
 
 pub(crate) mod chunks;
@@ -77,9 +77,9 @@ pub(crate) struct SharedBucket {
     pub(crate) refresh_due: Notify,
     pub(crate) index_missed: Notify,
     /// Recent index misses and when each first occurred.
-    misses: Mutex<Recent<ManifestId, Instant>>,
+    misses: Mutex<ExpiringMap<ManifestId, Instant>>,
     /// NARs with missing or damaged chunks, and one affected chunk of each.
-    incomplete: Mutex<Recent<ManifestId, ChunkId>>,
+    incomplete: Mutex<ExpiringMap<ManifestId, ChunkId>>,
     /// Start time of the last completed index refresh. `None` until the first listing.
     refreshed: watch::Sender<Option<Instant>>,
 }
@@ -125,8 +125,8 @@ impl SharedBucket {
             packs_indexed: AtomicU64::new(0),
             refresh_due: Notify::new(),
             index_missed: Notify::new(),
-            misses: Mutex::new(recent(MISS_TTL, MISSES_MAX)),
-            incomplete: Mutex::new(recent(INCOMPLETE_TTL, MISSES_MAX)),
+            misses: Mutex::new(expiring_map(MISS_TTL, MISSES_MAX)),
+            incomplete: Mutex::new(expiring_map(INCOMPLETE_TTL, MISSES_MAX)),
             refreshed: watch::Sender::new(None),
         })
     }

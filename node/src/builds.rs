@@ -15,20 +15,20 @@ use crate::api::builds::{
     BuildAdvice, BuildAdviceRequest, BuildEvent, BuildHookReport, BuildOffer, BuildOutputs,
     BuildView, BuildingMember, NixCommand, main_output,
 };
-use crate::builds::own::{OwnBuilds, build_id};
+use crate::builds::own::{ClaimedBuilds, build_id};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::local::Local;
 use crate::source::nix_stores::NixStoreSource;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 pub(crate) mod own;
 
 /// Handles the requests and reports of this machine's build hook. There is one for each cluster membership.
-pub(crate) struct Builds {
+pub(crate) struct BuildAdvisor {
     pub(crate) exchange: Arc<BuildClaimExchange>,
-    pub(crate) own: Arc<OwnBuilds>,
+    pub(crate) own: Arc<ClaimedBuilds>,
     local: Arc<Local>,
     context: ClusterContext,
     names: Arc<NodeNames>,
@@ -36,28 +36,28 @@ pub(crate) struct Builds {
     /// The wait state of each Nix command, by its process id, with the time of its last request.
     waiters: Mutex<BTreeMap<u32, (BuildWaiter, Instant)>>,
     /// The main outputs of the builds that Nix waits for.
-    awaited: Mutex<Recent<BuildId, StorePath>>,
+    awaited: Mutex<ExpiringMap<BuildId, StorePath>>,
     /// The fetched builds that the metrics have counted. Several commands may have waited for the same build.
-    counted: Mutex<Recent<BuildId, ()>>,
+    counted: Mutex<ExpiringMap<BuildId, ()>>,
 }
 
-impl Builds {
+impl BuildAdvisor {
     pub(crate) fn new(
         local: Arc<Local>,
         context: ClusterContext,
         names: Arc<NodeNames>,
         nix_stores: Arc<NixStoreSource>,
-    ) -> Builds {
+    ) -> BuildAdvisor {
         let exchange = Arc::new(BuildClaimExchange::new(context.clone()));
-        Builds {
-            own: Arc::new(OwnBuilds::new(
+        BuildAdvisor {
+            own: Arc::new(ClaimedBuilds::new(
                 Arc::clone(&local),
                 context.clone(),
                 Arc::clone(&exchange),
             )),
             waiters: Mutex::default(),
-            awaited: Mutex::new(recent(AWAITED_FOR, AWAITED_MAX)),
-            counted: Mutex::new(recent(WAITER_KEPT_FOR, AWAITED_MAX)),
+            awaited: Mutex::new(expiring_map(AWAITED_TTL, AWAITED_MAX)),
+            counted: Mutex::new(expiring_map(WAITER_TTL, AWAITED_MAX)),
             exchange,
             local,
             context,
@@ -72,15 +72,15 @@ impl Builds {
         let BuildAdviceRequest {
             command, outputs, ..
         } = &request;
-        self.note_events(command, &request.events);
-        let advice = self.advice(command, outputs);
+        self.apply_events(command, &request.events);
+        let advice = self.decide_advice(command, outputs);
         let starts = advice == BuildAdvice::Build && request.would_start;
         let claim = starts.then(|| self.own.begin(command, outputs, Duration::ZERO));
         let Some((build, cache)) = claim.flatten() else {
             return advice;
         };
         self.exchange.propose(build, cache).await;
-        let advice = self.advice(command, outputs);
+        let advice = self.decide_advice(command, outputs);
         match advice {
             BuildAdvice::Build => self.own.confirm(build),
             BuildAdvice::Wait(_) | BuildAdvice::Fetch(_) => self.own.release(build),
@@ -93,19 +93,19 @@ impl Builds {
         let command = &report.command;
         // This keeps the command's waiter from expiring while the command runs.
         self.with_waiter(command, |_| ());
-        self.note_events(command, &report.events);
+        self.apply_events(command, &report.events);
         for (outputs, millis) in &report.running {
             self.own
                 .renew(command, outputs, Duration::from_millis(*millis));
         }
-        let offer = |outputs: &Vec<StorePath>| match self.advice(command, outputs) {
+        let offer = |outputs: &Vec<StorePath>| match self.decide_advice(command, outputs) {
             BuildAdvice::Fetch(offer) => Some(offer),
             BuildAdvice::Build | BuildAdvice::Wait(_) => None,
         };
         report.waiting.iter().filter_map(offer).collect()
     }
 
-    fn note_events(&self, command: &NixCommand, events: &[(BuildOutputs, BuildEvent)]) {
+    fn apply_events(&self, command: &NixCommand, events: &[(BuildOutputs, BuildEvent)]) {
         for (outputs, event) in events {
             let Some(build) = build_id(outputs) else {
                 continue;
@@ -132,7 +132,7 @@ impl Builds {
         let mut views = self.own.views();
         views.extend(others.into_iter().map(|(build, builder)| {
             let path = self.awaited.lock().find(&build, Instant::now()).cloned();
-            let BuildingMember { member, seconds } = self.describe(builder);
+            let BuildingMember { member, seconds } = self.describe_builder(builder);
             BuildView {
                 is_awaited: path.is_some(),
                 member: Some(member),
@@ -144,7 +144,7 @@ impl Builds {
         views
     }
 
-    fn advice(&self, command: &NixCommand, outputs: &[StorePath]) -> BuildAdvice {
+    fn decide_advice(&self, command: &NixCommand, outputs: &[StorePath]) -> BuildAdvice {
         if !self.local.config.nix_store.take {
             return BuildAdvice::Build;
         }
@@ -165,7 +165,7 @@ impl Builds {
                         .lock()
                         .keep(build, path.clone(), 1, Instant::now());
                 }
-                BuildAdvice::Wait(self.describe(builder))
+                BuildAdvice::Wait(self.describe_builder(builder))
             }
             BuildDecision::Fetch(builder, left) => {
                 for output in outputs {
@@ -174,7 +174,7 @@ impl Builds {
                 name_of(builder.cache).map_or(BuildAdvice::Build, |cache| {
                     BuildAdvice::Fetch(BuildOffer {
                         outputs: outputs.to_vec(),
-                        builder: self.describe(builder),
+                        builder: self.describe_builder(builder),
                         seconds_left: left.as_secs(),
                         cache,
                     })
@@ -200,14 +200,14 @@ impl Builds {
     fn with_waiter<T>(&self, command: &NixCommand, work: impl FnOnce(&mut BuildWaiter) -> T) -> T {
         let mut waiters = self.waiters.lock();
         let now = Instant::now();
-        waiters.retain(|_, (_, used)| now - *used < WAITER_KEPT_FOR);
+        waiters.retain(|_, (_, used)| now - *used < WAITER_TTL);
         let new = || (BuildWaiter::new(self.local.config.build_once.wait_max), now);
         let (waiter, used) = waiters.entry(command.id).or_insert_with(new);
         *used = now;
         work(waiter)
     }
 
-    fn describe(&self, builder: claims::RemoteBuilder) -> BuildingMember {
+    fn describe_builder(&self, builder: claims::RemoteBuilder) -> BuildingMember {
         BuildingMember {
             member: self.names.display_name(&self.context.network, builder.node),
             seconds: builder.time.as_secs_f64().round() as u64,
@@ -216,6 +216,6 @@ impl Builds {
 }
 
 /// A short time is enough, because a waiting hook reports several times a second.
-const AWAITED_FOR: Duration = Duration::from_secs(2);
+const AWAITED_TTL: Duration = Duration::from_secs(2);
 const AWAITED_MAX: usize = 4096;
-const WAITER_KEPT_FOR: Duration = Duration::from_secs(60);
+const WAITER_TTL: Duration = Duration::from_secs(60);

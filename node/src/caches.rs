@@ -25,7 +25,7 @@ use crate::caches::private_history::PrivateCacheHistory;
 use crate::caches::settings::{CacheSettings, KEYS_MAX, KeyRetirement};
 use crate::data_dir::DataDir;
 use crate::sys::clock::unix_now;
-use crate::sys::file::{FileError, Secrecy, read_secret, remove_file, replace_file};
+use crate::sys::file::{FileError, FileMode, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
 pub(crate) use self::cache::{Cache, SharedCache};
@@ -452,7 +452,7 @@ impl CacheRegistry {
 
     fn write_key(&self, name: &CacheName, secret: &SecretKey) -> Result<(), FileError> {
         let text = secret.to_text() + "\n";
-        replace_file(&self.dir.cache_key(name), &text, Secrecy::Secret)
+        replace_file(&self.dir.cache_key(name), &text, FileMode::Secret)
     }
 
     fn insert(&self, cache: Cache) -> Arc<Cache> {

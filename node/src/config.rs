@@ -17,10 +17,10 @@ use url::Url;
 
 use crate::api::name_pattern::{NamePattern, RegexLikePattern};
 use crate::api::token::{CachePattern, CacheRights, Rights};
-use crate::config::error::Origin;
-use crate::config::table::{Setting, Table};
+use crate::config::error::SettingOrigin;
+use crate::config::table::{RawSetting, SettingsTable};
 use crate::config::value::bucket_location;
-use crate::sys::http_client::{Login, LoginSource};
+use crate::sys::http_client::{LoginSource, ServerLogin};
 
 pub use self::error::ConfigError;
 pub(crate) use self::keys::TlsConfig;
@@ -29,7 +29,7 @@ pub use self::keys::{
     NixStoreConfig, OidcConfig, PullThroughConfig, PushConfig, S3Config, StoreConfig,
     UpstreamConfig,
 };
-pub use self::value::{UnixSocket, duration, path, priority_in, size, size_cap};
+pub use self::value::{UnixSocket, duration, path, size, size_cap, url_priority};
 
 mod error;
 pub mod keys;
@@ -55,7 +55,7 @@ pub struct Config {
     pub nix_store: NixStoreConfig,
     /// The error about a pattern of `nix-store.exclude` that cannot match any name. The node then offers no path, since
     /// it cannot tell which were meant. It still starts, because Nix relies on it.
-    pub(crate) exclude_fault: Option<ConfigError>,
+    pub(crate) exclude_error: Option<ConfigError>,
     /// The patterns that look like regular expressions, each with its key.
     pub regex_like: Vec<(&'static str, RegexLikePattern)>,
     pub(crate) build_once: BuildOnceConfig,
@@ -82,7 +82,7 @@ impl Config {
     }
 
     /// Whether the node runs as a service for all users of the machine. Only such a node has a guest socket.
-    pub(crate) fn is_of_service(&self) -> bool {
+    pub(crate) fn is_system_service(&self) -> bool {
         self.http.guest_socket.is_some()
     }
 
@@ -92,8 +92,8 @@ impl Config {
     }
 
     /// Reads, overlays and validates the settings. Fails with the first error.
-    pub fn load(sources: &Sources) -> Result<Config, ConfigError> {
-        Layers::read(sources)?.config()
+    pub fn load(sources: &ConfigSources) -> Result<Config, ConfigError> {
+        ConfigLayers::read(sources)?.validate()
     }
 }
 
@@ -110,7 +110,7 @@ impl HttpConfig {
     }
 
     /// The host names requests may use: the allowed hosts and the public URL's host.
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub(crate) fn allowed_host_names(&self) -> Vec<String> {
         let own = self
             .public_url
             .as_ref()
@@ -132,7 +132,7 @@ impl UpstreamConfig {
     }
 
     /// The HTTP URL of the upstream's files, and the credentials for them.
-    pub(crate) fn root_and_login(&self) -> (Url, Option<Login>) {
+    pub(crate) fn root_and_login(&self) -> (Url, Option<ServerLogin>) {
         let (root, source) = if self.url.scheme() == "s3" {
             let (root, region) = bucket_location(&self.url).expect("the configuration was checked");
             let key_files = match (&self.access_key_id_file, &self.secret_access_key_file) {
@@ -145,7 +145,7 @@ impl UpstreamConfig {
             let token = self.token_file.clone().map(LoginSource::Token);
             (self.url.clone(), netrc.or(token))
         };
-        let login = source.map(|source| Login::new(root.clone(), source));
+        let login = source.map(|source| ServerLogin::new(root.clone(), source));
         (root, login)
     }
 
@@ -157,7 +157,7 @@ impl UpstreamConfig {
 
 /// The inputs of the configuration: a file, the environment and flags.
 #[derive(Clone, Debug, Default)]
-pub struct Sources {
+pub struct ConfigSources {
     /// The file named on the command line, which must exist. `None` searches the default locations.
     pub file: Option<PathBuf>,
     /// The process environment.
@@ -166,10 +166,10 @@ pub struct Sources {
     pub flags: Vec<(&'static str, String)>,
 }
 
-impl Sources {
+impl ConfigSources {
     /// Uses only the defaults and `flags`, without an environment. For tests and tools.
-    pub fn only(flags: Vec<(&'static str, String)>) -> Sources {
-        Sources {
+    pub fn from_flags(flags: Vec<(&'static str, String)>) -> ConfigSources {
+        ConfigSources {
             file: None,
             env: BTreeMap::new(),
             flags,
@@ -194,11 +194,11 @@ impl Sources {
 
     /// The folder of this user's configuration.
     pub fn config_dir(&self) -> Option<PathBuf> {
-        self.own_dir(BaseDir::CONFIG)
+        self.own_dir(XdgBaseDir::CONFIG)
     }
 
     /// The program's folder in an XDG base directory.
-    pub fn own_dir(&self, base: BaseDir) -> Option<PathBuf> {
+    pub fn own_dir(&self, base: XdgBaseDir) -> Option<PathBuf> {
         let default = self.env_path("HOME").map(|home| home.join(base.in_home));
         Some(self.env_path(base.variable).or(default)?.join("attic-node"))
     }
@@ -233,21 +233,21 @@ impl Sources {
 
 /// An XDG base directory in which the program has a default.
 #[derive(Clone, Copy, Debug)]
-pub struct BaseDir {
+pub struct XdgBaseDir {
     /// The environment variable that names the directory.
     pub variable: &'static str,
     /// The path below the home directory that is used if the variable is unset.
     pub in_home: &'static str,
 }
 
-impl BaseDir {
+impl XdgBaseDir {
     /// The directories of the configuration and of the data.
-    pub const ALL: [BaseDir; 2] = [BaseDir::CONFIG, BaseDir::DATA];
-    const CONFIG: BaseDir = BaseDir {
+    pub const ALL: [XdgBaseDir; 2] = [XdgBaseDir::CONFIG, XdgBaseDir::DATA];
+    const CONFIG: XdgBaseDir = XdgBaseDir {
         variable: "XDG_CONFIG_HOME",
         in_home: ".config",
     };
-    const DATA: BaseDir = BaseDir {
+    const DATA: XdgBaseDir = XdgBaseDir {
         variable: "XDG_DATA_HOME",
         in_home: ".local/share",
     };
@@ -255,53 +255,53 @@ impl BaseDir {
 
 /// The value and origin of every key that is set.
 #[derive(Debug, Default)]
-pub struct Layers {
+pub struct ConfigLayers {
     /// The settings of all sections except the repeated `[[table]]`s.
-    top: Table,
+    top: SettingsTable,
     /// Each `[[table]]` with its name, in the order of the file.
-    tables: Vec<(&'static str, Table)>,
+    tables: Vec<(&'static str, SettingsTable)>,
     /// Values overridden by later layers.
-    replaced: Vec<(String, (Setting, Origin))>,
+    replaced: Vec<(String, (RawSetting, SettingOrigin))>,
     /// Errors other than invalid values.
-    faults: Vec<ConfigError>,
+    errors: Vec<ConfigError>,
     file: Option<PathBuf>,
     default_data_dir: Option<PathBuf>,
     /// The proxies that the environment names.
     proxies: Proxies,
 }
 
-impl Layers {
+impl ConfigLayers {
     /// Reads the file, and overlays the environment and the flags. It checks the keys, but not yet the values.
-    pub fn read(sources: &Sources) -> Result<Layers, ConfigError> {
-        let layers = Layers::read_all(sources)?;
-        layers.faults.first().cloned().map_or(Ok(layers), Err)
+    pub fn read(sources: &ConfigSources) -> Result<ConfigLayers, ConfigError> {
+        let layers = ConfigLayers::read_all(sources)?;
+        layers.errors.first().cloned().map_or(Ok(layers), Err)
     }
 
     /// All errors, in line order, including errors in values that a later layer overrides.
-    pub fn faults(sources: &Sources) -> Vec<ConfigError> {
-        let layers = match Layers::read_all(sources) {
+    pub fn all_errors(sources: &ConfigSources) -> Vec<ConfigError> {
+        let layers = match ConfigLayers::read_all(sources) {
             Ok(layers) => layers,
             Err(error) => return vec![error],
         };
-        let mut faults = layers.faults.clone();
-        let mut alone = Layers::default();
-        alone.top.home = layers.top.home.clone();
-        alone.default_data_dir = Some(PathBuf::new());
+        let mut errors = layers.errors.clone();
+        let mut single_key = ConfigLayers::default();
+        single_key.top.home = layers.top.home.clone();
+        single_key.default_data_dir = Some(PathBuf::new());
         let replaced = layers.replaced.iter().cloned();
         for setting in replaced.chain(layers.top.set.clone()) {
             // Defaults are valid, so any error comes from this key.
-            alone.top.set = BTreeMap::from([setting]);
-            faults.extend(
-                alone
-                    .each_value()
-                    .map_or_else(Some, |config| config.exclude_fault),
+            single_key.top.set = BTreeMap::from([setting]);
+            errors.extend(
+                single_key
+                    .parse_values()
+                    .map_or_else(Some, |config| config.exclude_error),
             );
         }
-        faults.extend(layers.upstreams().filter_map(Result::err));
-        faults.extend(layers.listed("oidc").map(oidc).filter_map(Result::err));
-        faults.extend(layers.caches().filter_map(Result::err));
-        faults.sort_by_key(|fault| fault.line);
-        faults
+        errors.extend(layers.upstreams().filter_map(Result::err));
+        errors.extend(layers.listed("oidc").map(oidc).filter_map(Result::err));
+        errors.extend(layers.caches().filter_map(Result::err));
+        errors.sort_by_key(|error| error.line);
+        errors
     }
 
     /// The file that was read, if any.
@@ -318,7 +318,9 @@ impl Layers {
     pub fn replace_data_dir(&mut self, dir: &Path) {
         match self.top.set.get_mut("data-dir") {
             None => self.default_data_dir = Some(dir.to_owned()),
-            Some((Setting::Text(text), Origin::Line(..))) if path(text, Some(dir)).is_ok() => {
+            Some((RawSetting::Text(text), SettingOrigin::Line(..)))
+                if path(text, Some(dir)).is_ok() =>
+            {
                 *text = dir.display().to_string();
             }
             Some(_) => {}
@@ -326,8 +328,8 @@ impl Layers {
     }
 
     /// Checks every value, and that the values agree with each other.
-    pub fn config(&self) -> Result<Config, ConfigError> {
-        let mut config = self.each_value()?;
+    pub fn validate(&self) -> Result<Config, ConfigError> {
+        let mut config = self.parse_values()?;
         let top = &self.top;
         let cluster = &config.cluster;
         let client = "mesh.relay-client";
@@ -367,16 +369,16 @@ impl Layers {
                 .regex_like
                 .extend(found.map(|found| ("oidc.claims", found)));
         }
-        if config.exclude_fault.is_some() {
+        if config.exclude_error.is_some() {
             nix.exclude = vec!["*".to_owned()];
         }
         config.cluster.is_listen_set = top.set.contains_key("mesh.listen");
         config.store.compact_below = config.gc.compact_below;
-        config.pull_through.proxies = proxies(&config.pull_through, &self.proxies);
+        config.pull_through.proxies = effective_proxies(&config.pull_through, &self.proxies);
         Ok(config)
     }
 
-    fn each_value(&self) -> Result<Config, ConfigError> {
+    fn parse_values(&self) -> Result<Config, ConfigError> {
         let top = &self.top;
         let named = keys::TopConfig::read(top)?.data_dir;
         let data_dir = named.or(self.default_data_dir.clone()).ok_or(ConfigError {
@@ -392,11 +394,11 @@ impl Layers {
             auth: AuthConfig::read(top)?,
             gc: GcConfig::read(top)?,
             cluster: ClusterConfig::read(top)?,
-            exclude_fault: exclude_fault(top, &nix_store.exclude),
+            exclude_error: find_exclude_error(top, &nix_store.exclude),
             regex_like: Vec::new(),
             nix_store,
             build_once: BuildOnceConfig::read(top)?,
-            s3: bucket(top)?,
+            s3: parse_bucket(top)?,
             pull_through: PullThroughConfig::read(top)?,
             upstreams: self.upstreams().collect::<Result<_, _>>()?,
             oidc: self.listed("oidc").map(oidc).collect::<Result<_, _>>()?,
@@ -405,7 +407,7 @@ impl Layers {
         })
     }
 
-    fn listed(&self, list: &'static str) -> impl Iterator<Item = &Table> {
+    fn listed(&self, list: &'static str) -> impl Iterator<Item = &SettingsTable> {
         let tables = self.tables.iter().filter(move |(name, _)| *name == list);
         tables.map(|(_, table)| table)
     }
@@ -429,9 +431,9 @@ impl Layers {
     fn upstreams(&self) -> impl Iterator<Item = Result<UpstreamConfig, ConfigError>> {
         let mut seen = Vec::new();
         self.listed("upstream").map(move |table| {
-            let upstream = upstream(table)?;
+            let upstream = parse_upstream(table)?;
             let url = upstream.url.to_string();
-            let refuse = |wanted: &str| Err(table.origin.refuse("upstream.url", &url, wanted));
+            let refuse = |expected: &str| Err(table.origin.refuse("upstream.url", &url, expected));
             if seen.contains(&url) {
                 return refuse("an upstream that is not there yet");
             }
@@ -444,8 +446,8 @@ impl Layers {
     }
 }
 
-fn proxies(config: &PullThroughConfig, of_environment: &Proxies) -> Proxies {
-    let mut proxies = of_environment.clone();
+fn effective_proxies(config: &PullThroughConfig, from_environment: &Proxies) -> Proxies {
+    let mut proxies = from_environment.clone();
     match config.proxy.as_deref() {
         Some("off") => return Proxies::default(),
         Some(proxy) => (proxies.http, proxies.https) = (proxy.to_owned(), proxy.to_owned()),
@@ -458,13 +460,13 @@ fn proxies(config: &PullThroughConfig, of_environment: &Proxies) -> Proxies {
     proxies
 }
 
-fn upstream(table: &Table) -> Result<UpstreamConfig, ConfigError> {
+fn parse_upstream(table: &SettingsTable) -> Result<UpstreamConfig, ConfigError> {
     let config = UpstreamConfig::read(table)?;
     table.check_pair(
         "upstream.access-key-id-file",
         "upstream.secret-access-key-file",
     )?;
-    let (unfit, wanted) = if config.url.scheme() == "s3" {
+    let (unfit, expected) = if config.url.scheme() == "s3" {
         (
             &["upstream.netrc-file", "upstream.token-file"][..],
             "access-key-id-file for an s3:// URL",
@@ -481,10 +483,10 @@ fn upstream(table: &Table) -> Result<UpstreamConfig, ConfigError> {
         )
     };
     if let Some(key) = unfit.iter().find(|key| table.set.contains_key(**key)) {
-        return Err(table.bad_value(key, "set", wanted));
+        return Err(table.bad_value(key, "set", expected));
     }
     if config.is_private() && config.caches.is_empty() {
-        return Err(table.missing(
+        return Err(table.missing_value(
             "upstream.caches",
             "the caches that get the paths of this private upstream",
         ));
@@ -492,16 +494,16 @@ fn upstream(table: &Table) -> Result<UpstreamConfig, ConfigError> {
     Ok(config)
 }
 
-fn exclude_fault(table: &Table, patterns: &[String]) -> Option<ConfigError> {
+fn find_exclude_error(table: &SettingsTable, patterns: &[String]) -> Option<ConfigError> {
     let pattern = patterns
         .iter()
         .find(|pattern| pattern.parse::<NamePattern>().is_err())?;
-    let wanted = "one name for each item, without its hash, of letters, digits, +-._?= and *";
-    Some(table.bad_value("nix-store.exclude", pattern, wanted))
+    let expected = "one name for each item, without its hash, of letters, digits, +-._?= and *";
+    Some(table.bad_value("nix-store.exclude", pattern, expected))
 }
 
 /// Parses section `[s3]`, if it names a bucket. Otherwise `grace` and `scrub-period` are not checked.
-fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
+fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> {
     let table = &table.with_unquoted("s3.");
     if !table.set.contains_key("s3.bucket") {
         let mut rest = table.clone();
@@ -520,7 +522,7 @@ fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
     let Err(error) = s3::options(&config, S3Credentials::new("", "")).check() else {
         return Ok(Some(config));
     };
-    let (key, value, wanted) = match &error {
+    let (key, value, expected) = match &error {
         S3OptionsError::Endpoint(value) => ("s3.endpoint", value, "http:// or https:// and a host"),
         S3OptionsError::Bucket(value) => ("s3.bucket", value, "3 to 63 of a-z, 0-9, `-` and `.`"),
         S3OptionsError::Prefix(value) => (
@@ -530,10 +532,10 @@ fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
         ),
         S3OptionsError::Region(value) => ("s3.region", value, "a region such as eu-central-1"),
     };
-    Err(table.bad_value(key, value, wanted))
+    Err(table.bad_value(key, value, expected))
 }
 
-fn oidc(table: &Table) -> Result<OidcConfig, ConfigError> {
+fn oidc(table: &SettingsTable) -> Result<OidcConfig, ConfigError> {
     let mut config = OidcConfig::read(table)?;
     let mut entries = Vec::new();
     let mut grant = |patterns: &[CachePattern], right: fn(&mut Rights) -> &mut bool| {
@@ -551,13 +553,13 @@ fn oidc(table: &Table) -> Result<OidcConfig, ConfigError> {
     });
     grant(&config.destroy_cache, |rights| &mut rights.destroy);
     let caches = CacheRights::cumulative(entries);
-    config.caches = caches.ok_or_else(|| table.missing("oidc.pull", "fewer caches"))?;
+    config.caches = caches.ok_or_else(|| table.missing_value("oidc.pull", "fewer caches"))?;
     Ok(config)
 }
 
 /// All keys with their docs and defaults, as a configuration file that changes nothing.
 pub fn defaults_text() -> String {
-    Layers::default().text()
+    ConfigLayers::default().text()
 }
 
 const NO_DATA_DIR: &str = "no data directory: neither `data-dir` nor XDG_DATA_HOME nor HOME is set";

@@ -46,14 +46,14 @@ impl DataDir {
         let dirs = [self.root.clone(), self.caches(), self.keys(), self.store()];
         dirs.iter().try_for_each(|dir| make_dir(dir))?;
         if fs::metadata(&self.root).is_ok_and(|root| root.mode() & SET_GROUP_ID != 0) {
-            self.close_to_group(&self.root);
+            self.revoke_group_access(&self.root);
         }
         Ok(())
     }
 
     /// Removes the group's permissions. With `fsGroup`, Kubernetes opens all files to a group at each mount, and sets
     /// the set-group-ID bit on directories. A secret whose permissions cannot be restored is refused when it is read.
-    fn close_to_group(&self, dir: &Path) {
+    fn revoke_group_access(&self, dir: &Path) {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             let Ok(metadata) = entry.metadata() else {
@@ -64,7 +64,7 @@ impl DataDir {
                 let _ = fs::set_permissions(&path, Permissions::from_mode(mode & 0o700));
             }
             if metadata.is_dir() && path != self.store() {
-                self.close_to_group(&path);
+                self.revoke_group_access(&path);
             }
         }
     }
@@ -72,7 +72,7 @@ impl DataDir {
     /// Locks the directory for this process, and clears any address left by a killed process.
     ///
     /// Retries for up to 0.1 s, in case another process is only probing ([`DataDir::is_in_use`]).
-    pub fn lock(&self) -> Result<Lock, FileError> {
+    pub fn lock(&self) -> Result<DataDirLock, FileError> {
         let path = self.lock_file();
         let mut options = OpenOptions::new();
         let open = options.write(true).create(true).mode(0o600).open(&path);
@@ -81,7 +81,7 @@ impl DataDir {
             match file.try_lock() {
                 Ok(()) => {
                     blank_file(&self.address())?;
-                    return Ok(Lock { _file: file });
+                    return Ok(DataDirLock { _file: file });
                 }
                 Err(TryLockError::WouldBlock) => thread::sleep(LOCK_PAUSE),
                 Err(TryLockError::Error(source)) => {
@@ -245,7 +245,7 @@ impl DataDir {
 
 /// Keeps other processes out of a data directory until it is dropped.
 #[derive(Debug)]
-pub struct Lock {
+pub struct DataDirLock {
     _file: File,
 }
 

@@ -17,18 +17,20 @@ use attic_store::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::exchange::crowd::Crowd;
-use crate::exchange::link::{Call, Link, LinkParts, Listener, MEMORY_UNIT, Request};
+use crate::exchange::link::{
+    DataRequest, LinkContext, MEMORY_UNIT, PendingCall, ReplySender, RequestLink,
+};
+use crate::exchange::speed_test_queue::SpeedTestQueue;
 use crate::exchange::stream::LinkError;
-use crate::exchange::traffic::Traffic;
-use crate::exchange::uploads::Uploads;
+use crate::exchange::traffic::TrafficCounters;
+use crate::exchange::uploads::UploadLimiter;
 use crate::sys::log::chain;
-use crate::sys::task::Tasks;
+use crate::sys::task::TaskSet;
 
 pub(crate) mod announced;
-pub(crate) mod crowd;
 pub(crate) mod link;
 mod rate_limit;
+pub(crate) mod speed_test_queue;
 pub(crate) mod stream;
 pub(crate) mod traffic;
 pub(crate) mod uploads;
@@ -40,26 +42,26 @@ pub(crate) const MEMORY_LEN_MAX: usize = 256 << 20;
 ///
 /// Chunk transfers send their requests through it, and providers use its upload limit. A banned peer gets no requests.
 #[derive(Clone)]
-pub(crate) struct Exchange(Arc<Inner>);
+pub(crate) struct ChunkExchange(Arc<ExchangeState>);
 
-struct Inner {
+struct ExchangeState {
     me: NodeId,
-    parts: Arc<LinkParts>,
+    link_context: Arc<LinkContext>,
     peers: Mutex<PeerTable>,
-    crowd: Crowd,
+    test_queue: SpeedTestQueue,
     /// The time at which the peer table last observed the progress of the links.
     observed_at: Mutex<Duration>,
     streams: Mutex<BTreeMap<NodeId, StreamSlot>>,
     bans: [AtomicU64; BanCause::ALL.len()],
-    tasks: Mutex<Tasks>,
-    uploads: Uploads,
+    tasks: Mutex<TaskSet>,
+    uploads: UploadLimiter,
     is_wireless: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
 }
 
 /// The stream to a peer, or the pause before the next attempt to open one.
 #[derive(Default)]
 struct StreamSlot {
-    link: Option<Arc<Link>>,
+    link: Option<Arc<RequestLink>>,
     failures: u32,
     retry_at: Option<Instant>,
 }
@@ -86,26 +88,26 @@ impl BanCause {
     ];
 }
 
-impl Exchange {
+impl ChunkExchange {
     /// Creates an exchange. Its tasks run in the caller's tokio runtime.
     pub(crate) fn new(
         network: Network,
         me: NodeId,
         cluster: ClusterId,
-        uploads: Uploads,
+        uploads: UploadLimiter,
         is_wireless: impl Fn(NodeId) -> bool + Send + Sync + 'static,
-    ) -> Exchange {
-        Exchange(Arc::new(Inner {
+    ) -> ChunkExchange {
+        ChunkExchange(Arc::new(ExchangeState {
             me,
-            parts: Arc::new(LinkParts {
+            link_context: Arc::new(LinkContext {
                 network,
                 cluster,
                 memory: Arc::new(Semaphore::new(MEMORY_LEN_MAX / MEMORY_UNIT)),
-                traffic: Traffic::default(),
+                traffic: TrafficCounters::default(),
             }),
             observed_at: Mutex::default(),
             peers: Mutex::default(),
-            crowd: Crowd::default(),
+            test_queue: SpeedTestQueue::default(),
             streams: Mutex::default(),
             bans: Default::default(),
             tasks: Mutex::default(),
@@ -116,10 +118,10 @@ impl Exchange {
 
     /// Returns the budget for chunks in memory, in units of [`MEMORY_UNIT`].
     pub(crate) fn memory(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.0.parts.memory)
+        Arc::clone(&self.0.link_context.memory)
     }
 
-    pub(crate) fn uploads(&self) -> &Uploads {
+    pub(crate) fn uploads(&self) -> &UploadLimiter {
         &self.0.uploads
     }
 
@@ -128,16 +130,21 @@ impl Exchange {
     }
 
     pub(crate) fn links(&self) -> &LinkTable {
-        self.0.parts.network.links()
+        self.0.link_context.network.links()
     }
 
     /// Sends a request without blocking. The replies go to `to`, and the last one may report a closed stream.
     /// Returns `None` during a ban or a backoff, and after the shutdown.
-    pub(crate) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
-        if self.0.parts.memory.is_closed() || self.is_banned(&node) {
+    pub(crate) fn send(
+        &self,
+        node: NodeId,
+        request: DataRequest,
+        to: &ReplySender,
+    ) -> Option<PendingCall> {
+        if self.0.link_context.memory.is_closed() || self.is_banned(&node) {
             return None;
         }
-        self.link(node)?.request(request, to)
+        self.open_link(node)?.request(request, to)
     }
 
     pub(crate) fn is_banned(&self, node: &NodeId) -> bool {
@@ -178,17 +185,17 @@ impl Exchange {
         {
             link.close();
         }
-        let network = self.0.parts.network.clone();
+        let network = self.0.link_context.network.clone();
         let why = why.to_owned();
         self.spawn(async move { network.ban(node, time, why).await });
     }
 
-    pub(crate) fn traffic(&self) -> &Traffic {
-        &self.0.parts.traffic
+    pub(crate) fn traffic(&self) -> &TrafficCounters {
+        &self.0.link_context.traffic
     }
 
-    pub(crate) fn crowd(&self) -> &Crowd {
-        &self.0.crowd
+    pub(crate) fn test_queue(&self) -> &SpeedTestQueue {
+        &self.0.test_queue
     }
 
     /// Returns whether the link to a peer is so slow that deltas save time.
@@ -200,14 +207,14 @@ impl Exchange {
 
     /// Returns the speed of the connection to a peer, or `None` if the peer is not connected.
     pub(crate) fn speed(&self, node: &NodeId) -> Option<LinkSpeed> {
-        let status = self.0.parts.network.status();
+        let status = self.0.link_context.network.status();
         let peer = status.peer(node)?;
         let round_trip = peer.min_rtt.unwrap_or_default();
         Some(self.links().link_to(*node).speed(peer.since, round_trip))
     }
 
     /// Returns the number of bans with this cause since startup.
-    pub(crate) fn bans(&self, cause: BanCause) -> u64 {
+    pub(crate) fn ban_count(&self, cause: BanCause) -> u64 {
         self.0.bans[cause as usize].load(Ordering::Relaxed)
     }
 
@@ -218,14 +225,14 @@ impl Exchange {
 
     /// Closes all streams and waits for them. Later requests fail.
     pub(crate) async fn shutdown(&self) {
-        self.0.parts.memory.close();
+        self.0.link_context.memory.close();
         let tasks = std::mem::take(&mut *self.0.tasks.lock());
         tasks.shutdown().await;
         self.0.streams.lock().clear();
     }
 
     /// Returns the link to a peer, opening it if needed.
-    fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+    fn open_link(&self, node: NodeId) -> Option<Arc<RequestLink>> {
         let mut streams = self.0.streams.lock();
         if streams.len() >= PEERS_MAX {
             streams.retain(|_, peer| peer.link.is_some() || peer.is_backing_off());
@@ -235,26 +242,26 @@ impl Exchange {
         if open.is_some() || peer.is_backing_off() {
             return open;
         }
-        let (link, queue) = Link::new(node, Arc::clone(&self.0.parts));
+        let (link, queue) = RequestLink::new(node, Arc::clone(&self.0.link_context));
         peer.link = Some(Arc::clone(&link));
         drop(streams);
         let running = Arc::clone(&link);
         let inner = Arc::downgrade(&self.0);
         self.spawn(async move {
             let outcome = running.run(queue).await;
-            if let Some(exchange) = inner.upgrade().map(Exchange) {
+            if let Some(exchange) = inner.upgrade().map(ChunkExchange) {
                 if let Some(peer) = exchange.0.streams.lock().get_mut(&node) {
                     peer.link.take_if(|link| Arc::ptr_eq(link, &running));
                     peer.back_off(&outcome);
                 }
-                exchange.stream_ended(node, outcome);
+                exchange.on_stream_ended(node, outcome);
             }
         });
         Some(link)
     }
 
     /// Bans the peer if it violated the protocol on a stream, in either direction.
-    pub(crate) fn stream_ended(&self, peer: NodeId, outcome: Result<(), LinkError>) {
+    pub(crate) fn on_stream_ended(&self, peer: NodeId, outcome: Result<(), LinkError>) {
         match outcome {
             Ok(()) => {}
             Err(LinkError::Violation(why)) => self.ban(peer, BanCause::Protocol, &why.to_string()),

@@ -21,21 +21,21 @@ use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::download::error::DownloadError;
-use crate::fetch_ahead::lookups::{Asker, Lookups};
-use crate::fetch_ahead::plan::Plan;
+use crate::fetch_ahead::plan::PrefetchPlan;
+use crate::fetch_ahead::unfetched::{ClientKey, UnfetchedPaths};
 use crate::metrics::Origin;
-use crate::resolve::delivery::Ahead;
-use crate::resolve::{OwnPaths, RemotePath, Resolver, StartedDownload};
-use crate::sys::task::{Tasks, blocking};
+use crate::resolve::delivery::PrefetchHandle;
+use crate::resolve::{OwnPathPolicy, PathResolver, RemotePath, StartedDownload};
+use crate::sys::task::{TaskSet, blocking};
 
-mod lookups;
 mod plan;
+mod unfetched;
 
 /// Keeps the prefetch sessions of all clients, and the limits that they share. The HTTP server gets its sessions here.
-pub(crate) struct FetchAhead {
-    resolver: Arc<Resolver>,
-    lookups: Arc<Mutex<Lookups>>,
-    sessions: Mutex<HashMap<SessionKey, Weak<Session>>>,
+pub(crate) struct Prefetcher {
+    resolver: Arc<PathResolver>,
+    unfetched: Arc<Mutex<UnfetchedPaths>>,
+    sessions: Mutex<HashMap<SessionKey, Weak<PrefetchSession>>>,
     /// Limits the memory of all plans, with one permit for each byte.
     memory: Arc<Semaphore>,
     /// Limits the bytes that are being prefetched, because they delay the NARs that clients wait for.
@@ -47,27 +47,27 @@ pub(crate) struct FetchAhead {
 pub(crate) struct SessionKey {
     pub(crate) cache: u32,
     pub(crate) ip: Option<IpAddr>,
-    pub(crate) own: OwnPaths,
+    pub(crate) own: OwnPathPolicy,
     pub(crate) user_agent: String,
 }
 
 /// Prefetches for one client of one cache. The HTTP handlers tell it each narinfo and NAR that the client requests.
-pub(crate) struct Session {
-    asker: Asker,
+pub(crate) struct PrefetchSession {
+    client: ClientKey,
     runner: Arc<PlanRunner>,
-    lookups: Arc<Mutex<Lookups>>,
-    tasks: Mutex<Tasks>,
+    unfetched: Arc<Mutex<UnfetchedPaths>>,
+    tasks: Mutex<TaskSet>,
 }
 
 /// Starts the downloads of a plan.
 struct PlanRunner {
-    plan: Mutex<Plan<PlannedNar>>,
-    own: OwnPaths,
+    plan: Mutex<PrefetchPlan<PlannedNar>>,
+    own: OwnPathPolicy,
     requested: Notify,
-    resolver: Arc<Resolver>,
+    resolver: Arc<PathResolver>,
     memory: Arc<Semaphore>,
     in_transfer: Arc<Semaphore>,
-    recalls: Mutex<Recalls>,
+    restores: Mutex<RunningRestores>,
 }
 
 /// A request for a NAR, with its path if the URL names that.
@@ -75,7 +75,7 @@ type NarRequest = (NarHash, Option<StorePathHash>);
 
 /// Counts the earlier runs of Nix whose paths are being looked up again, and keeps the requests that arrive meanwhile.
 #[derive(Default)]
-struct Recalls {
+struct RunningRestores {
     running: usize,
     requests: Vec<NarRequest>,
 }
@@ -83,15 +83,15 @@ struct Recalls {
 struct PlannedNar {
     cache: Arc<Cache>,
     path: RemotePath,
-    download: Option<Ahead>,
+    download: Option<PrefetchHandle>,
     _memory: OwnedSemaphorePermit,
 }
 
-impl FetchAhead {
-    pub(crate) fn new(resolver: Arc<Resolver>) -> FetchAhead {
-        FetchAhead {
+impl Prefetcher {
+    pub(crate) fn new(resolver: Arc<PathResolver>) -> Prefetcher {
+        Prefetcher {
             resolver,
-            lookups: Arc::new(Mutex::new(Lookups::new())),
+            unfetched: Arc::new(Mutex::new(UnfetchedPaths::new())),
             sessions: Mutex::default(),
             memory: Arc::new(Semaphore::new(MEMORY_MAX)),
             in_transfer: Arc::new(Semaphore::new(IN_TRANSFER_MAX as usize)),
@@ -99,7 +99,7 @@ impl FetchAhead {
     }
 
     /// Returns the client's session, which is created if necessary, or `None` if there are too many sessions.
-    pub(crate) fn find_or_begin(&self, key: SessionKey) -> Option<Arc<Session>> {
+    pub(crate) fn find_or_begin(&self, key: SessionKey) -> Option<Arc<PrefetchSession>> {
         let mut sessions = self.sessions.lock();
         if let Some(session) = sessions.get(&key).and_then(Weak::upgrade) {
             return Some(session);
@@ -109,20 +109,20 @@ impl FetchAhead {
             return None;
         }
         let runner = Arc::new(PlanRunner {
-            plan: Mutex::new(Plan::new()),
+            plan: Mutex::new(PrefetchPlan::new()),
             own: key.own,
             requested: Notify::new(),
             resolver: Arc::clone(&self.resolver),
             memory: Arc::clone(&self.memory),
             in_transfer: Arc::clone(&self.in_transfer),
-            recalls: Mutex::default(),
+            restores: Mutex::default(),
         });
-        let mut tasks = Tasks::default();
+        let mut tasks = TaskSet::default();
         tasks.spawn(Arc::clone(&runner).run());
-        let session = Arc::new(Session {
-            asker: (key.cache, key.ip),
+        let session = Arc::new(PrefetchSession {
+            client: (key.cache, key.ip),
             runner,
-            lookups: Arc::clone(&self.lookups),
+            unfetched: Arc::clone(&self.unfetched),
             tasks: Mutex::new(tasks),
         });
         sessions.insert(key, Arc::downgrade(&session));
@@ -130,33 +130,33 @@ impl FetchAhead {
     }
 }
 
-impl Session {
+impl PrefetchSession {
     /// Adds a path whose narinfo the client has received to the plan, unless the path is on this machine.
-    pub(crate) fn narinfo_served(&self, cache: &Arc<Cache>, path: &RemotePath) {
+    pub(crate) fn on_narinfo_served(&self, cache: &Arc<Cache>, path: &RemotePath) {
         if path.origin != Origin::Local {
             self.runner.add(cache, path);
         }
     }
 
     /// Records a client's request for a NAR. Returns the NAR's download, if that was started and has not failed.
-    pub(crate) fn nar_requested(
+    pub(crate) fn on_nar_requested(
         &self,
         cache: &Arc<Cache>,
         nar: NarHash,
         path: Option<StorePathHash>,
     ) -> Option<StartedDownload> {
-        let mut recalls = self.runner.recalls.lock();
-        let planned = self.runner.plan.lock().requested(nar, path);
+        let mut restores = self.runner.restores.lock();
+        let planned = self.runner.plan.lock().on_requested(nar, path);
         self.runner.requested.notify_one();
         if planned.is_none() {
-            let remembered = self.lookups.lock().take(self.asker, nar, Instant::now());
+            let remembered = self.unfetched.lock().take(self.client, nar, Instant::now());
             if !remembered.is_empty() {
-                recalls.running += 1;
-                let recall = Arc::clone(&self.runner).recall(Arc::clone(cache), remembered);
-                self.tasks.lock().spawn(recall);
+                restores.running += 1;
+                let restore = Arc::clone(&self.runner).restore(Arc::clone(cache), remembered);
+                self.tasks.lock().spawn(restore);
             }
-            if recalls.running > 0 && recalls.requests.len() < RECALL_REQUESTS_MAX {
-                recalls.requests.push((nar, path));
+            if restores.running > 0 && restores.requests.len() < RESTORE_REQUESTS_MAX {
+                restores.requests.push((nar, path));
             }
         }
         let PlannedNar { path, download, .. } = planned?;
@@ -165,19 +165,19 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for PrefetchSession {
     fn drop(&mut self) {
-        let left = self.runner.plan.lock().left();
-        self.lookups
+        let unrequested = self.runner.plan.lock().unrequested_paths();
+        self.unfetched
             .lock()
-            .remember(self.asker, &left, Instant::now());
+            .remember(self.client, &unrequested, Instant::now());
     }
 }
 
 impl PlanRunner {
     /// Adds a path to the plan. If the memory limit is reached, the NAR is not prefetched.
     fn add(&self, cache: &Arc<Cache>, path: &RemotePath) {
-        let len = PATH_LEN + REFERENCE_LEN * path.info.references.len();
+        let len = PATH_BYTES + REFERENCE_BYTES * path.info.references.len();
         let Ok(memory) = Arc::clone(&self.memory).try_acquire_many_owned(len as u32) else {
             return;
         };
@@ -192,27 +192,29 @@ impl PlanRunner {
 
     /// Plans the paths of an earlier run. They are looked up again, since they may have been stored
     /// or removed, and their sources may have changed.
-    async fn recall(self: Arc<Self>, cache: Arc<Cache>, mut hashes: Vec<StorePathHash>) {
+    async fn restore(self: Arc<Self>, cache: Arc<Cache>, mut hashes: Vec<StorePathHash>) {
         let store = self.resolver.downloads.store().clone();
         let name = cache.name.clone();
         let missing = blocking(move || {
             hashes.retain(|hash| matches!(store.path(&name, hash), Ok(None)));
             hashes
         });
-        let lookups = stream::iter(missing.await)
-            .map(|hash| self.resolver.path(&cache, hash, OwnPaths::Hidden));
-        let found: Vec<_> = lookups.buffer_unordered(RECALLED_AT_ONCE).collect().await;
+        let lookups = stream::iter(missing.await).map(|hash| {
+            self.resolver
+                .resolve_path(&cache, hash, OwnPathPolicy::Hidden)
+        });
+        let found: Vec<_> = lookups.buffer_unordered(RESTORED_AT_ONCE).collect().await;
 
-        let mut recalls = self.recalls.lock();
+        let mut restores = self.restores.lock();
         for path in found.iter().flatten() {
             self.add(&cache, path);
         }
-        for (nar, path) in &recalls.requests {
-            self.plan.lock().requested(*nar, *path);
+        for (nar, path) in &restores.requests {
+            self.plan.lock().on_requested(*nar, *path);
         }
-        recalls.running -= 1;
-        if recalls.running == 0 {
-            recalls.requests = Vec::new();
+        restores.running -= 1;
+        if restores.running == 0 {
+            restores.requests = Vec::new();
         }
         self.requested.notify_one();
     }
@@ -221,7 +223,7 @@ impl PlanRunner {
         let mut transfers = JoinSet::new();
         let mut expired_at = Instant::now();
         loop {
-            while let Some((cache, path)) = self.next() {
+            while let Some((cache, path)) = self.next_path() {
                 transfers.extend(self.start(cache, path).await);
                 while transfers.try_join_next().is_some() {}
             }
@@ -233,7 +235,7 @@ impl PlanRunner {
         }
     }
 
-    fn next(&self) -> Option<(Arc<Cache>, RemotePath)> {
+    fn next_path(&self) -> Option<(Arc<Cache>, RemotePath)> {
         let mut plan = self.plan.lock();
         let (_, planned) = plan.start_next(Instant::now())?;
         Some((Arc::clone(&planned.cache), planned.path.clone()))
@@ -249,7 +251,7 @@ impl PlanRunner {
         let hash = *path.info.path.hash();
         let spec = path.nar.spec();
         let weight = spec.nar_size.clamp(WEIGHT_MIN, WEIGHT_MAX) as u32;
-        let turn = Arc::clone(&self.in_transfer)
+        let transfer_permit = Arc::clone(&self.in_transfer)
             .acquire_many_owned(weight)
             .await;
         self.plan.lock().find(&hash)?;
@@ -259,16 +261,16 @@ impl PlanRunner {
         let sides = self.resolver.sides(&cache, &path, self.own).await;
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;
-        let download = Ahead::start(&self.resolver.downloads, path.nar, sides)?;
+        let download = PrefetchHandle::start(&self.resolver.downloads, path.nar, sides)?;
         let runner = Arc::clone(self);
-        let verified = download.verified();
+        let verified = download.until_verified();
         planned.download = Some(download);
         Some(async move {
             // If the source is gone, the client would have to wait for each further prefetch to fail.
             if let Err(DownloadError::Unavailable(_)) = verified.await {
                 runner.plan.lock().cancel_queue();
             }
-            drop(turn);
+            drop(transfer_permit);
         })
     }
 }
@@ -276,12 +278,12 @@ impl PlanRunner {
 const SESSIONS_MAX: usize = 1024;
 const MEMORY_MAX: usize = 44 << 20;
 /// These estimate the memory of a planned path, with its source's record, and of each of its references.
-const PATH_LEN: usize = 2048;
-const REFERENCE_LEN: usize = 192;
+const PATH_BYTES: usize = 2048;
+const REFERENCE_BYTES: usize = 192;
 /// With these weights, 4 to 32 NARs are in transfer.
 const IN_TRANSFER_MAX: u64 = 16 << 20;
 const WEIGHT_MIN: u64 = IN_TRANSFER_MAX / 32;
 const WEIGHT_MAX: u64 = IN_TRANSFER_MAX / 4;
-const RECALLED_AT_ONCE: usize = 16;
-const RECALL_REQUESTS_MAX: usize = 4096;
+const RESTORED_AT_ONCE: usize = 16;
+const RESTORE_REQUESTS_MAX: usize = 4096;
 const EXPIRE_EVERY: Duration = Duration::from_secs(60);

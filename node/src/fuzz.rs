@@ -25,7 +25,7 @@ use crate::http::host::AllowedHosts;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::nix_store::daemon;
 use crate::nix_store::filter::{FilterSummary, PathFilterSet};
-use crate::sys::tls::Certificate;
+use crate::sys::tls::X509Certificate;
 
 /// Verifies the input as a token. If it parses as rights, also round-trips a token with them.
 pub fn token(bytes: &[u8]) {
@@ -166,7 +166,7 @@ pub fn request_head(bytes: &[u8]) {
 
 /// Parses a server's certificate; its key must be a part of it.
 pub fn certificate(bytes: &[u8]) {
-    if let Some(certificate) = Certificate::parse(bytes) {
+    if let Some(certificate) = X509Certificate::parse(bytes) {
         let key: &[u8] = &certificate.public_key;
         assert!(bytes.windows(key.len()).any(|part| part == key));
     }

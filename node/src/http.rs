@@ -40,7 +40,7 @@ use crate::http::nar::NarTarget;
 use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::metrics::Route;
-use crate::sys::log::TRACED;
+use crate::sys::log::REQUEST_SPAN_TARGET;
 
 pub(crate) mod admin;
 pub(crate) mod attic;
@@ -156,7 +156,7 @@ impl Service<Request<Incoming>> for ConnectionService {
 /// Handles a request, and records its response in the metrics and in a tracing span.
 async fn handle_request(endpoint: HttpEndpoint, request: Request<Incoming>) -> Response<Body> {
     let span = debug_span!(
-        target: TRACED,
+        target: REQUEST_SPAN_TARGET,
         "request",
         http.route = Empty,
         otel.kind = "server",
@@ -176,7 +176,7 @@ async fn handle_request(endpoint: HttpEndpoint, request: Request<Incoming>) -> R
         response.headers_mut().insert(CONNECTION, close);
     }
     let status = response.status().as_u16();
-    server.local.metrics.answered(route, status);
+    server.local.metrics.count_response(route, status);
     span.record("http.route", route.name());
     span.record("http.response.status_code", status);
     response

@@ -10,7 +10,7 @@ use crate::jobs::gc::collect::{PathUseAnnouncer, StoreCollector, StoreMaintainer
 use crate::jobs::keys::resign::PathResigner;
 use crate::jobs::keys::retire::KeyRetirer;
 use crate::jobs::state::JobContext;
-use crate::sys::worker::Workers;
+use crate::sys::worker::WorkerSet;
 
 pub(crate) mod attach;
 pub(crate) mod copies;
@@ -23,7 +23,7 @@ pub(crate) mod state;
 pub(crate) mod traffic;
 
 /// Starts the jobs that every node runs, whether or not it is in a cluster.
-pub(crate) fn start(jobs: &Arc<JobContext>, workers: &mut Workers) {
+pub(crate) fn start(jobs: &Arc<JobContext>, workers: &mut WorkerSet) {
     workers.spawn(StoreCollector::new(Arc::clone(jobs)));
     workers.spawn(PathUseAnnouncer {
         jobs: Arc::clone(jobs),

@@ -19,8 +19,8 @@ use crate::caches::publish::Publisher;
 use crate::caches::{Cache, CacheError, CacheRegistry};
 use crate::config::Config;
 use crate::data_dir::DataDir;
-use crate::local::attachments::Unattached;
-use crate::local::removals::Removals;
+use crate::local::attachments::UnattachedUploads;
+use crate::local::removals::RemovalLists;
 use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
 use crate::nix_store::LocalNixStore;
@@ -28,7 +28,7 @@ use crate::sys::file::FileError;
 use crate::sys::log::chain;
 
 pub(crate) mod attachments;
-pub(crate) mod base;
+pub(crate) mod delta_base;
 pub(crate) mod removals;
 pub(crate) mod rows;
 mod seed;
@@ -45,14 +45,14 @@ pub(crate) struct Local {
     pub(crate) nix_store: LocalNixStore,
     pub(crate) narinfos: Arc<NarinfoMemoryCache>,
     pub(crate) publisher: Publisher,
-    pub(crate) removals: Removals,
+    pub(crate) removals: RemovalLists,
     pub(crate) metrics: Metrics,
     pub(crate) traffic: TrafficFile,
     /// The shared bucket and its name; set before the node enters a cluster.
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
     /// Notified when a cache's retention period may have changed.
     pub(crate) period_changed: Notify,
-    pub(crate) unattached: Unattached,
+    pub(crate) unattached_uploads: UnattachedUploads,
 }
 
 impl Local {
@@ -74,7 +74,7 @@ impl Local {
         let privacy = Arc::new(PrivacyChecker::new(&config.nix_store, publisher.clone()));
         let local = Local {
             traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
-            removals: Removals::new(DataDir::new(&config.data_dir).removed()),
+            removals: RemovalLists::new(DataDir::new(&config.data_dir).removed()),
             data: DataDir::new(&config.data_dir),
             nix_store: LocalNixStore::new(&config, Arc::clone(&privacy)),
             privacy,
@@ -87,7 +87,7 @@ impl Local {
             metrics,
             bucket: OnceLock::new(),
             period_changed: Notify::new(),
-            unattached: Unattached::new(),
+            unattached_uploads: UnattachedUploads::new(),
         };
         if let Err(error) = local.remember_private_paths() {
             tracing::warn!(
@@ -112,13 +112,13 @@ impl Local {
 
     /// The part of the bucket below `prefix`, and its name; `None` without a bucket.
     pub(crate) fn open_bucket(&self, prefix: &str) -> Option<(Arc<dyn Bucket>, String)> {
-        let (whole, name) = self.bucket.get()?;
-        let part = PrefixedBucket::new(Arc::clone(whole), prefix.to_owned());
+        let (root, name) = self.bucket.get()?;
+        let part = PrefixedBucket::new(Arc::clone(root), prefix.to_owned());
         Some((Arc::new(part), format!("{name}{prefix}")))
     }
 
     /// Writes a small file that must be written even on a full disk, using the space that the store reserves for that.
-    pub(crate) fn write_with_ballast(
+    pub(crate) fn write_with_reserve(
         &self,
         write: impl Fn() -> Result<(), FileError>,
     ) -> io::Result<()> {
@@ -147,7 +147,7 @@ impl Local {
     }
 
     /// Logs a failed read of the store, and counts it in the metrics.
-    pub(crate) fn read_failed(&self, what: &'static str, error: &StoreError) {
+    pub(crate) fn record_read_error(&self, what: &'static str, error: &StoreError) {
         tracing::error!(cause = chain(error), "read {what}");
         self.metrics.store.read_errors.inc();
     }
@@ -176,7 +176,7 @@ impl Local {
 }
 
 /// A cache's retention period; `None` for forever.
-pub(crate) fn period(local: &Local, cache: &Cache) -> Option<Duration> {
+pub(crate) fn retention_period(local: &Local, cache: &Cache) -> Option<Duration> {
     cache
         .settings
         .retention(local.config.gc.default_retention_period)

@@ -19,8 +19,8 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::table::{
-    BucketMetrics, BuildMetrics, GcMetrics, Level, NixStoreMetrics, PushMetrics, StoreMetrics,
-    registered,
+    BucketMetrics, BuildMetrics, GcMetrics, NixStoreMetrics, PushMetrics, ScrapedGauge,
+    StoreMetrics, register,
 };
 
 pub(crate) mod cluster;
@@ -46,13 +46,13 @@ pub(crate) struct Metrics {
     pub(crate) builds: BuildMetrics,
     pub(crate) connections: Gauge,
     /// Set on scrape.
-    pub(crate) members_away: Level,
+    pub(crate) members_away: ScrapedGauge,
     /// Set on scrape.
-    pub(crate) logs_stalled: Level,
+    pub(crate) logs_stalled: ScrapedGauge,
     /// By the key of the configuration. Set on scrape.
-    pub(crate) unmet_prerequisites: [(&'static str, Level); PREREQUISITE_KEYS.len()],
+    pub(crate) unmet_prerequisites: [(&'static str, ScrapedGauge); PREREQUISITE_KEYS.len()],
     pub(crate) connections_refused: Counter,
-    rss: Level,
+    rss: ScrapedGauge,
 }
 
 #[derive(Clone, Default)]
@@ -62,7 +62,7 @@ pub(crate) struct UpstreamMetrics {
     pub(crate) bytes: Counter,
     pub(crate) errors: Counter,
     /// 1 during backoff. Set on scrape.
-    pub(crate) unavailable: Level,
+    pub(crate) unavailable: ScrapedGauge,
     /// Set on scrape.
     pub(crate) latency: Gauge<f64, AtomicU64>,
     pub(crate) label: UpstreamLabel,
@@ -72,7 +72,7 @@ pub(crate) struct UpstreamMetrics {
 /// the configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UpstreamLabel {
-    place: usize,
+    index: usize,
     /// Set on scrape, since a cache can become private at any time.
     public_url: Arc<Mutex<Option<String>>>,
 }
@@ -85,7 +85,7 @@ impl UpstreamLabel {
 
 impl PartialEq for UpstreamLabel {
     fn eq(&self, other: &UpstreamLabel) -> bool {
-        self.place == other.place
+        self.index == other.index
     }
 }
 
@@ -93,7 +93,7 @@ impl Eq for UpstreamLabel {}
 
 impl Hash for UpstreamLabel {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.place.hash(state);
+        self.index.hash(state);
     }
 }
 
@@ -101,7 +101,7 @@ impl EncodeLabelValue for UpstreamLabel {
     fn encode(&self, encoder: &mut LabelValueEncoder) -> fmt::Result {
         match &*self.public_url.lock() {
             Some(url) => encoder.write_str(url),
-            None => write!(encoder, "private-{}", self.place),
+            None => write!(encoder, "private-{}", self.index),
         }
     }
 }
@@ -163,7 +163,7 @@ impl Metrics {
     pub(crate) fn new() -> Metrics {
         let mut root = Registry::with_prefix("attic_node");
         let registry = &mut root;
-        let requests = registered(registry, "http_requests", "Requests answered");
+        let requests = register(registry, "http_requests", "Requests answered");
         let series = |route, status| counter(&requests, &[("route", route), ("status", status)]);
         Metrics {
             requests: Route::NAMES.map(|route| STATUS_CLASSES.map(|status| series(route, status))),
@@ -171,9 +171,9 @@ impl Metrics {
             narinfo_hits: sources(registry, "narinfo_hits", "Narinfos found, by origin"),
             nix_store: NixStoreMetrics::new(registry),
             builds: BuildMetrics::new(registry),
-            narinfo_misses: registered(registry, "narinfo_misses", "Narinfos not found anywhere"),
-            nar_sent: registered(registry, "nar_sent_bytes", "Bytes of NARs sent"),
-            delta_saved: registered(
+            narinfo_misses: register(registry, "narinfo_misses", "Narinfos not found anywhere"),
+            nar_sent: register(registry, "nar_sent_bytes", "Bytes of NARs sent"),
+            delta_saved: register(
                 registry,
                 "delta_saved_bytes",
                 "Bytes of downloads that deltas saved",
@@ -183,27 +183,27 @@ impl Metrics {
             store: StoreMetrics::new(registry),
             bucket: BucketMetrics::new(registry),
             cluster: ClusterMetrics::new(registry),
-            connections: registered(registry, "connections", "Open client connections"),
-            connections_refused: registered(
+            connections: register(registry, "connections", "Open client connections"),
+            connections_refused: register(
                 registry,
                 "connections_refused",
                 "Connections closed at the limit",
             ),
-            members_away: registered(registry, "members_away", "Members that are not connected"),
-            logs_stalled: registered(
+            members_away: register(registry, "members_away", "Members that are not connected"),
+            logs_stalled: register(
                 registry,
                 "logs_stalled",
                 "1 while this node cannot write its log, or does not catch up with those of members",
             ),
             unmet_prerequisites: {
-                let family: Family<Labels<1>, Level> = registered(
+                let family: Family<Labels<1>, ScrapedGauge> = register(
                     registry,
                     "unmet_prerequisites",
                     "Addresses and files that the configuration names, and that are missing, unusable or about to expire",
                 );
                 PREREQUISITE_KEYS.map(|key| (key, family.get_or_create(&[("key", key)]).clone()))
             },
-            rss: registered(
+            rss: register(
                 registry,
                 "process_resident_memory_bytes",
                 "Resident memory of the process",
@@ -214,24 +214,25 @@ impl Metrics {
 
     /// Registers the metrics of upstreams, and returns them in the same order. Upstreams with one URL share theirs.
     pub(crate) fn add_upstreams(&mut self, urls: &[String]) -> Vec<UpstreamMetrics> {
-        type ByUrl<M> = Family<[(&'static str, UpstreamLabel); 1], M>;
+        type UpstreamFamily<M> = Family<[(&'static str, UpstreamLabel); 1], M>;
         let registry = &mut self.registry;
-        let mut counters = |name, help| registered::<ByUrl<Counter>>(registry, name, help);
+        let mut counters = |name, help| register::<UpstreamFamily<Counter>>(registry, name, help);
         let hits = counters("upstream_narinfo_hits", "Narinfos found on the upstream");
         let help = "NAR bytes received from the upstream";
         let bytes = counters("upstream_received_bytes", help);
         let errors = counters("upstream_errors", "Failed requests and rejected answers");
         let help = "1 while the upstream is paused because it failed";
-        let unavailable: ByUrl<Level> = registered(registry, "upstream_unavailable", help);
-        let latency = ByUrl::<Gauge<f64, AtomicU64>>::default();
+        let unavailable: UpstreamFamily<ScrapedGauge> =
+            register(registry, "upstream_unavailable", help);
+        let latency = UpstreamFamily::<Gauge<f64, AtomicU64>>::default();
         let help = "Mean latency of narinfo requests";
         registry.register_with_unit("upstream_latency", help, Unit::Seconds, latency.clone());
         let mut by_url = BTreeMap::new();
-        let of = |(place, url): (usize, &String)| {
+        let metrics_for = |(index, url): (usize, &String)| {
             let public_url = Arc::default();
             let label = by_url
                 .entry(url.clone())
-                .or_insert(UpstreamLabel { place, public_url });
+                .or_insert(UpstreamLabel { index, public_url });
             let labels = [("url", label.clone())];
             UpstreamMetrics {
                 label: label.clone(),
@@ -242,10 +243,10 @@ impl Metrics {
                 latency: latency.get_or_create(&labels).clone(),
             }
         };
-        (1..).zip(urls).map(of).collect()
+        (1..).zip(urls).map(metrics_for).collect()
     }
 
-    pub(crate) fn answered(&self, route: Route, status: u16) {
+    pub(crate) fn count_response(&self, route: Route, status: u16) {
         self.requests[route as usize][usize::from(status / 100).clamp(2, 5) - 2].inc();
     }
 
@@ -279,13 +280,13 @@ impl Metrics {
 
     /// All metrics in Prometheus' text format.
     pub(crate) fn text(&self) -> String {
-        with_full_names(&self.encoded(), "", "counter").replace("# EOF\n", "")
+        redeclare_counters(&self.encoded(), "", "counter").replace("# EOF\n", "")
     }
 
     /// All metrics as OpenMetrics. In that format, a counter `x_total` also claims the name `x`. The cluster's older
     /// gauges have those names, so its counters are declared without a type.
     pub(crate) fn open_metrics(&self) -> String {
-        with_full_names(&self.encoded(), "attic_node_mesh_", "unknown")
+        redeclare_counters(&self.encoded(), "attic_node_mesh_", "unknown")
     }
 
     fn encoded(&self) -> String {
@@ -297,7 +298,7 @@ impl Metrics {
 }
 
 /// Declares the counters that begin with `prefix` as `kind`, under their names with `_total`.
-fn with_full_names(open_metrics: &str, prefix: &str, kind: &str) -> String {
+fn redeclare_counters(open_metrics: &str, prefix: &str, kind: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len() + (1 << 12));
     let mut lines = open_metrics.lines().peekable();
     while let Some(line) = lines.next() {
@@ -322,7 +323,7 @@ fn with_full_names(open_metrics: &str, prefix: &str, kind: &str) -> String {
 
 /// One counter per source, each registered.
 fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Origin::NAMES.len()] {
-    let family = registered(registry, name, help);
+    let family = register(registry, name, help);
     Origin::NAMES.map(|source| counter(&family, &[("source", source)]))
 }
 
@@ -350,7 +351,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::metrics::cluster::{CLUSTER_METRICS, Kind};
+    use crate::metrics::cluster::{CLUSTER_METRICS, MetricKind};
 
     /// `/metrics` is primed at 0.
     #[test]
@@ -391,7 +392,7 @@ mod tests {
         let metrics = Metrics::new();
         metrics
             .cluster
-            .set(std::array::from_fn(|place| place as u64));
+            .set(std::array::from_fn(|index| index as u64));
         let text = metrics.text();
         let has = |line: &str| text.lines().any(|there| there == line);
         for (value, (kind, name, _)) in CLUSTER_METRICS.iter().enumerate() {
@@ -399,7 +400,7 @@ mod tests {
             assert!(has(&format!("# TYPE {name} gauge")), "{name}\n{text}");
             assert!(has(&format!("{name} {value}")), "{name}\n{text}");
             let is_counter = has(&format!("# TYPE {name}_total counter"));
-            assert_eq!(is_counter, *kind == Kind::Total, "{name}");
+            assert_eq!(is_counter, *kind == MetricKind::Total, "{name}");
             assert_eq!(has(&format!("{name}_total {value}")), is_counter, "{name}");
         }
     }
@@ -455,8 +456,8 @@ mod tests {
     #[test]
     fn requests_are_counted_where_they_belong() {
         let metrics = Metrics::new();
-        metrics.answered(Route::Nar, 206);
-        metrics.answered(Route::Nar, 416);
+        metrics.count_response(Route::Nar, 206);
+        metrics.count_response(Route::Nar, 416);
         let text = metrics.text();
         for status in ["2xx", "4xx"] {
             let series = format!("http_requests_total{{route=\"nar\",status=\"{status}\"}} 1");

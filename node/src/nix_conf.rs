@@ -17,7 +17,7 @@ pub mod syntax;
 /// A line of a nix.conf that assigns a value to a setting.
 pub struct Assignment {
     /// `FILE:LINE`, or the name of a variable.
-    pub place: String,
+    pub location: String,
     /// The setting's name, without the prefix `extra-`.
     pub name: String,
     /// Whether it has that prefix, and so adds to the earlier value.
@@ -73,9 +73,9 @@ pub fn assignments(names: &[&str]) -> Vec<Assignment> {
 /// All lines that this user's Nix applies, in their order.
 pub(crate) fn all_assignments() -> Vec<Assignment> {
     let mut all = Vec::new();
-    read(&system_conf_dir().join("nix.conf"), 0, &mut all);
+    read_assignments(&system_conf_dir().join("nix.conf"), 0, &mut all);
     for file in user_files().iter().rev() {
-        read(file, 0, &mut all);
+        read_assignments(file, 0, &mut all);
     }
     let variable = env::var("NIX_CONFIG").unwrap_or_default();
     parse(variable.as_bytes(), None, 0, &mut all);
@@ -116,7 +116,7 @@ pub(crate) fn words<'a>(lines: &'a [Assignment], names: &[&str], default: &'a st
 pub fn trusted_keys(root: &Path) -> Vec<PublicKey> {
     let mut all = assignments(&KEY_SETTINGS);
     if root != Path::new("/") {
-        read(&root.join("etc/nix/nix.conf"), 0, &mut all);
+        read_assignments(&root.join("etc/nix/nix.conf"), 0, &mut all);
     }
     all.iter()
         .filter(|found| KEY_SETTINGS.contains(&found.name.as_str()))
@@ -137,7 +137,7 @@ pub fn parse_key(word: &str) -> Option<PublicKey> {
     format!("{name}:{}", BASE64.encode(&bytes)).parse().ok()
 }
 
-fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
+fn read_assignments(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
     if depth <= INCLUDE_DEPTH_MAX
         && let Ok(text) = fs::read(file)
     {
@@ -149,11 +149,11 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignmen
     for (index, line) in lines(text).enumerate() {
         if let Some(included) = line.included() {
             let dir = file.and_then(Path::parent).unwrap_or(Path::new(""));
-            read(&dir.join(included), depth + 1, all);
+            read_assignments(&dir.join(included), depth + 1, all);
         } else if let Some((name, value)) = line.setting() {
-            let place = file.map(|file| format!("{}:{}", file.display(), index + 1));
+            let location = file.map(|file| format!("{}:{}", file.display(), index + 1));
             all.push(Assignment {
-                place: place.unwrap_or_else(|| "the variable NIX_CONFIG".to_owned()),
+                location: location.unwrap_or_else(|| "the variable NIX_CONFIG".to_owned()),
                 name: name.trim_start_matches("extra-").to_owned(),
                 is_extra: name.starts_with("extra-"),
                 value: value.to_vec(),
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_may_lack_its_padding_or_have_text_after_it() {
+    fn a_key_may_omit_its_padding_or_have_text_after_it() {
         let key = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
         let bare = key.trim_end_matches('=');
         for word in [key, bare, &format!("{key}\""), &format!("{key},")] {

@@ -21,24 +21,24 @@ use crate::bucket::s3::BucketSetupError;
 use crate::caches::{CacheError, CacheRegistry};
 use crate::cluster::error::ClusterError;
 use crate::config::{Config, StoreConfig, UnixSocket};
-use crate::data_dir::{DataDir, Lock};
+use crate::data_dir::{DataDir, DataDirLock};
 use crate::http::serve::serve;
 use crate::http::state::HttpServer;
 use crate::http::{HttpEndpoint, SocketKind, tls};
 use crate::jobs;
 use crate::local::Local;
-use crate::node::listeners::{LateOpener, ListenAddress, ListenerBinding, SocketPath};
+use crate::node::listeners::{ListenAddress, ListenRetrier, ListenerBinding, SocketPath};
 use crate::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
-use crate::provider::nix_store::StoreWatcher;
+use crate::provider::nix_store::NixStoreWatcher;
 use crate::service::Services;
 use crate::service::members::declared_config::{ConfigApplier, make_declared_caches_private};
 use crate::service::members::membership::resume;
 use crate::service::push::session_reaper::SessionReaper;
 use crate::service::status::stalls::LogWatcher;
-use crate::sys::file::{FileError, Secrecy, overwrite_file, remove_file, replace_file};
+use crate::sys::file::{FileError, FileMode, overwrite_file, remove_file, replace_file};
 use crate::sys::log::chain;
-use crate::sys::task::{Tasks, blocking};
-use crate::sys::worker::Workers;
+use crate::sys::task::{TaskSet, blocking};
+use crate::sys::worker::WorkerSet;
 
 pub use self::listeners::ListenError;
 
@@ -51,18 +51,18 @@ pub struct Node {
     tcp: SocketAddr,
     https: Option<SocketAddr>,
     unix: Option<SocketPath>,
-    first_start: Option<FirstStart>,
+    first_start: Option<FirstStartDetails>,
     stop: watch::Sender<bool>,
-    servers: Tasks,
-    workers: Workers,
-    _tasks: TaskGuard,
-    _lock: Lock,
+    servers: TaskSet,
+    workers: WorkerSet,
+    _tasks: TaskAbortGuard,
+    _lock: DataDirLock,
 }
 
 /// Aborts the cluster's tasks and the downloads on drop. They would outlive the node.
-struct TaskGuard(Arc<Services>);
+struct TaskAbortGuard(Arc<Services>);
 
-impl Drop for TaskGuard {
+impl Drop for TaskAbortGuard {
     fn drop(&mut self) {
         if let Some(cluster) = self.0.set_cluster(None) {
             cluster.tasks.abort();
@@ -73,7 +73,7 @@ impl Drop for TaskGuard {
 
 /// Details to show the user the first time a node serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FirstStart {
+pub struct FirstStartDetails {
     /// The cache that was made, now or by a start that ended before it served.
     pub cache: CacheName,
     /// The public half of its key, for `trusted-public-keys`.
@@ -127,13 +127,13 @@ impl Node {
             unix: unix.as_ref().map(|binding| binding.address.clone()),
             first_start,
             stop,
-            servers: Tasks::default(),
-            workers: Workers::new(stopped, services.worker_failures.clone()),
-            _tasks: TaskGuard(Arc::clone(&services)),
+            servers: TaskSet::default(),
+            workers: WorkerSet::new(stopped, services.worker_failures.clone()),
+            _tasks: TaskAbortGuard(Arc::clone(&services)),
             _lock: lock,
             services: Arc::clone(&services),
         };
-        let connections_max = http.connections_max.min(connections_possible(open_files));
+        let connections_max = http.connections_max.min(connection_limit(open_files));
         // The lock keeps `invite` and `join` from mistaking a member that is still loading its logs for a lone node.
         let membership = services.membership.lock().await;
         services.set_starting();
@@ -177,7 +177,7 @@ impl Node {
         let local = &services.local;
         let upstreams = &services.resolver.upstreams;
         jobs::start(&services.jobs, &mut node.workers);
-        node.workers.spawn(StoreWatcher::new(Arc::clone(local)));
+        node.workers.spawn(NixStoreWatcher::new(Arc::clone(local)));
         node.workers.spawn(key_files);
         node.workers.spawn(LogWatcher(Arc::clone(&services)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
@@ -190,7 +190,7 @@ impl Node {
             node.workers.spawn(declared);
         }
         upstreams.warn_of_unknown_caches(&local.caches);
-        node.note_served();
+        node.mark_served();
         services.set_running(true);
         Ok(node)
     }
@@ -214,7 +214,7 @@ impl Node {
     }
 
     /// The initial cache and key, if this is the first time the node serves.
-    pub fn first_start(&self) -> Option<&FirstStart> {
+    pub fn first_start(&self) -> Option<&FirstStartDetails> {
         self.first_start.as_ref()
     }
 
@@ -272,7 +272,7 @@ impl Node {
         }
         let (to_server, opened) = oneshot::channel();
         self.workers
-            .spawn(LateOpener::new(binding.address, to_server));
+            .spawn(ListenRetrier::new(binding.address, to_server));
         self.servers.spawn(async move {
             if let Ok(listener) = opened.await {
                 on_open();
@@ -282,11 +282,11 @@ impl Node {
     }
 
     /// Marks the data directory as having served.
-    fn note_served(&self) {
+    fn mark_served(&self) {
         if self.data.served().exists() {
             return;
         }
-        if let Err(error) = replace_file(&self.data.served(), "", Secrecy::Public) {
+        if let Err(error) = replace_file(&self.data.served(), "", FileMode::Public) {
             tracing::warn!(
                 cause = chain(&error),
                 "write served marker: the next start will be treated as the first"
@@ -299,7 +299,7 @@ impl Node {
 fn write_address(local: &Local, address: SocketAddr) {
     let path = local.data.address();
     let text = format!("{address}\n");
-    let replaced = local.write_with_ballast(|| replace_file(&path, &text, Secrecy::Public));
+    let replaced = local.write_with_reserve(|| replace_file(&path, &text, FileMode::Public));
     // Without any space, overwriting the existing file still works.
     if let Err(error) = replaced
         && overwrite_file(&path, &text).is_err()
@@ -315,7 +315,7 @@ fn write_address(local: &Local, address: SocketAddr) {
 fn prepare(
     config: Config,
     keys: Arc<RwLock<TokenKeys>>,
-) -> Result<(Lock, Arc<Services>, Option<FirstStart>), StartError> {
+) -> Result<(DataDirLock, Arc<Services>, Option<FirstStartDetails>), StartError> {
     let data = DataDir::new(&config.data_dir);
     data.create()?;
     let lock = data.lock()?;
@@ -340,7 +340,7 @@ fn prepare(
         caches.create(&name, &CachePatch::default(), None)?;
     }
     let first_cache = caches.find(FIRST_CACHE).filter(|_| !data.served().exists());
-    let first_start = first_cache.map(|cache| FirstStart {
+    let first_start = first_cache.map(|cache| FirstStartDetails {
         cache: cache.name.clone(),
         public_key: cache.view().public_key,
     });
@@ -367,10 +367,10 @@ pub(crate) fn store_options(config: &StoreConfig) -> StoreOptions {
 /// Opens the unix socket, if enabled. The default socket may fail without error: exFAT and many
 /// network shares do not support sockets.
 async fn open_unix(
-    wanted: &UnixSocket,
+    configured: &UnixSocket,
     data: &DataDir,
 ) -> Result<Option<ListenerBinding<SocketPath>>, ListenError> {
-    match wanted {
+    match configured {
         UnixSocket::Off => Ok(None),
         UnixSocket::At(path) => ListenerBinding::open(SocketPath(path.clone()))
             .await
@@ -396,13 +396,13 @@ async fn open_unix(
 fn raise_open_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
     // macOS reports no hard limit, but refuses more than its OPEN_MAX.
-    let most = limit.maximum.or(Some(10_240));
+    let target = limit.maximum.or(Some(10_240));
     let raised = Rlimit {
-        current: most,
+        current: target,
         maximum: limit.maximum,
     };
     match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => most,
+        Ok(()) => target,
         Err(error) => {
             tracing::warn!(%error, "raise the limit on open files");
             limit.current
@@ -411,9 +411,9 @@ fn raise_open_files() -> Option<u64> {
 }
 
 /// Returns how many connections each of two listeners may have while leaving enough descriptors for the store.
-fn connections_possible(open_files: Option<u64>) -> usize {
+fn connection_limit(open_files: Option<u64>) -> usize {
     let files = usize::try_from(open_files.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
-    (files.saturating_sub(FILES_OF_THE_STORE) / 2).max(16)
+    (files.saturating_sub(RESERVED_DESCRIPTORS) / 2).max(16)
 }
 
 /// A node cannot start.
@@ -459,7 +459,7 @@ pub enum StopError {
 const FIRST_CACHE: &str = "main";
 const GUESTS_MAX: usize = 32;
 /// Descriptors reserved for packs, the index and other files.
-const FILES_OF_THE_STORE: usize = 512;
+const RESERVED_DESCRIPTORS: usize = 512;
 /// `sun_path` without its NUL.
 const SOCKET_PATH_LEN_MAX: usize = if cfg!(target_os = "macos") { 103 } else { 107 };
 /// Time that background work gets to finish at shutdown.

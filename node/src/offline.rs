@@ -7,25 +7,25 @@ use attic_store::{CollectionOptions, Store, VerifyOptions, VerifyProgress};
 use crate::api::report::{gc_reply, verify_reply};
 use crate::api::{GcReply, VerifyReply};
 use crate::config::Config;
-use crate::data_dir::{DataDir, Lock};
+use crate::data_dir::{DataDir, DataDirLock};
 use crate::node::{StartError, store_options};
 
 /// The store of a node that is not running. Everything here blocks.
-pub struct Offline {
+pub struct OfflineStore {
     store: Store,
-    _lock: Lock,
+    _lock: DataDirLock,
 }
 
-impl Offline {
+impl OfflineStore {
     /// Opens the store in the configured data directory, which must exist.
     ///
     /// **Errors**: [`FileError::Locked`](crate::sys::file::FileError::Locked) inside
     /// [`StartError::File`] when a node runs; others when it cannot be opened.
-    pub fn open(config: &Config) -> Result<Offline, StartError> {
+    pub fn open(config: &Config) -> Result<OfflineStore, StartError> {
         let data = DataDir::new(&config.data_dir);
         let lock = data.lock()?;
         let store = Store::open(&data.store(), store_options(&config.store))?;
-        Ok(Offline { store, _lock: lock })
+        Ok(OfflineStore { store, _lock: lock })
     }
 
     /// Throws away everything that can be rebuilt from the packs, rebuilds it, and opens the store.
@@ -33,12 +33,12 @@ impl Offline {
     /// Access times are lost: every path counts as last used when it was published.
     ///
     /// **Errors**: as [`OfflineStore::open`]; a repeat is safe.
-    pub fn rebuild_index(config: &Config) -> Result<Offline, StartError> {
+    pub fn rebuild_index(config: &Config) -> Result<OfflineStore, StartError> {
         let data = DataDir::new(&config.data_dir);
         let lock = data.lock()?;
         Store::forget_index(&data.store())?;
         let store = Store::open(&data.store(), store_options(&config.store))?;
-        Ok(Offline { store, _lock: lock })
+        Ok(OfflineStore { store, _lock: lock })
     }
 
     /// Re-hashes everything; `repair` hides damaged data.

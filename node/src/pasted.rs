@@ -19,7 +19,7 @@ use crate::sys::text::{self, is_invisible};
 
 /// An error extracting a key. Messages never include the text, which may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum NoKey {
+pub enum PastedKeyError {
     /// The text has no key.
     #[error("no key: expected name:base64")]
     Missing,
@@ -67,12 +67,12 @@ pub fn ticket(text: &str) -> Result<String, usize> {
     // `=` is never part of a ticket: it is an assignment or a soft line break in raw mail.
     let text = text.to_ascii_lowercase().replace('=', " ");
     let words = words(&text);
-    let begins = |word: &str| word.find(TICKET_PREFIX);
-    let whole = |text: &str| ticket_cluster(text).is_ok().then(|| text.to_owned());
-    let mut tickets = find(&words, begins, whole);
+    let start_of = |word: &str| word.find(TICKET_PREFIX);
+    let parse_ticket = |text: &str| ticket_cluster(text).is_ok().then(|| text.to_owned());
+    let mut tickets = find_values(&words, start_of, parse_ticket);
     match tickets.len() {
         0 => {
-            let mut beginnings = words.iter().filter_map(|word| word.get(begins(word)?..));
+            let mut beginnings = words.iter().filter_map(|word| word.get(start_of(word)?..));
             Ok(beginnings.next().unwrap_or(text.trim()).to_owned())
         }
         1 => Ok(tickets.remove(0)),
@@ -81,30 +81,30 @@ pub fn ticket(text: &str) -> Result<String, usize> {
 }
 
 /// The secret key in `text`, as `name:base64`.
-pub fn secret_key(text: &str) -> Result<String, NoKey> {
+pub fn secret_key(text: &str) -> Result<String, PastedKeyError> {
     let words = words_of_key(text);
-    let mut keys = find(&words, begins_key, |text| Some(secret(text)?.to_text()));
+    let mut keys = find_values(&words, key_start, |text| Some(secret(text)?.to_text()));
     match keys.len() {
         0 => Err(match public_keys(&words).first() {
-            Some(key) => NoKey::Public(key.name().to_owned()),
-            None => malformed::<SecretKey>(&words),
+            Some(key) => PastedKeyError::Public(key.name().to_owned()),
+            None => malformed_key_error::<SecretKey>(&words),
         }),
         1 => Ok(keys.remove(0)),
-        several => Err(NoKey::Several(several)),
+        several => Err(PastedKeyError::Several(several)),
     }
 }
 
 /// The public key in `text`; of a secret key, its public half.
-pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
+pub fn public_key(text: &str) -> Result<PublicKey, PastedKeyError> {
     let words = words_of_key(text);
     let mut keys = public_keys(&words);
     if keys.is_empty() {
-        keys = find(&words, begins_key, |text| Some(secret(text)?.public()));
+        keys = find_values(&words, key_start, |text| Some(secret(text)?.public()));
     }
     match keys.len() {
-        0 => Err(malformed::<PublicKey>(&words)),
+        0 => Err(malformed_key_error::<PublicKey>(&words)),
         1 => Ok(keys.remove(0)),
-        several => Err(NoKey::Several(several)),
+        several => Err(PastedKeyError::Several(several)),
     }
 }
 
@@ -127,8 +127,8 @@ pub fn has_text_before(name: &str, text: &str) -> bool {
 /// The only JSON web token or admin token in `text`, or else the trimmed text.
 pub fn token(text: &str) -> String {
     let words = words(text);
-    let begins = |word: &str| Some(word.rfind('=').map_or(0, |at| at + 1));
-    let mut tokens = find(&words, begins, |text| {
+    let start_of = |word: &str| Some(word.rfind('=').map_or(0, |at| at + 1));
+    let mut tokens = find_values(&words, start_of, |text| {
         is_token(text).then(|| text.to_owned())
     });
     match tokens.len() {
@@ -164,20 +164,20 @@ fn secret(text: &str) -> Option<SecretKey> {
 }
 
 fn public_keys(words: &[String]) -> Vec<PublicKey> {
-    find(words, begins_key, |text| text.parse().ok())
+    find_values(words, key_start, |text| text.parse().ok())
 }
 
 /// Splits text into words. A text that is exactly one key stays one word, whatever punctuation its name has.
 fn words_of_key(text: &str) -> Vec<String> {
-    let whole = text.trim();
-    if secret(whole).is_some() || whole.parse::<PublicKey>().is_ok() {
-        return vec![whole.to_owned()];
+    let trimmed = text.trim();
+    if secret(trimmed).is_some() || trimmed.parse::<PublicKey>().is_ok() {
+        return vec![trimmed.to_owned()];
     }
     words(text)
 }
 
 /// Offset of the key name, skipping a label as in `SIGNING_KEY=name:base64`.
-fn begins_key(word: &str) -> Option<usize> {
+fn key_start(word: &str) -> Option<usize> {
     let name = &word[..word.find(':')?];
     let begin = match name.split_once('=') {
         Some((label, _)) if is_label(label) => label.len() + 1,
@@ -193,31 +193,29 @@ fn is_label(text: &str) -> bool {
 }
 
 /// The parse error of the first word that looks like a key.
-fn malformed<K: std::str::FromStr<Err = KeyError>>(words: &[String]) -> NoKey {
-    let mut keys = words
-        .iter()
-        .filter_map(|word| word.get(begins_key(word)?..));
+fn malformed_key_error<K: std::str::FromStr<Err = KeyError>>(words: &[String]) -> PastedKeyError {
+    let mut keys = words.iter().filter_map(|word| word.get(key_start(word)?..));
     let error = keys.next().and_then(|key| key.parse::<K>().err());
-    error.map_or(NoKey::Missing, NoKey::Malformed)
+    error.map_or(PastedKeyError::Missing, PastedKeyError::Malformed)
 }
 
 /// Returns all distinct values that `parse` accepts. Each candidate starts at a word's `start_of` offset, and is
 /// extended with the following words, since it may have been wrapped.
-fn find<T: PartialEq>(
+fn find_values<T: PartialEq>(
     words: &[String],
-    begins: impl Fn(&str) -> Option<usize>,
+    start_of: impl Fn(&str) -> Option<usize>,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Vec<T> {
     let mut found = Vec::new();
     for (at, word) in words.iter().enumerate() {
-        let Some(begin) = begins(word) else {
+        let Some(begin) = start_of(word) else {
             continue;
         };
-        let mut whole = word[begin..].to_owned();
-        let value = parse(&whole).or_else(|| {
+        let mut candidate = word[begin..].to_owned();
+        let value = parse(&candidate).or_else(|| {
             words[at + 1..].iter().take(PARTS_MAX).find_map(|part| {
-                whole.push_str(part);
-                parse(&whole)
+                candidate.push_str(part);
+                parse(&candidate)
             })
         });
         found.extend(value.filter(|value| !found.contains(value)));
@@ -227,8 +225,8 @@ fn find<T: PartialEq>(
 
 /// Splits text into words, dropping surrounding punctuation.
 fn words(text: &str) -> Vec<String> {
-    let around = |c: char| c.is_whitespace() || AROUND.contains(c);
-    let words = text.split(around).map(|word| {
+    let is_delimiter = |c: char| c.is_whitespace() || DELIMITERS.contains(c);
+    let words = text.split(is_delimiter).map(|word| {
         let visible = word.chars().filter(|c| !is_invisible(*c));
         let word = visible.collect::<String>();
         word.trim_end_matches(SENTENCE_ENDS).to_owned()
@@ -253,7 +251,7 @@ fn is_token(text: &str) -> bool {
 }
 
 /// Delimiters, which never occur in a ticket, key or token.
-const AROUND: &str = "\"'`<>(){}[]|\\,;*“”„‘’«»";
+const DELIMITERS: &str = "\"'`<>(){}[]|\\,;*“”„‘’«»";
 const SENTENCE_ENDS: [char; 4] = ['.', ':', '!', '?'];
 const TICKET_PREFIX: &str = "attic1";
 /// Maximum lines joined into one word; a ticket is at most 8 KiB.
@@ -298,12 +296,21 @@ mod tests {
         }
         let other = SecretKey::generate("b", [8; 32]).unwrap().to_text();
         let refused = secret_key(&format!("{text} {other}"));
-        assert_eq!(refused, Err(NoKey::Several(2)));
+        assert_eq!(refused, Err(PastedKeyError::Several(2)));
         let refused = secret_key(&format!("trusted-public-keys = {public}"));
-        assert_eq!(refused, Err(NoKey::Public("cache.example-1".to_owned())));
-        assert_eq!(secret_key("-----BEGIN KEY-----"), Err(NoKey::Missing));
+        assert_eq!(
+            refused,
+            Err(PastedKeyError::Public("cache.example-1".to_owned()))
+        );
+        assert_eq!(
+            secret_key("-----BEGIN KEY-----"),
+            Err(PastedKeyError::Missing)
+        );
         let refused = secret_key("a:AAAA");
-        assert!(matches!(refused, Err(NoKey::Malformed(_))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(PastedKeyError::Malformed(_))),
+            "{refused:?}"
+        );
     }
 
     const TICKET: &str = "attic1aea2aj6bypxcdqlilz2sbdo3nnvs6jt427e5iromdekgvzfoj7tf2dx4zudfeflzorz5e52omjouly\

@@ -16,7 +16,7 @@ use crate::config::{Config, TlsConfig, UnixSocket, UpstreamConfig};
 use crate::sys::access_key;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
-use crate::sys::tls::Certificate;
+use crate::sys::tls::X509Certificate;
 use crate::sys::tls::server::read_certified_key;
 
 /// Something that the configuration names, and that does not work now.
@@ -37,8 +37,8 @@ pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
         ("mesh.listen", config.cluster.listen),
     ];
     for (key, address) in listeners {
-        if let Some(address) = address.filter(|address| is_absent(address.ip())) {
-            all.push((key, absent_address(key, &address.ip().to_string())));
+        if let Some(address) = address.filter(|address| is_absent_address(address.ip())) {
+            all.push((key, absent_address_problem(key, &address.ip().to_string())));
         }
     }
     if let UnixSocket::At(socket) = &http.unix_socket
@@ -46,19 +46,19 @@ pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
         && folder.try_exists().is_ok_and(|exists| !exists)
     {
         let title = "The folder of `http.unix-socket` does not exist";
-        let remedy = "Create it, and the node opens the socket. Or correct the setting, and restart the node.";
+        let hint = "Create it, and the node opens the socket. Or correct the setting, and restart the node.";
         all.push((
             "http.unix-socket",
-            Warning.of(title, folder.display().to_string(), remedy),
+            Warning.of(title, folder.display().to_string(), hint),
         ));
     }
     let certificate = http.tls.as_ref().and_then(|tls| certificate(config, tls));
     all.extend(certificate.map(|problem| ("http.tls-certificate", problem)));
     for file in &config.auth.token_keys {
-        all.extend(token_key(config, file).map(|problem| ("auth.token-keys", problem)));
+        all.extend(check_token_key(config, file).map(|problem| ("auth.token-keys", problem)));
     }
     for upstream in &config.upstreams {
-        all.extend(upstream_secret(config, upstream).map(|problem| ("upstream", problem)));
+        all.extend(check_upstream_secret(config, upstream).map(|problem| ("upstream", problem)));
     }
     all.into_iter()
         .map(|(key, problem)| UnmetPrerequisite { key, problem })
@@ -73,11 +73,11 @@ pub fn bucket_key_fault(config: &Config) -> Option<String> {
 }
 
 /// Whether no interface of this machine has the address.
-pub fn is_absent(ip: IpAddr) -> bool {
+pub fn is_absent_address(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
-fn absent_address(key: &str, address: &str) -> Problem {
+fn absent_address_problem(key: &str, address: &str) -> Problem {
     Warning.of(
         format!("This machine lacks the address in `{key}`"),
         address,
@@ -95,7 +95,7 @@ fn certificate(config: &Config, tls: &TlsConfig) -> Option<Problem> {
             "Correct the two files, and let the node read them, as with `sudo chgrp attic-node FILE` and `sudo chmod 640 FILE`. Until then, https uses the last certificate that the node has read since its start, or fails.",
         ));
     }
-    let expires_at = Certificate::parse(read.ok()?.cert.first()?)?
+    let expires_at = X509Certificate::parse(read.ok()?.cert.first()?)?
         .not_after
         .as_secs();
     let title = match expires_at.checked_sub(unix_now()) {
@@ -107,7 +107,7 @@ fn certificate(config: &Config, tls: &TlsConfig) -> Option<Problem> {
     Some(Warning.of(title, file, "Renew it. The node needs no restart."))
 }
 
-fn token_key(config: &Config, file: &Path) -> Option<Problem> {
+fn check_token_key(config: &Config, file: &Path) -> Option<Problem> {
     let fault = add_key(&parking_lot::RwLock::default(), &config.auth, file).err();
     Some(Warning.of(
         "A key in `auth.token-keys` cannot be read",
@@ -116,7 +116,7 @@ fn token_key(config: &Config, file: &Path) -> Option<Problem> {
     ))
 }
 
-fn upstream_secret(config: &Config, upstream: &UpstreamConfig) -> Option<Problem> {
+fn check_upstream_secret(config: &Config, upstream: &UpstreamConfig) -> Option<Problem> {
     let (_, login) = upstream.root_and_login();
     let login = login?;
     let cause = fault_for_node(config, &login.files(), login.check().err())?;
@@ -141,13 +141,13 @@ fn fault_for_node(config: &Config, files: &[&Path], fault: Option<String>) -> Op
     if fault.is_some() && !files.iter().any(is_denied) {
         return fault;
     }
-    let closed = files.iter().find(|file| {
+    let unreadable = files.iter().find(|file| {
         file.metadata()
             .is_ok_and(|file| ![0, file.uid()].contains(&node_user) && file.mode() & 0o044 == 0)
     })?;
     Some(format!(
         "{} does not belong to the node's user",
-        closed.display()
+        unreadable.display()
     ))
 }
 

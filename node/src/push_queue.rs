@@ -12,18 +12,18 @@ use std::path::Path;
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-use self::hold::{Hold, HoldCause, input_in_reason};
+use self::hold_back::{HoldBackCause, HoldBackStatus, input_in_reason};
 
 mod daily_files;
 pub mod dropped;
-pub mod hold;
+pub mod hold_back;
+pub mod kept_local;
 pub mod reservations;
 pub mod roots;
-pub mod stayed;
 
 /// One line of a queue file, as JSON.
 #[derive(Serialize, Deserialize)]
-pub struct Record {
+pub struct QueueRecord {
     /// The path to push.
     pub path: StorePath,
     /// Its history in the queue.
@@ -53,7 +53,7 @@ pub struct QueueEntry {
     pub reason: Option<String>,
     /// Why the last attempt has held the path back, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hold: Option<Hold>,
+    pub hold: Option<HoldBackStatus>,
     /// The private and quarantined paths that it was built with, if it is held back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub held_for: DirectInputs,
@@ -72,11 +72,11 @@ impl QueueEntry {
     }
 
     /// Derives `hold` from the text of `reason`. Entries of older versions, and refusals by a signer, have only that.
-    fn complete_hold(&mut self) {
+    fn fill_hold_from_reason(&mut self) {
         if self.hold.is_none()
             && let Some(reason) = &self.reason
         {
-            self.hold = Hold::in_reason(reason);
+            self.hold = HoldBackStatus::from_reason(reason);
             if let Some(input) = input_in_reason(reason) {
                 self.held_for.entry(input).or_default();
             }
@@ -86,7 +86,7 @@ impl QueueEntry {
     /// Whether it is held back because it is private itself.
     pub fn is_private(&self) -> bool {
         self.hold
-            .is_some_and(|hold| hold.is_own && hold.cause == HoldCause::Private)
+            .is_some_and(|hold| hold.is_own && hold.cause == HoldBackCause::Private)
     }
 
     /// False for a private or quarantined path that is queued only because a build needs it.
@@ -97,14 +97,14 @@ impl QueueEntry {
 
 /// Visits a file's records, if it exists. Skips malformed lines: the writer has already reported a
 /// truncation by a full disk.
-pub fn visit_records(path: &Path, mut visit: impl FnMut(Record)) -> io::Result<()> {
+pub fn visit_records(path: &Path, mut visit: impl FnMut(QueueRecord)) -> io::Result<()> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened?,
     };
     for line in BufReader::new(file).split(b'\n') {
-        if let Ok(mut record) = serde_json::from_slice::<Record>(&line?) {
-            record.entry.complete_hold();
+        if let Ok(mut record) = serde_json::from_slice::<QueueRecord>(&line?) {
+            record.entry.fill_hold_from_reason();
             visit(record);
         }
     }
@@ -125,18 +125,18 @@ pub(crate) fn may_push_any(dir: &Path, paths: &[StorePath]) -> bool {
     })
 }
 
-fn has_record(dir: &Path, is_wanted: impl Fn(&Record) -> bool) -> bool {
+fn has_record(dir: &Path, predicate: impl Fn(&QueueRecord) -> bool) -> bool {
     let mut is_found = false;
     for name in RECORD_FILES {
         // `status` reports a queue that cannot be read.
-        let _ = visit_records(&dir.join(name), |record| is_found |= is_wanted(&record));
+        let _ = visit_records(&dir.join(name), |record| is_found |= predicate(&record));
     }
     is_found
 }
 
 /// Whether a worker has run on this queue, and none does now. Blocks.
 pub(crate) fn has_stopped_worker(dir: &Path) -> bool {
-    dir.join(TARGET).exists() && !roots::has_worker(dir)
+    dir.join(TARGET_FILE).exists() && !roots::has_worker(dir)
 }
 
 /// The entries of a queue, and why they are not being pushed, if they are stuck.
@@ -157,7 +157,7 @@ pub(crate) enum QueueStall {
 
 impl QueueHealth {
     /// Reads the entire queue, which need not exist. Blocks on the disk.
-    pub(crate) fn of(dir: &Path, now: u64) -> QueueHealth {
+    pub(crate) fn read(dir: &Path, now: u64) -> QueueHealth {
         let mut entries = BTreeMap::new();
         for name in RECORD_FILES {
             let file = dir.join(name);
@@ -202,12 +202,12 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
     }
     let mut idle = waiting.map(|(_, entry)| age(entry.since)).max()?;
     // Each push ends by writing this file.
-    if let Ok(pending) = fs::metadata(dir.join(PENDING)) {
+    if let Ok(pending) = fs::metadata(dir.join(PENDING_FILE)) {
         idle = idle.min(age(pending.mtime().cast_unsigned()));
     }
     if idle < GRACE_SECONDS {
         None
-    } else if is_in_turn(dir) {
+    } else if is_worker_active(dir) {
         (idle >= TURN_SECONDS_MAX).then_some(QueueStall::Hanging)
     } else {
         Some(QueueStall::NoWorker)
@@ -215,23 +215,23 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
 }
 
 /// Whether a worker is in its turn. The test takes the lock briefly, and a worker that meets it tries again.
-fn is_in_turn(dir: &Path) -> bool {
-    File::open(dir.join(LOCK))
+fn is_worker_active(dir: &Path) -> bool {
+    File::open(dir.join(LOCK_FILE))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// The records that hooks add.
-pub const INCOMING: &str = "incoming";
+pub const INCOMING_FILE: &str = "incoming";
 /// The incoming records, while a worker reads them.
-pub const TAKEN: &str = "taken";
+pub const TAKEN_FILE: &str = "taken";
 /// All other records.
-pub const PENDING: &str = "pending";
+pub const PENDING_FILE: &str = "pending";
 /// The worker whose turn it is holds a lock on this file.
-pub const LOCK: &str = "lock";
+pub const LOCK_FILE: &str = "lock";
 /// The cache that the last worker has pushed to, and its filter.
-pub const TARGET: &str = "target";
+pub const TARGET_FILE: &str = "target";
 /// Records go from the first file to the last, and are in two of them for a moment.
-pub const RECORD_FILES: [&str; 3] = [INCOMING, TAKEN, PENDING];
+pub const RECORD_FILES: [&str; 3] = [INCOMING_FILE, TAKEN_FILE, PENDING_FILE];
 /// A delay shorter than this is not reported. It is enough for a worker to restart, or to try again a few times.
 const GRACE_SECONDS: u64 = 15;
 const TURN_SECONDS_MAX: u64 = 30 * 60;

@@ -28,7 +28,7 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, Purpose};
 use crate::local::Local;
 use crate::metrics::Origin;
-use crate::resolve::delivery::{Ahead, NarReader};
+use crate::resolve::delivery::{PrefetchHandle, RemoteNarReader};
 use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStoreSource;
 use crate::source::own_store::OwnStoreSource;
@@ -39,14 +39,14 @@ use crate::source::race::running::DownloadRace;
 use crate::source::race::sides::RaceSources;
 use crate::source::upstream::UpstreamSource;
 use crate::source::{LookupFuture, PathSource, SearchScope};
-use crate::sys::log::{TRACED, chain};
+use crate::sys::log::{REQUEST_SPAN_TARGET, chain};
 
 pub(crate) use crate::source::{NarQuery, RemotePath};
 
 pub(crate) mod delivery;
 
 /// Finds missing paths at the sources and starts their downloads, mainly for the HTTP handlers and the prefetcher.
-pub(crate) struct Resolver {
+pub(crate) struct PathResolver {
     pub(crate) local: Arc<Local>,
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) samples: Arc<SamplePaths>,
@@ -65,7 +65,7 @@ pub(crate) struct ClusterSources {
 
 /// Whether this machine's Nix store is a source for a client. It is hidden from the clients that use that same store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum OwnPaths {
+pub(crate) enum OwnPathPolicy {
     Hidden,
     Served,
 }
@@ -77,13 +77,13 @@ struct RankedSource {
     head_start: Duration,
     /// Whether the source has the cache's own paths, with the frames that every member stores. Such sources return the
     /// same result, so the first one wins. The result of any other source waits for the earlier sources.
-    has_own_paths: bool,
+    has_cache_paths: bool,
 }
 
 /// The way in which a missing NAR can be served to a client.
 pub(crate) enum ResolvedNar<T> {
     /// The NAR is streamed from a source. The fields are the result of `select`, and a reader of the range it chose.
-    Remote(T, Option<NarReader>),
+    Remote(T, Option<RemoteNarReader>),
     /// The NAR is in the store now, and the handle protects it from collection.
     Stored(DownloadHandle),
     /// A source has the NAR, but other downloads take all memory, disk space or transfers.
@@ -93,10 +93,10 @@ pub(crate) enum ResolvedNar<T> {
 /// A download that was started before its client requested the NAR.
 pub(crate) struct StartedDownload {
     pub(crate) path: RemotePath,
-    pub(crate) download: Ahead,
+    pub(crate) download: PrefetchHandle,
 }
 
-impl Resolver {
+impl PathResolver {
     /// Returns the sources of a cache, best first.
     ///
     /// If only Nix stores are known to have `path`, they precede the peers, each of which would cost a query.
@@ -104,12 +104,12 @@ impl Resolver {
         &self,
         cache: &Cache,
         path: Option<StorePathHash>,
-        own: OwnPaths,
+        own: OwnPathPolicy,
     ) -> Vec<RankedSource> {
-        let ranked = |source, head_start, has_own_paths| RankedSource {
+        let ranked = |source, head_start, has_cache_paths| RankedSource {
             source,
             head_start,
-            has_own_paths,
+            has_cache_paths,
         };
         let mut sources = vec![ranked(
             self.samples.clone() as Arc<dyn PathSource>,
@@ -120,7 +120,7 @@ impl Resolver {
             Some(_) => self.cluster.get_once_started().await,
             None => None,
         };
-        if own == OwnPaths::Served {
+        if own == OwnPathPolicy::Served {
             let own_store = OwnStoreSource {
                 local: Arc::clone(&self.local),
                 view: cluster.as_ref().map(|cluster| cluster.view.clone()),
@@ -138,37 +138,37 @@ impl Resolver {
                 true,
             ));
             sources.push(ranked(cluster.bucket.clone(), LAN_DELAY, true));
-            let place = if head_start.is_some() {
+            let index = if head_start.is_some() {
                 before_peers
             } else {
                 sources.len()
             };
-            sources.insert(place, ranked(cluster.nix_stores.clone(), NO_DELAY, false));
+            sources.insert(index, ranked(cluster.nix_stores.clone(), NO_DELAY, false));
         }
         sources.push(ranked(self.upstreams.clone(), LAN_DELAY, false));
         sources
     }
 
     async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
-        let mut sources = self.sources(cache, None, OwnPaths::Hidden).await;
-        sources.retain(|ranked| ranked.has_own_paths);
+        let mut sources = self.sources(cache, None, OwnPathPolicy::Hidden).await;
+        sources.retain(|ranked| ranked.has_cache_paths);
         sources
     }
 
     /// Finds a path for its narinfo.
-    pub(crate) async fn path(
+    pub(crate) async fn resolve_path(
         &self,
         cache: &Arc<Cache>,
         hash: StorePathHash,
-        own: OwnPaths,
+        own: OwnPathPolicy,
     ) -> Option<RemotePath> {
         let sources = self.sources(cache, Some(hash), own).await;
         find_path(&sources, cache, hash).await
     }
 
     /// Remembers a served narinfo, so that the path's public cache can deliver the NAR after its holders have gone.
-    pub(crate) fn narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnPaths) {
-        if own == OwnPaths::Hidden
+    pub(crate) fn on_narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnPathPolicy) {
+        if own == OwnPathPolicy::Hidden
             && let Some(cluster) = self.cluster.get()
         {
             cluster.races.on_narinfo_served(cache, path);
@@ -180,12 +180,12 @@ impl Resolver {
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-        own: OwnPaths,
+        own: OwnPathPolicy,
     ) -> Option<RaceSources> {
         let races = &self.cluster.get()?.races;
         match own {
-            OwnPaths::Hidden => races.sources_for_own_client(cache, path).await,
-            OwnPaths::Served => races.sources_for_other_client(cache, path).await,
+            OwnPathPolicy::Hidden => races.sources_for_own_client(cache, path).await,
+            OwnPathPolicy::Served => races.sources_for_other_client(cache, path).await,
         }
     }
 
@@ -207,10 +207,10 @@ impl Resolver {
     /// Finds a source that delivers a NAR, and waits for its first bytes.
     ///
     /// `select` gets the NAR's description and its path, and returns the range to read, if any.
-    pub(crate) async fn nar<T>(
+    pub(crate) async fn resolve_nar<T>(
         &self,
         query: &NarQuery,
-        own: OwnPaths,
+        own: OwnPathPolicy,
         started: Option<StartedDownload>,
         select: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
@@ -225,7 +225,7 @@ impl Resolver {
                 return Some(ResolvedNar::Remote(selected, None));
             };
             let resolved = match download {
-                Ahead::Single(handle) => {
+                PrefetchHandle::Single(handle) => {
                     read(
                         nar,
                         DownloadReader::new(handle.clone_for_client(), query.encoding, range),
@@ -233,7 +233,9 @@ impl Resolver {
                     )
                     .await
                 }
-                Ahead::Race(race) => read_race(nar, race, range, selected, wait_until).await,
+                PrefetchHandle::Race(race) => {
+                    start_reading_race(nar, race, range, selected, wait_until).await
+                }
             };
             if resolved.is_some() {
                 return resolved;
@@ -252,13 +254,13 @@ impl Resolver {
             }
             for ranked in &sources {
                 // One download uses both the peers and the bucket, so only the first of these sources is tried.
-                if ranked.has_own_paths && has_tried_cache {
+                if ranked.has_cache_paths && has_tried_cache {
                     continue;
                 }
                 let Some(path) = ranked.source.find_nar(query, scope).await else {
                     continue;
                 };
-                has_tried_cache |= ranked.has_own_paths;
+                has_tried_cache |= ranked.has_cache_paths;
                 if failed == Some(path.nar.spec().key) {
                     continue;
                 }
@@ -273,19 +275,28 @@ impl Resolver {
     }
 
     /// Returns whether a prefetched download can serve this request.
-    async fn may_use(&self, query: &NarQuery, path: &RemotePath, download: &Ahead) -> bool {
+    async fn may_use(
+        &self,
+        query: &NarQuery,
+        path: &RemotePath,
+        download: &PrefetchHandle,
+    ) -> bool {
         match (download, self.cluster.get()) {
-            (Ahead::Single(handle), _) => handle.spec.len(query.encoding).is_some(),
-            (Ahead::Race(_), Some(cluster)) => {
+            (PrefetchHandle::Single(handle), _) => handle.spec.len(query.encoding).is_some(),
+            (PrefetchHandle::Race(_), Some(cluster)) => {
                 query.encoding == NarEncoding::Plain
                     && !cluster.races.is_barred(&query.cache, &path.info).await
             }
-            (Ahead::Race(_), None) => false,
+            (PrefetchHandle::Race(_), None) => false,
         }
     }
 
-    async fn find_without_holder(&self, query: &NarQuery, own: OwnPaths) -> Option<RemotePath> {
-        if own == OwnPaths::Served || query.encoding == NarEncoding::Frames {
+    async fn find_without_holder(
+        &self,
+        query: &NarQuery,
+        own: OwnPathPolicy,
+    ) -> Option<RemotePath> {
+        if own == OwnPathPolicy::Served || query.encoding == NarEncoding::Frames {
             return None;
         }
         self.cluster.get()?.races.find_without_holder(query).await
@@ -295,7 +306,7 @@ impl Resolver {
         &self,
         path: RemotePath,
         query: &NarQuery,
-        own: OwnPaths,
+        own: OwnPathPolicy,
         select: &impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
         wait_until: Instant,
     ) -> Option<ResolvedNar<T>> {
@@ -315,7 +326,7 @@ impl Resolver {
             && let Some(sides) = self.sides(&query.cache, &path, own).await
         {
             let race = DownloadRace::start(&self.downloads, sides, Purpose::Client);
-            return read_race(&*path.nar, race, range, selected, wait_until).await;
+            return start_reading_race(&*path.nar, race, range, selected, wait_until).await;
         }
         let handle = self.downloads.start_for_client(Arc::clone(&path.nar));
         let Ok(handle) = timeout_at(wait_until, handle).await else {
@@ -362,7 +373,10 @@ impl Resolver {
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<DownloadHandle> {
         // Gossip may not have brought the record yet.
         self.published_path(&query.cache, query.path?).await;
-        for ranked in self.sources(&query.cache, None, OwnPaths::Hidden).await {
+        for ranked in self
+            .sources(&query.cache, None, OwnPathPolicy::Hidden)
+            .await
+        {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await
                 && let Some(handle) = self.store_path(path).await
             {
@@ -422,7 +436,7 @@ fn find_path<'a>(
             Err(_) => match select(earlier, find_last()).await {
                 Either::Left((Some(path), _)) => Some(path),
                 Either::Left((None, last)) => last.await,
-                Either::Right((Some(path), _)) if last.has_own_paths => Some(path),
+                Either::Right((Some(path), _)) if last.has_cache_paths => Some(path),
                 Either::Right((path, earlier)) => earlier.await.or(path),
             },
         }
@@ -430,7 +444,7 @@ fn find_path<'a>(
 }
 
 /// Waits for the first bytes of a download. Returns `None` if the caller should try the next source.
-#[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
+#[instrument(target = REQUEST_SPAN_TARGET, level = "debug", name = "download", skip_all)]
 async fn read<T>(
     nar: &dyn RemoteNar,
     mut reader: DownloadReader,
@@ -440,7 +454,7 @@ async fn read<T>(
     let Err(error) = reader.start(deadline).await else {
         return Some(ResolvedNar::Remote(
             selected,
-            Some(NarReader::Single(reader)),
+            Some(RemoteNarReader::Single(reader)),
         ));
     };
     log_unavailable(nar, &error);
@@ -451,7 +465,7 @@ async fn read<T>(
 }
 
 /// Works like [`start_reading`], for a race between the members' `nar` and that of its public cache.
-async fn read_race<T>(
+async fn start_reading_race<T>(
     nar: &dyn RemoteNar,
     race: DownloadRace,
     range: Range<u64>,
@@ -460,7 +474,10 @@ async fn read_race<T>(
 ) -> Option<ResolvedNar<T>> {
     let mut reader = Box::new(RaceReader::new(race, range));
     match timeout_at(wait_until, reader.start()).await {
-        Ok(Ok(())) => Some(ResolvedNar::Remote(selected, Some(NarReader::Race(reader)))),
+        Ok(Ok(())) => Some(ResolvedNar::Remote(
+            selected,
+            Some(RemoteNarReader::Race(reader)),
+        )),
         Ok(Err(error)) => {
             log_unavailable(nar, &error);
             None

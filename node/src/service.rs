@@ -20,8 +20,8 @@ use crate::api::builds::BuildsStatus;
 use crate::api::failure::Failure;
 use crate::api::sharing::{KEYLESS_BUILDS, SharingStatus};
 use crate::auth::Authenticator;
-use crate::auth::oidc::Providers;
-use crate::auth::pushers::Pushers;
+use crate::auth::oidc::OidcProviders;
+use crate::auth::pushers::SubjectPushLog;
 use crate::auth::token_store::TokenStore;
 use crate::caches::announce::ClusterLink;
 use crate::caches::{Cache, CacheRegistry, SharedCache};
@@ -29,11 +29,11 @@ use crate::cluster::slot::{ClusterSlot, no_cluster_failure};
 use crate::config::Config;
 use crate::download::Downloads;
 use crate::durable::check::BucketChecker;
-use crate::fetch_ahead::FetchAhead;
+use crate::fetch_ahead::Prefetcher;
 use crate::jobs::state::JobContext;
 use crate::local::Local;
 use crate::metrics::Metrics;
-use crate::resolve::Resolver;
+use crate::resolve::PathResolver;
 use crate::service::cluster::Cluster;
 use crate::service::state::fetches::RecentFetches;
 use crate::service::state::gc_preview::GcPreview;
@@ -46,9 +46,9 @@ use crate::service::state::recent_pushes::RecentPushes;
 use crate::service::state::upstream_downloads::UpstreamPathDownloads;
 use crate::source::upstream::UpstreamSource;
 use crate::sys::clock::unix_now;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 use crate::sys::task::blocking;
-use crate::sys::worker::Failures;
+use crate::sys::worker::WorkerFailures;
 
 pub(crate) mod access;
 pub(crate) mod caches;
@@ -67,9 +67,9 @@ pub(crate) struct Services {
     pub(crate) jobs: Arc<JobContext>,
     /// The cluster, while this node is in one.
     pub(crate) cluster: ClusterSlot<Arc<Cluster>>,
-    pub(crate) resolver: Arc<Resolver>,
-    pub(crate) fetch_ahead: FetchAhead,
-    pub(crate) worker_failures: Failures,
+    pub(crate) resolver: Arc<PathResolver>,
+    pub(crate) fetch_ahead: Prefetcher,
+    pub(crate) worker_failures: WorkerFailures,
     pub(crate) bucket_checker: Arc<BucketChecker>,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
@@ -83,11 +83,11 @@ pub(crate) struct Services {
     pub(crate) authenticator: Authenticator,
     /// Tokens issued or revoked on this node.
     pub(crate) tokens: TokenStore,
-    pub(crate) oidc_providers: Providers,
+    pub(crate) oidc_providers: OidcProviders,
     /// Records the paths pushed by each token subject.
-    pub(crate) push_log: Pushers,
+    pub(crate) push_log: SubjectPushLog,
     /// Individually uploaded paths, and their references, recently announced to the cluster.
-    pub(crate) recently_announced: Mutex<Recent<(u32, StorePathHash), ()>>,
+    pub(crate) recently_announced: Mutex<ExpiringMap<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
     /// Cancelled to end the waits of all joins that have begun so far.
@@ -119,7 +119,7 @@ impl Services {
         let upstream_metrics = metrics.add_upstreams(&urls);
         let local = Arc::new(Local::new(config, identity, store, caches, metrics));
         let config = &local.config;
-        let resolver = Arc::new(Resolver {
+        let resolver = Arc::new(PathResolver {
             local: Arc::clone(&local),
             downloads: Downloads::new(local.store.clone(), config.data_dir.clone()),
             samples: Arc::default(),
@@ -131,8 +131,8 @@ impl Services {
             gc_preview: Arc::new(GcPreview::new(Arc::clone(&jobs))),
             jobs,
             cluster: ClusterSlot::default(),
-            fetch_ahead: FetchAhead::new(Arc::clone(&resolver)),
-            worker_failures: Failures::default(),
+            fetch_ahead: Prefetcher::new(Arc::clone(&resolver)),
+            worker_failures: WorkerFailures::default(),
             upstream_downloads: Arc::new(UpstreamPathDownloads::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),
@@ -145,9 +145,9 @@ impl Services {
             sessions: PushSessionTable::new(config.push.sessions_max, config.push.session_idle),
             authenticator,
             tokens,
-            oidc_providers: Providers::new(&config.oidc, config.proxies()),
-            push_log: Pushers::new(local.data.pushers()),
-            recently_announced: Mutex::new(Recent::new(Bounds {
+            oidc_providers: OidcProviders::new(&config.oidc, config.proxies()),
+            push_log: SubjectPushLog::new(local.data.pushers()),
+            recently_announced: Mutex::new(ExpiringMap::new(MapLimits {
                 ttl: REANNOUNCE_INTERVAL,
                 len_max: ANNOUNCED_MAX,
                 weight_max: ANNOUNCED_MAX,
@@ -190,7 +190,7 @@ impl Services {
         if parts.is_none() {
             self.jobs.history.set_next_bucket_run(None);
         }
-        let Resolver {
+        let PathResolver {
             upstreams,
             cluster: sources,
             ..

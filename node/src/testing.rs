@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::config::{Config, Sources};
+use crate::config::{Config, ConfigSources};
 use crate::node::Node;
 
 /// A node on a free port of loopback, with a directory that is deleted on drop.
@@ -84,9 +84,9 @@ impl InProcessNode {
     }
 
     pub fn config(&self) -> Config {
-        let sources = Sources {
+        let sources = ConfigSources {
             file: Some(self.dir.path().join("config.toml")),
-            ..Sources::only(self.flags.clone())
+            ..ConfigSources::from_flags(self.flags.clone())
         };
         Config::load(&sources).unwrap()
     }
@@ -105,9 +105,9 @@ impl InProcessNode {
     }
 
     /// A request without a token.
-    pub fn request(&self, method: Method, target: &str) -> Call<'_> {
+    pub fn request(&self, method: Method, target: &str) -> TestRequest<'_> {
         let head = Request::builder().method(method).uri(target);
-        Call {
+        TestRequest {
             node: self,
             head: head.header(HOST, "localhost"),
             body: Bytes::new(),
@@ -115,12 +115,12 @@ impl InProcessNode {
     }
 
     /// A request of the admin API.
-    pub fn api(&self, method: Method, route: &str) -> Call<'_> {
+    pub fn api(&self, method: Method, route: &str) -> TestRequest<'_> {
         self.request(method, &format!("/_node/v1/{route}")).admin()
     }
 
     /// Sends JSON to the admin API.
-    pub async fn call(&self, method: Method, route: &str, body: &impl Serialize) -> Reply {
+    pub async fn call(&self, method: Method, route: &str, body: &impl Serialize) -> TestResponse {
         self.api(method, route).json(body).send().await
     }
 
@@ -131,13 +131,13 @@ impl InProcessNode {
 }
 
 /// A request being made.
-pub struct Call<'a> {
+pub struct TestRequest<'a> {
     node: &'a InProcessNode,
     head: hyper::http::request::Builder,
     body: Bytes,
 }
 
-impl Call<'_> {
+impl TestRequest<'_> {
     pub fn admin(self) -> Self {
         let node = self.node;
         self.token(&node.token)
@@ -162,14 +162,14 @@ impl Call<'_> {
     pub fn body(self, body: impl Into<Bytes>) -> Self {
         let body = body.into();
         let call = self.header("content-length", &body.len().to_string());
-        Call { body, ..call }
+        TestRequest { body, ..call }
     }
 
     pub fn json(self, body: &impl Serialize) -> Self {
         self.body(serde_json::to_vec(body).unwrap())
     }
 
-    pub async fn send(self) -> Reply {
+    pub async fn send(self) -> TestResponse {
         let request = self.head.body(Full::new(self.body)).unwrap();
         let stream = TcpStream::connect(self.node.address).await.unwrap();
         send_over(stream, request).await
@@ -184,7 +184,7 @@ impl Call<'_> {
 }
 
 /// One request over a fresh stream.
-pub async fn send_over<S>(stream: S, request: Request<Full<Bytes>>) -> Reply
+pub async fn send_over<S>(stream: S, request: Request<Full<Bytes>>) -> TestResponse
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -194,7 +194,7 @@ where
     let (head, body) = sender.send_request(request).await.unwrap().into_parts();
     let body = body.collect().await.map(|body| body.to_bytes());
     driver.abort();
-    Reply {
+    TestResponse {
         status: head.status,
         headers: head.headers,
         complete: body.is_ok(),
@@ -203,7 +203,7 @@ where
 }
 
 #[derive(Debug, PartialEq)]
-pub struct Reply {
+pub struct TestResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -211,9 +211,9 @@ pub struct Reply {
     pub complete: bool,
 }
 
-impl Reply {
+impl TestResponse {
     #[track_caller]
-    pub fn expect(self, status: u16) -> Reply {
+    pub fn expect(self, status: u16) -> TestResponse {
         assert_eq!(self.status, status, "{}", self.text());
         self
     }
@@ -225,7 +225,7 @@ impl Reply {
     }
 
     /// For comparing responses.
-    pub fn undated(mut self) -> Reply {
+    pub fn without_date(mut self) -> TestResponse {
         self.headers.remove("date");
         self
     }

@@ -15,7 +15,9 @@ use crate::download::reader::DownloadReader;
 use crate::download::spec::{NarEncoding, Purpose};
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
-use crate::tests::world::{Peer, Serving, available, noise, read, soon, until};
+use crate::tests::world::{
+    ServingMode, TestPeer, generous_deadline, noise, read, until, wait_for_sources,
+};
 
 mod adversaries;
 mod again;
@@ -51,40 +53,44 @@ mod vouched;
 mod world;
 
 /// A client, and peers that all hold the same NAR.
-async fn holders(contents: &[u8], serving: Vec<Serving>) -> (Peer, Vec<Peer>, AnnouncedNar) {
-    let client = Peer::start(1, Serving::Honestly).await;
+async fn client_and_holders(
+    contents: &[u8],
+    serving: Vec<ServingMode>,
+) -> (TestPeer, Vec<TestPeer>, AnnouncedNar) {
+    let client = TestPeer::start(1, ServingMode::Honestly).await;
     let mut holders = Vec::new();
-    let mut wanted = None;
+    let mut announced = None;
     for (seed, serving) in (2..).zip(serving) {
-        let holder = Peer::start(seed, serving).await;
+        let holder = TestPeer::start(seed, serving).await;
         let here = holder.import(contents);
         client.connect(&holder).await;
         client.holders.add(&here, &holder);
-        wanted = Some(here);
+        announced = Some(here);
         holders.push(holder);
     }
-    (client, holders, wanted.unwrap())
+    (client, holders, announced.unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nar_arrives_whole_and_is_the_same_bytes() {
+async fn a_nar_arrives_complete_and_unchanged() {
     for (name, len) in [("small", 10), ("some", 1 << 20), ("large", 24 << 20)] {
-        let (client, holders, wanted) = holders(&noise(name, len), vec![Serving::Honestly]).await;
-        let fetched = client.fetch(&wanted).await.unwrap();
-        assert!(fetched == holders[0].frames(&wanted), "{name}");
+        let (client, holders, announced) =
+            client_and_holders(&noise(name, len), vec![ServingMode::Honestly]).await;
+        let fetched = client.fetch(&announced).await.unwrap();
+        assert!(fetched == holders[0].frames(&announced), "{name}");
         until("stored", || client.stats().running == 0).await;
-        assert!(client.frames(&wanted) == fetched, "{name}: stored");
-        let manifest = client.store.manifest(&wanted.nar).unwrap().unwrap();
+        assert!(client.frames(&announced) == fetched, "{name}: stored");
+        let manifest = client.store.manifest(&announced.nar).unwrap().unwrap();
         assert_eq!(
             ManifestId::of(&manifest.encode()),
-            wanted.manifest,
+            announced.manifest,
             "{name}"
         );
         let stats = client.stats();
         assert_eq!((stats.running, stats.completed, stats.failed), (0, 1, 0));
         assert_eq!(
             client.fetcher.chunks.totals().arrived,
-            wanted.file.1,
+            announced.file.1,
             "{name}"
         );
     }
@@ -92,19 +98,20 @@ async fn a_nar_arrives_whole_and_is_the_same_bytes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nar_of_equal_chunks_arrives() {
-    let (client, holders, wanted) = holders(&vec![0; 8 << 20], vec![Serving::Honestly]).await;
-    let fetched = client.fetch(&wanted).await.unwrap();
-    assert!(fetched == holders[0].frames(&wanted));
+    let (client, holders, announced) =
+        client_and_holders(&vec![0; 8 << 20], vec![ServingMode::Honestly]).await;
+    let fetched = client.fetch(&announced).await.unwrap();
+    assert!(fetched == holders[0].frames(&announced));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn local_chunks_are_not_fetched() {
     let old = noise("shared", 8 << 20);
     let new = [&old[..], &noise("new", 1 << 20)].concat();
-    let (client, holders, wanted) = holders(&new, vec![Serving::Honestly]).await;
+    let (client, holders, announced) = client_and_holders(&new, vec![ServingMode::Honestly]).await;
     client.import(&old);
-    let fetched = client.fetch(&wanted).await.unwrap();
-    assert!(fetched == holders[0].frames(&wanted));
+    let fetched = client.fetch(&announced).await.unwrap();
+    assert!(fetched == holders[0].frames(&announced));
     until("over", || client.stats().running == 0).await;
     let arrived = client.fetcher.chunks.totals().arrived;
     assert!(arrived < 3 << 20, "{arrived}");
@@ -115,12 +122,14 @@ async fn local_chunks_are_not_fetched() {
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_that_may_not_be_reused_are_refetched() {
     let contents = noise("others", 4 << 20);
-    let serving = vec![Serving::By(adversaries::withholds)];
-    let (client, _holders, wanted) = holders(&contents, serving).await;
+    let serving = vec![ServingMode::By(adversaries::withhold_chunks)];
+    let (client, _holders, announced) = client_and_holders(&contents, serving).await;
     client.import(&contents);
     client.holders.is_strict.store(true, Ordering::Relaxed);
-    let handle = client.download(&wanted);
-    available(&handle, soon()).await.unwrap();
+    let handle = client.download(&announced);
+    wait_for_sources(&handle, generous_deadline())
+        .await
+        .unwrap();
     let have = handle.available_sections();
     assert!(
         matches!(&have, Have::Partial(have) if have.is_empty()),
@@ -128,24 +137,24 @@ async fn chunks_that_may_not_be_reused_are_refetched() {
     );
     assert_eq!(handle.frame(0).unwrap(), None);
 
-    let honest = Peer::start(9, Serving::Honestly).await;
+    let honest = TestPeer::start(9, ServingMode::Honestly).await;
     honest.import(&contents);
     client.connect(&honest).await;
-    client.holders.add(&wanted, &honest);
+    client.holders.add(&announced, &honest);
     handle.until_stored().await.unwrap();
     until("over", || client.stats().running == 0).await;
     let arrived = client.fetcher.chunks.totals().arrived;
-    assert_eq!(arrived, wanted.file.1);
+    assert_eq!(arrived, announced.file.1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn four_sources_share_the_work() {
-    let serving = (0..4).map(|_| Serving::Slowly(8 << 20)).collect();
-    let (client, holders, wanted) = holders(&noise("four", 16 << 20), serving).await;
-    let fetched = client.fetch(&wanted).await.unwrap();
-    assert!(fetched == holders[0].frames(&wanted));
+    let serving = (0..4).map(|_| ServingMode::Slowly(8 << 20)).collect();
+    let (client, holders, announced) = client_and_holders(&noise("four", 16 << 20), serving).await;
+    let fetched = client.fetch(&announced).await.unwrap();
+    assert!(fetched == holders[0].frames(&announced));
     until("all sent", || {
-        holders.iter().map(Peer::sent).sum::<u64>() >= fetched.len() as u64
+        holders.iter().map(TestPeer::sent).sum::<u64>() >= fetched.len() as u64
     })
     .await;
     for holder in &holders {
@@ -156,14 +165,14 @@ async fn four_sources_share_the_work() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_dies_is_replaced() {
-    let serving = vec![Serving::Slowly(8 << 20), Serving::Slowly(8 << 20)];
-    let (client, holders, wanted) = holders(&noise("dies", 12 << 20), serving).await;
+    let serving = vec![ServingMode::Slowly(8 << 20), ServingMode::Slowly(8 << 20)];
+    let (client, holders, announced) = client_and_holders(&noise("dies", 12 << 20), serving).await;
     let dies = async {
         until("under way", || holders[0].sent() > 1 << 20).await;
         holders[0].network.shutdown().await;
     };
-    let (fetched, ()) = join(client.fetch(&wanted), dies).await;
-    assert!(fetched.unwrap() == holders[1].frames(&wanted));
+    let (fetched, ()) = join(client.fetch(&announced), dies).await;
+    assert!(fetched.unwrap() == holders[1].frames(&announced));
 }
 
 /// The response continues correctly from another provider.
@@ -173,19 +182,19 @@ async fn a_provider_may_die_at_any_byte() {
     let deaths = deaths.map_or(24, |count| count.parse().expect("a number"));
     for seed in 0..deaths {
         let contents = noise(&format!("any byte {seed}"), 4 << 20);
-        let serving = vec![Serving::Slowly(16 << 20), Serving::Slowly(16 << 20)];
-        let (client, holders, wanted) = holders(&contents, serving).await;
+        let serving = vec![ServingMode::Slowly(16 << 20), ServingMode::Slowly(16 << 20)];
+        let (client, holders, announced) = client_and_holders(&contents, serving).await;
         let random = u64::from_le_bytes(noise(&format!("at {seed}"), 8).try_into().unwrap());
-        let at = random % wanted.file.1;
+        let at = random % announced.file.1;
         let victim = seed % 2;
         let dies = async {
             until("under way", || client.received() >= at).await;
             holders[victim].network.shutdown().await;
         };
-        let (fetched, ()) = join(client.fetch(&wanted), dies).await;
+        let (fetched, ()) = join(client.fetch(&announced), dies).await;
         let fetched = fetched.unwrap_or_else(|error| panic!("seed {seed}, byte {at}: {error}"));
         assert!(
-            fetched == holders[1 - victim].frames(&wanted),
+            fetched == holders[1 - victim].frames(&announced),
             "seed {seed}"
         );
     }
@@ -193,10 +202,12 @@ async fn a_provider_may_die_at_any_byte() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn losing_the_last_source_aborts_after_a_correct_prefix() {
-    let serving = vec![Serving::Slowly(8 << 20)];
-    let (client, holders, wanted) = holders(&noise("last", 12 << 20), serving).await;
-    let handle = client.download(&wanted);
-    available(&handle, soon()).await.unwrap();
+    let serving = vec![ServingMode::Slowly(8 << 20)];
+    let (client, holders, announced) = client_and_holders(&noise("last", 12 << 20), serving).await;
+    let handle = client.download(&announced);
+    wait_for_sources(&handle, generous_deadline())
+        .await
+        .unwrap();
     let reader = DownloadReader::new(handle, NarEncoding::Frames, 0..u64::MAX);
     let dies = async {
         until("under way", || client.received() > 2 << 20).await;
@@ -207,31 +218,35 @@ async fn losing_the_last_source_aborts_after_a_correct_prefix() {
         matches!(outcome, Err(DownloadError::Unavailable(_))),
         "{outcome:?}"
     );
-    assert!(holders[0].frames(&wanted).starts_with(&sofar));
+    assert!(holders[0].frames(&announced).starts_with(&sofar));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dishonest_peers_are_banned_and_the_data_is_correct() {
-    type Adversary = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
-    let lies: [(&str, Adversary, BanCause); 5] = [
-        ("flips", adversaries::flips, BanCause::WrongBytes),
-        ("swaps", adversaries::swaps, BanCause::WrongBytes),
-        ("cuts", adversaries::cuts, BanCause::WrongBytes),
-        ("floods", adversaries::floods, BanCause::Protocol),
-        ("invents", adversaries::invents, BanCause::WrongBytes),
+    type AdversaryFn = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
+    let lies: [(&str, AdversaryFn, BanCause); 5] = [
+        ("flips", adversaries::flip_bits, BanCause::WrongBytes),
+        ("swaps", adversaries::swap_chunks, BanCause::WrongBytes),
+        ("cuts", adversaries::truncate_frames, BanCause::WrongBytes),
+        ("floods", adversaries::flood_chunks, BanCause::Protocol),
+        (
+            "invents",
+            adversaries::send_wrong_manifest,
+            BanCause::WrongBytes,
+        ),
     ];
     for (name, lie, cause) in lies {
-        let (client, holders, wanted) =
-            holders(&noise(name, 6 << 20), vec![Serving::By(lie)]).await;
-        let honest = Peer::start(9, Serving::Honestly).await;
+        let (client, holders, announced) =
+            client_and_holders(&noise(name, 6 << 20), vec![ServingMode::By(lie)]).await;
+        let honest = TestPeer::start(9, ServingMode::Honestly).await;
         honest.import(&noise(name, 6 << 20));
         client.connect(&honest).await;
         let late = async {
-            until(name, || client.exchange.bans(cause) > 0).await;
-            client.holders.add(&wanted, &honest);
+            until(name, || client.exchange.ban_count(cause) > 0).await;
+            client.holders.add(&announced, &honest);
         };
-        let (fetched, ()) = join(client.fetch(&wanted), late).await;
-        assert!(fetched.unwrap() == honest.frames(&wanted), "{name}");
+        let (fetched, ()) = join(client.fetch(&announced), late).await;
+        assert!(fetched.unwrap() == honest.frames(&announced), "{name}");
         until(name, || {
             let status = client.network.status();
             status.bans.iter().any(|ban| ban.node == holders[0].node)
@@ -244,11 +259,12 @@ async fn dishonest_peers_are_banned_and_the_data_is_correct() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_never_completes_a_manifest_does_not_prolong_a_download() {
-    for lie in [adversaries::drips, adversaries::starts_over] {
-        let (client, _holders, mut wanted) = holders(b"small", vec![Serving::By(lie)]).await;
+    for lie in [adversaries::trickle_manifest, adversaries::restart_manifest] {
+        let (client, _holders, mut announced) =
+            client_and_holders(b"small", vec![ServingMode::By(lie)]).await;
         // Large enough for a manifest of several parts.
-        wanted.nar_size = 1 << 30;
-        let outcome = available(&client.download(&wanted), soon()).await;
+        announced.nar_size = 1 << 30;
+        let outcome = wait_for_sources(&client.download(&announced), generous_deadline()).await;
         assert!(
             matches!(outcome, Err(DownloadError::Unavailable(_))),
             "{outcome:?}"
@@ -258,19 +274,20 @@ async fn a_peer_that_never_completes_a_manifest_does_not_prolong_a_download() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_download_resumes_whenever_the_stream_of_its_only_holder_breaks() {
-    let serving = vec![Serving::By(adversaries::changes_routes)];
-    let (client, holders, wanted) = holders(&noise("resumed", 4 << 20), serving).await;
-    assert!(client.fetch(&wanted).await.unwrap() == holders[0].frames(&wanted));
+    let serving = vec![ServingMode::By(adversaries::break_first_streams)];
+    let (client, holders, announced) =
+        client_and_holders(&noise("resumed", 4 << 20), serving).await;
+    assert!(client.fetch(&announced).await.unwrap() == holders[0].frames(&announced));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_without_read_access_gets_nothing() {
-    let (client, holders, wanted) =
-        holders(&noise("secret", 1 << 20), vec![Serving::Honestly]).await;
+    let (client, holders, announced) =
+        client_and_holders(&noise("secret", 1 << 20), vec![ServingMode::Honestly]).await;
     holders[0].access.closed.store(true, Ordering::Relaxed);
-    let handle = client.download(&wanted);
+    let handle = client.download(&announced);
     let shortly = Instant::now() + Duration::from_millis(700);
-    let outcome = available(&handle, shortly).await;
+    let outcome = wait_for_sources(&handle, shortly).await;
     assert!(
         matches!(outcome, Err(DownloadError::Timeout)),
         "{outcome:?}"
@@ -286,11 +303,13 @@ async fn a_peer_without_read_access_gets_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_download_without_handles_ends() {
-    let serving = vec![Serving::Slowly(1 << 20)];
-    let (client, _holders, wanted) = holders(&noise("left", 24 << 20), serving).await;
-    let handle = client.download(&wanted);
-    available(&handle, soon()).await.unwrap();
-    let other = client.fetcher.download(&wanted, Purpose::Copy);
+    let serving = vec![ServingMode::Slowly(1 << 20)];
+    let (client, _holders, announced) = client_and_holders(&noise("left", 24 << 20), serving).await;
+    let handle = client.download(&announced);
+    wait_for_sources(&handle, generous_deadline())
+        .await
+        .unwrap();
+    let other = client.fetcher.download(&announced, Purpose::Copy);
     drop(handle);
     until("goes on for the other", || client.received() > 1 << 20).await;
     drop(other);
@@ -298,22 +317,24 @@ async fn a_download_without_handles_ends() {
     // A download that nobody wants any more has not failed.
     let stats = client.stats();
     assert_eq!((stats.completed, stats.failed), (0, 0));
-    let left = client.download(&wanted);
+    let left = client.download(&announced);
     assert!(left.chunk_map().is_none(), "a download of its own");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_readers_share_a_download_and_one_may_leave() {
-    let serving = vec![Serving::Slowly(8 << 20)];
-    let (client, holders, wanted) = holders(&noise("two", 8 << 20), serving).await;
+    let serving = vec![ServingMode::Slowly(8 << 20)];
+    let (client, holders, announced) = client_and_holders(&noise("two", 8 << 20), serving).await;
     let leaves = async {
-        let handle = client.download(&wanted);
-        available(&handle, soon()).await.unwrap();
+        let handle = client.download(&announced);
+        wait_for_sources(&handle, generous_deadline())
+            .await
+            .unwrap();
         let mut reader = DownloadReader::new(handle, NarEncoding::Frames, 0..u64::MAX);
         reader.next().await.unwrap().unwrap().1
     };
-    let (first, fetched) = join(leaves, client.fetch(&wanted)).await;
-    let expected = holders[0].frames(&wanted);
+    let (first, fetched) = join(leaves, client.fetch(&announced)).await;
+    let expected = holders[0].frames(&announced);
     assert!(fetched.unwrap() == expected);
     assert!(expected.starts_with(&first));
     until("over", || client.stats().running == 0).await;
@@ -323,10 +344,10 @@ async fn two_readers_share_a_download_and_one_may_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ranges_are_slices_of_the_whole() {
-    let serving = vec![Serving::Honestly];
-    let (client, holders, wanted) = holders(&noise("ranges", 6 << 20), serving).await;
-    let expected = holders[0].frames(&wanted);
+async fn ranges_are_slices_of_the_complete_nar() {
+    let serving = vec![ServingMode::Honestly];
+    let (client, holders, announced) = client_and_holders(&noise("ranges", 6 << 20), serving).await;
+    let expected = holders[0].frames(&announced);
     let size = expected.len() as u64;
     let ranges = [
         0..1,
@@ -340,8 +361,10 @@ async fn ranges_are_slices_of_the_whole() {
     ];
     for range in ranges {
         // Joins the first download or, once that is stored, starts one with all chunks local.
-        let handle = client.download(&wanted);
-        available(&handle, soon()).await.unwrap();
+        let handle = client.download(&announced);
+        wait_for_sources(&handle, generous_deadline())
+            .await
+            .unwrap();
         let part = read(DownloadReader::new(
             handle,
             NarEncoding::Frames,
@@ -357,14 +380,15 @@ async fn ranges_are_slices_of_the_whole() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_fetchers_exchange_chunks() {
     let contents = noise("trade", 16 << 20);
-    let (one, holders, wanted) = holders(&contents, vec![Serving::Slowly(4 << 20)]).await;
-    let two = Peer::start(9, Serving::Honestly).await;
+    let (one, holders, announced) =
+        client_and_holders(&contents, vec![ServingMode::Slowly(4 << 20)]).await;
+    let two = TestPeer::start(9, ServingMode::Honestly).await;
     two.connect(&holders[0]).await;
     two.connect(&one).await;
-    two.holders.add(&wanted, &holders[0]);
+    two.holders.add(&announced, &holders[0]);
     // The fetchers discover each other only through the holder.
-    let (first, second) = join(one.fetch(&wanted), two.fetch(&wanted)).await;
-    let expected = holders[0].frames(&wanted);
+    let (first, second) = join(one.fetch(&announced), two.fetch(&announced)).await;
+    let expected = holders[0].frames(&announced);
     assert!(first.unwrap() == expected && second.unwrap() == expected);
     let sent = holders[0].sent();
     assert!(sent < 3 * expected.len() as u64 / 2, "{sent}");
@@ -373,15 +397,15 @@ async fn concurrent_fetchers_exchange_chunks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mismatch_with_the_announcement_fails_before_ready() {
-    let (client, _holders, wanted) =
-        holders(&noise("announced", 1 << 20), vec![Serving::Honestly]).await;
-    let (hash, size) = wanted.file;
+    let (client, _holders, announced) =
+        client_and_holders(&noise("announced", 1 << 20), vec![ServingMode::Honestly]).await;
+    let (hash, size) = announced.file;
     let wrong = AnnouncedNar {
         file: (hash, size + 1),
-        ..wanted
+        ..announced
     };
     let handle = client.download(&wrong);
-    let outcome = available(&handle, soon()).await;
+    let outcome = wait_for_sources(&handle, generous_deadline()).await;
     assert!(
         matches!(outcome, Err(DownloadError::WrongManifest)),
         "{outcome:?}"

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::config::{Config, UnixSocket};
 use attic_node_core::data_dir::DataDir;
-use attic_node_core::prerequisites::is_absent;
+use attic_node_core::prerequisites::is_absent_address;
 
 use crate::client::error::{ClientError, Result};
 
@@ -34,7 +34,7 @@ impl Owner {
             UnixSocket::InDataDir => Some(data.socket()),
         };
         Owner {
-            socket: if is_absent(address.ip()) {
+            socket: if is_absent_address(address.ip()) {
                 socket
             } else {
                 None

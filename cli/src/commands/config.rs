@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use attic_node_core::config::{Config, Layers, defaults_text};
+use attic_node_core::config::{Config, ConfigLayers, defaults_text};
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::prerequisites::{UnmetPrerequisite, bucket_key_fault, unmet_prerequisites};
 
@@ -18,14 +18,14 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
         ConfigVerb::Show { defaults: true } => ui.text(&defaults_text()),
         ConfigVerb::Show { defaults: false } => ui.text(&context.layers()?.show()?),
         ConfigVerb::Check => {
-            let mut faults = Layers::faults(&context.sources);
+            let mut faults = ConfigLayers::all_errors(&context.sources);
             let last = faults.pop();
             for fault in faults {
                 ui.fail(&fault.into());
             }
             last.map_or(Ok(()), Err)?;
             let layers = context.layers()?;
-            let config = layers.config()?;
+            let config = layers.validate()?;
             warn_of_unknown_caches(ui, &config);
             warn_of_patterns(ui, &config);
             for UnmetPrerequisite { problem, .. } in unmet_prerequisites(&config) {

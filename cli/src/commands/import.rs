@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_node_core::sys::web::Web;
+use attic_node_core::sys::web::WebClient;
 use attic_store::cache_name::CacheName;
 use attic_store::signature::TrustedKeys;
 use attic_store::store_path::{StoreDir, StorePath, StorePathHash};
@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context, verb: ImportVerb) -> Result<()> {
 async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
     let mut import = Import::new(context, args.how)?;
     let tls = context.authorities()?.client_config();
-    let web = Web::new(tls, context.config()?.proxies());
+    let web = WebClient::new(tls, context.config()?.proxies());
     let source = StaticCache::open(&args.from, web).await?;
     let roots: Vec<StorePathHash> = match (args.paths.is_empty(), source.is_listable()) {
         (false, _) => args.paths.iter().map(|path| path.hash).collect(),

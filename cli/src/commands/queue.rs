@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueuePushTarget;
-use attic_node_core::config::BaseDir;
+use attic_node_core::config::XdgBaseDir;
 use attic_node_core::nix_store::push_policy::attributes::PushTool;
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
@@ -205,7 +205,7 @@ fn leave_to_owner(queue: &Queue) -> Result<()> {
     {
         let home = queue.dir().parent().unwrap_or(queue.dir());
         // These variables may point to the files of the user who ran sudo.
-        let of_caller = BaseDir::ALL.map(|base| base.variable);
+        let of_caller = XdgBaseDir::ALL.map(|base| base.variable);
         let is_of_service = service::is_set_up() && queue.dir() == service::queue();
         let unset: &[&str] = if is_of_service { &of_caller } else { &[] };
         let error = owner::run_again_as(user, group, home, unset);

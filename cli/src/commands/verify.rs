@@ -2,7 +2,7 @@
 
 use attic_node_core::api::{VerifyReply, VerifyRequest};
 use attic_node_core::config::Config;
-use attic_node_core::offline::Offline;
+use attic_node_core::offline::OfflineStore;
 use tokio::task::spawn_blocking;
 
 use crate::args::VerifyArgs;
@@ -54,9 +54,9 @@ fn verify_offline(config: &Config, ui: &Ui, args: VerifyArgs) -> Result<VerifyRe
     refuse_root_in(&config.data_dir)?;
     let waiting = ui.wait("Reading the packs into the index");
     let offline = if args.rebuild_index {
-        Offline::rebuild_index(config)?
+        OfflineStore::rebuild_index(config)?
     } else {
-        Offline::open(config)?
+        OfflineStore::open(config)?
     };
     let reply = offline.verify(args.repair, &mut |at| {
         waiting.show("Checking packs and NARs", at.done, at.total)

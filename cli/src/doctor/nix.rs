@@ -77,7 +77,7 @@ pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
             } else {
                 format!(
                     "Mend that file. Or change the setting in {}, and restart nix-daemon.",
-                    line.place
+                    line.location
                 )
             };
             problems.push(Error.of(title, program, remedy));
@@ -220,11 +220,11 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
     } else if cache.public || detail.contains("signature") || service::is_from_module() {
         set_up(cache)
     } else if let Some(netrc) = assignments(&["netrc-file"]).pop()
-        && !Path::new(&netrc.place).starts_with(system_conf_dir())
+        && !Path::new(&netrc.location).starts_with(system_conf_dir())
     {
         format!(
             "Nix needs a token for a private cache, and {} names a `netrc-file` of your own: remove that line, or store one there with `attic-node use {name}`.",
-            netrc.place
+            netrc.location
         )
     } else {
         format!(

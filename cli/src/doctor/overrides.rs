@@ -13,7 +13,9 @@ pub(super) fn edits(substituter: &Substituter) -> Option<String> {
     }
     let edits: Vec<String> = lines
         .iter()
-        .map(|Assignment { name, place, .. }| format!("`{name}` to `extra-{name}` in {place}"))
+        .map(|Assignment { name, location, .. }| {
+            format!("`{name}` to `extra-{name}` in {location}")
+        })
         .collect();
     (!edits.is_empty()).then(|| edits.join(", and "))
 }

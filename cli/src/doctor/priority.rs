@@ -53,7 +53,7 @@ pub(super) fn asked_first(urls: &[&str], endpoint: &Endpoint, about: &NodeSummar
 }
 
 fn priority_in(url: &str) -> Option<i32> {
-    config::priority_in(&Url::parse(url).ok()?)
+    config::url_priority(&Url::parse(url).ok()?)
 }
 
 /// Whether the cache is on another machine. A local one is nearer than any member, and may come first.
@@ -70,7 +70,7 @@ fn line_of(url: &str) -> String {
     let line = assignments(&["substituters", "binary-caches"])
         .into_iter()
         .rfind(|line| line.value.iter().any(|word| word == url));
-    line.map_or_else(|| "nix.conf".to_owned(), |line| line.place)
+    line.map_or_else(|| "nix.conf".to_owned(), |line| line.location)
 }
 
 /// The priority of cache.nixos.org, which is assumed for any URL without `?priority=`.

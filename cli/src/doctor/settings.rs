@@ -47,7 +47,7 @@ fn trusted_old_keys(node: &NodeCaches) -> Vec<Problem> {
         for key in cache.invalid_keys() {
             for line in lines.iter().filter(|line| line.value.contains(key)) {
                 let title = format!("Nix trusts a key of \"{}\" that has ended", cache.name);
-                let remedy = format!("Remove it from {}, and restart nix-daemon.", line.place);
+                let remedy = format!("Remove it from {}, and restart nix-daemon.", line.location);
                 problems.push(Warning.of(title, key, remedy));
             }
         }

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::path::{Component, Path, PathBuf};
 
-use attic_node_core::sys::decode::{Decoder, Encoding};
-use attic_node_core::sys::web::Web;
+use attic_node_core::sys::decode::{CompressionFormat, Decoder};
+use attic_node_core::sys::web::WebClient;
 use attic_store::cache_info::NixCacheInfo;
 use attic_store::narinfo::NarInfo;
 use attic_store::signature::TrustedKeys;
@@ -29,12 +29,12 @@ pub(crate) struct StaticCache {
 enum Location {
     Directory(PathBuf),
     /// Its URL ends in a slash.
-    Web(Box<Web>, Url),
+    Web(Box<WebClient>, Url),
 }
 
 impl StaticCache {
     /// The cache in a directory, or at an `http://`, `https://` or `file://` URL.
-    pub(crate) async fn open(location: &str, web: Web) -> Result<StaticCache> {
+    pub(crate) async fn open(location: &str, web: WebClient) -> Result<StaticCache> {
         let place = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
                 Location::Web(Box::new(web), with_slash(url))
@@ -206,12 +206,12 @@ impl NarSource for StaticCache {
 
 /// Detects a NAR's compression from its first bytes, which are more reliable than its narinfo. Only
 /// Brotli has no magic number.
-fn detect_encoding(start: &[u8]) -> Encoding {
+fn detect_encoding(start: &[u8]) -> CompressionFormat {
     let plain = [&13u64.to_le_bytes()[..], b"nix-archive-1"].concat();
-    match Encoding::sniff(start) {
+    match CompressionFormat::sniff(start) {
         Some(encoding) => encoding,
-        None if start.starts_with(&plain) => Encoding::Identity,
-        None => Encoding::Br,
+        None if start.starts_with(&plain) => CompressionFormat::Identity,
+        None => CompressionFormat::Br,
     }
 }
 

@@ -40,7 +40,7 @@ pub(crate) fn confirm() -> Result<()> {
     }
     let place = assignments(&[SETTING])
         .pop()
-        .map_or("nix.conf".to_owned(), |last| last.place);
+        .map_or("nix.conf".to_owned(), |last| last.location);
     Err(CliError::Incomplete(format!(
         "the Nix daemon does not let the service in: add {} to `{SETTING}` in {place}, and restart nix-daemon",
         account()

@@ -171,7 +171,7 @@ impl Run<'_> {
         if let Some(named) = named {
             ui.warn(format_args!(
                 "Nix still runs {script_name}: remove it from {}",
-                named.place
+                named.location
             ));
         } else if is_unused {
             remove(self.changes, script)?;

@@ -42,7 +42,7 @@ impl BuildHook {
             .iter()
             .find(|assignment| is_foreign(&assignment.value))
         {
-            let place = &other.place;
+            let place = &other.location;
             return Err(refusal(&format!(
                 "Nix runs only one {SETTING}, and has another: remove it from {place}"
             )));

@@ -4,7 +4,7 @@ use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::syntax::{Line, lines};
+use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
 use attic_node_core::nix_conf::system_conf_dir;
 use rustix::process::geteuid;
 
@@ -67,7 +67,7 @@ impl SystemConf {
         }
         // Some installers overwrite `nix.conf`, and have it include a file for the operator's settings.
         let text = fs::read(&file).unwrap_or_default();
-        let includes_custom = |line: Line| {
+        let includes_custom = |line: NixConfLine| {
             line.included()
                 .is_some_and(|file| file.ends_with(CUSTOM_FILE))
         };

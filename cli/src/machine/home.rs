@@ -7,15 +7,15 @@
 use std::env;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::config::{BaseDir, Sources};
+use attic_node_core::config::{ConfigSources, XdgBaseDir};
 use attic_node_core::nix_conf::user_files;
 
 use crate::files::{is_foreign_to_root, root_home};
 use crate::machine::service::{home_of, is_set_up};
 
 /// Corrects where `sources` look for the default configuration and data.
-pub(crate) fn use_own_defaults(sources: &mut Sources) {
-    for base in BaseDir::ALL {
+pub(crate) fn use_own_defaults(sources: &mut ConfigSources) {
+    for base in XdgBaseDir::ALL {
         if let Some(home) = sources.own_dir(base).and_then(|dir| home_instead_of(&dir)) {
             let dir = home.join(base.in_home);
             sources.env.insert(base.variable.into(), dir.into());

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::nix_conf::assignments;
-use attic_node_core::nix_conf::installed::{JOB_HOOK, queues};
+use attic_node_core::nix_conf::installed::{JOB_HOOK, hook_fills_queue};
 
 use crate::files;
 use crate::machine::service;
@@ -175,7 +175,7 @@ impl OtherHook {
         let ours = PUSH.script_beside(conf).display().to_string();
         Some(OtherHook {
             path: path.to_owned(),
-            is_chained: queues(path, &ours, &service::queue()) == Some(true),
+            is_chained: hook_fills_queue(path, &ours, &service::queue()) == Some(true),
             ours,
         })
     }
@@ -210,7 +210,7 @@ pub(crate) fn warn_if_in_use(ui: &Ui) {
     {
         ui.warn(format_args!(
             "Nix still runs {script} after each build: remove it from {}",
-            set.place
+            set.location
         ));
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_node_core::sys::netrc::{Line, lines};
+use attic_node_core::sys::netrc::{NetrcLine, lines};
 
 /// The contents of a netrc file; `None` for a missing one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,11 +56,11 @@ impl Netrc {
             .any(|pair| pair[0] == "machine" && pair[1].eq_ignore_ascii_case(host))
     }
 
-    fn other_lines(&self) -> impl Iterator<Item = Line<'_>> {
+    fn other_lines(&self) -> impl Iterator<Item = NetrcLine<'_>> {
         self.lines().filter(|line| entry_in(line).is_none())
     }
 
-    fn lines(&self) -> impl Iterator<Item = Line<'_>> {
+    fn lines(&self) -> impl Iterator<Item = NetrcLine<'_>> {
         lines(self.0.as_deref().unwrap_or_default())
     }
 }
@@ -74,7 +74,7 @@ impl Login {
     }
 }
 
-fn entry_in(line: &Line) -> Option<((Login, String), String)> {
+fn entry_in(line: &NetrcLine) -> Option<((Login, String), String)> {
     let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
     let ["machine", host, "login", name, "password", token] = words[..] else {
         return None;

@@ -52,7 +52,7 @@ pub(crate) fn daemon_ignores_netrc() -> bool {
 pub(crate) fn places_of(url: &str) -> Vec<String> {
     let mut found = assignments(&["substituters", "binary-caches"]);
     found.retain(|found| found.value.iter().any(|word| is_same_cache(word, url)));
-    found.into_iter().map(|found| found.place).collect()
+    found.into_iter().map(|found| found.location).collect()
 }
 
 /// The settings as Nix prints them.
@@ -155,7 +155,7 @@ impl Settings {
         self.get("substitute").filter(|value| *value == "false")?;
         let last = assignments(&["substitute", "build-use-substitutes"]).pop();
         match last.filter(|last| matches!(&*last.value.concat(), "false" | "no" | "0")) {
-            Some(last) => Some(last.place),
+            Some(last) => Some(last.location),
             None if self.has_no_network => None,
             None => Some("its configuration".to_owned()),
         }

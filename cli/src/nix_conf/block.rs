@@ -1,6 +1,6 @@
 //! Parses and writes one block of nix.conf between our two marker comments, and tells our lines from a person's.
 
-use attic_node_core::nix_conf::syntax::{Line, lines};
+use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
 
 use super::substituter::{KEYS, Substituter, URLS, cache_name, key_name};
 
@@ -37,7 +37,7 @@ pub(super) struct CacheBody {
 impl Block {
     /// Reads the block that starts at the first of `lines`, and returns how many lines it has.
     /// Without its end marker, a block consists of the lines for a cache that follow directly.
-    pub(super) fn parse(lines: &[Line]) -> Option<(Block, usize)> {
+    pub(super) fn parse(lines: &[NixConfLine]) -> Option<(Block, usize)> {
         let (first, rest) = lines.split_first()?;
         let first = first.normalised();
         let (name, note) = first.strip_prefix(MARKER)?.split_once(": begin")?;
@@ -49,12 +49,12 @@ impl Block {
         let adjustment = adjustments
             .into_iter()
             .find(|adjustment| adjustment.note() == note)?;
-        let mut texts = rest.iter().map(Line::normalised).enumerate();
+        let mut texts = rest.iter().map(NixConfLine::normalised).enumerate();
         let marker = texts.find(|(_, text)| text.starts_with(MARKER));
         let end = marker
             .filter(|(_, text)| *text == end_marker(name))
             .map(|(at, _)| at);
-        let is_of_cache = |line: &&Line| {
+        let is_of_cache = |line: &&NixConfLine| {
             matches!(line.setting(), Some((URLS | KEYS, _)))
                 || line.normalised().starts_with(KEY_NAMES)
         };
@@ -138,7 +138,7 @@ impl Block {
     }
 
     fn values(&self, wanted: &str) -> Vec<String> {
-        let of = |line: Line| {
+        let of = |line: NixConfLine| {
             Some(
                 line.setting()
                     .filter(|(name, _)| *name == wanted)?
@@ -163,7 +163,7 @@ pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
 }
 
 /// A setting's line without the words `ours`; empty if neither a value nor a comment is left.
-fn without(line: &Line, ours: &[String]) -> Vec<u8> {
+fn without(line: &NixConfLine, ours: &[String]) -> Vec<u8> {
     let (name, value) = line.setting().unwrap_or_default();
     let theirs: Vec<_> = value
         .iter()

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use attic_node_core::push_queue::DirectInputs;
 pub(crate) use attic_node_core::push_queue::QueueEntry;
-use attic_node_core::push_queue::hold::Hold;
+use attic_node_core::push_queue::hold_back::HoldBackStatus;
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 
@@ -104,7 +104,7 @@ impl Backlog {
     }
 
     /// Marks failed paths as held back. Their bad inputs are recorded, since Nix may collect their derivations.
-    pub(crate) fn hold_back(&mut self, holds: BTreeMap<StorePath, (Hold, DirectInputs)>) {
+    pub(crate) fn hold_back(&mut self, holds: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>) {
         for (path, (hold, inputs)) in holds {
             if let Some(entry) = self.entries.get_mut(&path) {
                 entry.hold = Some(hold);

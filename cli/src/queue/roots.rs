@@ -65,7 +65,7 @@ const UNATTENDED_ROOTS_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
-    use attic_node_core::push_queue::hold::{Hold, HoldCause};
+    use attic_node_core::push_queue::hold_back::{HoldBackCause, HoldBackStatus};
 
     use super::*;
     use crate::fixtures::path;
@@ -97,8 +97,8 @@ mod tests {
             hold,
             ..QueueEntry::new(unix_now())
         };
-        let private = Hold {
-            cause: HoldCause::Private,
+        let private = HoldBackStatus {
+            cause: HoldBackCause::Private,
             is_own: false,
         };
         let rows = [

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use attic_node_core::config::Config;
-use attic_node_core::sys::log::TRACED;
+use attic_node_core::sys::log::REQUEST_SPAN_TARGET;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::{
     OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol, SpanExporter, WithExportConfig, WithHttpConfig,
@@ -40,7 +40,8 @@ impl Logging {
             .with_ansi(ui.is_coloured())
             .with_filter(filter);
         let spans = otlp_endpoint.as_deref().map(sender).transpose()?;
-        let traced = filter_fn(|metadata| metadata.is_span() && metadata.target() == TRACED);
+        let traced =
+            filter_fn(|metadata| metadata.is_span() && metadata.target() == REQUEST_SPAN_TARGET);
         let layer = spans.as_ref().map(|spans| {
             tracing_opentelemetry::layer()
                 .with_tracer(spans.tracer("attic-node"))

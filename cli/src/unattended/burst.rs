@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::queue::INCOMING;
+use crate::queue::INCOMING_FILE;
 use crate::unattended::watch::DirWatch;
 
 /// The builds that were queued since a push began.
@@ -50,7 +50,7 @@ impl Burst {
 pub(super) async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
     loop {
         let events = watch.next().await?;
-        if events.missed_since.is_some() || events.names.iter().any(|name| name == INCOMING) {
+        if events.missed_since.is_some() || events.names.iter().any(|name| name == INCOMING_FILE) {
             return Ok(());
         }
     }

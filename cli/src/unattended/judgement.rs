@@ -10,7 +10,7 @@ use attic_node_core::nix_store::push_policy::inputs::GatheredPath;
 use attic_node_core::nix_store::push_policy::rules::{
     Omission, PushAction, PushDecision, reachable_from,
 };
-use attic_node_core::push_queue::hold::{Hold, HoldCause};
+use attic_node_core::push_queue::hold_back::{HoldBackCause, HoldBackStatus};
 use attic_store::{CacheName, StoreDir, StorePath};
 
 use crate::path_filter::{explain, explain_no_package};
@@ -51,7 +51,7 @@ impl Judgement {
             matches!(
                 self.decisions[*place].action,
                 PushAction::HoldBack {
-                    cause: HoldCause::Private,
+                    cause: HoldBackCause::Private,
                     ..
                 } | PushAction::LeaveOut(Omission::UsesPrivate(_))
             )
@@ -102,7 +102,7 @@ impl Judgement {
         place: usize,
         cache: &CacheName,
         store_dir: &StoreDir,
-    ) -> Option<(Hold, String)> {
+    ) -> Option<(HoldBackStatus, String)> {
         let PushAction::HoldBack {
             cause,
             needed,
@@ -115,22 +115,25 @@ impl Judgement {
         let needed = &self.at(needed).path;
         let push = format!("`attic-node push {cache} {}`", path.full(store_dir));
         let mut remedy = match cause {
-            HoldCause::Private => format!(
+            HoldBackCause::Private => format!(
                 "\"{cache}\" is public; push to a private cache instead, or publish it with {push}"
             ),
-            HoldCause::Quarantined if is_input => format!(
+            HoldBackCause::Quarantined if is_input => format!(
                 "may be harmful; delete both from this machine's store and build them again, or if you trust \
                  this build, publish it with {push}"
             ),
-            HoldCause::Quarantined => STILL_HERE.to_owned(),
-            HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
+            HoldBackCause::Quarantined => STILL_HERE.to_owned(),
+            HoldBackCause::Unknown => NOBODY_CAN_TELL.to_owned(),
         };
-        if cause == HoldCause::Private && is_input {
+        if cause == HoldBackCause::Private && is_input {
             remedy.extend(self.advice_on_inputs(place, cache, store_dir));
         }
         let reason = cause.reason(path, needed, is_input);
         let is_own = path == needed;
-        Some((Hold { cause, is_own }, format!("{reason}, and {remedy}")))
+        Some((
+            HoldBackStatus { cause, is_own },
+            format!("{reason}, and {remedy}"),
+        ))
     }
 
     /// One command for all private inputs of a build. Of their own inputs it names only downloads, and

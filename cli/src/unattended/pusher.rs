@@ -7,7 +7,7 @@ use std::time::Duration;
 use attic_node_core::nix_store::push_policy::attributes::{PathKind, PushTool};
 use attic_node_core::nix_store::push_policy::rules::{Omission, PushAction};
 use attic_node_core::push_queue::DirectInputs;
-use attic_node_core::push_queue::hold::Hold;
+use attic_node_core::push_queue::hold_back::HoldBackStatus;
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 
@@ -74,7 +74,7 @@ pub(crate) struct Unsent {
     /// How many other paths of the batch are left out.
     pub(crate) excluded: u64,
     /// The failed paths that are held back, with their bad inputs.
-    holds: BTreeMap<StorePath, (Hold, DirectInputs)>,
+    holds: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,
 }
 
 impl<'a> BatchPusher<'a> {
@@ -228,7 +228,7 @@ impl<'a> BatchPusher<'a> {
             unless_postponed(self.empty_plan().await?.hindrance())?;
         }
         if let Some(reservations) = &self.judge.reservations {
-            reservations.await_latest().await;
+            reservations.wait_for_pending().await;
         }
         let mut closure = self.closure_of(batch).await?;
         let mut gone = std::mem::take(&mut closure.invalid);

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::cluster::ClusterStatus;
 use crate::api::usage::StoreUsage;
 use crate::api::{bucket, builds, health, inspect, own_builds, sharing};
-use crate::push_queue::dropped::Dropped;
+use crate::push_queue::dropped::DroppedCounts;
 
 /// Status of a running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ pub struct NodeStatus {
     pub own_builds: Option<own_builds::UnreplicatedBuilds>,
     /// The builds that were dropped from the queue in the last seven days.
     #[serde(default)]
-    pub dropped_builds: Dropped,
+    pub dropped_builds: DroppedCounts,
     /// How many builds of the last seven days `--packages-only` has kept on this machine.
     #[serde(default)]
     pub stayed_builds: u64,

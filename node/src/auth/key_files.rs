@@ -31,10 +31,10 @@ impl KeyFileReader {
             config: config.clone(),
             unread: config.token_keys.clone(),
         };
-        reader.read()
+        reader.read_unread()
     }
 
-    fn read(mut self) -> KeyFileReader {
+    fn read_unread(mut self) -> KeyFileReader {
         self.unread
             .retain(|file| add_key(&self.keys, &self.config, file).is_err());
         self
@@ -53,7 +53,7 @@ impl Worker for KeyFileReader {
             return Ok(UNTIL_WOKEN);
         }
         let reader = self.clone();
-        *self = blocking(move || reader.read()).await;
+        *self = blocking(move || reader.read_unread()).await;
         Ok(RETRY_INTERVAL)
     }
 }

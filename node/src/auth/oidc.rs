@@ -20,32 +20,32 @@ use tokio::time::Instant;
 use url::Url;
 
 use crate::api::rights::CacheRights;
-use crate::auth::token::{TokenError, issuer_of, reason_of, times_validated};
+use crate::auth::token::{TokenError, claimed_issuer, time_validation, to_token_error};
 use crate::config::OidcConfig;
-use crate::sys::http_client::{Client, FetchError};
+use crate::sys::http_client::{DownloadClient, FetchError};
 use crate::sys::tls::client_config;
 
 /// The identity providers that are configured.
-pub(crate) struct Providers {
-    providers: Vec<Provider>,
-    client: Client,
+pub(crate) struct OidcProviders {
+    providers: Vec<OidcProvider>,
+    client: DownloadClient,
 }
 
-struct Provider {
+struct OidcProvider {
     config: OidcConfig,
     /// Locked during a fetch.
-    keys: Mutex<Keys>,
+    keys: Mutex<CachedKeySet>,
 }
 
 #[derive(Default)]
-struct Keys {
+struct CachedKeySet {
     set: Vec<Jwk>,
     fetched_at: Option<Instant>,
 }
 
 /// The identity and rights a provider's token grants.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Grant {
+pub(crate) struct OidcGrant {
     pub(crate) subject: String,
     /// Seconds since 1970; 0 if the token has no `iat`.
     pub(crate) issued_at: u64,
@@ -67,15 +67,15 @@ pub(crate) enum OidcError {
     InvalidDocument,
 }
 
-impl Providers {
-    pub(crate) fn new(providers: &[OidcConfig], proxies: Proxies) -> Providers {
-        let provider = |config: &OidcConfig| Provider {
+impl OidcProviders {
+    pub(crate) fn new(providers: &[OidcConfig], proxies: Proxies) -> OidcProviders {
+        let provider = |config: &OidcConfig| OidcProvider {
             config: config.clone(),
             keys: Mutex::default(),
         };
-        Providers {
+        OidcProviders {
             providers: providers.iter().map(provider).collect(),
-            client: Client::new(
+            client: DownloadClient::new(
                 client_config(Vec::new()),
                 proxies,
                 FETCH_TIMEOUT,
@@ -88,8 +88,8 @@ impl Providers {
     /// cancels the check.
     ///
     /// **Errors**: the refusal from the last table tried.
-    pub(crate) async fn verify(&self, token: &str) -> Result<Grant, OidcError> {
-        let issuer = issuer_of(token).ok_or(TokenError::Malformed)?;
+    pub(crate) async fn verify(&self, token: &str) -> Result<OidcGrant, OidcError> {
+        let issuer = claimed_issuer(token).ok_or(TokenError::Malformed)?;
         let mut refused = OidcError::Issuer;
         for provider in &self.providers {
             if provider.config.issuer != issuer {
@@ -104,8 +104,8 @@ impl Providers {
     }
 }
 
-impl Provider {
-    async fn verify(&self, token: &str, client: &Client) -> Result<Grant, OidcError> {
+impl OidcProvider {
+    async fn verify(&self, token: &str, client: &DownloadClient) -> Result<OidcGrant, OidcError> {
         let header = decode_header(token).map_err(|_| TokenError::Malformed)?;
         let algorithm = header.alg;
         if !ALGORITHMS.contains(&algorithm) {
@@ -113,21 +113,21 @@ impl Provider {
         }
         let key = self.key(header.kid.as_deref(), client).await?;
         let key = DecodingKey::from_jwk(&key).map_err(|_| OidcError::InvalidDocument)?;
-        let mut validation = times_validated(algorithm);
+        let mut validation = time_validation(algorithm);
         validation.set_issuer(&[&self.config.issuer]);
         validation.set_audience(&[&self.config.audience]);
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
         let claims = decode::<Map<String, Value>>(token, &key, &validation)
-            .map_err(|error| reason_of(error.kind()))?
+            .map_err(|error| to_token_error(error.kind()))?
             .claims;
-        let mut wanted = self.config.claims.iter();
+        let mut required = self.config.claims.iter();
         if let Some((name, _)) =
-            wanted.find(|(name, pattern)| !claim_matches(&claims, name, pattern))
+            required.find(|(name, pattern)| !claim_matches(&claims, name, pattern))
         {
             return Err(OidcError::Claim(name.clone()));
         }
         let subject = claims.get("sub").and_then(Value::as_str);
-        Ok(Grant {
+        Ok(OidcGrant {
             subject: subject.ok_or(TokenError::Malformed)?.to_owned(),
             issued_at: claims.get("iat").and_then(Value::as_u64).unwrap_or(0),
             caches: self.config.caches.clone(),
@@ -135,7 +135,7 @@ impl Provider {
     }
 
     /// The key that a token names, or the only one there is.
-    async fn key(&self, id: Option<&str>, client: &Client) -> Result<Jwk, OidcError> {
+    async fn key(&self, id: Option<&str>, client: &DownloadClient) -> Result<Jwk, OidcError> {
         let mut keys = self.keys.lock().await;
         let since = keys.fetched_at.map(|at| at.elapsed());
         let known = keys.find(id);
@@ -149,14 +149,14 @@ impl Provider {
             keys.set.clear();
             // Set even if the fetch fails, so callers cannot trigger unlimited fetches.
             keys.fetched_at = Some(Instant::now());
-            keys.set = self.fetch(client).await?;
+            keys.set = self.fetch_keys(client).await?;
         }
         Ok(keys.find(id).ok_or(TokenError::UnknownKey)?)
     }
 
-    async fn fetch(&self, client: &Client) -> Result<Vec<Jwk>, OidcError> {
+    async fn fetch_keys(&self, client: &DownloadClient) -> Result<Vec<Jwk>, OidcError> {
         #[derive(Deserialize)]
-        struct Discovery {
+        struct DiscoveryDocument {
             issuer: String,
             jwks_uri: String,
         }
@@ -164,7 +164,7 @@ impl Provider {
         let parse = |url: &str| Url::parse(url).or(Err(OidcError::InvalidDocument));
         let base = issuer.trim_end_matches('/');
         let url = parse(&format!("{base}/.well-known/openid-configuration"))?;
-        let discovery: Discovery = fetch_json(client, &url).await?;
+        let discovery: DiscoveryDocument = fetch_json(client, &url).await?;
         let keys = parse(&discovery.jwks_uri)?;
         let is_safe = keys.scheme() == "https" || url.scheme() == "http";
         if discovery.issuer != *issuer || !is_safe {
@@ -175,7 +175,7 @@ impl Provider {
     }
 }
 
-impl Keys {
+impl CachedKeySet {
     fn find(&self, id: Option<&str>) -> Option<Jwk> {
         let found = match (id, &self.set[..]) {
             (None, [only]) => Some(only),
@@ -186,7 +186,10 @@ impl Keys {
     }
 }
 
-async fn fetch_json<T: DeserializeOwned>(client: &Client, url: &Url) -> Result<T, OidcError> {
+async fn fetch_json<T: DeserializeOwned>(
+    client: &DownloadClient,
+    url: &Url,
+) -> Result<T, OidcError> {
     let text = client
         .small(url, DOCUMENT_LEN_MAX)
         .await?
@@ -196,14 +199,14 @@ async fn fetch_json<T: DeserializeOwned>(client: &Client, url: &Url) -> Result<T
 
 /// Whether a claim matches the glob `pattern`; for a list, whether any item does.
 fn claim_matches(claims: &Map<String, Value>, name: &str, pattern: &str) -> bool {
-    let fits = |value: &Value| match value {
+    let matches_pattern = |value: &Value| match value {
         Value::String(text) => glob(pattern.as_bytes(), text.as_bytes()),
         Value::Bool(_) | Value::Number(_) => glob(pattern.as_bytes(), value.to_string().as_bytes()),
         Value::Null | Value::Array(_) | Value::Object(_) => false,
     };
     match claims.get(name) {
-        Some(Value::Array(items)) => items.iter().any(fits),
-        value => value.is_some_and(fits),
+        Some(Value::Array(items)) => items.iter().any(matches_pattern),
+        value => value.is_some_and(matches_pattern),
     }
 }
 

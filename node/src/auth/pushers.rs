@@ -17,26 +17,26 @@ use serde::{Deserialize, Serialize};
 use crate::sys::clock::unix_now;
 
 /// The files that list the paths which each token subject has pushed. All methods block on the disk.
-pub(crate) struct Pushers {
+pub(crate) struct SubjectPushLog {
     /// The single file used by earlier versions. Shard names derive from it.
     pub(crate) file: PathBuf,
     /// Held while a file is appended to or rotated.
     writing: Mutex<()>,
     /// The last result sent to a peer, with its subject and cache, as peers fetch it in pages.
     /// Locked while serving a peer, because scanning the files is CPU-heavy.
-    pub(crate) last_reply: tokio::sync::Mutex<Option<(String, CacheName, Pushed)>>,
+    pub(crate) last_reply: tokio::sync::Mutex<Option<(String, CacheName, PushedPaths)>>,
 }
 
 /// The paths a subject pushed to a cache.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pushed {
+pub(crate) struct PushedPaths {
     pub(crate) paths: BTreeSet<StorePathHash>,
     /// Whether older entries may have been lost to rotation.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Push {
+struct PushLogLine {
     /// In seconds since 1970.
     at: u64,
     /// Subject of the token.
@@ -45,9 +45,9 @@ struct Push {
     path: StorePath,
 }
 
-impl Pushers {
-    pub(crate) fn new(file: PathBuf) -> Pushers {
-        Pushers {
+impl SubjectPushLog {
+    pub(crate) fn new(file: PathBuf) -> SubjectPushLog {
+        SubjectPushLog {
             file,
             writing: Mutex::default(),
             last_reply: tokio::sync::Mutex::default(),
@@ -55,9 +55,9 @@ impl Pushers {
     }
 
     /// Records that `subject` pushed these paths. A system crash may lose the last lines.
-    pub(crate) fn note(
+    pub(crate) fn record(
         &self,
-        by: &str,
+        subject: &str,
         cache: &CacheName,
         paths: Vec<StorePath>,
     ) -> io::Result<()> {
@@ -65,9 +65,9 @@ impl Pushers {
         // The leading newline ends a partial line that a crash or a full disk may have left.
         let mut lines = vec![b'\n'];
         for path in paths {
-            let push = Push {
+            let push = PushLogLine {
                 at,
-                by: by.to_owned(),
+                by: subject.to_owned(),
                 cache: cache.clone(),
                 path,
             };
@@ -75,7 +75,7 @@ impl Pushers {
             lines.push(b'\n');
         }
         let _writing = self.writing.lock();
-        let path = self.file_of(by);
+        let path = self.shard_file(subject);
         let open = || File::options().create(true).append(true).open(&path);
         let mut file = open()?;
         if file.metadata()?.len() > LEN_MAX {
@@ -89,9 +89,9 @@ impl Pushers {
         file.write_all(&lines)
     }
 
-    pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> io::Result<Pushed> {
-        let mut pushed = Pushed::default();
-        let own = self.file_of(by);
+    pub(crate) fn pushed_by(&self, subject: &str, cache: &CacheName) -> io::Result<PushedPaths> {
+        let mut pushed = PushedPaths::default();
+        let own = self.shard_file(subject);
         let old = self.file.clone();
         // Newer file first: if it is rotated meanwhile, it is read again, with the cut marker.
         for file in [own.clone(), earlier(&own), old.clone(), earlier(&old)] {
@@ -101,9 +101,9 @@ impl Pushers {
             };
             for line in BufReader::new(file).split(b'\n') {
                 let line = line?;
-                pushed.is_cut |= line == CUT.as_bytes();
-                if let Ok(push) = serde_json::from_slice::<Push>(&line)
-                    && push.by == by
+                pushed.is_truncated |= line == CUT.as_bytes();
+                if let Ok(push) = serde_json::from_slice::<PushLogLine>(&line)
+                    && push.by == subject
                     && push.cache == *cache
                 {
                     pushed.paths.insert(*push.path.hash());
@@ -113,8 +113,8 @@ impl Pushers {
         Ok(pushed)
     }
 
-    fn file_of(&self, by: &str) -> PathBuf {
-        let number = blake3::hash(by.as_bytes()).as_bytes()[0] % FILES;
+    fn shard_file(&self, subject: &str) -> PathBuf {
+        let number = blake3::hash(subject.as_bytes()).as_bytes()[0] % FILES;
         self.file.with_extension(format!("{number}.jsonl"))
     }
 }
@@ -138,16 +138,24 @@ mod tests {
         StorePath::new(StorePathHash::from_bytes([number; 20]), "x").unwrap()
     }
 
-    fn empty() -> (tempfile::TempDir, Pushers, CacheName) {
+    fn empty() -> (tempfile::TempDir, SubjectPushLog, CacheName) {
         let dir = tempfile::tempdir().unwrap();
-        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
+        let pushers = SubjectPushLog::new(dir.path().join("pushers.jsonl"));
         (dir, pushers, "main".parse().unwrap())
     }
 
     #[track_caller]
-    fn check(pushers: &Pushers, (by, cache): (&str, &CacheName), numbers: &[u8], is_cut: bool) {
+    fn check(
+        pushers: &SubjectPushLog,
+        (by, cache): (&str, &CacheName),
+        numbers: &[u8],
+        is_truncated: bool,
+    ) {
         let paths = numbers.iter().map(|number| *path(*number).hash()).collect();
-        let wanted = Pushed { paths, is_cut };
+        let wanted = PushedPaths {
+            paths,
+            is_truncated,
+        };
         assert_eq!(pushers.pushed_by(by, cache).unwrap(), wanted, "{by:?}");
     }
 
@@ -157,9 +165,9 @@ mod tests {
         let other = "other".parse().unwrap();
         let odd = "a\n\"by\":\"ci\"\u{0}\n\"cut\"\n";
         check(&pushers, ("ci", &main), &[], false);
-        pushers.note("ci", &main, vec![path(1), path(2)]).unwrap();
-        pushers.note(odd, &main, vec![path(3)]).unwrap();
-        pushers.note("ci", &other, vec![path(4)]).unwrap();
+        pushers.record("ci", &main, vec![path(1), path(2)]).unwrap();
+        pushers.record(odd, &main, vec![path(3)]).unwrap();
+        pushers.record("ci", &other, vec![path(4)]).unwrap();
         check(&pushers, ("ci", &main), &[1, 2], false);
         check(&pushers, ("ci", &other), &[4], false);
         check(&pushers, (odd, &main), &[3], false);
@@ -175,7 +183,7 @@ mod tests {
             let line = format!(r#"{{"at":1700000000,"by":"ci","cache":"main","path":"{path}"}}"#);
             fs::write(dir.path().join(name), line + "\n").unwrap();
         }
-        pushers.note("ci", &main, vec![path(3)]).unwrap();
+        pushers.record("ci", &main, vec![path(3)]).unwrap();
         check(&pushers, ("ci", &main), &[1, 2, 3], false);
     }
 
@@ -183,18 +191,18 @@ mod tests {
     #[test]
     fn rotation_is_reported_and_spares_other_shards() {
         let (_dir, pushers, main) = empty();
-        let file = pushers.file_of("ci");
+        let file = pushers.shard_file("ci");
         let mut names = (0..).map(|number: u32| number.to_string());
-        let other = names.find(|by| pushers.file_of(by) != file).unwrap();
-        pushers.note(&other, &main, vec![path(9)]).unwrap();
-        for (number, known, is_cut) in [
+        let other = names.find(|by| pushers.shard_file(by) != file).unwrap();
+        pushers.record(&other, &main, vec![path(9)]).unwrap();
+        for (number, known, is_truncated) in [
             (1, &[1][..], false),
             (2, &[1, 2], false),
             (3, &[2, 3], true),
             (4, &[3, 4], true),
         ] {
-            pushers.note("ci", &main, vec![path(number)]).unwrap();
-            check(&pushers, ("ci", &main), known, is_cut);
+            pushers.record("ci", &main, vec![path(number)]).unwrap();
+            check(&pushers, ("ci", &main), known, is_truncated);
             let file = File::options().append(true).open(&file).unwrap();
             file.set_len(LEN_MAX + 1).unwrap();
         }
@@ -205,11 +213,11 @@ mod tests {
     #[test]
     fn a_torn_line_does_not_affect_others() {
         let (_dir, pushers, main) = empty();
-        pushers.note("ci", &main, vec![path(1), path(2)]).unwrap();
-        let file = File::options().append(true).open(pushers.file_of("ci"));
+        pushers.record("ci", &main, vec![path(1), path(2)]).unwrap();
+        let file = File::options().append(true).open(pushers.shard_file("ci"));
         let file = file.unwrap();
         file.set_len(file.metadata().unwrap().len() - 10).unwrap();
-        pushers.note("ci", &main, vec![path(3)]).unwrap();
+        pushers.record("ci", &main, vec![path(3)]).unwrap();
         check(&pushers, ("ci", &main), &[1, 3], false);
     }
 }

@@ -50,7 +50,7 @@ impl Debug for TokenText {
 
 /// A token whose signature and times were verified. It may still be revoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Token {
+pub(crate) struct AuthToken {
     pub(crate) id: TokenId,
     pub(crate) text: TokenText,
     pub(crate) subject: Option<String>,
@@ -59,21 +59,21 @@ pub(crate) struct Token {
     /// Seconds since 1970; never, if absent.
     pub(crate) expires_at: Option<u64>,
     pub(crate) caches: CacheRights,
-    pub(crate) issuer: Issuer,
-    pub(crate) parent: Option<Parent>,
+    pub(crate) issuer: TokenIssuer,
+    pub(crate) parent: Option<ParentToken>,
 }
 
 /// The token that another one was derived from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Parent {
+pub(crate) struct ParentToken {
     pub(crate) id: TokenId,
-    pub(crate) issuer: Issuer,
+    pub(crate) issuer: TokenIssuer,
 }
 
 /// The key that has signed a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Issuer {
+pub(crate) enum TokenIssuer {
     /// A configured key, by a hash of its text.
     Configured(u32),
     /// A node whose membership has not been checked yet.
@@ -90,19 +90,19 @@ struct TokenClaims {
     #[serde(rename = "https://jwt.attic.rs/v1")]
     attic: Option<AtticClaim>,
     #[serde(rename = "attic-node/derived")]
-    derived: Option<DerivedClaim>,
+    derived: Option<ParentClaim>,
 }
 
 /// The claim that marks a token as derived: its parent, and its own rights.
 #[derive(Serialize, Deserialize)]
-struct DerivedClaim {
-    parent: Parent,
+struct ParentClaim {
+    parent: ParentToken,
     caches: CacheRights,
 }
 
 /// Claims of a derived token. None is random, so deriving twice gives the same token.
 #[derive(Serialize)]
-struct DerivedClaims<'a> {
+struct DerivedTokenClaims<'a> {
     iss: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     sub: Option<&'a str>,
@@ -113,7 +113,7 @@ struct DerivedClaims<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     jti: Option<String>,
     #[serde(rename = "attic-node/derived")]
-    derived: DerivedClaim,
+    derived: ParentClaim,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -137,7 +137,7 @@ struct IssuedClaims<'a> {
 /// The configured keys and their validation rules.
 #[derive(Clone, Default)]
 pub(crate) struct TokenKeys {
-    keys: Vec<(Issuer, DecodingKey, Validation)>,
+    keys: Vec<(TokenIssuer, DecodingKey, Validation)>,
 }
 
 impl TokenKeys {
@@ -148,21 +148,22 @@ impl TokenKeys {
         text: &str,
         issuer: Option<&str>,
         audiences: &[String],
-    ) -> Result<(), KeyError> {
+    ) -> Result<(), TokenKeyError> {
         let key = read_key(text)?;
         let validation = validation(&key, issuer, audiences);
         let hash = blake3::derive_key("attic-node token key 1", text.trim().as_bytes());
         let tag = u32::from_le_bytes(*hash.first_chunk().expect("4 of 32 bytes"));
-        self.keys.push((Issuer::Configured(tag), key, validation));
+        self.keys
+            .push((TokenIssuer::Configured(tag), key, validation));
         Ok(())
     }
 
     /// Verifies that a token is signed by one of these keys or by a node, and is currently valid.
-    pub(crate) fn verify(&self, text: &str) -> Result<Token, TokenError> {
+    pub(crate) fn verify(&self, text: &str) -> Result<AuthToken, TokenError> {
         let header = decode_header(text).map_err(|_| TokenError::Malformed)?;
         if header.alg == Algorithm::EdDSA {
             let token = verify_issued(text)?;
-            if !token.issuers().all(|issuer| self.knows(issuer)) {
+            if !token.issuers().all(|issuer| self.is_known_issuer(issuer)) {
                 return Err(TokenError::UnknownKey);
             }
             return Ok(token);
@@ -173,8 +174,8 @@ impl TokenKeys {
                 continue;
             }
             match decode::<TokenClaims>(text, key, validation) {
-                Ok(data) => return Ok(Token::new(text, data.claims, *issuer)),
-                Err(error) => match reason_of(error.kind()) {
+                Ok(data) => return Ok(AuthToken::new(text, data.claims, *issuer)),
+                Err(error) => match to_token_error(error.kind()) {
                     TokenError::UnknownKey => {}
                     // This key matched, so no other will.
                     other => reason = other,
@@ -184,13 +185,14 @@ impl TokenKeys {
         Err(reason)
     }
 
-    fn knows(&self, issuer: Issuer) -> bool {
-        matches!(issuer, Issuer::Node(_)) || self.keys.iter().any(|(known, ..)| *known == issuer)
+    fn is_known_issuer(&self, issuer: TokenIssuer) -> bool {
+        matches!(issuer, TokenIssuer::Node(_))
+            || self.keys.iter().any(|(known, ..)| *known == issuer)
     }
 }
 
-impl Token {
-    fn new(text: &str, claims: TokenClaims, issuer: Issuer) -> Token {
+impl AuthToken {
+    fn new(text: &str, claims: TokenClaims, issuer: TokenIssuer) -> AuthToken {
         // Fractional seconds are truncated.
         let seconds = |time: f64| time as u64;
         let (caches, parent) = match (claims.derived, claims.attic) {
@@ -198,7 +200,7 @@ impl Token {
             (None, Some(attic)) => (attic.caches, None),
             (None, None) => (CacheRights::default(), None),
         };
-        Token {
+        AuthToken {
             id: TokenId::of(text),
             text: text.into(),
             subject: claims.sub,
@@ -212,7 +214,7 @@ impl Token {
     }
 
     /// Returns the issuers of the token and of its parent. The token allows no more than each of them may.
-    pub(crate) fn issuers(&self) -> impl Iterator<Item = Issuer> + use<> {
+    pub(crate) fn issuers(&self) -> impl Iterator<Item = TokenIssuer> + use<> {
         [self.issuer]
             .into_iter()
             .chain(self.parent.map(|parent| parent.issuer))
@@ -226,7 +228,8 @@ impl Token {
     }
 
     pub(crate) fn is_issued_by(&self, node: NodeId) -> bool {
-        self.issuers().any(|issuer| issuer == Issuer::Node(node))
+        self.issuers()
+            .any(|issuer| issuer == TokenIssuer::Node(node))
     }
 }
 
@@ -237,7 +240,7 @@ pub(crate) fn issue(
     subject: &str,
     caches: &CacheRights,
     (issued_at, expires_at): (u64, u64),
-) -> Result<String, IssueError> {
+) -> Result<String, TokenSigningError> {
     let claims = IssuedClaims {
         iss: identity.node_id().to_string(),
         sub: subject,
@@ -252,21 +255,21 @@ pub(crate) fn issue(
 /// Issues a token that may only pull from the same caches as `token`. Each `serial` gives a different token.
 pub(crate) fn derive_pull_only(
     identity: &Identity,
-    token: &Token,
+    token: &AuthToken,
     serial: u8,
-) -> Result<String, IssueError> {
+) -> Result<String, TokenSigningError> {
     // A token derived from a derived token would outlive the revocation of the original.
     if token.parent.is_some() {
         return Ok(token.text.0.clone());
     }
-    let claims = DerivedClaims {
+    let claims = DerivedTokenClaims {
         iss: identity.node_id().to_string(),
         sub: token.subject.as_deref(),
         iat: token.issued_at,
         exp: token.expires_at.unwrap_or(NEVER),
         jti: (serial > 0).then(|| serial.to_string()),
-        derived: DerivedClaim {
-            parent: Parent {
+        derived: ParentClaim {
+            parent: ParentToken {
                 id: token.id,
                 issuer: token.issuer,
             },
@@ -276,69 +279,73 @@ pub(crate) fn derive_pull_only(
     sign(identity, &claims)
 }
 
-fn sign(identity: &Identity, claims: &impl Serialize) -> Result<String, IssueError> {
+fn sign(identity: &Identity, claims: &impl Serialize) -> Result<String, TokenSigningError> {
     let part = |json: &str| BASE64URL_NOPAD.encode(json.as_bytes());
     let claims = serde_json::to_string(claims).expect("plain data");
     let message = format!("{}.{}", part(HEADER), part(&claims));
     let signature = identity
         .keypair()
         .sign(message.as_bytes())
-        .map_err(|_| IssueError)?;
+        .map_err(|_| TokenSigningError)?;
     Ok(format!("{message}.{}", BASE64URL_NOPAD.encode(&signature)))
 }
 
 /// The error for a node key that cannot sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("this node's key cannot sign tokens")]
-pub(crate) struct IssueError;
+pub(crate) struct TokenSigningError;
 
 /// Verifies a token against the key of the node it names as issuer.
-fn verify_issued(text: &str) -> Result<Token, TokenError> {
-    let issuer = issuer_of(text)
+fn verify_issued(text: &str) -> Result<AuthToken, TokenError> {
+    let issuer = claimed_issuer(text)
         .and_then(|issuer| issuer.parse::<NodeId>().ok())
         .ok_or(TokenError::UnknownKey)?;
     let key = DecodingKey::from_ed_der(issuer.as_bytes());
     let mut validation = validation(&key, None, &[]);
     validation.set_required_spec_claims(&["exp"]);
-    let data =
-        decode::<TokenClaims>(text, &key, &validation).map_err(|error| reason_of(error.kind()))?;
-    Ok(Token::new(text, data.claims, Issuer::Node(issuer)))
+    let data = decode::<TokenClaims>(text, &key, &validation)
+        .map_err(|error| to_token_error(error.kind()))?;
+    Ok(AuthToken::new(text, data.claims, TokenIssuer::Node(issuer)))
 }
 
 /// The token's claimed issuer, unverified.
-pub(crate) fn issuer_of(text: &str) -> Option<String> {
+pub(crate) fn claimed_issuer(text: &str) -> Option<String> {
     #[derive(Deserialize)]
-    struct Named {
+    struct IssuerClaim {
         iss: String,
     }
     let payload = text.split('.').nth(1)?;
     let payload = BASE64URL_NOPAD.decode(payload.as_bytes()).ok()?;
-    let named: Named = serde_json::from_slice(&payload).ok()?;
-    Some(named.iss)
+    let claim: IssuerClaim = serde_json::from_slice(&payload).ok()?;
+    Some(claim.iss)
 }
 
 /// Parses a key in the format of attic's environment variables: an HS256 secret in base64, or a
 /// private or public RSA key as PEM or base64-encoded PEM.
 ///
 /// An RSA key is never used as an HMAC secret, whatever algorithm a token claims.
-fn read_key(text: &str) -> Result<DecodingKey, KeyError> {
+fn read_key(text: &str) -> Result<DecodingKey, TokenKeyError> {
     let text = text.trim();
     if text.starts_with(PEM) {
         return read_rsa(text.as_bytes());
     }
     let joined: Zeroizing<String> = Zeroizing::new(text.split_whitespace().collect());
-    let decoded = Zeroizing::new(BASE64.decode(joined.as_bytes()).or(Err(KeyError::Base64))?);
+    let decoded = Zeroizing::new(
+        BASE64
+            .decode(joined.as_bytes())
+            .or(Err(TokenKeyError::Base64))?,
+    );
     if decoded.trim_ascii_start().starts_with(PEM.as_bytes()) {
         return read_rsa(&decoded);
     }
     if decoded.len() < SECRET_LEN_MIN {
-        return Err(KeyError::Short);
+        return Err(TokenKeyError::Short);
     }
-    DecodingKey::from_secret(&decoded).map_err(|_| KeyError::Short)
+    DecodingKey::from_secret(&decoded).map_err(|_| TokenKeyError::Short)
 }
 
 /// The public half of an RSA key in PEM.
-fn read_rsa(pem: &[u8]) -> Result<DecodingKey, KeyError> {
+fn read_rsa(pem: &[u8]) -> Result<DecodingKey, TokenKeyError> {
     let key = if pem.windows(PRIVATE.len()).any(|part| part == PRIVATE) {
         EncodingKey::from_rsa_pem(pem)
             .and_then(|key| Jwk::from_encoding_key(&key, Algorithm::RS256))
@@ -346,7 +353,7 @@ fn read_rsa(pem: &[u8]) -> Result<DecodingKey, KeyError> {
     } else {
         DecodingKey::from_rsa_pem(pem)
     };
-    key.map_err(|_| KeyError::Rsa)
+    key.map_err(|_| TokenKeyError::Rsa)
 }
 
 fn validation(key: &DecodingKey, issuer: Option<&str>, audiences: &[String]) -> Validation {
@@ -355,7 +362,7 @@ fn validation(key: &DecodingKey, issuer: Option<&str>, audiences: &[String]) -> 
         AlgorithmFamily::Ed => Algorithm::EdDSA,
         _ => Algorithm::RS256,
     };
-    let mut validation = times_validated(algorithm);
+    let mut validation = time_validation(algorithm);
     validation.validate_aud = !audiences.is_empty();
     let mut required = Vec::new();
     if !audiences.is_empty() {
@@ -372,7 +379,7 @@ fn validation(key: &DecodingKey, issuer: Option<&str>, audiences: &[String]) -> 
 }
 
 /// Validates times, with leeway for clock skew on `nbf` but none on `exp`.
-pub(crate) fn times_validated(algorithm: Algorithm) -> Validation {
+pub(crate) fn time_validation(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.validate_nbf = true;
     // Cancels the leeway on expiry.
@@ -380,7 +387,7 @@ pub(crate) fn times_validated(algorithm: Algorithm) -> Validation {
     validation
 }
 
-pub(crate) fn reason_of(error: &ErrorKind) -> TokenError {
+pub(crate) fn to_token_error(error: &ErrorKind) -> TokenError {
     match error {
         ErrorKind::ExpiredSignature => TokenError::Expired,
         ErrorKind::ImmatureSignature => TokenError::NotYetValid,
@@ -411,7 +418,7 @@ pub(crate) enum TokenError {
 
 /// Why a token key file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(crate) enum KeyError {
+pub(crate) enum TokenKeyError {
     /// Neither PEM nor base64.
     #[error("neither PEM nor base64")]
     Base64,

@@ -15,22 +15,22 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::api::token::{TokenId, TokenRevoke, TokenView};
-use crate::auth::token::Token;
-use crate::sys::file::{FileError, Secrecy, read_list, replace_file};
+use crate::auth::token::AuthToken;
+use crate::sys::file::{FileError, FileMode, read_list, replace_file};
 
 /// The list of issued and revoked tokens, in memory and in one file. Writes block on the disk; reads do not.
 pub(crate) struct TokenStore {
     file: PathBuf,
     /// Why the file could not be parsed. If set, the revocations are unknown.
     damage: Option<String>,
-    contents: RwLock<Arc<Contents>>,
+    contents: RwLock<Arc<TokenStoreContents>>,
     /// Held while writing the file and replacing `contents`.
     writer: Mutex<()>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Contents {
+struct TokenStoreContents {
     /// In the order in which they were issued.
     issued: Vec<TokenView>,
     /// Revocation times, in seconds since 1970.
@@ -43,7 +43,7 @@ impl TokenStore {
     pub(crate) fn open(file: PathBuf) -> Result<TokenStore, TokenStoreError> {
         let read = match read_list(&file) {
             Ok(text) => serde_json::from_str(&text).map_err(|error| error.to_string()),
-            Err(error) if error.is_not_found() => Ok(Contents::default()),
+            Err(error) if error.is_not_found() => Ok(TokenStoreContents::default()),
             Err(error) if error.is_damage() => Err(error.to_string()),
             Err(error) => return Err(error.into()),
         };
@@ -64,7 +64,7 @@ impl TokenStore {
     ///
     /// **Errors**: the store cannot be written, or is full; then the token must not be handed out.
     pub(crate) fn issue(&self, token: TokenView, now: u64) -> Result<(), TokenStoreError> {
-        self.change(|contents| {
+        self.update(|contents| {
             contents.issued.retain(|issued| issued.expires_at > now);
             if contents.issued.len() >= ISSUED_MAX {
                 return Err(TokenStoreError::Full(ISSUED_MAX));
@@ -78,7 +78,7 @@ impl TokenStore {
     ///
     /// **Errors**: the store cannot be written, or is full; nothing is revoked then.
     pub(crate) fn revoke(&self, target: &TokenRevoke, now: u64) -> Result<(), TokenStoreError> {
-        self.change(|contents| {
+        self.update(|contents| {
             if contents.revoked.len() >= REVOKED_MAX {
                 return Err(TokenStoreError::Full(REVOKED_MAX));
             }
@@ -92,12 +92,12 @@ impl TokenStore {
     }
 
     /// Whether a token was revoked here, or may have been.
-    pub(crate) fn has_revoked(&self, token: &Token) -> bool {
+    pub(crate) fn has_revoked(&self, token: &AuthToken) -> bool {
         let contents = self.contents();
-        let since = |id| contents.revoked.get(&id).copied();
+        let revoked_at = |id| contents.revoked.get(&id).copied();
         self.damage.is_some()
             || revocation_ids(token)
-                .any(|id| since(id).is_some_and(|at| revocation_covers(token, id, at)))
+                .any(|id| revoked_at(id).is_some_and(|at| revocation_covers(token, id, at)))
     }
 
     /// When a subject was revoked here last.
@@ -121,41 +121,41 @@ impl TokenStore {
     }
 
     /// All local revocations.
-    pub(crate) fn revoked(&self) -> Vec<(TokenId, u64)> {
+    pub(crate) fn revocations(&self) -> Vec<(TokenId, u64)> {
         self.contents().revoked.clone().into_iter().collect()
     }
 
-    fn change(
+    fn update(
         &self,
-        change: impl FnOnce(&mut Contents) -> Result<(), TokenStoreError>,
+        change: impl FnOnce(&mut TokenStoreContents) -> Result<(), TokenStoreError>,
     ) -> Result<(), TokenStoreError> {
         if let Some(damage) = &self.damage {
             return Err(TokenStoreError::Damaged(self.file.clone(), damage.clone()));
         }
         let _writing = self.writer.lock();
-        let mut changed = Contents::clone(&self.contents());
+        let mut changed = TokenStoreContents::clone(&self.contents());
         change(&mut changed)?;
         let text = serde_json::to_string_pretty(&changed).expect("plain data") + "\n";
-        replace_file(&self.file, &text, Secrecy::Secret)?;
+        replace_file(&self.file, &text, FileMode::Secret)?;
         *self.contents.write() = Arc::new(changed);
         Ok(())
     }
 
     /// The current snapshot. Never waits for a writer.
-    fn contents(&self) -> Arc<Contents> {
+    fn contents(&self) -> Arc<TokenStoreContents> {
         Arc::clone(&self.contents.read())
     }
 }
 
 /// The ids under which `token` can be revoked: its own, its parent's and its subject's.
-pub(crate) fn revocation_ids(token: &Token) -> impl Iterator<Item = TokenId> {
+pub(crate) fn revocation_ids(token: &AuthToken) -> impl Iterator<Item = TokenId> {
     let subject = token.subject.as_deref().map(subject_id);
     token.ids().chain(subject)
 }
 
 /// Whether revoking `id` at time `at` covers `token`. Revoking a subject does not cover tokens
 /// issued later.
-pub(crate) fn revocation_covers(token: &Token, id: TokenId, at: u64) -> bool {
+pub(crate) fn revocation_covers(token: &AuthToken, id: TokenId, at: u64) -> bool {
     token.ids().any(|own| own == id) || token.issued_at.is_none_or(|issued_at| issued_at <= at)
 }
 
@@ -196,17 +196,17 @@ mod tests {
 
     use super::*;
     use crate::api::rights::CacheRights;
-    use crate::auth::token::Issuer;
+    use crate::auth::token::TokenIssuer;
 
-    fn token(text: &str, subject: &str, issued_at: u64) -> Token {
-        Token {
+    fn token(text: &str, subject: &str, issued_at: u64) -> AuthToken {
+        AuthToken {
             id: TokenId::of(text),
             text: text.into(),
             subject: Some(subject.to_owned()),
             issued_at: Some(issued_at),
             expires_at: Some(1000),
             caches: CacheRights::default(),
-            issuer: Issuer::Configured(0),
+            issuer: TokenIssuer::Configured(0),
             parent: None,
         }
     }
@@ -228,7 +228,7 @@ mod tests {
         assert!(store.has_revoked(&second));
         assert!(!store.has_revoked(&token("c", "ci", 11)));
         assert!(!store.has_revoked(&token("d", "other", 5)));
-        let undated = Token {
+        let undated = AuthToken {
             issued_at: None,
             ..token("e", "ci", 0)
         };
@@ -243,7 +243,7 @@ mod tests {
         let reader = Arc::clone(&store);
         let (sender, receiver) = mpsc::channel();
         let mut answer = None;
-        let change = store.change(|_| {
+        let change = store.update(|_| {
             thread::spawn(move || sender.send(reader.has_revoked(&token("a", "ci", 5))));
             answer = receiver.recv_timeout(Duration::from_secs(10)).ok();
             Ok(())
@@ -276,7 +276,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || TokenStore::open(dir.path().join("tokens.json")).unwrap();
         let revoked = (0..10_000).map(|number| (TokenId::of(&number.to_string()), 10));
-        let written = open().change(|contents| {
+        let written = open().update(|contents| {
             contents.revoked.extend(revoked);
             Ok(())
         });

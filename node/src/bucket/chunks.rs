@@ -20,12 +20,12 @@ use tokio::task::JoinSet;
 
 use crate::bucket::runs::{ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
-use crate::exchange::link::Caller;
+use crate::exchange::link::ReplyRecipient;
 use crate::exchange::link::{
-    Call, Listener, MEMORY_UNIT, ReceivedFrame, Request, ResponseBody, matches_entry,
+    DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyBody, ReplySender, matches_entry,
 };
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
-use crate::sys::recent::{Recent, recent};
 use crate::sys::task::{joined, spawn};
 
 /// The bucket's pseudo node id. No node has this key.
@@ -38,7 +38,7 @@ pub(crate) struct BucketChunks {
     memory: Arc<Semaphore>,
     /// Limits chunk requests in flight.
     reads: Semaphore,
-    located: Mutex<Recent<NarObject, Arc<LocatedNar>>>,
+    located: Mutex<ExpiringMap<NarObject, Arc<LocatedNar>>>,
 }
 
 /// A NAR with the locations of its chunks.
@@ -57,23 +57,27 @@ impl BucketChunks {
             shared,
             memory,
             reads: Semaphore::new(READS_MAX),
-            located: Mutex::new(recent(Duration::MAX, LOCATED_MAX)),
+            located: Mutex::new(expiring_map(Duration::MAX, LOCATED_MAX)),
         }
     }
 
     /// Starts a request. Its responses go to `listener`.
-    pub(crate) fn send(self: &Arc<Self>, request: Request, listener: &Listener) -> Call {
+    pub(crate) fn send(
+        self: &Arc<Self>,
+        request: DataRequest,
+        listener: &ReplySender,
+    ) -> PendingCall {
         let source = Arc::clone(self);
-        let caller = Caller::new(BUCKET, listener);
+        let caller = ReplyRecipient::new(BUCKET, listener);
         let call = caller.call;
         let task = spawn(async move {
             if let Err(error) = source.respond(request, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
                 source.shared.refresh_due.notify_one();
-                caller.send(ResponseBody::Busy(RETRY_AFTER)).await;
+                caller.send(ReplyBody::Busy(RETRY_AFTER)).await;
             }
         });
-        Call::of_task(call, task.abort_handle())
+        PendingCall::from_task(call, task.abort_handle())
     }
 
     /// Describes which parts of a NAR the bucket has. Returns `None` if the manifest is missing or cannot be read.
@@ -93,7 +97,7 @@ impl BucketChunks {
         object: NarObject,
         chunks: Range<u32>,
     ) -> Vec<Bytes> {
-        let request = Request::Chunks {
+        let request = DataRequest::Chunks {
             object,
             ranges: vec![ChunkRange {
                 first: chunks.start,
@@ -108,28 +112,32 @@ impl BucketChunks {
         drop(listener);
         let mut frames = BTreeMap::new();
         while let Some(response) = responses.recv().await {
-            if let ResponseBody::Chunk { chunk, bytes } = response.body {
+            if let ReplyBody::Chunk { chunk, bytes } = response.body {
                 frames.insert(chunk, bytes.bytes.clone());
             }
         }
         chunks.map_while(|chunk| frames.remove(&chunk)).collect()
     }
 
-    async fn respond(self: &Arc<Self>, request: Request, caller: &Caller) -> Result<(), ReadError> {
-        let (Request::Have(object)
-        | Request::Manifest(object)
-        | Request::Whole(object)
-        | Request::Chunks { object, .. }) = request;
+    async fn respond(
+        self: &Arc<Self>,
+        request: DataRequest,
+        caller: &ReplyRecipient,
+    ) -> Result<(), ReadError> {
+        let (DataRequest::Have(object)
+        | DataRequest::Manifest(object)
+        | DataRequest::SmallNar(object)
+        | DataRequest::Chunks { object, .. }) = request;
         let body = match (request, self.locate(object).await?) {
-            (Request::Have(_), None) => ResponseBody::Have(Have::Nothing),
-            (_, None) | (Request::Whole(_), _) => ResponseBody::NotFound(None),
-            (Request::Have(_), Some(located)) => ResponseBody::Have(located.have.clone()),
-            (Request::Manifest(_), Some(located)) => ResponseBody::Manifest {
+            (DataRequest::Have(_), None) => ReplyBody::Have(Have::Nothing),
+            (_, None) | (DataRequest::SmallNar(_), _) => ReplyBody::NotFound(None),
+            (DataRequest::Have(_), Some(located)) => ReplyBody::Have(located.have.clone()),
+            (DataRequest::Manifest(_), Some(located)) => ReplyBody::Manifest {
                 offset: 0,
                 total: located.encoded.len() as u32,
                 bytes: located.encoded.clone(),
             },
-            (Request::Chunks { ranges, .. }, Some(located)) => {
+            (DataRequest::Chunks { ranges, .. }, Some(located)) => {
                 return self.send_chunks(located, &ranges, caller).await;
             }
         };
@@ -141,7 +149,7 @@ impl BucketChunks {
         self: &Arc<Self>,
         located: Arc<LocatedNar>,
         ranges: &[ChunkRange],
-        caller: &Caller,
+        caller: &ReplyRecipient,
     ) -> Result<(), ReadError> {
         let requested = ranges
             .iter()
@@ -150,7 +158,7 @@ impl BucketChunks {
         for chunk in requested {
             match located.locations.get(chunk as usize) {
                 Some(Some(location)) => found.push((chunk, *location)),
-                Some(None) | None => caller.send(ResponseBody::NotFound(Some(chunk))).await,
+                Some(None) | None => caller.send(ReplyBody::NotFound(Some(chunk))).await,
             }
         }
         let mut reading = JoinSet::new();
@@ -171,7 +179,7 @@ impl BucketChunks {
         &self,
         run: ReadRun<u32>,
         located: &LocatedNar,
-        caller: &Caller,
+        caller: &ReplyRecipient,
     ) -> Result<(), ReadError> {
         let Ok(_read) = self.reads.acquire().await else {
             return Ok(());
@@ -195,16 +203,16 @@ impl BucketChunks {
             let Some(memory) = memory.split(units.min(memory.num_permits())) else {
                 return Ok(());
             };
-            let bytes = ReceivedFrame::of_bucket(frame, memory);
-            caller.send(ResponseBody::Chunk { chunk, bytes }).await;
+            let bytes = ReceivedFrame::from_bucket(frame, memory);
+            caller.send(ReplyBody::Chunk { chunk, bytes }).await;
         }
         if !missing.is_empty() {
-            self.located.lock().forget(&located.object);
+            self.located.lock().remove(&located.object);
             // The bucket may have other copies of the missing chunks.
             self.locate(located.object).await?;
         }
         for chunk in missing {
-            caller.send(ResponseBody::NotFound(Some(chunk))).await;
+            caller.send(ReplyBody::NotFound(Some(chunk))).await;
         }
         Ok(())
     }

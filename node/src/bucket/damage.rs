@@ -2,14 +2,14 @@
 //!
 //! A keeper publishes confirmed damage as a *mark*: an empty object in the bucket that is named after the pack.
 
-use crate::sys::recent::recent;
+use crate::sys::expiring_map::expiring_map;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use attic_store::PackId;
 
-use crate::sys::recent::Recent;
+use crate::sys::expiring_map::ExpiringMap;
 
 /// Known and suspected damage in a bucket.
 pub(crate) struct PackDamage {
@@ -24,7 +24,7 @@ pub(crate) struct PackDamage {
     /// Packs in which a bad copy of a chunk or manifest is being avoided, and since when.
     pub(super) avoided_since: BTreeMap<PackId, Instant>,
     /// Recently verified packs.
-    pub(super) verified: Recent<PackId, ()>,
+    pub(super) verified: ExpiringMap<PackId, ()>,
 }
 
 impl PackDamage {
@@ -35,7 +35,7 @@ impl PackDamage {
             marked: BTreeSet::new(),
             suspects: BTreeMap::new(),
             avoided_since: BTreeMap::new(),
-            verified: recent(VERIFIED_TTL, VERIFIED_MAX),
+            verified: expiring_map(VERIFIED_TTL, VERIFIED_MAX),
         }
     }
 

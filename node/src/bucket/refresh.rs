@@ -18,7 +18,7 @@ use futures::StreamExt;
 use crate::bucket::clock::unix_time;
 use crate::bucket::journals::{entry_number, find_journal_end, list_entries_after};
 use crate::bucket::{ReadError, SharedBucket, at_once, read_journal_entry, warn_unwritten};
-use crate::sys::file::{Secrecy, read_list, replace_file};
+use crate::sys::file::{FileMode, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The log segments in consecutive entries of a journal.
@@ -134,7 +134,8 @@ impl SharedBucket {
     }
 
     fn save_journal_ends(&self, text: &str) {
-        if let Err(error) = replace_file(&self.dir.join(JOURNAL_ENDS_FILE), text, Secrecy::Public) {
+        if let Err(error) = replace_file(&self.dir.join(JOURNAL_ENDS_FILE), text, FileMode::Public)
+        {
             tracing::warn!(
                 cause = chain(&error),
                 "cannot save the ends of the journals"

@@ -108,7 +108,7 @@ impl SharedBucket {
             if Instant::now() > until && !self.unreported_packs().is_empty() {
                 break;
             }
-            sleep(CpuShare::Awaited.rest(began.elapsed())).await;
+            sleep(CpuShare::Awaited.pause_after(began.elapsed())).await;
         }
         outcome
     }

@@ -26,18 +26,18 @@ use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The claimed builds. `BuildAdvisor` adds and renews them, and [`BuildWatcher`] ends them.
-pub(crate) struct OwnBuilds {
+pub(crate) struct ClaimedBuilds {
     local: Arc<Local>,
     context: ClusterContext,
     exchange: Arc<BuildClaimExchange>,
-    builds: Mutex<BTreeMap<BuildId, OwnBuild>>,
+    builds: Mutex<BTreeMap<BuildId, ClaimedBuild>>,
     /// Wakes the watcher when a build has ended, or the first one has begun.
     changed: Notify,
 }
 
 /// One build of this machine's Nix, and the cache through which members will get its outputs.
 #[derive(Clone)]
-struct OwnBuild {
+struct ClaimedBuild {
     outputs: Vec<StorePath>,
     cache: Arc<Cache>,
     /// Whether its outputs are pushed to the cache, instead of offered from the Nix store.
@@ -60,7 +60,7 @@ pub(super) fn build_id(outputs: &[StorePath]) -> Option<BuildId> {
 
 /// A worker that ends the claims of builds that are over. It also checks builds that are no longer reported,
 /// because Nix kills its hook after the last build, whose end is therefore never reported.
-pub(crate) struct BuildWatcher(pub(crate) Arc<OwnBuilds>);
+pub(crate) struct BuildWatcher(pub(crate) Arc<ClaimedBuilds>);
 
 impl Worker for BuildWatcher {
     type Error = Infallible;
@@ -70,21 +70,21 @@ impl Worker for BuildWatcher {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let mut quiet = self.0.builds.lock().clone();
-        for (build, own) in &quiet {
+        let mut silent_builds = self.0.builds.lock().clone();
+        for (build, own) in &silent_builds {
             // This check takes longer than Nix may wait for its hook, and no member waits for a tiny build.
-            if own.is_withheld.is_none() && own.time_now() >= BUILD_TIME_MIN {
+            if own.is_withheld.is_none() && own.elapsed() >= BUILD_TIME_MIN {
                 let builds = Arc::clone(&self.0);
                 let build = *build;
-                blocking(move || builds.judge(build)).await;
+                blocking(move || builds.release_if_withheld(build)).await;
             }
         }
-        quiet.retain(|_, own| {
-            own.has_ended || own.renewed.elapsed() >= QUIET || !self.0.can_be_signed(&own.cache)
+        silent_builds.retain(|_, own| {
+            own.has_ended || own.renewed.elapsed() >= QUIET || !self.0.is_signable(&own.cache)
         });
-        for (build, own) in quiet {
+        for (build, own) in silent_builds {
             let builds = Arc::clone(&self.0);
-            blocking(move || builds.settle(build, &own)).await;
+            blocking(move || builds.finish_or_release(build, &own)).await;
         }
         let is_idle = self.0.builds.lock().is_empty();
         Ok(if is_idle { UNTIL_WOKEN } else { QUIET / 2 })
@@ -95,13 +95,13 @@ impl Worker for BuildWatcher {
     }
 }
 
-impl OwnBuilds {
+impl ClaimedBuilds {
     pub(super) fn new(
         local: Arc<Local>,
         context: ClusterContext,
         exchange: Arc<BuildClaimExchange>,
-    ) -> OwnBuilds {
-        OwnBuilds {
+    ) -> ClaimedBuilds {
+        ClaimedBuilds {
             local,
             context,
             exchange,
@@ -138,14 +138,14 @@ impl OwnBuilds {
             return None;
         }
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
-        if !self.can_be_signed(&cache) {
+        if !self.is_signable(&cache) {
             return None;
         }
         let id = cache.settings.shared_as?;
-        let knowledge = self.local.privacy.now();
+        let privacy = self.local.privacy.now();
         if outputs
             .iter()
-            .any(|path| knowledge.audience_of_hash(id, path.hash()).excludes(id))
+            .any(|path| privacy.audience_of_hash(id, path.hash()).excludes(id))
         {
             return None;
         }
@@ -154,7 +154,7 @@ impl OwnBuilds {
         if builds.is_empty() {
             self.changed.notify_one();
         }
-        let own = OwnBuild {
+        let own = ClaimedBuild {
             outputs: outputs.to_vec(),
             renewed: Instant::now(),
             has_ended: false,
@@ -169,7 +169,7 @@ impl OwnBuilds {
         Some((build, id))
     }
 
-    fn can_be_signed(&self, cache: &Cache) -> bool {
+    fn is_signable(&self, cache: &Cache) -> bool {
         let has_signer = |id| self.context.is_keyless_writer(id) && self.context.has_signer(id);
         cache.secret.is_some() || cache.settings.shared_as.is_some_and(has_signer)
     }
@@ -210,7 +210,7 @@ impl OwnBuilds {
         let Some(own) = builds.get_mut(&build).filter(|own| !own.has_ended) else {
             return;
         };
-        own.time = own.time_now();
+        own.time = own.elapsed();
         own.renewed = Instant::now();
         own.has_ended = true;
         if own.time < BUILD_TIME_MIN {
@@ -222,26 +222,26 @@ impl OwnBuilds {
     }
 
     pub(super) fn views(&self) -> Vec<BuildView> {
-        let view = |own: &OwnBuild| BuildView {
+        let view = |own: &ClaimedBuild| BuildView {
             path: main_output(&own.outputs).cloned(),
             member: None,
-            seconds: own.time_now().as_secs(),
+            seconds: own.elapsed().as_secs(),
             is_awaited: false,
         };
         self.builds
             .lock()
             .values()
-            .filter(|own| own.may_run() && own.is_withheld != Some(true))
+            .filter(|own| own.may_be_running() && own.is_withheld != Some(true))
             .map(view)
             .collect()
     }
 
     /// Releases the claim of a build whose outputs will be held back or left out. Blocks on the disk.
-    fn judge(&self, build: BuildId) {
+    fn release_if_withheld(&self, build: BuildId) {
         let Some(own) = self.builds.lock().get(&build).cloned() else {
             return;
         };
-        let is_withheld = self.will_be_withheld(&own);
+        let is_withheld = self.is_going_to_be_withheld(&own);
         if let Some(own) = self.builds.lock().get_mut(&build) {
             own.is_withheld = Some(is_withheld);
         }
@@ -250,7 +250,7 @@ impl OwnBuilds {
         }
     }
 
-    fn will_be_withheld(&self, own: &OwnBuild) -> bool {
+    fn is_going_to_be_withheld(&self, own: &ClaimedBuild) -> bool {
         let store = &self.local.nix_store;
         let Some(output) = main_output(&own.outputs) else {
             return false;
@@ -260,14 +260,14 @@ impl OwnBuilds {
         } else {
             DeliveryRoute::SharedStore
         };
-        let verdict = store.decide_unbuilt(&own.cache, output, outlet);
-        verdict.is_some_and(|verdict| verdict != PushAction::Send)
+        let decision = store.decide_unbuilt(&own.cache, output, outlet);
+        decision.is_some_and(|decision| decision != PushAction::Send)
     }
 
     /// Finishes a claim if members can fetch the outputs, and releases it if they never will. Blocks on the disk.
-    fn settle(&self, build: BuildId, own: &OwnBuild) {
+    fn finish_or_release(&self, build: BuildId, own: &ClaimedBuild) {
         let local = &self.local;
-        let quiet = own.renewed.elapsed();
+        let silence = own.renewed.elapsed();
         let is_offered = |path: &StorePath| {
             if own.is_pushed {
                 self.is_cached(own, path)
@@ -279,7 +279,7 @@ impl OwnBuilds {
             }
         };
         let is_built = own.outputs.iter().all(is_offered);
-        let may_run = own.may_run();
+        let may_be_running = own.may_be_running();
         // A path leaves the queue after it has entered the cache.
         let is_on_its_way = || {
             may_push_any(&local.data.queue(), &own.outputs) || own.outputs.iter().all(is_offered)
@@ -287,24 +287,24 @@ impl OwnBuilds {
         let may_be_pushed = || {
             own.is_pushed
                 && own.is_withheld != Some(true)
-                && quiet < PUSHED_WITHIN
+                && silence < PUSH_TIMEOUT
                 && !has_stopped_worker(&local.data.queue())
-                && (quiet < RENEWED_WITHIN || is_on_its_way())
-                && self.can_be_pushed(build, own)
+                && (silence < RENEWAL_TIMEOUT || is_on_its_way())
+                && self.is_pushable(build, own)
         };
         if is_built {
             self.builds.lock().remove(&build);
             self.exchange
                 .change(|claims, now| claims.finish(build, own.time, now));
-        } else if !self.can_be_signed(&own.cache)
-            || (!may_run && !may_be_pushed() && self.is_unchanged(build, own))
+        } else if !self.is_signable(&own.cache)
+            || (!may_be_running && !may_be_pushed() && self.is_unchanged(build, own))
         {
             self.release(build);
         }
     }
 
     /// Whether the outputs are valid, and the push's filter excludes nothing that they need. Blocks on the disk.
-    fn can_be_pushed(&self, build: BuildId, own: &OwnBuild) -> bool {
+    fn is_pushable(&self, build: BuildId, own: &ClaimedBuild) -> bool {
         let store = &self.local.nix_store;
         if own.filter.is_empty() || own.passes_filter {
             return own
@@ -316,10 +316,10 @@ impl OwnBuilds {
             return false;
         };
         let upstream = UpstreamKeys::for_cache(&own.cache.view());
-        let placed = closure
+        let located = closure
             .iter()
-            .map(|info| (info, self.place(own, &upstream, info)));
-        let left_out = own.filter.find_exclusions(placed);
+            .map(|info| (info, self.index(own, &upstream, info)));
+        let left_out = own.filter.find_exclusions(located);
         let passes = own.outputs.iter().all(|path| !left_out.contains_key(path));
         if let Some(own) = self.builds.lock().get_mut(&build) {
             own.passes_filter = passes;
@@ -327,7 +327,12 @@ impl OwnBuilds {
         passes
     }
 
-    fn place(&self, own: &OwnBuild, upstream: &UpstreamKeys, info: &PathInfo) -> PathAvailability {
+    fn index(
+        &self,
+        own: &ClaimedBuild,
+        upstream: &UpstreamKeys,
+        info: &PathInfo,
+    ) -> PathAvailability {
         let settings = &own.cache.settings;
         let is_in_cluster = |id| self.context.view.is_kept_elsewhere(id, info.path.hash());
         if self.is_cached(own, &info.path) {
@@ -341,7 +346,7 @@ impl OwnBuilds {
         }
     }
 
-    fn is_cached(&self, own: &OwnBuild, path: &StorePath) -> bool {
+    fn is_cached(&self, own: &ClaimedBuild, path: &StorePath) -> bool {
         matches!(
             self.local.store.path(&own.cache.name, path.hash()),
             Ok(Some(_))
@@ -349,7 +354,7 @@ impl OwnBuilds {
     }
 
     /// Whether the hook has not reported the build since `seen`. Nix may have started it again meanwhile.
-    fn is_unchanged(&self, build: BuildId, seen: &OwnBuild) -> bool {
+    fn is_unchanged(&self, build: BuildId, seen: &ClaimedBuild) -> bool {
         let builds = self.builds.lock();
         builds
             .get(&build)
@@ -357,12 +362,12 @@ impl OwnBuilds {
     }
 }
 
-impl OwnBuild {
-    fn may_run(&self) -> bool {
-        !self.has_ended && self.renewed.elapsed() < RENEWED_WITHIN
+impl ClaimedBuild {
+    fn may_be_running(&self) -> bool {
+        !self.has_ended && self.renewed.elapsed() < RENEWAL_TIMEOUT
     }
 
-    fn time_now(&self) -> Duration {
+    fn elapsed(&self) -> Duration {
         if self.has_ended {
             self.time
         } else {
@@ -373,5 +378,5 @@ impl OwnBuild {
 
 /// A build that is not reported for this long is checked. It exceeds the pause between two reports of a hook.
 const QUIET: Duration = Duration::from_millis(400);
-const RENEWED_WITHIN: Duration = Duration::from_secs(3);
-const PUSHED_WITHIN: Duration = Duration::from_secs(60);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(60);

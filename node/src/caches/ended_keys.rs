@@ -10,7 +10,7 @@ use attic_store::{CacheName, PublicKey};
 use parking_lot::{Mutex, RwLock};
 
 use crate::data_dir::DataDir;
-use crate::sys::file::{FileError, Secrecy, read_list, replace_file};
+use crate::sys::file::{FileError, FileMode, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The retired keys of all caches, in memory and in the file `ended-keys`.
@@ -92,7 +92,7 @@ impl EndedKeys {
                 .iter()
                 .map(|ended| format!("{} {}\n", ended.cache, ended.key))
                 .collect();
-            replace_file(&self.file, &text, Secrecy::Public)?;
+            replace_file(&self.file, &text, FileMode::Public)?;
             *saved = all;
         }
         Ok(())

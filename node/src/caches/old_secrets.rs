@@ -9,7 +9,7 @@
 use attic_store::{CacheName, SecretKey};
 
 use crate::caches::{Cache, CacheRegistry};
-use crate::sys::file::{FileError, Secrecy, read_secret, remove_file, replace_file};
+use crate::sys::file::{FileError, FileMode, read_secret, remove_file, replace_file};
 use crate::sys::log::chain;
 
 impl CacheRegistry {
@@ -42,7 +42,7 @@ impl CacheRegistry {
             return remove_file(&path);
         }
         let lines = cache.old_secrets.iter().map(|old| old.to_text() + "\n");
-        replace_file(&path, &lines.collect::<String>(), Secrecy::Secret)
+        replace_file(&path, &lines.collect::<String>(), FileMode::Secret)
     }
 }
 

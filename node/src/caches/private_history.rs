@@ -22,7 +22,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::caches::audience::PrivateCache;
 use crate::data_dir::DataDir;
-use crate::sys::file::{FileError, Secrecy};
+use crate::sys::file::{FileError, FileMode};
 
 /// The history of all private caches: complete in memory, and appended to the file `private-paths`.
 pub(crate) struct PrivateCacheHistory {
@@ -125,7 +125,7 @@ impl PrivateCacheHistory {
         let mut file = OpenOptions::new()
             .append(true)
             .create(true)
-            .mode(Secrecy::Secret as u32)
+            .mode(FileMode::Secret as u32)
             .open(&self.file)?;
         if file.metadata()?.len() == 0 {
             sync_parent(&self.file)?;

@@ -46,7 +46,7 @@ use zeroize::Zeroizing;
 
 use crate::data_dir::DataDir;
 use crate::sys::file::{
-    FileError, Secrecy, make_dir, read_file, read_list, read_secret, remove_file, replace_file,
+    FileError, FileMode, make_dir, read_file, read_list, read_secret, remove_file, replace_file,
 };
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
@@ -136,7 +136,7 @@ impl ClusterFiles {
         for dir in [self.path(OWNERS), self.path(READERS), self.log_dir()] {
             make_dir(&dir)?;
         }
-        self.write(GENESIS, &credentials.genesis.encode(), Secrecy::Public)?;
+        self.write(GENESIS, &credentials.genesis.encode(), FileMode::Public)?;
         if let Some(key) = &credentials.cluster_key {
             self.write_cluster_key(key)?;
             self.write_backup(key.clone(), credentials.genesis.clone())?;
@@ -164,7 +164,7 @@ impl ClusterFiles {
         Ok(replace_file(
             &self.path(CLUSTER_KEY),
             &text,
-            Secrecy::Secret,
+            FileMode::Secret,
         )?)
     }
 
@@ -184,13 +184,13 @@ impl ClusterFiles {
         let text = Zeroizing::new(backup.to_text());
         let file = self.path(BACKUP);
         if !read_secret(&file).is_ok_and(|old| *Zeroizing::new(old) == *text) {
-            replace_file(&file, &text, Secrecy::Secret)?;
+            replace_file(&file, &text, FileMode::Secret)?;
         }
         Ok(())
     }
 
     pub(crate) fn write_certificate(&self, certificate: &Signed<Certificate>) -> Result<()> {
-        self.write(CERTIFICATE, &certificate.encode(), Secrecy::Public)
+        self.write(CERTIFICATE, &certificate.encode(), FileMode::Public)
     }
 
     /// Saves the keys of owned caches before this node leaves the cluster.
@@ -280,7 +280,7 @@ impl ClusterFiles {
 
     pub(crate) fn write_invites(&self, invites: &InviteTable) -> Result<()> {
         let bytes = postcard::to_stdvec(invites).expect("plain data");
-        self.write(INVITES, &bytes, Secrecy::Secret)
+        self.write(INVITES, &bytes, FileMode::Secret)
     }
 
     /// Reads the list of the open tickets that this node has printed. The tickets stay valid if the list is lost.
@@ -293,7 +293,7 @@ impl ClusterFiles {
 
     pub(crate) fn write_open_tickets(&self, tickets: &BTreeMap<NodeId, InviteTerms>) -> Result<()> {
         let bytes = postcard::to_stdvec(tickets).expect("plain data");
-        self.write(OPEN_TICKETS, &bytes, Secrecy::Secret)
+        self.write(OPEN_TICKETS, &bytes, FileMode::Secret)
     }
 
     /// Reads the seed of a cache's owner key. Returns `None` if this node has no file for it.
@@ -359,7 +359,7 @@ impl ClusterFiles {
     }
 
     pub(crate) fn write_text(&self, name: &str, text: &str) -> Result<(), FileError> {
-        replace_file(&self.path(name), text, Secrecy::Public)
+        replace_file(&self.path(name), text, FileMode::Public)
     }
 
     /// Runs `write_text` on the blocking pool. The write continues if the future is dropped.
@@ -388,14 +388,14 @@ impl ClusterFiles {
     }
 
     /// Replaces a small file, durably.
-    fn write(&self, name: &str, bytes: &[u8], secrecy: Secrecy) -> Result<()> {
+    fn write(&self, name: &str, bytes: &[u8], secrecy: FileMode) -> Result<()> {
         let line = Zeroizing::new(BASE64.encode(bytes) + "\n");
         Ok(replace_file(&self.path(name), &line, secrecy)?)
     }
 
     fn write_key(&self, dir: &str, cache: &CacheId, key: &[u8]) -> Result<()> {
         make_dir(&self.path(dir))?;
-        self.write(&format!("{dir}/{cache}"), key, Secrecy::Secret)
+        self.write(&format!("{dir}/{cache}"), key, FileMode::Secret)
     }
 }
 

@@ -49,8 +49,8 @@ use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::{StartupSync, run_startup_sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
-use crate::exchange::Exchange;
-use crate::exchange::uploads::Uploads;
+use crate::exchange::ChunkExchange;
+use crate::exchange::uploads::UploadLimiter;
 use crate::local::Local;
 use crate::sys::clock::unix_now;
 use crate::sys::random::random;
@@ -62,7 +62,7 @@ pub(crate) struct StartedCluster {
     pub(crate) parts: LogComponents,
     pub(crate) context: ClusterContext,
     pub(crate) finder: Arc<PathFinder>,
-    pub(crate) exchange: Exchange,
+    pub(crate) exchange: ChunkExchange,
     pub(crate) counters: watch::Receiver<ReplicationCounters>,
     /// The streams that peers open to request chunks.
     pub(crate) streams: mpsc::Receiver<BulkStream>,
@@ -217,10 +217,10 @@ pub(crate) async fn start(
     if !is_newcomer {
         parts.applier.start_adopting();
     }
-    let uploads = Uploads::new(config.upload_rate_max.and_then(NonZeroU64::new));
+    let uploads = UploadLimiter::new(config.upload_rate_max.and_then(NonZeroU64::new));
     let view = context.view.clone();
     let is_wireless = move |node| view.is_wireless(node);
-    let exchange = Exchange::new(network.clone(), context.me, cluster, uploads, is_wireless);
+    let exchange = ChunkExchange::new(network.clone(), context.me, cluster, uploads, is_wireless);
 
     let (sender, in_order) = mpsc::channel(REACTOR_EVENTS_MAX);
     let (read_sender, reads) = mpsc::channel(PENDING_MAX);

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::sys::task::Tasks;
-use crate::sys::worker::{self, Failures, Worker};
+use crate::sys::task::TaskSet;
+use crate::sys::worker::{self, Worker, WorkerFailures};
 
 /// The tasks of one cluster membership. Cluster components spawn their work here. Clones share the same set.
 #[derive(Clone, Default)]
 pub(crate) struct ClusterTasks {
-    tasks: Arc<Mutex<Tasks>>,
-    pub(crate) failures: Failures,
+    tasks: Arc<Mutex<TaskSet>>,
+    pub(crate) failures: WorkerFailures,
 }
 
 impl ClusterTasks {
@@ -31,7 +31,7 @@ impl ClusterTasks {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.spawn(self.failures.clone().watch(name, work));
+        self.spawn(self.failures.clone().run_once(name, work));
     }
 
     /// Cancels all tasks without waiting.

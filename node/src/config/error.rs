@@ -16,7 +16,7 @@ pub struct ConfigError {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) enum Origin {
+pub(super) enum SettingOrigin {
     #[default]
     Default,
     /// A file and a line in it, counted from 1.
@@ -25,29 +25,29 @@ pub(super) enum Origin {
     Flag(&'static str),
 }
 
-impl Display for Origin {
+impl Display for SettingOrigin {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         match self {
-            Origin::Default => f.write_str("default"),
-            Origin::Line(file, line) => write!(f, "{}:{line}", file.display()),
-            Origin::Variable(name) => f.write_str(name),
-            Origin::Flag(name) => write!(f, "command line ({name})"),
+            SettingOrigin::Default => f.write_str("default"),
+            SettingOrigin::Line(file, line) => write!(f, "{}:{line}", file.display()),
+            SettingOrigin::Variable(name) => f.write_str(name),
+            SettingOrigin::Flag(name) => write!(f, "command line ({name})"),
         }
     }
 }
 
-impl Origin {
+impl SettingOrigin {
     pub(super) fn error(&self, message: &str) -> ConfigError {
         let line = match self {
-            Origin::Line(_, line) => Some(*line),
+            SettingOrigin::Line(_, line) => Some(*line),
             _ => None,
         };
         let message = format!("{self}: {message}");
         ConfigError { line, message }
     }
 
-    pub(super) fn refuse(&self, name: &str, value: &str, wanted: &str) -> ConfigError {
+    pub(super) fn refuse(&self, name: &str, value: &str, expected: &str) -> ConfigError {
         let value = redact_url(value);
-        self.error(&format!("`{name}` is `{value}`, wanted {wanted}"))
+        self.error(&format!("`{name}` is `{value}`, wanted {expected}"))
     }
 }

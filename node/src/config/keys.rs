@@ -16,8 +16,8 @@ use url::Url;
 
 use crate::api::rights::CacheRights;
 use crate::config::error::ConfigError;
-use crate::config::table::Preset::{EmptyList, ListOf, Text, Unset};
-use crate::config::table::{Key, Table};
+use crate::config::table::KeyDefault::{EmptyList, ListOf, Text, Unset};
+use crate::config::table::{KeyDefinition, SettingsTable};
 use crate::config::value::{self, UnixSocket};
 
 /// Declares a struct for each section, and all keys in the order in which they are shown.
@@ -30,7 +30,7 @@ macro_rules! sections {
         $(#[doc = $doc:literal])+
         $field:ident: $type:ty = $default:expr => $check:ident($($argument:expr),*);
     )*} $(derives $derived:ident: $derived_type:ty;)?)*) => {
-        pub(super) const KEYS: &[Key] = &[$($(Key {
+        pub(super) const KEYS: &[KeyDefinition] = &[$($(KeyDefinition {
             section: $section,
             field: stringify!($field),
             default: $default,
@@ -46,7 +46,7 @@ macro_rules! sections {
             }
 
             impl $name {
-                pub(super) fn read(table: &Table) -> Result<$name, ConfigError> {
+                pub(super) fn read(table: &SettingsTable) -> Result<$name, ConfigError> {
                     let entry = |field, default| table.entry($section, field, default);
                     Ok($name {
                         $($field: entry(stringify!($field), $default).$check($($argument),*)?,)*
@@ -320,7 +320,7 @@ sections! {
             => required(value::upstream_url, "the URL of a binary cache");
         /// Keys trusted for this upstream, as in Nix's trusted-public-keys. At least one; a path
         /// signed by none of them counts as missing.
-        public_keys: Vec<PublicKey> = EmptyList => nonempty(value::public_key, KEY_WANTED);
+        public_keys: Vec<PublicKey> = EmptyList => nonempty(value::public_key, KEY_EXPECTED);
         /// Lower values are queried first, equal values in parallel. Unset means the priority in
         /// the upstream's nix-cache-info, or 40 until that is fetched.
         priority: Option<i32> = Unset("40") => optional(value::priority);
@@ -378,7 +378,7 @@ sections! {
             => required(value::text, "an audience");
         /// Required claims, as "repository=acme/*", where "*" stands for any characters. All must
         /// match. At least one, as anybody can get a token from a public provider.
-        claims: Vec<(String, String)> = EmptyList => nonempty(value::claim, CLAIM_WANTED);
+        claims: Vec<(String, String)> = EmptyList => nonempty(value::claim, CLAIM_EXPECTED);
         /// Caches that may be read then; names may hold "*".
         pull: Vec<CachePattern> = EmptyList => list(value::cache_pattern);
         /// Caches that may be pushed to; names may hold "*".
@@ -405,17 +405,18 @@ pub(crate) struct TlsConfig {
 }
 
 /// Sections that repeat, as `[[name]]`. Variables and flags cannot set their keys.
-pub(super) const LISTS: [&str; 3] = ["upstream", "cache", "oidc"];
+pub(super) const REPEATED_SECTIONS: [&str; 3] = ["upstream", "cache", "oidc"];
 
 /// The keys outside of [`REPEATED_SECTIONS`].
-pub(super) fn single_keys() -> impl Iterator<Item = &'static Key> {
-    KEYS.iter().filter(|key| !LISTS.contains(&key.section))
+pub(super) fn single_keys() -> impl Iterator<Item = &'static KeyDefinition> {
+    KEYS.iter()
+        .filter(|key| !REPEATED_SECTIONS.contains(&key.section))
 }
 
 /// The key of cache.nixos.org.
 pub const NIXOS_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
 
-const KEY_WANTED: &str = "at least one key, as in Nix's trusted-public-keys: what nobody is \
+const KEY_EXPECTED: &str = "at least one key, as in Nix's trusted-public-keys: what nobody is \
                           trusted to have signed cannot be passed on";
-const CLAIM_WANTED: &str =
+const CLAIM_EXPECTED: &str =
     "at least one, as \"repository=acme/*\": others have tokens of this issuer, too";

@@ -7,22 +7,24 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::config::error::{ConfigError, Origin};
-use crate::config::keys::{KEYS, LISTS, single_keys};
-use crate::config::table::{ENV_PREFIX, Key, Preset, Setting, Table, full_name};
-use crate::config::{BaseDir, Layers, Sources};
-use crate::sys::text::{decode, odd_space};
+use crate::config::error::{ConfigError, SettingOrigin};
+use crate::config::keys::{KEYS, REPEATED_SECTIONS, single_keys};
+use crate::config::table::{
+    ENV_PREFIX, KeyDefault, KeyDefinition, RawSetting, SettingsTable, full_name,
+};
+use crate::config::{ConfigLayers, ConfigSources, XdgBaseDir};
+use crate::sys::text::{decode, invisible_space_hint};
 
 /// Finds the line of a span of the file.
-type Locate<'a> = &'a dyn Fn(Range<usize>) -> Origin;
+type SpanLocator<'a> = &'a dyn Fn(Range<usize>) -> SettingOrigin;
 
-impl Layers {
+impl ConfigLayers {
     /// Fails if the file cannot be parsed, and collects all other errors.
-    pub(super) fn read_all(sources: &Sources) -> Result<Layers, ConfigError> {
-        let mut layers = Layers::default();
+    pub(super) fn read_all(sources: &ConfigSources) -> Result<ConfigLayers, ConfigError> {
+        let mut layers = ConfigLayers::default();
         layers.top.home = sources.env_path("HOME");
         layers.proxies = sources.proxies();
-        layers.default_data_dir = sources.own_dir(BaseDir::DATA);
+        layers.default_data_dir = sources.own_dir(XdgBaseDir::DATA);
         if let Some(file) = sources.chosen_file() {
             layers.read_file(&file)?;
             layers.file = Some(file);
@@ -31,16 +33,16 @@ impl Layers {
             layers.read_variable(name.to_str().unwrap_or_default(), &value.to_string_lossy());
         }
         for (name, value) in &sources.flags {
-            let origin = Origin::Flag(name);
+            let origin = SettingOrigin::Flag(name);
             match single_keys().find(|key| key.full_name() == *name) {
-                Some(key) => layers.set(key, from_text(key, value), origin),
-                None => layers.faults.push(unknown(name, &origin)),
+                Some(key) => layers.set(key, setting_from_text(key, value), origin),
+                None => layers.errors.push(unknown_key_error(name, &origin)),
             }
         }
         Ok(layers)
     }
 
-    fn set(&mut self, key: &Key, setting: Setting, origin: Origin) {
+    fn set(&mut self, key: &KeyDefinition, setting: RawSetting, origin: SettingOrigin) {
         let table = match self.tables.last_mut() {
             Some((list, table)) if *list == key.section => table,
             _ => &mut self.top,
@@ -55,7 +57,7 @@ impl Layers {
             line: None,
             message: format!("read configuration {}: {}", file.display(), error.kind()),
         })?;
-        let line = |line| Origin::Line(file.to_owned(), line);
+        let line = |line| SettingOrigin::Line(file.to_owned(), line);
         let text = decode(&bytes).map_err(|error| line(error.line).error(&error.to_string()))?;
         let locate = |span: Range<usize>| {
             let before = text.bytes().take(span.start);
@@ -67,48 +69,53 @@ impl Layers {
                 "duplicate key" => "duplicate key or [section]: merge it with the earlier one",
                 message => message,
             };
-            let message = odd_space(&text, span.start).unwrap_or(message);
+            let message = invisible_space_hint(&text, span.start).unwrap_or(message);
             locate(span).error(message)
         })?;
         self.read_table("", table.get_ref(), &locate);
         Ok(())
     }
 
-    fn read_table(&mut self, section: &str, table: &DeTable<'_>, locate: Locate<'_>) {
+    fn read_table(&mut self, section: &str, table: &DeTable<'_>, locate: SpanLocator<'_>) {
         for (name, value) in table {
             let (name, origin) = (full_name(section, name.get_ref()), locate(name.span()));
             let mut keys = single_keys().chain(KEYS.iter().filter(|key| key.section == section));
             let key = keys.find(|key| key.full_name() == name);
-            let list = LISTS.into_iter().find(|list| *list == name);
+            let list = REPEATED_SECTIONS.into_iter().find(|list| *list == name);
             match (key, list, value.get_ref()) {
-                (Some(key), _, value) => match from_toml(key, value, &origin) {
+                (Some(key), _, value) => match setting_from_toml(key, value, &origin) {
                     Ok(setting) => self.set(key, setting, origin),
-                    Err(fault) => self.faults.push(fault),
+                    Err(error) => self.errors.push(error),
                 },
                 (_, Some(list), DeValue::Array(items)) => self.read_list(list, items, locate),
-                (_, Some(list), other) => self.faults.push(no_table(list, other, &origin)),
+                (_, Some(list), other) => self.errors.push(not_a_table_error(list, other, &origin)),
                 (_, _, DeValue::Table(inner)) if KEYS.iter().any(|key| key.section == name) => {
                     self.read_table(&name, inner, locate);
                 }
-                _ => self.faults.push(unknown(&name, &origin)),
+                _ => self.errors.push(unknown_key_error(&name, &origin)),
             }
         }
     }
 
-    fn read_list(&mut self, list: &'static str, items: &[Spanned<DeValue>], locate: Locate<'_>) {
+    fn read_list(
+        &mut self,
+        list: &'static str,
+        items: &[Spanned<DeValue>],
+        locate: SpanLocator<'_>,
+    ) {
         for item in items {
             let origin = locate(item.span());
             match item.get_ref() {
                 DeValue::Table(inner) => {
-                    let table = Table {
+                    let table = SettingsTable {
                         origin,
                         home: self.top.home.clone(),
-                        ..Table::default()
+                        ..SettingsTable::default()
                     };
                     self.tables.push((list, table));
                     self.read_table(list, inner, locate);
                 }
-                other => self.faults.push(no_table(list, other, &origin)),
+                other => self.errors.push(not_a_table_error(list, other, &origin)),
             }
         }
     }
@@ -121,36 +128,42 @@ impl Layers {
             None | Some("ENDPOINT") => return,
             Some(words) => format!("_{words}"),
         };
-        let origin = Origin::Variable(name.to_owned());
+        let origin = SettingOrigin::Variable(name.to_owned());
         if let Some(key) = single_keys().find(|key| key.env_name() == name) {
-            return self.set(key, from_text(key, value), origin);
+            return self.set(key, setting_from_text(key, value), origin);
         }
-        let known = || single_keys().map(Key::env_name);
-        let meant = nearest(name, known(), MISSPELT_MIN);
-        if let Some(meant) = meant.or_else(|| known().find(|known| known.ends_with(&end))) {
-            self.faults.push(misspelt(name, &meant, &origin));
+        let known = || single_keys().map(KeyDefinition::env_name);
+        let suggestion = most_similar(name, known(), MISSPELT_MIN);
+        if let Some(suggestion) = suggestion.or_else(|| known().find(|known| known.ends_with(&end)))
+        {
+            self.errors
+                .push(misspelt_key_error(name, &suggestion, &origin));
         }
     }
 }
 
-fn from_toml(key: &Key, value: &DeValue<'_>, origin: &Origin) -> Result<Setting, ConfigError> {
-    let refuse = |wanted| origin.refuse(&key.name(), value.type_str(), wanted);
+fn setting_from_toml(
+    key: &KeyDefinition,
+    value: &DeValue<'_>,
+    origin: &SettingOrigin,
+) -> Result<RawSetting, ConfigError> {
+    let refuse = |expected| origin.refuse(&key.name(), value.type_str(), expected);
     let setting = match value {
-        DeValue::Integer(_) | DeValue::Boolean(_) if !may_be_bare(key) => {
+        DeValue::Integer(_) | DeValue::Boolean(_) if !may_be_unquoted(key) => {
             return Err(refuse("text in quotes"));
         }
         DeValue::Array(items) => {
             let items = items.iter().map(|item| scalar(item.get_ref()));
-            items.collect::<Option<_>>().map(Setting::List)
+            items.collect::<Option<_>>().map(RawSetting::List)
         }
-        _ => scalar(value).map(Setting::Text),
+        _ => scalar(value).map(RawSetting::Text),
     };
     setting.ok_or_else(|| refuse("text, a number or a list of texts"))
 }
 
 /// Whether the key accepts an unquoted number or boolean. Free-text keys do not.
-fn may_be_bare(key: &Key) -> bool {
-    let (Preset::Text(text) | Preset::Unset(text)) = key.default else {
+fn may_be_unquoted(key: &KeyDefinition) -> bool {
+    let (KeyDefault::Text(text) | KeyDefault::Unset(text)) = key.default else {
         return false;
     };
     matches!(text, "true" | "false") || text.starts_with(|c: char| c.is_ascii_digit())
@@ -166,34 +179,38 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
 }
 
 /// Converts the text of a variable or flag. List items are separated by commas or white space.
-fn from_text(key: &Key, text: &str) -> Setting {
+fn setting_from_text(key: &KeyDefinition, text: &str) -> RawSetting {
     let items = text.split(',').flat_map(str::split_whitespace);
     match key.default {
-        Preset::EmptyList | Preset::ListOf(_) => Setting::List(items.map(str::to_owned).collect()),
-        Preset::Text(_) | Preset::Unset(_) => Setting::Text(text.to_owned()),
+        KeyDefault::EmptyList | KeyDefault::ListOf(_) => {
+            RawSetting::List(items.map(str::to_owned).collect())
+        }
+        KeyDefault::Text(_) | KeyDefault::Unset(_) => RawSetting::Text(text.to_owned()),
     }
 }
 
-fn no_table(list: &str, found: &DeValue<'_>, origin: &Origin) -> ConfigError {
-    let wanted = format!("tables that begin with [[{list}]]");
-    origin.refuse(list, found.type_str(), &wanted)
+fn not_a_table_error(list: &str, found: &DeValue<'_>, origin: &SettingOrigin) -> ConfigError {
+    let expected = format!("tables that begin with [[{list}]]");
+    origin.refuse(list, found.type_str(), &expected)
 }
 
-fn unknown(name: &str, origin: &Origin) -> ConfigError {
+fn unknown_key_error(name: &str, origin: &SettingOrigin) -> ConfigError {
     let sections = KEYS.iter().map(|key| key.section.to_owned());
-    let known = KEYS.iter().map(Key::full_name).chain(sections);
-    match nearest(name, known, SUGGESTION_MIN) {
-        Some(meant) => misspelt(name, &meant, origin),
+    let known = KEYS.iter().map(KeyDefinition::full_name).chain(sections);
+    match most_similar(name, known, SUGGESTION_MIN) {
+        Some(suggestion) => misspelt_key_error(name, &suggestion, origin),
         None => origin.error(&format!("unknown key `{name}`")),
     }
 }
 
-fn misspelt(name: &str, meant: &str, origin: &Origin) -> ConfigError {
-    origin.error(&format!("unknown key `{name}`, did you mean `{meant}`?"))
+fn misspelt_key_error(name: &str, suggestion: &str, origin: &SettingOrigin) -> ConfigError {
+    origin.error(&format!(
+        "unknown key `{name}`, did you mean `{suggestion}`?"
+    ))
 }
 
 /// The most similar of `known`, when it is similar enough to be what was meant.
-fn nearest(name: &str, known: impl Iterator<Item = String>, min: f64) -> Option<String> {
+fn most_similar(name: &str, known: impl Iterator<Item = String>, min: f64) -> Option<String> {
     let scored = known.map(|known| (strsim::normalized_damerau_levenshtein(name, &known), known));
     let best = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;
     (best.0 >= min).then_some(best.1)

@@ -1,11 +1,13 @@
 //! Formats the settings as a commented configuration file, for `attic-node config show`.
 
-use crate::config::keys::{KEYS, LISTS, single_keys};
-use crate::config::table::{Key, Preset, Setting, Table, toml_list, toml_value};
-use crate::config::{ConfigError, Layers};
+use crate::config::keys::{KEYS, REPEATED_SECTIONS, single_keys};
+use crate::config::table::{
+    KeyDefault, KeyDefinition, RawSetting, SettingsTable, toml_list, toml_value,
+};
+use crate::config::{ConfigError, ConfigLayers};
 use crate::sys::redact::redact;
 
-impl Layers {
+impl ConfigLayers {
     /// All keys as a configuration file, each with its doc, value and origin. Passwords in URLs
     /// are hidden.
     ///
@@ -13,8 +15,8 @@ impl Layers {
     pub fn show(mut self) -> Result<String, ConfigError> {
         // Showing needs no data directory.
         self.default_data_dir.get_or_insert_default();
-        let fault = self.config()?.exclude_fault;
-        fault.map_or_else(|| Ok(redact(&self.text())), Err)
+        let error = self.validate()?.exclude_error;
+        error.map_or_else(|| Ok(redact(&self.text())), Err)
     }
 
     pub(super) fn text(&self) -> String {
@@ -25,23 +27,24 @@ impl Layers {
                 section = key.section;
                 blocks.push(format!("[{section}]"));
             }
-            let mut block = format!("{}# Environment: {}\n", comment(key), key.env_name());
+            let mut block = format!("{}# Environment: {}\n", format_comment(key), key.env_name());
             if let Some((_, origin)) = self.top.set.get(&key.full_name()) {
                 block += &format!("# From: {origin}\n");
             }
-            blocks.push(block + &assignment(key, &self.top));
+            blocks.push(block + &format_assignment(key, &self.top));
         }
-        for list in LISTS {
+        for list in REPEATED_SECTIONS {
             let keys = || KEYS.iter().filter(|key| key.section == list);
             for table in self.listed(list) {
                 blocks.push(format!("# From: {}\n[[{list}]]", table.origin));
-                blocks.extend(keys().map(|key| comment(key) + &assignment(key, table)));
+                blocks
+                    .extend(keys().map(|key| format_comment(key) + &format_assignment(key, table)));
             }
             if self.listed(list).next().is_none() {
                 blocks.push(format!("# {TEMPLATE_NOTE}\n# [[{list}]]"));
                 for key in keys() {
-                    let line = assignment(key, &Table::default());
-                    blocks.push(comment(key) + "# " + line.trim_start_matches("# "));
+                    let line = format_assignment(key, &SettingsTable::default());
+                    blocks.push(format_comment(key) + "# " + line.trim_start_matches("# "));
                 }
             }
         }
@@ -49,20 +52,22 @@ impl Layers {
     }
 }
 
-fn assignment(key: &Key, table: &Table) -> String {
+fn format_assignment(key: &KeyDefinition, table: &SettingsTable) -> String {
     let value = match (table.set.get(&key.full_name()), key.default) {
-        (Some((Setting::Text(text), _)), _) => toml_value(text),
-        (Some((Setting::List(items), _)), _) => toml_list(items),
-        (None, Preset::Text(text)) => toml_value(text),
-        (None, Preset::ListOf(item)) => toml_list(&[item.to_owned()]),
-        (None, Preset::EmptyList) => toml_list(&[]),
-        (None, Preset::Unset(text)) => return format!("# {} = {}", key.name(), toml_value(text)),
+        (Some((RawSetting::Text(text), _)), _) => toml_value(text),
+        (Some((RawSetting::List(items), _)), _) => toml_list(items),
+        (None, KeyDefault::Text(text)) => toml_value(text),
+        (None, KeyDefault::ListOf(item)) => toml_list(&[item.to_owned()]),
+        (None, KeyDefault::EmptyList) => toml_list(&[]),
+        (None, KeyDefault::Unset(text)) => {
+            return format!("# {} = {}", key.name(), toml_value(text));
+        }
     };
     format!("{} = {value}", key.name())
 }
 
 /// The key's description as comment lines of at most 96 bytes.
-fn comment(key: &Key) -> String {
+fn format_comment(key: &KeyDefinition) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in key.doc.split_whitespace() {
         match lines.last_mut() {

@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::config::error::{ConfigError, Origin};
-use crate::config::value::{self, Parsed, UnixSocket};
+use crate::config::error::{ConfigError, SettingOrigin};
+use crate::config::value::{self, ParseResult, UnixSocket};
 use crate::sys::text::unquote;
 
 pub(super) const ENV_PREFIX: &str = "ATTIC_NODE_";
 
-pub(super) struct Key {
+pub(super) struct KeyDefinition {
     /// Empty for keys above the first section.
     pub(super) section: &'static str,
     pub(super) field: &'static str,
-    pub(super) default: Preset,
+    pub(super) default: KeyDefault,
     pub(super) doc: &'static str,
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Preset {
+pub(super) enum KeyDefault {
     Text(&'static str),
     EmptyList,
     ListOf(&'static str),
@@ -26,7 +26,7 @@ pub(super) enum Preset {
     Unset(&'static str),
 }
 
-impl Key {
+impl KeyDefinition {
     pub(super) fn name(&self) -> String {
         self.field.replace('_', "-")
     }
@@ -50,7 +50,7 @@ pub(super) fn full_name(section: &str, name: &str) -> String {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Setting {
+pub(super) enum RawSetting {
     Text(String),
     List(Vec<String>),
 }
@@ -69,24 +69,24 @@ pub(super) fn toml_list(items: &[String]) -> String {
 
 /// The settings of all single sections, or of one `[[table]]`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Table {
+pub(super) struct SettingsTable {
     /// By the key's full name.
-    pub(super) set: BTreeMap<String, (Setting, Origin)>,
+    pub(super) set: BTreeMap<String, (RawSetting, SettingOrigin)>,
     /// The first line of a `[[table]]`.
-    pub(super) origin: Origin,
+    pub(super) origin: SettingOrigin,
     /// The expansion of `~`.
     pub(super) home: Option<PathBuf>,
 }
 
-impl Table {
-    pub(super) fn entry(&self, section: &str, field: &str, default: Preset) -> ConfigEntry<'_> {
+impl SettingsTable {
+    pub(super) fn entry(&self, section: &str, field: &str, default: KeyDefault) -> ConfigEntry<'_> {
         let name = full_name(section, &field.replace('_', "-"));
         let text = match (self.set.get(&name), default) {
-            (Some((Setting::Text(text), _)), _) => Some(text.clone()),
+            (Some((RawSetting::Text(text), _)), _) => Some(text.clone()),
             // The parser of a single value refuses a list in this form.
-            (Some((Setting::List(items), _)), _) => Some(toml_list(items)),
-            (None, Preset::Text(text) | Preset::ListOf(text)) => Some(text.to_owned()),
-            (None, Preset::EmptyList | Preset::Unset(_)) => None,
+            (Some((RawSetting::List(items), _)), _) => Some(toml_list(items)),
+            (None, KeyDefault::Text(text) | KeyDefault::ListOf(text)) => Some(text.to_owned()),
+            (None, KeyDefault::EmptyList | KeyDefault::Unset(_)) => None,
         };
         ConfigEntry {
             table: self,
@@ -96,11 +96,11 @@ impl Table {
     }
 
     /// Returns a copy in which the values of the keys that begin with `prefix` are [unquoted](unquote).
-    pub(super) fn with_unquoted(&self, prefix: &str) -> Table {
+    pub(super) fn with_unquoted(&self, prefix: &str) -> SettingsTable {
         let mut table = self.clone();
         for (name, (setting, _)) in &mut table.set {
             if name.starts_with(prefix)
-                && let Setting::Text(text) = setting
+                && let RawSetting::Text(text) = setting
             {
                 *text = unquote(text);
             }
@@ -108,93 +108,100 @@ impl Table {
         table
     }
 
-    pub(super) fn bad_value(&self, name: &str, value: &str, wanted: &str) -> ConfigError {
+    pub(super) fn bad_value(&self, name: &str, value: &str, expected: &str) -> ConfigError {
         let origin = self.set.get(name).map(|(_, origin)| origin);
-        origin.unwrap_or(&self.origin).refuse(name, value, wanted)
+        origin.unwrap_or(&self.origin).refuse(name, value, expected)
     }
 
     /// Checks that two keys that name files are either both set or both unset.
     pub(super) fn check_pair(&self, first: &str, second: &str) -> Result<(), ConfigError> {
-        let (lacking, other) = match [first, second].map(|name| self.set.contains_key(name)) {
+        let (missing_key, other) = match [first, second].map(|name| self.set.contains_key(name)) {
             [true, false] => (second, first),
             [false, true] => (first, second),
             _ => return Ok(()),
         };
-        let wanted = format!("a file where {other} names one");
-        Err(self.missing(lacking, &wanted))
+        let expected = format!("a file where {other} names one");
+        Err(self.missing_value(missing_key, &expected))
     }
 
-    pub(super) fn missing(&self, name: &str, wanted: &str) -> ConfigError {
-        self.origin.refuse(name, "unset", wanted)
+    pub(super) fn missing_value(&self, name: &str, expected: &str) -> ConfigError {
+        self.origin.refuse(name, "unset", expected)
     }
 }
 
 /// One key of a table. Its methods parse the value, and are the checks that `keys.rs` names.
 pub(super) struct ConfigEntry<'a> {
-    table: &'a Table,
+    table: &'a SettingsTable,
     name: String,
     /// The value that was set, or else the default.
     text: Option<String>,
 }
 
-type Checked<T> = Result<T, ConfigError>;
-type Parser<T> = fn(&str) -> Parsed<T>;
+type ConfigResult<T> = Result<T, ConfigError>;
+type ValueParser<T> = fn(&str) -> ParseResult<T>;
 
 impl ConfigEntry<'_> {
-    fn check<T>(&self, text: &str, parse: &dyn Fn(&str) -> Parsed<T>) -> Checked<T> {
-        parse(text).map_err(|wanted| self.table.bad_value(&self.name, text, &wanted))
+    fn check<T>(&self, text: &str, parse: &dyn Fn(&str) -> ParseResult<T>) -> ConfigResult<T> {
+        parse(text).map_err(|expected| self.table.bad_value(&self.name, text, &expected))
     }
 
-    pub(super) fn one<T>(&self, parse: impl Fn(&str) -> Parsed<T>) -> Checked<T> {
+    pub(super) fn one<T>(&self, parse: impl Fn(&str) -> ParseResult<T>) -> ConfigResult<T> {
         self.check(self.text.as_deref().unwrap_or_default(), &parse)
     }
 
-    pub(super) fn optional<T>(&self, parse: impl Fn(&str) -> Parsed<T>) -> Checked<Option<T>> {
+    pub(super) fn optional<T>(
+        &self,
+        parse: impl Fn(&str) -> ParseResult<T>,
+    ) -> ConfigResult<Option<T>> {
         self.text.is_some().then(|| self.one(parse)).transpose()
     }
 
-    pub(super) fn required<T>(&self, parse: Parser<T>, wanted: &str) -> Checked<T> {
+    pub(super) fn required<T>(&self, parse: ValueParser<T>, expected: &str) -> ConfigResult<T> {
         let value = self.optional(parse)?;
-        value.ok_or_else(|| self.table.missing(&self.name, wanted))
+        value.ok_or_else(|| self.table.missing_value(&self.name, expected))
     }
 
-    pub(super) fn list<T>(&self, parse: impl Fn(&str) -> Parsed<T>) -> Checked<Vec<T>> {
+    pub(super) fn list<T>(&self, parse: impl Fn(&str) -> ParseResult<T>) -> ConfigResult<Vec<T>> {
         let items = match self.table.set.get(&self.name) {
-            Some((Setting::List(items), _)) => items,
+            Some((RawSetting::List(items), _)) => items,
             _ => self.text.as_slice(),
         };
         items.iter().map(|item| self.check(item, &parse)).collect()
     }
 
-    pub(super) fn nonempty<T>(&self, parse: Parser<T>, wanted: &str) -> Checked<Vec<T>> {
+    pub(super) fn nonempty<T>(
+        &self,
+        parse: ValueParser<T>,
+        expected: &str,
+    ) -> ConfigResult<Vec<T>> {
         let items = Some(self.list(parse)?).filter(|items| !items.is_empty());
-        items.ok_or_else(|| self.table.missing(&self.name, wanted))
+        items.ok_or_else(|| self.table.missing_value(&self.name, expected))
     }
 
-    pub(super) fn count(&self, min: usize, max: usize) -> Checked<usize> {
+    pub(super) fn count(&self, min: usize, max: usize) -> ConfigResult<usize> {
         self.one(|text| value::count(text, min, max))
     }
 
-    pub(super) fn size(&self, min: u64, max: u64) -> Checked<u64> {
+    pub(super) fn size(&self, min: u64, max: u64) -> ConfigResult<u64> {
         self.one(|text| match value::size(text)? {
             size if (min..=max).contains(&size) => Ok(size),
             _ => Err(format!("a size from {min} to {max} bytes")),
         })
     }
 
-    pub(super) fn path(&self) -> Checked<PathBuf> {
+    pub(super) fn path(&self) -> ConfigResult<PathBuf> {
         self.one(|text| value::path(text, self.home()))
     }
 
-    pub(super) fn optional_path(&self) -> Checked<Option<PathBuf>> {
+    pub(super) fn optional_path(&self) -> ConfigResult<Option<PathBuf>> {
         self.optional(|text| value::path(text, self.home()))
     }
 
-    pub(super) fn paths(&self) -> Checked<Vec<PathBuf>> {
+    pub(super) fn paths(&self) -> ConfigResult<Vec<PathBuf>> {
         self.list(|text| value::path(text, self.home()))
     }
 
-    pub(super) fn data_dir(&self) -> Checked<Option<PathBuf>> {
+    pub(super) fn data_dir(&self) -> ConfigResult<Option<PathBuf>> {
         self.optional(|text| {
             let dir = std::path::absolute(value::path(text, self.home())?).or(Err("a path"))?;
             dir.parent().ok_or("a folder of its own")?;
@@ -202,7 +209,7 @@ impl ConfigEntry<'_> {
         })
     }
 
-    pub(super) fn unix_socket(&self) -> Checked<UnixSocket> {
+    pub(super) fn unix_socket(&self) -> ConfigResult<UnixSocket> {
         let socket = self.optional(|text| value::socket(text, self.home()))?;
         Ok(socket.unwrap_or(UnixSocket::InDataDir))
     }

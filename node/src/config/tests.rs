@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::keys::single_keys;
 use super::*;
 
-type Env<'a> = &'a [(&'a str, &'a str)];
+type EnvVars<'a> = &'a [(&'a str, &'a str)];
 
-fn with_sources<T>(file: &str, env: Env, run: fn(&Sources) -> T) -> T {
+fn with_sources<T>(file: &str, env: EnvVars, run: fn(&ConfigSources) -> T) -> T {
     let dir = tempfile::tempdir().unwrap();
-    let mut sources = Sources::default();
+    let mut sources = ConfigSources::default();
     fs::write(sources.file.insert(dir.path().join("config.toml")), file).unwrap();
     for (name, value) in env.iter().chain(&[("HOME", "/home/somebody")]) {
         sources.env.insert(name.into(), value.into());
@@ -18,12 +18,12 @@ fn with_sources<T>(file: &str, env: Env, run: fn(&Sources) -> T) -> T {
     run(&sources)
 }
 
-fn load(file: &str, env: Env) -> Result<Config, ConfigError> {
+fn load(file: &str, env: EnvVars) -> Result<Config, ConfigError> {
     with_sources(file, env, Config::load)
 }
 
 /// The message without the temporary directory's name.
-fn message(file: &str, env: Env) -> String {
+fn message(file: &str, env: EnvVars) -> String {
     let text = load(file, env).unwrap_err().to_string();
     text.rsplit_once('/')
         .filter(|(dir, _)| dir.contains("tmp"))
@@ -116,7 +116,7 @@ fn an_invalid_log_level_is_refused() {
 }
 
 #[test]
-fn repeated_section_is_refused_with_a_remedy() {
+fn repeated_section_is_refused_with_a_hint() {
     let error = message("[mesh]\ncopies = 'all'\n[mesh]\n", &[]);
     assert!(error.contains("[section]: merge it"), "{error}");
 }
@@ -132,7 +132,7 @@ fn later_layers_win() {
     assert_eq!(config.http.listen.port(), 2);
     assert_eq!(config.http.connections_max, 7);
     assert_eq!(config.store.size_cap, Some(1 << 30));
-    let mut sources = Sources::only(vec![("http.listen", "[::1]:3".into())]);
+    let mut sources = ConfigSources::from_flags(vec![("http.listen", "[::1]:3".into())]);
     sources.env = [("XDG_DATA_HOME", "/data"), env[0]]
         .map(|(n, v)| (n.into(), v.into()))
         .into();
@@ -193,14 +193,14 @@ fn unknown_keys_are_refused_with_file_line_and_suggestion() {
 
 /// `config check` must report a bad value in the file even if a variable overrides it.
 #[test]
-fn faults_in_overridden_values_are_reported() {
+fn errors_in_overridden_values_are_reported() {
     let file = "[http]\nlisten = 'here'\nconnections-max = 0\n[gc]\ncolour = 1\ninterval = []\n";
     let env = [
         ("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:2"),
         ("ATTIC_NODE_PUSH_BODY_MAX", "much"),
         ("ATTIC_NODE_GC_INTERVAL", "1h"),
     ];
-    let faults = with_sources(file, &env, Layers::faults);
+    let faults = with_sources(file, &env, ConfigLayers::all_errors);
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     let wanted = [
         "ATTIC_NODE_PUSH_BODY_MAX: `push.body-max` is `much`",
@@ -213,7 +213,7 @@ fn faults_in_overridden_values_are_reported() {
     for (error, wanted) in faults.iter().zip(wanted) {
         assert!(error.contains(wanted), "{error}, wanted {wanted}");
     }
-    assert!(Layers::faults(&Sources::only(Vec::new())).is_empty());
+    assert!(ConfigLayers::all_errors(&ConfigSources::from_flags(Vec::new())).is_empty());
 }
 
 /// Free-text keys require quotes.
@@ -257,7 +257,7 @@ fn tilde_is_expanded_and_implausible_paths_are_refused() {
 fn a_configuration_file_may_be_named_from_home() {
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("x.toml"), "gc.interval = '7h'").unwrap();
-    let mut sources = Sources::default();
+    let mut sources = ConfigSources::default();
     sources.env.insert("HOME".into(), home.path().into());
     sources.file = Some("~/x.toml".into());
     let by_flag = Config::load(&sources).unwrap();
@@ -292,26 +292,26 @@ fn unrelated_variables_are_ignored() {
 
 #[test]
 fn a_named_file_must_exist_and_a_searched_one_need_not() {
-    let named = Sources {
+    let named = ConfigSources {
         file: Some("/nonexistent/x.toml".into()),
-        ..Sources::default()
+        ..ConfigSources::default()
     };
     let error = Config::load(&named).unwrap_err().to_string();
     assert!(error.starts_with("read configuration "), "{error}");
-    let mut searched = Sources::default();
+    let mut searched = ConfigSources::default();
     searched.env.insert("HOME".into(), "/nonexistent".into());
-    assert!(Layers::read(&searched).is_ok());
+    assert!(ConfigLayers::read(&searched).is_ok());
 }
 
 #[test]
 fn show_names_the_origin_of_a_value() {
-    let mut sources = Sources::only(vec![("store.size-cap", "2 GiB".into())]);
+    let mut sources = ConfigSources::from_flags(vec![("store.size-cap", "2 GiB".into())]);
     sources.env.insert(
         "ATTIC_NODE_HTTP_ALLOWED_HOSTS".into(),
         "a.lan, b.lan".into(),
     );
     sources.env.insert("HOME".into(), "/nonexistent".into());
-    let text = Layers::read(&sources).unwrap().show().unwrap();
+    let text = ConfigLayers::read(&sources).unwrap().show().unwrap();
     assert!(text.contains("# From: command line (store.size-cap)\nsize-cap = \"2 GiB\"\n"));
     let hosts = "# From: ATTIC_NODE_HTTP_ALLOWED_HOSTS\nallowed-hosts = [\"a.lan\", \"b.lan\"]\n";
     assert!(text.contains(hosts), "{text}");
@@ -429,7 +429,7 @@ fn upstream_errors_name_file_and_line() {
 #[test]
 fn shown_upstreams_can_be_read_again() {
     let text = format!("[[upstream]]\nurl = 'https://h/a'\npublic-keys = ['{KEY}']\n");
-    let shown = with_sources(&text, &[], Layers::read)
+    let shown = with_sources(&text, &[], ConfigLayers::read)
         .unwrap()
         .show()
         .unwrap();
@@ -454,8 +454,8 @@ fn nix_gets_the_public_url_unless_its_port_is_open_on_loopback_only() {
     }
 }
 
-fn show(file: &str, env: Env) -> Result<String, ConfigError> {
-    with_sources(file, env, |sources| Layers::read(sources)?.show())
+fn show(file: &str, env: EnvVars) -> Result<String, ConfigError> {
+    with_sources(file, env, |sources| ConfigLayers::read(sources)?.show())
 }
 
 #[test]
@@ -463,7 +463,7 @@ fn an_invalid_configuration_is_not_shown() {
     for file in ["[log]\nlevel = 'inof'", "[http]\ntls-key = '/key'"] {
         assert!(show(file, &[]).is_err(), "{file}");
     }
-    let without_home = Layers::read(&Sources::only(Vec::new())).unwrap();
+    let without_home = ConfigLayers::read(&ConfigSources::from_flags(Vec::new())).unwrap();
     assert!(without_home.show().is_ok());
 }
 
@@ -489,7 +489,7 @@ fn passwords_in_urls_are_never_repeated() {
 }
 
 #[test]
-fn a_pattern_that_matches_no_name_is_a_fault_and_excludes_everything() {
+fn a_pattern_that_matches_no_name_is_an_error_and_excludes_everything() {
     let variable = "ATTIC_NODE_NIX_STORE_EXCLUDE";
     for pattern in [
         "secret-*, payroll-*",
@@ -503,7 +503,7 @@ fn a_pattern_that_matches_no_name_is_a_fault_and_excludes_everything() {
     ] {
         let file = format!("[nix-store]\nexclude = ['fine-*', '{pattern}']");
         assert_eq!(load(&file, &[]).unwrap().nix_store.exclude, ["*"]);
-        let faults = with_sources(&file, &[], Layers::faults);
+        let faults = with_sources(&file, &[], ConfigLayers::all_errors);
         assert!(faults[0].message.contains(&format!("is `{pattern}`")));
         assert!(show(&file, &[]).is_err());
     }

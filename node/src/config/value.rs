@@ -13,24 +13,24 @@ use hyper::Uri;
 use url::{Host, Url};
 
 /// The parsed value, or a phrase for the error message that describes which values are accepted.
-pub(super) type Parsed<T> = Result<T, String>;
+pub(super) type ParseResult<T> = Result<T, String>;
 
-fn require<T>(value: T, is_valid: bool, wanted: &str) -> Parsed<T> {
-    is_valid.then_some(value).ok_or_else(|| wanted.to_owned())
+fn require<T>(value: T, is_valid: bool, expected: &str) -> ParseResult<T> {
+    is_valid.then_some(value).ok_or_else(|| expected.to_owned())
 }
 
 /// Reads a duration: a whole number and one of `ms s m h d w month y` or the name of a unit, with or without a
 /// space between. A month is 30.44 days, a year 365.25.
-pub fn duration(text: &str) -> Parsed<Duration> {
-    let scaled = with_unit(text, |unit| match unit {
+pub fn duration(text: &str) -> ParseResult<Duration> {
+    let scaled = parse_with_unit(text, |unit| match unit {
         "ms" => Some(1),
         "s" | "sec" | "second" | "seconds" => Some(1000),
         "m" | "min" | "minute" | "minutes" => Some(60_000),
         "h" | "hour" | "hours" => Some(3_600_000),
-        "d" | "day" | "days" => Some(DAY),
-        "w" | "week" | "weeks" => Some(7 * DAY),
-        "month" | "months" => Some(DAY * 3044 / 100),
-        "y" | "year" | "years" => Some(DAY * 36525 / 100),
+        "d" | "day" | "days" => Some(DAY_MILLIS),
+        "w" | "week" | "weeks" => Some(7 * DAY_MILLIS),
+        "month" | "months" => Some(DAY_MILLIS * 3044 / 100),
+        "y" | "year" | "years" => Some(DAY_MILLIS * 36525 / 100),
         _ => None,
     });
     let millis = scaled.ok_or("a duration such as \"90s\", \"15m\", \"24h\", \"7d\" or \"2y\"")?;
@@ -39,26 +39,26 @@ pub fn duration(text: &str) -> Parsed<Duration> {
 
 /// Reads a size in bytes: a number and one of `B KiB MiB GiB TiB kB KB MB GB TB`, or none. A decimal
 /// fraction of a unit is rounded down to whole bytes.
-pub fn size(text: &str) -> Parsed<u64> {
-    let scaled = size_of_number(text.trim());
+pub fn size(text: &str) -> ParseResult<u64> {
+    let scaled = parse_size(text.trim());
     scaled.ok_or_else(|| "a size such as \"500 MB\", \"1.5 GiB\" or \"1 TiB\"".to_owned())
 }
 
-fn size_of_number(text: &str) -> Option<u64> {
-    let Some((whole, rest)) = text.split_once('.') else {
-        return with_unit(text, size_unit);
+fn parse_size(text: &str) -> Option<u64> {
+    let Some((integer, rest)) = text.split_once('.') else {
+        return parse_with_unit(text, size_unit);
     };
     let (fraction, unit) = split_digits(rest);
     // Fractions need a unit larger than a byte.
     let factor = size_unit(unit.trim_start()).filter(|factor| *factor > 1)?;
-    let is_number = whole.bytes().all(|byte| byte.is_ascii_digit());
+    let is_number = integer.bytes().all(|byte| byte.is_ascii_digit());
     if !is_number || !(1..=FRACTION_DIGITS_MAX).contains(&fraction.len()) {
         return None;
     }
-    let whole = whole.parse::<u64>().ok()?.checked_mul(factor)?;
+    let integer = integer.parse::<u64>().ok()?.checked_mul(factor)?;
     let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
     let part = fraction.parse::<u128>().ok()? * u128::from(factor) / scale;
-    whole.checked_add(u64::try_from(part).ok()?)
+    integer.checked_add(u64::try_from(part).ok()?)
 }
 
 fn size_unit(unit: &str) -> Option<u64> {
@@ -76,30 +76,30 @@ fn size_unit(unit: &str) -> Option<u64> {
     }
 }
 
-pub(crate) fn timeout(text: &str) -> Parsed<Duration> {
+pub(crate) fn timeout(text: &str) -> ParseResult<Duration> {
     let timeout = duration(text)?;
     require(timeout, !timeout.is_zero(), "more than zero")
 }
 
 /// Reads a time for which Nix is kept waiting. Nix stops using a cache that takes longer than 30 s.
-pub(crate) fn deadline(text: &str) -> Parsed<Duration> {
+pub(crate) fn deadline(text: &str) -> ParseResult<Duration> {
     let time = duration(text)?;
     let fits = !time.is_zero() && time <= Duration::from_secs(30);
     require(time, fits, "more than zero, at most 30s: Nix waits for it")
 }
 
 /// Reads a size cap of at least 1 MiB. Nothing would fit under a smaller one.
-pub fn size_cap(text: &str) -> Parsed<u64> {
-    let wanted = "1 MiB or more; leave it out for no limit";
-    size(text).and_then(|cap| require(cap, cap >= 1 << 20, wanted))
+pub fn size_cap(text: &str) -> ParseResult<u64> {
+    let expected = "1 MiB or more; leave it out for no limit";
+    size(text).and_then(|cap| require(cap, cap >= 1 << 20, expected))
 }
 
 /// Reads a rate of at least 64 KiB a second. At lower rates, peers time out on a single chunk.
-pub(crate) fn upload_rate(text: &str) -> Parsed<u64> {
+pub(crate) fn upload_rate(text: &str) -> ParseResult<u64> {
     size(text).and_then(|rate| require(rate, rate >= 65536, "65536 bytes a second or more"))
 }
 
-pub(crate) fn threads(text: &str) -> Parsed<usize> {
+pub(crate) fn threads(text: &str) -> ParseResult<usize> {
     match count(text, 0, 1024)? {
         0 => Ok(std::thread::available_parallelism().map_or(1, usize::from)),
         threads => Ok(threads),
@@ -107,22 +107,22 @@ pub(crate) fn threads(text: &str) -> Parsed<usize> {
 }
 
 /// Nix reads priorities as signed numbers.
-pub(crate) fn priority(text: &str) -> Parsed<i32> {
+pub(crate) fn priority(text: &str) -> ParseResult<i32> {
     Ok(count(text, 0, i32::MAX as usize)? as i32)
 }
 
-pub(crate) fn text(text: &str) -> Parsed<String> {
+pub(crate) fn text(text: &str) -> ParseResult<String> {
     Ok(text.to_owned())
 }
 
-pub(crate) fn trimmed(text: &str) -> Parsed<String> {
+pub(crate) fn trimmed(text: &str) -> ParseResult<String> {
     Ok(text.trim().to_owned())
 }
 
 /// Reads a filter of log lines: a level, or a list of levels and `target=level`.
 ///
 /// `tracing` itself takes a misspelt level for a target, and would log nothing else.
-pub(crate) fn log_filter(text: &str) -> Parsed<String> {
+pub(crate) fn log_filter(text: &str) -> ParseResult<String> {
     let is_level = |text: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(text));
     let in_target = |c: char| c.is_ascii_alphanumeric() || "_-:".contains(c);
     let is_target = |text: &str| !text.is_empty() && text.chars().all(in_target);
@@ -131,27 +131,27 @@ pub(crate) fn log_filter(text: &str) -> Parsed<String> {
         Some((target, level)) => is_target(target) && is_level(level),
         None => is_level(part),
     });
-    let wanted =
+    let expected =
         "off, error, warn, info, debug or trace, or a list such as \"info,attic_store=debug\"";
-    require(text.to_owned(), fits, wanted)
+    require(text.to_owned(), fits, expected)
 }
 
-pub(crate) fn count(text: &str, min: usize, max: usize) -> Parsed<usize> {
+pub(crate) fn count(text: &str, min: usize, max: usize) -> ParseResult<usize> {
     match text.trim().parse() {
         Ok(number) if (min..=max).contains(&number) => Ok(number),
         _ => Err(format!("a whole number from {min} to {max}")),
     }
 }
 
-pub(crate) fn percent(text: &str) -> Parsed<f64> {
-    match with_unit(text, |unit| (unit == "%").then_some(1)) {
+pub(crate) fn percent(text: &str) -> ParseResult<f64> {
+    match parse_with_unit(text, |unit| (unit == "%").then_some(1)) {
         Some(number @ 0..=100) => Ok(number as f64 / 100.0),
         _ => Err("a share from 0% to 100%".to_owned()),
     }
 }
 
 /// Reads the path of a file or folder. `~` stands for `home`, as in a shell; nothing else is expanded.
-pub fn path(text: &str, home: Option<&Path>) -> Parsed<PathBuf> {
+pub fn path(text: &str, home: Option<&Path>) -> ParseResult<PathBuf> {
     let text = text.trim();
     let (first, rest) = text.split_once('/').unwrap_or((text, ""));
     if first == "~" {
@@ -159,7 +159,7 @@ pub fn path(text: &str, home: Option<&Path>) -> Parsed<PathBuf> {
             home.ok_or("a path that is written out: HOME is not set, so \"~\" means nothing")?;
         return Ok(home.join(rest.trim_start_matches('/')));
     }
-    let wanted = match text.chars().next() {
+    let expected = match text.chars().next() {
         None => "a path",
         Some('~') => "a path that is written out: only \"~/\" is expanded",
         Some('$' | '%') => "a path that is written out: variables are not expanded",
@@ -169,7 +169,7 @@ pub fn path(text: &str, home: Option<&Path>) -> Parsed<PathBuf> {
         Some(_) if text.contains("://") => "a path on this machine, not a URL",
         Some(_) => return Ok(PathBuf::from(text)),
     };
-    Err(wanted.to_owned())
+    Err(expected.to_owned())
 }
 
 /// Whether and where a unix socket is served.
@@ -183,7 +183,7 @@ pub enum UnixSocket {
     Off,
 }
 
-pub(crate) fn socket(text: &str, home: Option<&Path>) -> Parsed<UnixSocket> {
+pub(crate) fn socket(text: &str, home: Option<&Path>) -> ParseResult<UnixSocket> {
     let is_switch = |word: &&str| text.trim().eq_ignore_ascii_case(word);
     match text.trim() {
         "off" => Ok(UnixSocket::Off),
@@ -192,11 +192,11 @@ pub(crate) fn socket(text: &str, home: Option<&Path>) -> Parsed<UnixSocket> {
     }
 }
 
-pub(crate) fn switch(text: &str) -> Parsed<bool> {
+pub(crate) fn switch(text: &str) -> ParseResult<bool> {
     text.trim().parse().map_err(|_| "true or false".to_owned())
 }
 
-pub(crate) fn copy_policy(text: &str) -> Parsed<CopyPolicy> {
+pub(crate) fn copy_policy(text: &str) -> ParseResult<CopyPolicy> {
     match text.trim() {
         "all" => Ok(CopyPolicy::All),
         "some" => Ok(CopyPolicy::Some),
@@ -206,54 +206,54 @@ pub(crate) fn copy_policy(text: &str) -> Parsed<CopyPolicy> {
 }
 
 /// Reads the name of a TCP congestion control algorithm; `None` for the system's.
-pub(crate) fn congestion_control(text: &str) -> Parsed<Option<String>> {
+pub(crate) fn congestion_control(text: &str) -> ParseResult<Option<String>> {
     let name = text.trim();
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
     let fits = (1..=ALGORITHM_LEN_MAX).contains(&name.len()) && name.chars().all(is_allowed);
-    let wanted = r#"an algorithm in lower case, such as "bbr" or "cubic", or "system""#;
+    let expected = r#"an algorithm in lower case, such as "bbr" or "cubic", or "system""#;
     require(
         (name != "system").then(|| name.to_owned()),
         fits && !SWITCHES.contains(&name),
-        wanted,
+        expected,
     )
 }
 
-pub(crate) fn cache_name(text: &str) -> Parsed<CacheName> {
+pub(crate) fn cache_name(text: &str) -> ParseResult<CacheName> {
     Ok(text.trim().parse().or(Err(
         "the name of a cache: up to 50 letters, digits, -, _ or +, with a letter or digit first",
     ))?)
 }
 
-pub(crate) fn address(text: &str) -> Parsed<SocketAddr> {
+pub(crate) fn address(text: &str) -> ParseResult<SocketAddr> {
     text.parse()
         .map_err(|_| "an address and port, \"127.0.0.1:7745\"".to_owned())
 }
 
-pub(crate) fn address_or_off(text: &str) -> Parsed<Option<SocketAddr>> {
+pub(crate) fn address_or_off(text: &str) -> ParseResult<Option<SocketAddr>> {
     let address = text.parse().ok();
-    let wanted = "an address and port such as \"[::]:7746\", or \"off\"";
-    require(address, address.is_some() || text == "off", wanted)
+    let expected = "an address and port such as \"[::]:7746\", or \"off\"";
+    require(address, address.is_some() || text == "off", expected)
 }
 
-pub(crate) fn host_name(text: &str) -> Parsed<String> {
+pub(crate) fn host_name(text: &str) -> ParseResult<String> {
     let name = text.to_ascii_lowercase();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
     let fits = (1..=253).contains(&name.len()) && name.chars().all(is_allowed);
     require(name, fits, "a host name without a port")
 }
 
-pub(crate) fn cache_pattern(text: &str) -> Parsed<CachePattern> {
-    let wanted = |error| format!("the name of a cache: {error}");
-    text.trim().parse().map_err(wanted)
+pub(crate) fn cache_pattern(text: &str) -> ParseResult<CachePattern> {
+    let expected = |error| format!("the name of a cache: {error}");
+    text.trim().parse().map_err(expected)
 }
 
-pub(crate) fn name_pattern(text: &str) -> Parsed<String> {
-    let wanted = "a name without /nix/store/ and hash, as \"secret-*\"";
-    require(text.trim().to_owned(), !text.contains('/'), wanted)
+pub(crate) fn name_pattern(text: &str) -> ParseResult<String> {
+    let expected = "a name without /nix/store/ and hash, as \"secret-*\"";
+    require(text.trim().to_owned(), !text.contains('/'), expected)
 }
 
 /// Reads the multiaddr of a node and keeps it as text.
-pub(crate) fn multiaddr(text: &str) -> Parsed<String> {
+pub(crate) fn multiaddr(text: &str) -> ParseResult<String> {
     let address: Option<Multiaddr> = text.trim().parse().ok();
     let address = address
         .filter(is_node_address)
@@ -261,11 +261,11 @@ pub(crate) fn multiaddr(text: &str) -> Parsed<String> {
     Ok(address.to_string())
 }
 
-pub(crate) fn node_name(text: &str) -> Parsed<String> {
+pub(crate) fn node_name(text: &str) -> ParseResult<String> {
     let name = text.trim();
     let fits = (1..=NAME_LEN_MAX).contains(&name.len()) && name.chars().all(is_name_char);
-    let wanted = format!("1 to {NAME_LEN_MAX} of [0-9A-Za-z ._-]");
-    require(name.to_owned(), fits, &wanted)
+    let expected = format!("1 to {NAME_LEN_MAX} of [0-9A-Za-z ._-]");
+    require(name.to_owned(), fits, &expected)
 }
 
 /// Whether a character may be in a node's name.
@@ -277,24 +277,24 @@ pub(crate) fn is_name_char(c: char) -> bool {
 pub(crate) const NAME_LEN_MAX: usize = 64;
 
 /// Reads a multiaddr that ends in a peer id, and keeps it as text.
-pub(crate) fn relay(text: &str) -> Parsed<String> {
+pub(crate) fn relay(text: &str) -> ParseResult<String> {
     let text = multiaddr(text)?;
     let named = (text.parse::<Multiaddr>().ok())
         .and_then(|address| address.iter().last().map(|part| part.tag() == "p2p"));
-    let wanted = "a multiaddr that ends in the peer id of the relay, \"…/p2p/12D3Koo…\"";
-    require(text, named == Some(true), wanted)
+    let expected = "a multiaddr that ends in the peer id of the relay, \"…/p2p/12D3Koo…\"";
+    require(text, named == Some(true), expected)
 }
 
 /// Reads the URL of a server that speaks HTTP.
-pub(crate) fn server_url(text: &str) -> Parsed<String> {
+pub(crate) fn server_url(text: &str) -> ParseResult<String> {
     let text = text.trim();
     let fits = Url::parse(text).is_ok_and(|url| is_http(&url) && !has_credentials(&url));
-    let wanted = "the URL of a server, \"https://s3.example.org\"";
-    require(text.trim_end_matches('/').to_owned(), fits, wanted)
+    let expected = "the URL of a server, \"https://s3.example.org\"";
+    require(text.trim_end_matches('/').to_owned(), fits, expected)
 }
 
 /// Reads the URL of an S3 server. The SDK uses the text as it is, so it must need no escaping.
-pub(crate) fn s3_endpoint(text: &str) -> Parsed<String> {
+pub(crate) fn s3_endpoint(text: &str) -> ParseResult<String> {
     let url = server_url(text)?;
     let fits = url.parse::<Uri>().is_ok();
     require(
@@ -322,7 +322,7 @@ pub(crate) fn has_credentials(url: &Url) -> bool {
 }
 
 /// Reads the URL of a span collector. Spans are sent without TLS.
-pub(crate) fn collector_url(text: &str) -> Parsed<String> {
+pub(crate) fn collector_url(text: &str) -> ParseResult<String> {
     let url = server_url(text)
         .ok()
         .filter(|url| url.starts_with("http://"));
@@ -330,13 +330,13 @@ pub(crate) fn collector_url(text: &str) -> Parsed<String> {
 }
 
 /// Reads the URL by which others reach this node; it ends with a `/`.
-pub(crate) fn public_url(text: &str) -> Parsed<Url> {
+pub(crate) fn public_url(text: &str) -> ParseResult<Url> {
     let text = server_url(text).map_err(|_| "a URL, \"https://cache.example.org\"".to_owned())?;
     Url::parse(&format!("{text}/")).map_err(|error| error.to_string())
 }
 
 /// Reads an identity provider's URL, without adding a trailing `/`.
-pub(crate) fn issuer(text: &str) -> Parsed<String> {
+pub(crate) fn issuer(text: &str) -> ParseResult<String> {
     let text = text.trim();
     let url = Url::parse(text).ok().filter(Url::has_host);
     let good =
@@ -346,7 +346,7 @@ pub(crate) fn issuer(text: &str) -> Parsed<String> {
 }
 
 /// Reads a required claim, `name=pattern`.
-pub(crate) fn claim(text: &str) -> Parsed<(String, String)> {
+pub(crate) fn claim(text: &str) -> ParseResult<(String, String)> {
     let parts = text
         .split_once('=')
         .filter(|(name, pattern)| !name.trim().is_empty() && !pattern.is_empty());
@@ -355,21 +355,21 @@ pub(crate) fn claim(text: &str) -> Parsed<(String, String)> {
 }
 
 /// Reads the URL of a binary cache, adding a trailing `/` so names can be joined to it.
-pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
-    let wanted = "the URL of a binary cache, \"https://cache.nixos.org\"";
+pub(crate) fn upstream_url(text: &str) -> ParseResult<Url> {
+    let expected = "the URL of a binary cache, \"https://cache.nixos.org\"";
     let is_known = |url: &Url| is_http(url) || (url.scheme() == "s3" && url.has_host());
     let mut url = Url::parse(text.trim())
         .ok()
         .filter(is_known)
-        .ok_or(wanted)?;
+        .ok_or(expected)?;
     if has_credentials(&url) {
-        return Err(format!("{wanted}: put the credentials into netrc-file"));
+        return Err(format!("{expected}: put the credentials into netrc-file"));
     }
     if url.scheme() == "s3" {
         bucket_location(&url)?;
         check_bucket_parameters(&url)?;
     } else if url.query().is_some() || url.fragment().is_some() {
-        return Err(format!("{wanted}: without parameters"));
+        return Err(format!("{expected}: without parameters"));
     }
     if !url.path().ends_with('/') {
         let folder = format!("{}/", url.path());
@@ -381,7 +381,7 @@ pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
 /// Refuses the parameters of an `s3://` URL that would change what Nix reads, but that a node does not implement.
 ///
 /// **Source**: "S3 Binary Cache Store" in Nix's manual.
-fn check_bucket_parameters(url: &Url) -> Parsed<()> {
+fn check_bucket_parameters(url: &Url) -> ParseResult<()> {
     for (name, value) in url.query_pairs() {
         let is_fine = match &*name {
             "region" | "scheme" | "endpoint" => true,
@@ -389,7 +389,7 @@ fn check_bucket_parameters(url: &Url) -> Parsed<()> {
             "addressing-style" => value != "virtual",
             "store" => value == "/nix/store",
             "trusted" => matches!(&*value, "false" | "0" | "no"),
-            name => HARMLESS_PARAMETERS.contains(&name),
+            name => IGNORED_PARAMETERS.contains(&name),
         };
         if !is_fine {
             return Err(format!(
@@ -401,7 +401,7 @@ fn check_bucket_parameters(url: &Url) -> Parsed<()> {
 }
 
 /// These parameters concern only writing, or Nix's own caching and scheduling.
-const HARMLESS_PARAMETERS: [&str; 19] = [
+const IGNORED_PARAMETERS: [&str; 19] = [
     "buffer-size",
     "compression",
     "compression-level",
@@ -424,7 +424,7 @@ const HARMLESS_PARAMETERS: [&str; 19] = [
 ];
 
 /// The parameter `priority` of an upstream's URL.
-pub fn priority_in(url: &Url) -> Option<i32> {
+pub fn url_priority(url: &Url) -> Option<i32> {
     let (_, value) = url.query_pairs().find(|(name, _)| name == "priority")?;
     value.parse().ok()
 }
@@ -432,7 +432,7 @@ pub fn priority_in(url: &Url) -> Option<i32> {
 /// The http URL and the region of a binary cache at an `s3://` URL.
 ///
 /// **Source**: the store settings of Nix's `S3BinaryCacheStore`. Those for writing are ignored.
-pub(crate) fn bucket_location(url: &Url) -> Parsed<(Url, String)> {
+pub(crate) fn bucket_location(url: &Url) -> ParseResult<(Url, String)> {
     let parameter = |name: &str| {
         url.query_pairs()
             .find_map(|(key, value)| (key == name).then(|| value.into_owned()))
@@ -465,7 +465,7 @@ pub(crate) fn bucket_location(url: &Url) -> Parsed<(Url, String)> {
 }
 
 /// Reads the URL of a proxy, which may have a password, or `off`.
-pub(crate) fn proxy(text: &str) -> Parsed<String> {
+pub(crate) fn proxy(text: &str) -> ParseResult<String> {
     let text = text.trim();
     let fits =
         text == "off" || Url::parse(text).is_ok_and(|url| url.scheme() == "http" && url.has_host());
@@ -476,13 +476,13 @@ pub(crate) fn proxy(text: &str) -> Parsed<String> {
     )
 }
 
-pub(crate) fn public_key(text: &str) -> Parsed<PublicKey> {
-    let wanted = |error| format!("a key, \"name:base64\" ({error})");
-    text.trim().parse().map_err(wanted)
+pub(crate) fn public_key(text: &str) -> ParseResult<PublicKey> {
+    let expected = |error| format!("a key, \"name:base64\" ({error})");
+    text.trim().parse().map_err(expected)
 }
 
 /// Splits `text` into number and unit and multiplies; `None` for anything else and on overflow.
-fn with_unit(text: &str, factor: impl Fn(&str) -> Option<u64>) -> Option<u64> {
+fn parse_with_unit(text: &str, factor: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     let (number, unit) = split_digits(text.trim());
     factor(unit.trim_start())?.checked_mul(number.parse().ok()?)
 }
@@ -493,7 +493,7 @@ fn split_digits(text: &str) -> (&str, &str) {
 
 /// Decimal places allowed in a size.
 const FRACTION_DIGITS_MAX: usize = 18;
-const DAY: u64 = 86_400_000;
+const DAY_MILLIS: u64 = 86_400_000;
 /// Linux's `TCP_CA_NAME_MAX`, without the NUL.
 const ALGORITHM_LEN_MAX: usize = 15;
 /// Words a user may mean as a switch rather than a path or a name.
@@ -527,8 +527,8 @@ mod tests {
             ("18446744073709551615d", None),
         ];
         for (text, millis) in rows {
-            let wanted = millis.map(Duration::from_millis);
-            assert_eq!(duration(text).ok(), wanted, "{text}");
+            let expected = millis.map(Duration::from_millis);
+            assert_eq!(duration(text).ok(), expected, "{text}");
         }
     }
 
@@ -556,10 +556,10 @@ mod tests {
             ("", None),
             ("  ", None),
         ];
-        for (text, wanted) in rows {
-            assert_eq!(path(text, home).ok(), wanted.map(PathBuf::from), "{text}");
+        for (text, expected) in rows {
+            assert_eq!(path(text, home).ok(), expected.map(PathBuf::from), "{text}");
         }
-        assert!(path("~/cache", None).is_err_and(|wanted| wanted.contains("HOME")));
+        assert!(path("~/cache", None).is_err_and(|expected| expected.contains("HOME")));
     }
 
     #[test]
@@ -670,7 +670,7 @@ mod tests {
     fn parameters_of_a_bucket_are_followed_harmless_or_refused() {
         let url =
             upstream_url("s3://b?region=eu&compression=zstd&priority=7&trusted=false").unwrap();
-        assert_eq!(priority_in(&url), Some(7));
+        assert_eq!(url_priority(&url), Some(7));
         for parameter in [
             "trusted=true",
             "addressing-style=virtual",

@@ -90,7 +90,7 @@ impl LostPathDetector {
             }
         };
         self.writer.blocking(count).await;
-        self.count_at = Instant::now() + CpuShare::Unhurried.rest(begun.elapsed());
+        self.count_at = Instant::now() + CpuShare::Unhurried.pause_after(begun.elapsed());
     }
 
     /// Returns, for each keeper, a record that it has made durable since the last call. If the next refresh does not

@@ -30,17 +30,17 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, Violation, greeting, send};
-use crate::exchange::traffic::Traffic;
+use crate::exchange::traffic::TrafficCounters;
 
 /// A request to a peer about one NAR. A *section* is a run of consecutive chunks.
 #[derive(Clone, Debug)]
-pub(crate) enum Request {
+pub(crate) enum DataRequest {
     /// Requests the sections that the peer has, with later updates.
     Have(NarObject),
     /// Requests the encoded manifest.
     Manifest(NarObject),
     /// Requests the manifest of a small NAR, followed by all its chunks.
-    Whole(NarObject),
+    SmallNar(NarObject),
     Chunks {
         object: NarObject,
         ranges: Vec<ChunkRange>,
@@ -56,47 +56,47 @@ pub(crate) struct CallId(u64);
 
 /// The destination of the replies to one request.
 #[derive(Clone)]
-pub(crate) struct Caller {
+pub(crate) struct ReplyRecipient {
     node: NodeId,
     pub(crate) call: CallId,
-    listener: Listener,
-    asked_at: Instant,
+    listener: ReplySender,
+    requested_at: Instant,
 }
 
-impl Caller {
-    pub(crate) fn new(node: NodeId, listener: &Listener) -> Caller {
+impl ReplyRecipient {
+    pub(crate) fn new(node: NodeId, listener: &ReplySender) -> ReplyRecipient {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Caller {
+        ReplyRecipient {
             node,
             call: CallId(NEXT.fetch_add(1, Ordering::Relaxed)),
             listener: listener.clone(),
-            asked_at: Instant::now(),
+            requested_at: Instant::now(),
         }
     }
 
-    pub(crate) async fn send(&self, body: ResponseBody) {
+    pub(crate) async fn send(&self, body: ReplyBody) {
         let node = self.node;
         let call = self.call;
         // A caller that stopped listening has dropped its `PendingCall` or is about to.
-        let _ = self.listener.send(Response { node, call, body }).await;
+        let _ = self.listener.send(ExchangeReply { node, call, body }).await;
     }
 }
 
 /// One of the replies to a request, with the peer and the request that it belongs to.
-pub(crate) struct Response {
+pub(crate) struct ExchangeReply {
     pub(crate) node: NodeId,
     pub(crate) call: CallId,
-    pub(crate) body: ResponseBody,
+    pub(crate) body: ReplyBody,
 }
 
-pub(crate) enum ResponseBody {
+pub(crate) enum ReplyBody {
     Have(Have),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
     /// The peer is fetching these sections from a far source.
     Intent(Vec<u32>),
     /// These other nodes are fetching the NAR too.
-    Others(Vec<NodeId>),
+    Downloaders(Vec<NodeId>),
     /// A requested frame, not yet verified.
     Chunk {
         chunk: u32,
@@ -121,14 +121,14 @@ pub(crate) struct ReceivedFrame {
     pub(crate) bytes: Bytes,
     /// Whether `bytes` are a delta against the request's base.
     pub(crate) is_delta: bool,
-    consumed: Arc<Consumed>,
+    consumed: Arc<FreedBytes>,
     /// Reserved before the frame is passed to its caller.
     memory: Option<OwnedSemaphorePermit>,
 }
 
 impl ReceivedFrame {
     /// Wraps a frame that was read from the bucket, which needs no credit.
-    pub(crate) fn of_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> ReceivedFrame {
+    pub(crate) fn from_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> ReceivedFrame {
         ReceivedFrame {
             bytes,
             is_delta: false,
@@ -153,97 +153,97 @@ pub(crate) fn matches_entry(frame: &[u8], entry: &ManifestEntry) -> bool {
 
 /// Freed bytes whose credit has not been returned yet.
 #[derive(Debug, Default)]
-struct Consumed {
+struct FreedBytes {
     bytes: AtomicU64,
     changed: Notify,
 }
 
 /// A request in flight. Dropping it cancels the request, but queued replies remain readable.
-pub(crate) struct Call {
+pub(crate) struct PendingCall {
     pub(crate) id: CallId,
-    of: Callee,
+    source: ReplySource,
 }
 
 /// The link or local task that produces the replies to a request.
-enum Callee {
-    Link(Arc<Link>, RequestNumber),
+enum ReplySource {
+    RequestLink(Arc<RequestLink>, RequestNumber),
     Task(AbortHandle),
 }
 
-impl Call {
+impl PendingCall {
     /// Wraps a request to which a local task replies, as it does for the bucket.
-    pub(crate) fn of_task(id: CallId, task: AbortHandle) -> Call {
-        let of = Callee::Task(task);
-        Call { id, of }
+    pub(crate) fn from_task(id: CallId, task: AbortHandle) -> PendingCall {
+        let source = ReplySource::Task(task);
+        PendingCall { id, source }
     }
 }
 
-impl Drop for Call {
+impl Drop for PendingCall {
     fn drop(&mut self) {
-        match &self.of {
-            Callee::Link(link, number) => link.withdraw(*number),
-            Callee::Task(task) => task.abort(),
+        match &self.source {
+            ReplySource::RequestLink(link, number) => link.cancel_request(*number),
+            ReplySource::Task(task) => task.abort(),
         }
     }
 }
 
 /// The channel for replies. Its receiver must be drained, or links block.
-pub(crate) type Listener = mpsc::Sender<Response>;
+pub(crate) type ReplySender = mpsc::Sender<ExchangeReply>;
 
 /// A stream to one peer, which is open or being opened. The `ChunkExchange` creates it and runs its task.
-pub(crate) struct Link {
+pub(crate) struct RequestLink {
     node: NodeId,
-    parts: Arc<LinkParts>,
+    context: Arc<LinkContext>,
     outbox: mpsc::Sender<EncodedFrame>,
-    routes: Mutex<Routes>,
-    consumed: Arc<Consumed>,
+    routes: Mutex<ReplyRoutes>,
+    consumed: Arc<FreedBytes>,
     /// The credit in bytes that the peer has got since the stream opened.
     granted: AtomicU64,
     closing: Notify,
 }
 
 /// The open requests of a link, by which it routes replies and detects unsolicited ones.
-struct Routes {
-    open: BTreeMap<RequestNumber, Route>,
+struct ReplyRoutes {
+    open: BTreeMap<RequestNumber, ReplyRoute>,
     next: RequestNumber,
     /// The number of replies that may still arrive for cancelled requests.
     late: u64,
-    closed: bool,
-    used: Instant,
+    is_closed: bool,
+    used_at: Instant,
 }
 
-struct Route {
-    caller: Caller,
-    request: Request,
-    left: u32,
+struct ReplyRoute {
+    caller: ReplyRecipient,
+    request: DataRequest,
+    replies_left: u32,
 }
 
 /// The state that all links share.
-pub(crate) struct LinkParts {
+pub(crate) struct LinkContext {
     pub(crate) network: Network,
     pub(crate) cluster: ClusterId,
     /// The memory budget for received chunks, in units of [`MEMORY_UNIT`].
     pub(crate) memory: Arc<Semaphore>,
-    pub(crate) traffic: Traffic,
+    pub(crate) traffic: TrafficCounters,
 }
 
-impl Link {
-    /// Creates a link and the queue to pass to [`Link::run`].
+impl RequestLink {
+    /// Creates a link and the queue to pass to [`RequestLink::run`].
     pub(crate) fn new(
         node: NodeId,
-        parts: Arc<LinkParts>,
-    ) -> (Arc<Link>, mpsc::Receiver<EncodedFrame>) {
+        context: Arc<LinkContext>,
+    ) -> (Arc<RequestLink>, mpsc::Receiver<EncodedFrame>) {
         let (outbox, queue) = mpsc::channel(OUTBOX_MAX);
-        let routes = Routes {
+        let routes = ReplyRoutes {
             open: BTreeMap::new(),
             next: 0,
             late: 0,
-            closed: false,
-            used: Instant::now(),
+            is_closed: false,
+            used_at: Instant::now(),
         };
-        let link = Link {
+        let link = RequestLink {
             node,
-            parts,
+            context,
             outbox,
             routes: Mutex::new(routes),
             consumed: Arc::default(),
@@ -254,32 +254,36 @@ impl Link {
     }
 
     /// Sends a request without blocking. Returns `None` if the link is closed, or closes because its queue is full.
-    pub(crate) fn request(self: &Arc<Link>, request: Request, listener: &Listener) -> Option<Call> {
+    pub(crate) fn request(
+        self: &Arc<RequestLink>,
+        request: DataRequest,
+        listener: &ReplySender,
+    ) -> Option<PendingCall> {
         let mut routes = self.routes.lock();
-        if routes.closed {
+        if routes.is_closed {
             return None;
         }
         let number = routes.free_number();
         let frame = request.clone().into_frame(number).encode();
         if self.outbox.try_send(frame).is_err() {
-            routes.closed = true;
+            routes.is_closed = true;
             self.close();
             return None;
         }
-        let route = Route {
-            caller: Caller::new(self.node, listener),
-            left: request.answers_max(),
+        let route = ReplyRoute {
+            caller: ReplyRecipient::new(self.node, listener),
+            replies_left: request.replies_max(),
             request,
         };
         let id = route.caller.call;
-        let of = Callee::Link(Arc::clone(self), number);
+        let source = ReplySource::RequestLink(Arc::clone(self), number);
         routes.open.insert(number, route);
-        routes.used = Instant::now();
-        Some(Call { id, of })
+        routes.used_at = Instant::now();
+        Some(PendingCall { id, source })
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.routes.lock().closed
+        self.routes.lock().is_closed
     }
 
     /// Ends the link soon.
@@ -293,23 +297,23 @@ impl Link {
     pub(crate) async fn run(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), LinkError> {
         let outcome = tokio::select! {
             outcome = self.serve(queue) => outcome,
-            () = self.idle() => Ok(()),
+            () = self.until_idle() => Ok(()),
             () = self.closing.notified() => Err(LinkError::Stuck),
         };
-        self.routes.lock().closed = true;
+        self.routes.lock().is_closed = true;
         let waiting = std::mem::take(&mut self.routes.lock().open);
         for route in waiting.into_values() {
-            route.caller.send(ResponseBody::Gone).await;
+            route.caller.send(ReplyBody::Gone).await;
         }
         outcome
     }
 
     async fn serve(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), LinkError> {
-        let network = &self.parts.network;
+        let network = &self.context.network;
         let opening = network.open_bulk(self.node);
         let stream = network
             .link(self.node)
-            .wait(OPEN_PATIENCE, opening)
+            .wait(OPEN_TIMEOUT, opening)
             .await??;
         let (sender, receiver) = stream.split();
         tokio::select! {
@@ -324,7 +328,7 @@ impl Link {
         mut sender: BulkSender,
         mut queue: mpsc::Receiver<EncodedFrame>,
     ) -> Result<(), LinkError> {
-        send(&mut sender, greeting(self.parts.cluster).encode()).await?;
+        send(&mut sender, greeting(self.context.cluster).encode()).await?;
         let mut meter = CreditMeter::default();
         loop {
             let frame = tokio::select! {
@@ -350,13 +354,13 @@ impl Link {
 
     /// Routes replies to their callers until the stream fails.
     async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
-        let parts = &self.parts;
-        let mut frames = FrameReader::new(receiver, parts.cluster);
+        let context = &self.context;
+        let mut frames = FrameReader::new(receiver, context.cluster);
         let mut received = 0;
-        parts
+        context
             .network
             .link(self.node)
-            .wait(OPEN_PATIENCE, frames.greeting())
+            .wait(OPEN_TIMEOUT, frames.read_greeting())
             .await??;
         while let Some(frame) = frames.next().await? {
             if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = &frame {
@@ -364,61 +368,63 @@ impl Link {
                 if received > self.granted.load(Ordering::Relaxed) {
                     return Err(Violation::Overrun.into());
                 }
-                parts.traffic.received(self.node, bytes.len() as u64);
+                context.traffic.received(self.node, bytes.len() as u64);
             }
-            let Some((number, mut answer, over)) = split(frame, &self.consumed) else {
+            let Some((number, mut reply, is_final)) = split(frame, &self.consumed) else {
                 continue;
             };
-            let Some(caller) = self.routes.lock().route(number, &answer, over)? else {
+            let Some(caller) = self.routes.lock().route(number, &reply, is_final)? else {
                 continue;
             };
-            if let ResponseBody::Chunk { bytes: frame, .. } = &mut answer {
-                let answer = TransferSample {
+            if let ReplyBody::Chunk { bytes: frame, .. } = &mut reply {
+                let reply = TransferSample {
                     len: frame.bytes.len() as u64,
                     is_delta: frame.is_delta,
-                    requested_at: caller.asked_at,
+                    requested_at: caller.requested_at,
                 };
-                parts.network.link(self.node).measure(answer);
+                context.network.link(self.node).measure(reply);
                 let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;
-                let memory = Arc::clone(&parts.memory).acquire_many_owned(units).await;
+                let memory = Arc::clone(&context.memory).acquire_many_owned(units).await;
                 frame.memory = Some(memory.map_err(|_| LinkError::Ended)?);
             }
-            caller.send(answer).await;
+            caller.send(reply).await;
         }
         Err(LinkError::Ended)
     }
 
     /// Waits until the link has been idle for a while, then marks it closed.
-    async fn idle(&self) {
+    async fn until_idle(&self) {
         loop {
             sleep(IDLE_MAX / 4).await;
             let mut routes = self.routes.lock();
-            if routes.open.is_empty() && routes.used.elapsed() >= IDLE_MAX {
-                routes.closed = true;
+            if routes.open.is_empty() && routes.used_at.elapsed() >= IDLE_MAX {
+                routes.is_closed = true;
                 return;
             }
         }
     }
 
-    fn withdraw(&self, number: RequestNumber) {
+    fn cancel_request(&self, number: RequestNumber) {
         let mut routes = self.routes.lock();
         let Some(route) = routes.open.remove(&number) else {
             return;
         };
         let late = match route.request {
-            Request::Have(_) => DELTAS_LATE_MAX,
-            Request::Manifest(_) | Request::Whole(_) | Request::Chunks { .. } => route.left,
+            DataRequest::Have(_) => LATE_HAVES_MAX,
+            DataRequest::Manifest(_) | DataRequest::SmallNar(_) | DataRequest::Chunks { .. } => {
+                route.replies_left
+            }
         };
-        routes.late = (routes.late + u64::from(late)).min(LATE_MAX);
-        routes.used = Instant::now();
+        routes.late = (routes.late + u64::from(late)).min(LATE_REPLIES_MAX);
+        routes.used_at = Instant::now();
         let cancel = Frame::Cancel { req: number }.encode();
-        if !routes.closed && self.outbox.try_send(cancel).is_err() {
+        if !routes.is_closed && self.outbox.try_send(cancel).is_err() {
             self.closing.notify_one();
         }
     }
 }
 
-impl Routes {
+impl ReplyRoutes {
     fn free_number(&mut self) -> RequestNumber {
         loop {
             self.next = self.next.wrapping_add(1);
@@ -432,42 +438,43 @@ impl Routes {
     fn route(
         &mut self,
         number: RequestNumber,
-        answer: &ResponseBody,
-        over: bool,
-    ) -> Result<Option<Caller>, Violation> {
-        self.used = Instant::now();
+        reply: &ReplyBody,
+        is_final: bool,
+    ) -> Result<Option<ReplyRecipient>, Violation> {
+        self.used_at = Instant::now();
         let Some(route) = self.open.get_mut(&number) else {
             self.late = self.late.checked_sub(1).ok_or(Violation::Unsolicited)?;
             return Ok(None);
         };
-        if !route.request.accepts(answer) || route.left == 0 {
+        if !route.request.accepts(reply) || route.replies_left == 0 {
             return Err(Violation::Unsolicited);
         }
         // An intent is repeated for as long as the download takes.
-        if !matches!(answer, ResponseBody::Intent(_)) {
-            route.left -= 1;
+        if !matches!(reply, ReplyBody::Intent(_)) {
+            route.replies_left -= 1;
         }
-        let to = route.caller.clone();
-        let all_chunks = matches!(route.request, Request::Chunks { .. }) && route.left == 0;
+        let recipient = route.caller.clone();
+        let all_chunks =
+            matches!(route.request, DataRequest::Chunks { .. }) && route.replies_left == 0;
         let chunks_follow = matches!(
-            (&route.request, answer),
-            (Request::Whole(_), ResponseBody::Manifest { .. })
+            (&route.request, reply),
+            (DataRequest::SmallNar(_), ReplyBody::Manifest { .. })
         );
-        if (over && !chunks_follow) || all_chunks {
+        if (is_final && !chunks_follow) || all_chunks {
             self.open.remove(&number);
         }
-        Ok(Some(to))
+        Ok(Some(recipient))
     }
 }
 
 /// Splits a frame into its request number, its reply and whether that is final. Returns `None` for other frames.
-fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, ResponseBody, bool)> {
+fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, ReplyBody, bool)> {
     let is_delta = matches!(frame, Frame::Delta { .. });
     Some(match frame {
-        Frame::Have { req, have } => (req, ResponseBody::Have(have), false),
-        Frame::HaveDelta { req, sections } => (req, ResponseBody::Gained(sections), false),
-        Frame::Intent { req, sections } => (req, ResponseBody::Intent(sections), false),
-        Frame::Others { req, nodes } => (req, ResponseBody::Others(nodes), false),
+        Frame::Have { req, have } => (req, ReplyBody::Have(have), false),
+        Frame::HaveDelta { req, sections } => (req, ReplyBody::Gained(sections), false),
+        Frame::Intent { req, sections } => (req, ReplyBody::Intent(sections), false),
+        Frame::Others { req, nodes } => (req, ReplyBody::Downloaders(nodes), false),
         Frame::Data {
             req,
             chunk,
@@ -486,11 +493,11 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
                 consumed: Arc::clone(consumed),
                 memory: None,
             };
-            (req, ResponseBody::Chunk { chunk, bytes }, last)
+            (req, ReplyBody::Chunk { chunk, bytes }, last)
         }
-        Frame::Busy { req, retry } => (req, ResponseBody::Busy(retry), true),
-        Frame::NotFound { req, chunk } => (req, ResponseBody::NotFound(chunk), chunk.is_none()),
-        Frame::Error { req, .. } => (req, ResponseBody::Error, true),
+        Frame::Busy { req, retry } => (req, ReplyBody::Busy(retry), true),
+        Frame::NotFound { req, chunk } => (req, ReplyBody::NotFound(chunk), chunk.is_none()),
+        Frame::Error { req, .. } => (req, ReplyBody::Error, true),
         Frame::Manifest {
             req,
             offset,
@@ -498,7 +505,7 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
             bytes,
         } => {
             let last = u64::from(offset) + bytes.len() as u64 >= u64::from(total);
-            let part = ResponseBody::Manifest {
+            let part = ReplyBody::Manifest {
                 offset,
                 total,
                 bytes,
@@ -509,52 +516,51 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
     })
 }
 
-impl Request {
-    fn accepts(&self, answer: &ResponseBody) -> bool {
-        let has_base = matches!(self, Request::Chunks { base: Some(_), .. });
-        match *answer {
-            ResponseBody::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
-            ResponseBody::Chunk { chunk, .. } | ResponseBody::NotFound(Some(chunk)) => match self {
-                Request::Chunks { ranges, .. } => ranges
+impl DataRequest {
+    fn accepts(&self, reply: &ReplyBody) -> bool {
+        let has_base = matches!(self, DataRequest::Chunks { base: Some(_), .. });
+        match *reply {
+            ReplyBody::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
+            ReplyBody::Chunk { chunk, .. } | ReplyBody::NotFound(Some(chunk)) => match self {
+                DataRequest::Chunks { ranges, .. } => ranges
                     .iter()
                     .any(|range| chunk >= range.first && chunk - range.first < range.count),
-                Request::Whole(_) => true,
-                Request::Have(_) | Request::Manifest(_) => false,
+                DataRequest::SmallNar(_) => true,
+                DataRequest::Have(_) | DataRequest::Manifest(_) => false,
             },
-            ResponseBody::Have(_)
-            | ResponseBody::Gained(_)
-            | ResponseBody::Intent(_)
-            | ResponseBody::Others(_) => {
-                matches!(self, Request::Have(_))
+            ReplyBody::Have(_)
+            | ReplyBody::Gained(_)
+            | ReplyBody::Intent(_)
+            | ReplyBody::Downloaders(_) => {
+                matches!(self, DataRequest::Have(_))
             }
-            ResponseBody::Manifest { .. } => {
-                matches!(self, Request::Manifest(_) | Request::Whole(_))
+            ReplyBody::Manifest { .. } => {
+                matches!(self, DataRequest::Manifest(_) | DataRequest::SmallNar(_))
             }
-            ResponseBody::Busy(_)
-            | ResponseBody::NotFound(None)
-            | ResponseBody::Error
-            | ResponseBody::Gone => true,
+            ReplyBody::Busy(_) | ReplyBody::NotFound(None) | ReplyBody::Error | ReplyBody::Gone => {
+                true
+            }
         }
     }
 
-    fn answers_max(&self) -> u32 {
+    fn replies_max(&self) -> u32 {
         match self {
-            Request::Have(_) => HAVES_MAX,
-            Request::Manifest(_) => MANIFEST_PARTS_MAX,
-            Request::Whole(_) => WHOLE_ANSWERS_MAX,
-            Request::Chunks { ranges, .. } => ranges.iter().map(|range| range.count).sum(),
+            DataRequest::Have(_) => HAVES_MAX,
+            DataRequest::Manifest(_) => MANIFEST_PARTS_MAX,
+            DataRequest::SmallNar(_) => SMALL_NAR_REPLIES_MAX,
+            DataRequest::Chunks { ranges, .. } => ranges.iter().map(|range| range.count).sum(),
         }
     }
 
     fn into_frame(self, req: RequestNumber) -> Frame {
         match self {
-            Request::Have(object) => Frame::HaveQuery { req, object },
-            Request::Manifest(object) => Frame::ManifestQuery { req, object },
-            Request::Whole(object) => Frame::GetMany {
+            DataRequest::Have(object) => Frame::HaveQuery { req, object },
+            DataRequest::Manifest(object) => Frame::ManifestQuery { req, object },
+            DataRequest::SmallNar(object) => Frame::GetMany {
                 req,
                 objects: vec![object],
             },
-            Request::Chunks {
+            DataRequest::Chunks {
                 object,
                 ranges,
                 priority,
@@ -575,7 +581,7 @@ impl Request {
 /// One permit of the shared memory budget stands for this many bytes.
 pub(crate) const MEMORY_UNIT: usize = 1024;
 /// A stream is given up if the peer is silent for this long before its greeting.
-const OPEN_PATIENCE: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A stream without requests is closed after this long.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// With more queued requests than this, the peer counts as stuck.
@@ -586,7 +592,7 @@ const HAVES_MAX: u32 = 1 << 16;
 pub(crate) const MANIFEST_PART_LEN_MIN: usize = 64 << 10;
 const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX / MANIFEST_PART_LEN_MIN) as u32;
 /// This exceeds the number of chunks that the manifest of a small NAR may have.
-const WHOLE_ANSWERS_MAX: u32 = 128;
+const SMALL_NAR_REPLIES_MAX: u32 = 128;
 /// These limit the late replies that are tolerated in total, and for each cancelled `Have` query.
-const LATE_MAX: u64 = 1 << 20;
-const DELTAS_LATE_MAX: u32 = 1024;
+const LATE_REPLIES_MAX: u64 = 1 << 20;
+const LATE_HAVES_MAX: u32 = 1024;

@@ -38,11 +38,11 @@ impl RateLimit {
     /// Waits until `bytes` may be sent. Cancelling wastes the slice.
     pub(super) async fn wait(&self, bytes: u64) {
         if let Some(rate) = self.rate {
-            sleep_until(self.slice(Instant::now(), bytes, rate)).await;
+            sleep_until(self.reserve_slice(Instant::now(), bytes, rate)).await;
         }
     }
 
-    fn slice(&self, now: Instant, bytes: u64, rate: NonZeroU64) -> Instant {
+    fn reserve_slice(&self, now: Instant, bytes: u64, rate: NonZeroU64) -> Instant {
         let micros = bytes.saturating_mul(1_000_000) / rate;
         let mut free_at = self.free_at.lock();
         let earliest = now.checked_sub(BURST).unwrap_or(now);
@@ -65,7 +65,9 @@ mod tests {
         let limit = RateLimit::new(Some(rate));
         let now = Instant::now() + Duration::from_secs(1);
         // 50 ms are saved up, and the next second takes a million bytes.
-        let last = (0..105).map(|_| limit.slice(now, 10_000, rate)).last();
+        let last = (0..105)
+            .map(|_| limit.reserve_slice(now, 10_000, rate))
+            .last();
         let wait = last.unwrap() - now;
         assert_eq!(wait.as_millis(), 990, "{wait:?}");
     }

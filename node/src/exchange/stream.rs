@@ -26,7 +26,7 @@ pub(crate) struct FrameReader {
     receiver: BulkReceiver,
     decoder: WireDecoder,
     cluster: ClusterId,
-    greeted: bool,
+    is_greeted: bool,
 }
 
 impl FrameReader {
@@ -35,21 +35,21 @@ impl FrameReader {
             receiver,
             decoder: WireDecoder::new(),
             cluster,
-            greeted: false,
+            is_greeted: false,
         }
     }
 
     /// Waits for the peer's greeting, unless it has already arrived.
-    pub(crate) async fn greeting(&mut self) -> Result<(), LinkError> {
-        if self.greeted {
+    pub(crate) async fn read_greeting(&mut self) -> Result<(), LinkError> {
+        if self.is_greeted {
             return Ok(());
         }
-        match self.any_frame().await?.ok_or(LinkError::Ended)? {
+        match self.read_frame().await?.ok_or(LinkError::Ended)? {
             Frame::Hello(hello) if hello.protocol >= PROTOCOL => {
                 if hello.cluster != self.cluster {
                     return Err(Violation::Cluster.into());
                 }
-                self.greeted = true;
+                self.is_greeted = true;
                 Ok(())
             }
             _ => Err(Violation::Greeting.into()),
@@ -57,14 +57,14 @@ impl FrameReader {
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
-        self.greeting().await?;
-        match self.any_frame().await? {
+        self.read_greeting().await?;
+        match self.read_frame().await? {
             Some(Frame::Hello(_)) => Err(Violation::Greeting.into()),
             frame => Ok(frame),
         }
     }
 
-    async fn any_frame(&mut self) -> Result<Option<Frame>, LinkError> {
+    async fn read_frame(&mut self) -> Result<Option<Frame>, LinkError> {
         loop {
             if let Some(frame) = self.decoder.next().map_err(Violation::Wire)? {
                 return Ok(Some(frame));

@@ -7,17 +7,17 @@ use parking_lot::Mutex;
 
 /// Counts the bytes of chunks for each peer since startup.
 #[derive(Default)]
-pub(crate) struct Traffic(Mutex<BTreeMap<NodeId, Transferred>>);
+pub(crate) struct TrafficCounters(Mutex<BTreeMap<NodeId, TransferredBytes>>);
 
 /// The bytes of chunks that were sent to a peer and received from it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Transferred {
+pub(crate) struct TransferredBytes {
     pub(crate) sent: u64,
     pub(crate) received: u64,
 }
 
-impl Traffic {
-    pub(crate) fn sent(&self, node: NodeId, bytes: u64) {
+impl TrafficCounters {
+    pub(crate) fn add_sent(&self, node: NodeId, bytes: u64) {
         self.update(node, |peer| peer.sent += bytes);
     }
 
@@ -25,14 +25,14 @@ impl Traffic {
         self.update(node, |peer| peer.received += bytes);
     }
 
-    pub(crate) fn of(&self, node: &NodeId) -> Transferred {
+    pub(crate) fn for_peer(&self, node: &NodeId) -> TransferredBytes {
         let by_peer = self.0.lock();
         by_peer.get(node).copied().unwrap_or_default()
     }
 
     /// Returns the sums over all peers.
-    pub(crate) fn all(&self) -> Transferred {
-        let mut sum = Transferred::default();
+    pub(crate) fn total(&self) -> TransferredBytes {
+        let mut sum = TransferredBytes::default();
         for peer in self.0.lock().values() {
             sum.sent += peer.sent;
             sum.received += peer.received;
@@ -40,7 +40,7 @@ impl Traffic {
         sum
     }
 
-    fn update(&self, node: NodeId, update: impl FnOnce(&mut Transferred)) {
+    fn update(&self, node: NodeId, update: impl FnOnce(&mut TransferredBytes)) {
         let mut by_peer = self.0.lock();
         if by_peer.len() < TRAFFIC_PEERS_MAX || by_peer.contains_key(&node) {
             update(by_peer.entry(node).or_default());

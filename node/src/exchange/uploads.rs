@@ -9,16 +9,16 @@ use std::time::Duration;
 use crate::exchange::rate_limit::RateLimit;
 
 /// The node's one upload limit, which all providers share.
-pub(crate) struct Uploads(RateLimit);
+pub(crate) struct UploadLimiter(RateLimit);
 
 /// The upload limit is used up for now. The peer is told to repeat its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Busy;
+pub(crate) struct UploadLimitReached;
 
-impl Uploads {
+impl UploadLimiter {
     /// `rate` is in bytes per second, or `None` for no limit.
-    pub(crate) fn new(rate: Option<NonZeroU64>) -> Uploads {
-        Uploads(RateLimit::new(rate))
+    pub(crate) fn new(rate: Option<NonZeroU64>) -> UploadLimiter {
+        UploadLimiter(RateLimit::new(rate))
     }
 
     /// Prepares a reply, and waits until its `nar_bytes` may be sent. A reply that would wait long is refused and uses
@@ -27,7 +27,7 @@ impl Uploads {
         &self,
         prepare: impl Future<Output = T>,
         nar_bytes: impl FnOnce(&T) -> u64,
-    ) -> Result<T, Busy> {
+    ) -> Result<T, UploadLimitReached> {
         self.check_backlog()?;
         let reply = prepare.await;
         let len = nar_bytes(&reply);
@@ -55,9 +55,9 @@ impl Uploads {
         self.0.per_second() < u64::MAX
     }
 
-    fn check_backlog(&self) -> Result<(), Busy> {
+    fn check_backlog(&self) -> Result<(), UploadLimitReached> {
         if self.0.backlog() > WAIT_MAX {
-            return Err(Busy);
+            return Err(UploadLimitReached);
         }
         Ok(())
     }
@@ -75,14 +75,14 @@ mod tests {
     /// Four concurrent pulls must not wait past their deadlines, or the limit is spent on replies that are dropped.
     #[tokio::test(start_paused = true)]
     async fn a_reply_leaves_soon_or_is_refused_without_spending_the_limit() {
-        let uploads = Uploads::new(NonZeroU64::new(64_000));
+        let uploads = UploadLimiter::new(NonZeroU64::new(64_000));
         let admit = |len: u64| uploads.admit(async move { len }, |len| *len);
         let begun = Instant::now();
         let mut sent = 0;
         while sent < 4 {
-            let asked_at = Instant::now();
+            let requested_at = Instant::now();
             sent += u32::from(admit(512_000).await.is_ok());
-            assert!(asked_at.elapsed() <= WAIT_MAX);
+            assert!(requested_at.elapsed() <= WAIT_MAX);
             sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(begun.elapsed().as_secs(), 3 * 8);

@@ -7,19 +7,19 @@ use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
 
 /// The paths whose narinfo a client has received and whose NAR it has not requested yet, each with a `T`.
 /// A prefetch session owns the plan. No path starts before the client has requested a NAR.
-pub(super) struct Plan<T> {
-    paths: HashMap<StorePathHash, Expected<T>>,
+pub(super) struct PrefetchPlan<T> {
+    paths: HashMap<StorePathHash, PlannedPath<T>>,
     by_nar: HashMap<NarHash, StorePathHash>,
     /// The paths that were added since the last request for a NAR. They are not fetched before the next request.
     unsorted: Vec<StorePathHash>,
     /// The order in which paths are started. It may name paths that have left the plan.
     queue: VecDeque<StorePathHash>,
     /// The bytes of the NARs that are started but not requested yet, and their limit.
-    ahead: u64,
-    ahead_max: u64,
+    ahead_bytes: u64,
+    ahead_bytes_max: u64,
 }
 
-struct Expected<T> {
+struct PlannedPath<T> {
     path: StorePath,
     nar: NarHash,
     nar_size: u64,
@@ -29,15 +29,15 @@ struct Expected<T> {
     value: T,
 }
 
-impl<T> Plan<T> {
-    pub(super) fn new() -> Plan<T> {
-        Plan {
+impl<T> PrefetchPlan<T> {
+    pub(super) fn new() -> PrefetchPlan<T> {
+        PrefetchPlan {
             paths: HashMap::new(),
             by_nar: HashMap::new(),
             unsorted: Vec::new(),
             queue: VecDeque::new(),
-            ahead: 0,
-            ahead_max: AHEAD_AT_FIRST,
+            ahead_bytes: 0,
+            ahead_bytes_max: AHEAD_AT_FIRST,
         }
     }
 
@@ -47,7 +47,7 @@ impl<T> Plan<T> {
             return;
         }
         let references = info.references.iter().map(|path| *path.hash());
-        let expected = Expected {
+        let planned = PlannedPath {
             path: info.path.clone(),
             nar: info.nar_hash,
             nar_size: info.nar_size,
@@ -56,36 +56,36 @@ impl<T> Plan<T> {
             is_started: false,
             value,
         };
-        self.paths.insert(hash, expected);
+        self.paths.insert(hash, planned);
         self.by_nar.entry(info.nar_hash).or_insert(hash);
         self.unsorted.push(hash);
     }
 
     /// Removes a NAR that the client requests from the plan, and returns its value. Its references are removed too,
     /// because Nix has got them from somewhere by now.
-    pub(super) fn requested(&mut self, nar: NarHash, path: Option<StorePathHash>) -> Option<T> {
+    pub(super) fn on_requested(&mut self, nar: NarHash, path: Option<StorePathHash>) -> Option<T> {
         let hash = path.or_else(|| self.by_nar.get(&nar).copied());
         let hash = hash.filter(|hash| {
             self.paths
                 .get(hash)
-                .is_some_and(|expected| expected.nar == nar)
+                .is_some_and(|planned| planned.nar == nar)
         });
         let requested = hash.and_then(|hash| self.remove(&hash));
         let mut present: Vec<_> = requested
             .iter()
-            .flat_map(|expected| expected.references.clone())
+            .flat_map(|planned| planned.references.clone())
             .collect();
         while let Some(hash) = present.pop() {
             present.extend(
                 self.remove(&hash)
                     .into_iter()
-                    .flat_map(|expected| expected.references),
+                    .flat_map(|planned| planned.references),
             );
         }
-        self.sort();
+        self.queue_new_paths();
         let requested = requested?;
         let earned = requested.nar_size.saturating_mul(AHEAD_PER_BYTE);
-        self.ahead_max = self.ahead_max.saturating_add(earned).min(AHEAD_MAX);
+        self.ahead_bytes_max = self.ahead_bytes_max.saturating_add(earned).min(AHEAD_MAX);
         Some(requested.value)
     }
 
@@ -96,16 +96,16 @@ impl<T> Plan<T> {
             let Some(next) = self
                 .paths
                 .get_mut(&hash)
-                .filter(|expected| !expected.is_started)
+                .filter(|planned| !planned.is_started)
             else {
                 self.queue.pop_front();
                 continue;
             };
-            let ahead = self.ahead.saturating_add(next.nar_size);
-            if ahead > self.ahead_max {
+            let ahead_bytes = self.ahead_bytes.saturating_add(next.nar_size);
+            if ahead_bytes > self.ahead_bytes_max {
                 return None;
             }
-            self.ahead = ahead;
+            self.ahead_bytes = ahead_bytes;
             next.is_started = true;
             next.expires_at = now + STARTED_MAX;
             return Some((hash, &self.paths[&hash].value));
@@ -116,10 +116,10 @@ impl<T> Plan<T> {
         Some(&mut self.paths.get_mut(hash)?.value)
     }
 
-    pub(super) fn left(&self) -> Vec<(StorePathHash, NarHash)> {
+    pub(super) fn unrequested_paths(&self) -> Vec<(StorePathHash, NarHash)> {
         self.paths
             .iter()
-            .map(|(hash, expected)| (*hash, expected.nar))
+            .map(|(hash, planned)| (*hash, planned.nar))
             .collect()
     }
 
@@ -133,7 +133,7 @@ impl<T> Plan<T> {
         let expired: Vec<_> = self
             .paths
             .iter()
-            .filter(|(_, expected)| now >= expected.expires_at)
+            .filter(|(_, planned)| now >= planned.expires_at)
             .map(|(hash, _)| *hash)
             .collect();
         for hash in expired {
@@ -143,42 +143,42 @@ impl<T> Plan<T> {
         self.queue.retain(|hash| self.paths.contains_key(hash));
     }
 
-    fn remove(&mut self, hash: &StorePathHash) -> Option<Expected<T>> {
+    fn remove(&mut self, hash: &StorePathHash) -> Option<PlannedPath<T>> {
         let removed = self.paths.remove(hash)?;
         if self.by_nar.get(&removed.nar) == Some(hash) {
             self.by_nar.remove(&removed.nar);
         }
         if removed.is_started {
-            self.ahead -= removed.nar_size;
+            self.ahead_bytes -= removed.nar_size;
         }
         Some(removed)
     }
 
     /// Queues the new paths as Nix fetches them: references first, and otherwise by name.
-    fn sort(&mut self) {
+    fn queue_new_paths(&mut self) {
         let paths = &self.paths;
         let new = self
             .unsorted
             .drain(..)
             .filter(|hash| paths.contains_key(hash));
-        let mut waits_for: HashMap<_, usize> = new.map(|hash| (hash, 0)).collect();
+        let mut pending_references: HashMap<_, usize> = new.map(|hash| (hash, 0)).collect();
         let mut referrers: HashMap<_, Vec<_>> = HashMap::new();
-        let hashes: Vec<_> = waits_for.keys().copied().collect();
+        let hashes: Vec<_> = pending_references.keys().copied().collect();
         for hash in hashes {
             for reference in &paths[&hash].references {
-                if waits_for.contains_key(reference) {
+                if pending_references.contains_key(reference) {
                     referrers.entry(*reference).or_default().push(hash);
-                    *waits_for.entry(hash).or_default() += 1;
+                    *pending_references.entry(hash).or_default() += 1;
                 }
             }
         }
         let named = |hash: StorePathHash| (paths[&hash].path.name(), hash);
-        let leaves = waits_for.iter().filter(|(_, count)| **count == 0);
+        let leaves = pending_references.iter().filter(|(_, count)| **count == 0);
         let mut ready: BTreeSet<_> = leaves.map(|(hash, _)| named(*hash)).collect();
         while let Some((_, hash)) = ready.pop_first() {
             self.queue.push_back(hash);
             for referrer in referrers.remove(&hash).unwrap_or_default() {
-                let count = waits_for.entry(referrer).or_default();
+                let count = pending_references.entry(referrer).or_default();
                 *count -= 1;
                 if *count == 0 {
                     ready.insert(named(referrer));
@@ -211,8 +211,8 @@ mod tests {
     }
 
     /// Creates a plan from paths that are given as name, size in MiB and references.
-    fn plan(paths: &[(char, u64, &str)], now: Instant) -> Plan<char> {
-        let mut plan = Plan::new();
+    fn plan(paths: &[(char, u64, &str)], now: Instant) -> PrefetchPlan<char> {
+        let mut plan = PrefetchPlan::new();
         for &(name, mib, references) in paths {
             let info = PathInfo {
                 references: references.chars().map(path).collect(),
@@ -223,7 +223,7 @@ mod tests {
         plan
     }
 
-    fn started(plan: &mut Plan<char>) -> String {
+    fn started(plan: &mut PrefetchPlan<char>) -> String {
         std::iter::from_fn(|| plan.start_next(Instant::now()).map(|(_, name)| *name)).collect()
     }
 
@@ -231,7 +231,7 @@ mod tests {
     fn nothing_starts_before_a_nar_is_requested() {
         let mut plan = plan(&[('a', 1, ""), ('b', 1, "")], Instant::now());
         assert_eq!(started(&mut plan), "");
-        assert_eq!(plan.requested(nar('a'), None), Some('a'));
+        assert_eq!(plan.on_requested(nar('a'), None), Some('a'));
         assert_eq!(started(&mut plan), "b");
     }
 
@@ -245,7 +245,7 @@ mod tests {
             ('c', 1, ""),
         ];
         let mut plan = plan(&paths, Instant::now());
-        assert_eq!(plan.requested(nar('z'), None), None);
+        assert_eq!(plan.on_requested(nar('z'), None), None);
         assert_eq!(started(&mut plan), "cdeba");
     }
 
@@ -253,14 +253,14 @@ mod tests {
     fn the_references_of_a_requested_path_are_not_fetched() {
         let paths = [('a', 1, "b"), ('b', 1, "c"), ('c', 1, "d"), ('d', 1, "")];
         let mut plan = plan(&paths, Instant::now());
-        plan.requested(nar('b'), Some(*path('b').hash()));
+        plan.on_requested(nar('b'), Some(*path('b').hash()));
         assert_eq!(started(&mut plan), "a");
     }
 
     #[test]
     fn a_path_with_another_nar_stays_in_the_plan() {
         let mut plan = plan(&[('a', 1, "")], Instant::now());
-        assert_eq!(plan.requested(nar('b'), Some(*path('a').hash())), None);
+        assert_eq!(plan.on_requested(nar('b'), Some(*path('a').hash())), None);
         assert_eq!(started(&mut plan), "a");
     }
 
@@ -268,24 +268,24 @@ mod tests {
     fn the_plan_runs_further_ahead_as_the_client_takes_more() {
         let paths: Vec<_> = ('a'..='z').map(|name| (name, 4, "")).collect();
         let mut plan = plan(&paths, Instant::now());
-        plan.requested(nar('a'), None);
+        plan.on_requested(nar('a'), None);
         assert_eq!(started(&mut plan), "bcdefghi");
-        plan.requested(nar('b'), None);
+        plan.on_requested(nar('b'), None);
         assert_eq!(started(&mut plan), "jklmn");
     }
 
     #[test]
-    fn paths_that_nobody_asks_for_expire() {
+    fn paths_that_nobody_requests_expire() {
         let now = Instant::now();
         let mut plan = plan(&[('a', 16, ""), ('b', 1, "")], now);
-        plan.requested(nar('z'), None);
+        plan.on_requested(nar('z'), None);
         assert_eq!(started(&mut plan), "a");
         plan.expire(now + STARTED_MAX / 2);
         assert_eq!(plan.paths.len(), 2);
         plan.expire(now + 2 * STARTED_MAX);
-        assert_eq!((plan.paths.len(), plan.ahead), (1, 0));
+        assert_eq!((plan.paths.len(), plan.ahead_bytes), (1, 0));
         plan.expire(now + QUEUED_MAX);
         assert!(plan.paths.is_empty() && plan.by_nar.is_empty() && plan.queue.is_empty());
-        assert_eq!(plan.ahead, 0);
+        assert_eq!(plan.ahead_bytes, 0);
     }
 }

@@ -16,7 +16,7 @@ use crate::http::connection::RequestGuard;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::StoredNarReader;
 use crate::metrics::Origin;
-use crate::resolve::delivery::NarReader;
+use crate::resolve::delivery::RemoteNarReader;
 use crate::service::savings::TrackedFetch;
 use crate::sys::log::chain;
 
@@ -128,7 +128,7 @@ impl HttpBody for Body {
 /// Reads a range of a NAR from the store, or while it is fetched.
 pub(crate) enum NarBody {
     Store(StoredNarReader),
-    Download(NarReader),
+    Download(RemoteNarReader),
 }
 
 impl NarBody {

@@ -9,15 +9,15 @@ use hyper::http::request::Parts;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::fetch_ahead::{FetchAhead, Session, SessionKey};
+use crate::fetch_ahead::{PrefetchSession, Prefetcher, SessionKey};
 use crate::http::host::is_loopback;
-use crate::resolve::OwnPaths;
+use crate::resolve::OwnPathPolicy;
 
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct ConnectedClient {
     ip: Option<IpAddr>,
     /// The fetch-ahead sessions that this connection keeps alive.
-    sessions: Mutex<Vec<Arc<Session>>>,
+    sessions: Mutex<Vec<Arc<PrefetchSession>>>,
 }
 
 /// The address of an accepted connection.
@@ -75,7 +75,7 @@ impl<'a> NixRequest<'a> {
     }
 
     /// The client's fetch-ahead session for this cache, which begins with its first request.
-    pub(super) fn session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
+    pub(super) fn session(&self, all: &Prefetcher, cache: &Cache) -> Option<Arc<PrefetchSession>> {
         self.keep_alive(all.find_or_begin(self.session_key(cache))?)
     }
 
@@ -88,7 +88,7 @@ impl<'a> NixRequest<'a> {
         }
     }
 
-    fn keep_alive(&self, session: Arc<Session>) -> Option<Arc<Session>> {
+    fn keep_alive(&self, session: Arc<PrefetchSession>) -> Option<Arc<PrefetchSession>> {
         let mut sessions = self.client.sessions.lock();
         if !sessions.iter().any(|other| Arc::ptr_eq(other, &session)) {
             if sessions.len() == SESSIONS_MAX {
@@ -104,12 +104,12 @@ impl<'a> NixRequest<'a> {
 ///
 /// The local Nix already has that store, and requests such a path only to repair it, so it needs another copy. Guests
 /// of Docker Desktop and QEMU also connect from the loopback address, but they send another `Host`.
-pub(super) fn own_paths(head: &Parts) -> OwnPaths {
+pub(super) fn own_paths(head: &Parts) -> OwnPathPolicy {
     let host = head.headers.get(HOST);
     if is_from_loopback(head) && host.is_none_or(|host| is_loopback(host.as_bytes())) {
-        OwnPaths::Hidden
+        OwnPathPolicy::Hidden
     } else {
-        OwnPaths::Served
+        OwnPathPolicy::Served
     }
 }
 
@@ -183,14 +183,18 @@ mod tests {
     #[test]
     fn the_nix_store_is_hidden_only_from_loopback_clients_that_ask_for_loopback() {
         for (address, host, expected) in [
-            ("127.0.0.1:1", "127.0.0.1:7745", OwnPaths::Hidden),
-            ("127.0.0.1:1", "LocalHost", OwnPaths::Hidden),
-            ("127.0.0.1:1", "0.0.0.0:7745", OwnPaths::Hidden),
-            ("[::1]:1", "[::1]:7745", OwnPaths::Hidden),
-            ("127.0.0.1:1", "host.docker.internal:7745", OwnPaths::Served),
-            ("127.0.0.1:1", "10.0.2.2:7745", OwnPaths::Served),
-            ("172.17.0.2:1", "172.17.0.1:7745", OwnPaths::Served),
-            ("172.17.0.2:1", "localhost:7745", OwnPaths::Served),
+            ("127.0.0.1:1", "127.0.0.1:7745", OwnPathPolicy::Hidden),
+            ("127.0.0.1:1", "LocalHost", OwnPathPolicy::Hidden),
+            ("127.0.0.1:1", "0.0.0.0:7745", OwnPathPolicy::Hidden),
+            ("[::1]:1", "[::1]:7745", OwnPathPolicy::Hidden),
+            (
+                "127.0.0.1:1",
+                "host.docker.internal:7745",
+                OwnPathPolicy::Served,
+            ),
+            ("127.0.0.1:1", "10.0.2.2:7745", OwnPathPolicy::Served),
+            ("172.17.0.2:1", "172.17.0.1:7745", OwnPathPolicy::Served),
+            ("172.17.0.2:1", "localhost:7745", OwnPathPolicy::Served),
         ] {
             let client = Arc::new(ConnectedClient::new(
                 &address.parse::<SocketAddr>().unwrap(),

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::http::state::HttpServer;
-use crate::sys::decode::{Encoding, SmallError, decode_small};
-use crate::sys::pipe::{BodyReader, Piece};
+use crate::sys::decode::{BodyDecodeError, CompressionFormat, decode_small};
+use crate::sys::pipe::{BodyReader, PipeMessage};
 use crate::sys::task::blocking;
 
 /// A request body with its limits. Dropping a future that reads it loses the bytes read.
@@ -77,11 +77,11 @@ impl LimitedBody {
     }
 
     /// Reads the whole body and decodes it. The limit applies to both forms.
-    pub(crate) async fn decode(mut self, encoding: Encoding) -> Result<Bytes, Failure> {
+    pub(crate) async fn decode(mut self, encoding: CompressionFormat) -> Result<Bytes, Failure> {
         let decoded = decode_small(encoding, self.read().await?, self.len_max).await;
         decoded.map_err(|error| match error {
-            SmallError::Damaged(_) => incomplete(),
-            SmallError::TooLong => too_large(self.len_max),
+            BodyDecodeError::Damaged(_) => incomplete(),
+            BodyDecodeError::TooLong => too_large(self.len_max),
         })
     }
 
@@ -99,19 +99,19 @@ impl LimitedBody {
     }
 
     /// Forwards the body until it ends or the reader is dropped.
-    async fn forward_parts(&mut self, parts: Sender<Piece>) -> Result<(), Failure> {
+    async fn forward_parts(&mut self, parts: Sender<PipeMessage>) -> Result<(), Failure> {
         let mut len = 0;
         while let Some(part) = self.next_part().await? {
             len += part.len() as u64;
             if len > self.len_max {
                 return Err(too_large(self.len_max));
             }
-            if parts.send(Piece::Data(part)).await.is_err() {
+            if parts.send(PipeMessage::Data(part)).await.is_err() {
                 return Ok(());
             }
         }
         // A reader that is already gone needed no more data.
-        let _ = parts.send(Piece::End).await;
+        let _ = parts.send(PipeMessage::End).await;
         Ok(())
     }
 
@@ -148,12 +148,12 @@ pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<Encoding, Failure> {
+pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<CompressionFormat, Failure> {
     let Some(value) = headers.get(CONTENT_ENCODING) else {
-        return Ok(Encoding::Identity);
+        return Ok(CompressionFormat::Identity);
     };
     let name = value.to_str().unwrap_or("?");
-    Encoding::of_content(name).ok_or_else(|| {
+    CompressionFormat::from_content_encoding(name).ok_or_else(|| {
         let message = format!("content encoding {name:.32} is not supported");
         Failure::new(ErrorKind::Unsupported, message)
     })

@@ -141,7 +141,7 @@ impl NarRequest<'_> {
         }
         let nix = NixRequest::from_head(self.head)?;
         let session = nix.session(&self.server.services.fetch_ahead, self.cache)?;
-        session.nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
+        session.on_nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
     }
 
     /// Returns a record for the statistics of fetches, if the client is Nix and this range completes its fetch.
@@ -260,7 +260,7 @@ impl NarRequest<'_> {
             .server
             .services
             .resolver
-            .nar(&query, own_paths(self.head), started, select)
+            .resolve_nar(&query, own_paths(self.head), started, select)
             .await?
         {
             ResolvedNar::Remote((response, ..), None) => Some(response),

@@ -24,7 +24,7 @@ use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::http::{SocketKind, check_request};
 use crate::metrics::{Origin, Route};
-use crate::resolve::OwnPaths;
+use crate::resolve::OwnPathPolicy;
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
@@ -54,7 +54,7 @@ pub(crate) fn from_memory<B>(
     let rendered = server.local.cached_narinfo(&(cache.serial, hash))?;
     let response = found(server, &cache, &hash, &rendered, headers);
     let status = response.status().as_u16();
-    server.local.metrics.answered(Route::Narinfo, status);
+    server.local.metrics.count_response(Route::Narinfo, status);
     Some(response)
 }
 
@@ -114,11 +114,11 @@ async fn from_source(
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
     let own = match own_paths(head) {
         // A pusher must not see paths of this Nix store: `nix copy --to` skips a path whose narinfo it gets.
-        OwnPaths::Served if may_push() => OwnPaths::Hidden,
+        OwnPathPolicy::Served if may_push() => OwnPathPolicy::Hidden,
         own => own,
     };
     let resolver = &server.services.resolver;
-    let path = resolver.path(cache, *hash, own).await?;
+    let path = resolver.resolve_path(cache, *hash, own).await?;
     if let Some(cluster) = server.services.cluster.get() {
         cluster.owners.retention.record_read(cache, *hash);
     }
@@ -129,7 +129,7 @@ async fn from_source(
     } else {
         None
     };
-    resolver.narinfo_served(cache, &path, own_paths(head));
+    resolver.on_narinfo_served(cache, &path, own_paths(head));
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd =
         supports_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
@@ -138,7 +138,7 @@ async fn from_source(
         Some(file)
             if wants_zstd
                 && resolver
-                    .sides(cache, &path, OwnPaths::Served)
+                    .sides(cache, &path, OwnPathPolicy::Served)
                     .await
                     .is_none() =>
         {
@@ -147,7 +147,7 @@ async fn from_source(
         _ => plain_narinfo(info),
     };
     if let Some(session) = nix.and_then(|nix| nix.session(&server.services.fetch_ahead, cache)) {
-        session.narinfo_served(cache, &path);
+        session.on_narinfo_served(cache, &path);
     }
     if origin == Origin::Upstream && may_push() {
         server.services.upstream_downloads.start(cache, path);

@@ -158,7 +158,7 @@ mod tests {
     use crate::auth::token_store::TokenStore;
     use crate::auth::{AdminToken, Authenticator};
     use crate::caches::CacheRegistry;
-    use crate::config::{Config, Sources};
+    use crate::config::{Config, ConfigSources};
     use crate::data_dir::DataDir;
     use crate::service::Services;
 
@@ -169,7 +169,7 @@ mod tests {
         data.create().unwrap();
         let flag = ("data-dir", tmp.path().display().to_string());
         let services = Arc::new(Services::new(
-            Config::load(&Sources::only(vec![flag])).unwrap(),
+            Config::load(&ConfigSources::from_flags(vec![flag])).unwrap(),
             attic_p2p::identity::Identity::from_seed([1; 32]),
             Store::open(&data.store(), StoreOptions::default()).unwrap(),
             CacheRegistry::load(data.clone()).unwrap(),

@@ -14,7 +14,7 @@ use crate::http::body::Body;
 use crate::http::headers::{NAR_TYPE, object_response};
 use crate::http::state::HttpServer;
 use crate::metrics::Origin;
-use crate::sys::encode::encoded;
+use crate::sys::encode::compress;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -30,7 +30,7 @@ pub(super) async fn recompressed_response(
         Ok(store.open_nar(&nar)?.map(|nar| {
             let blocks = nar.plain(0..nar.row().nar_size);
             let current = Bytes::new();
-            encoded(PlainNarReader { blocks, current }, compression).and_then(read_part)
+            compress(PlainNarReader { blocks, current }, compression).and_then(read_part)
         }))
     });
     let log_failure = |error: &io::Error| tracing::error!(cause = chain(error), "recompress NAR");

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 
 /// Recent refusals and their messages, by target.
-pub(crate) struct RecentRefusals(Mutex<Recent<String, (ErrorKind, String)>>);
+pub(crate) struct RecentRefusals(Mutex<ExpiringMap<String, (ErrorKind, String)>>);
 
 impl RecentRefusals {
     pub(crate) fn new() -> RecentRefusals {
-        RecentRefusals(Mutex::new(Recent::new(Bounds {
+        RecentRefusals(Mutex::new(ExpiringMap::new(MapLimits {
             ttl: REMEMBERED_FOR,
             len_max: REFUSALS_MAX,
             weight_max: REFUSALS_MAX,

@@ -41,7 +41,7 @@ impl HttpServer {
         Arc::new(HttpServer {
             local: Arc::clone(&services.local),
             services: Arc::clone(services),
-            hosts: AllowedHosts(config.http.names()),
+            hosts: AllowedHosts(config.http.allowed_host_names()),
             uploads: Semaphore::new(config.push.uploads_max),
             narinfo_uploads: Semaphore::new(NARINFO_UPLOADS_MAX),
             recent_refusals: RecentRefusals::new(),
@@ -68,7 +68,7 @@ impl HttpServer {
     ) -> Result<T, StoreError> {
         let store = self.local.store.clone();
         let outcome = blocking(move || read(&store)).await;
-        outcome.inspect_err(|error| self.local.read_failed(object, error))
+        outcome.inspect_err(|error| self.local.record_read_error(object, error))
     }
 
     /// Counts a sent block of a NAR in the metrics.

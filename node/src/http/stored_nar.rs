@@ -48,7 +48,7 @@ impl StoredNarReader {
                 (_, Ok(None)) => return Ok(None),
                 (reader, Err(error)) => (reader, error),
             };
-            self.server.local.read_failed("nar", &error);
+            self.server.local.record_read_error("nar", &error);
             let (StoreError::Chunk(_), Some(repair)) = (&error, self.repair.take()) else {
                 return Err(error);
             };

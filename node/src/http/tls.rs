@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::config::TlsConfig;
 use crate::sys::log::chain;
-use crate::sys::stamp::Stamp;
+use crate::sys::stamp::FileStamp;
 use crate::sys::tls::server::read_certified_key;
 
 pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
@@ -34,7 +34,7 @@ pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
 #[derive(Debug)]
 struct ReloadingCertificate {
     files: TlsConfig,
-    current: Mutex<([Stamp; 2], Option<Arc<CertifiedKey>>)>,
+    current: Mutex<([FileStamp; 2], Option<Arc<CertifiedKey>>)>,
 }
 
 impl ResolvesServerCert for ReloadingCertificate {
@@ -57,6 +57,6 @@ impl ResolvesServerCert for ReloadingCertificate {
     }
 }
 
-fn file_stamps(files: &TlsConfig) -> [Stamp; 2] {
-    [Stamp::of(&files.certificate), Stamp::of(&files.key)]
+fn file_stamps(files: &TlsConfig) -> [FileStamp; 2] {
+    [FileStamp::of(&files.certificate), FileStamp::of(&files.key)]
 }

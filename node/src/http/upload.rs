@@ -36,7 +36,7 @@ use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
 use crate::service::push::upload::{COMPRESSIONS, store_nar};
-use crate::sys::decode::Encoding;
+use crate::sys::decode::CompressionFormat;
 use crate::sys::task::blocking;
 
 /// Handles a `PUT` to the target `name`. An upload becomes visible only when it is complete.
@@ -229,7 +229,7 @@ async fn put_nar(
     head: &Parts,
     body: LimitedBody,
 ) -> Result<(), Failure> {
-    if content_encoding(&head.headers)? != Encoding::Identity {
+    if content_encoding(&head.headers)? != CompressionFormat::Identity {
         let message = "a NAR is compressed by its file name, not by Content-Encoding";
         return Err(Failure::new(ErrorKind::Unsupported, message));
     }
@@ -260,8 +260,10 @@ fn put_blob(local: &Local, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Resul
         .while_alive(put)
         .ok_or_else(no_such_cache)??;
     if key.kind == BlobKind::DebugInfo {
-        local.unattached.link_added(cache.serial, key.store_key());
+        local
+            .unattached_uploads
+            .on_link_added(cache.serial, key.store_key());
     }
-    local.unattached.request_search();
+    local.unattached_uploads.request_search();
     Ok(())
 }

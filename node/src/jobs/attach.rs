@@ -19,7 +19,7 @@ use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::state::JobContext;
 use crate::local::Local;
 use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
-use crate::local::rows::each_row;
+use crate::local::rows::for_each_row;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 
@@ -40,12 +40,12 @@ impl Worker for AttachmentLinker {
         let begun = Instant::now();
         attach_uploads(&self.jobs).await?;
         self.next_run_at =
-            Instant::now() + PAUSE_MIN.max(CpuShare::Unhurried.rest(begun.elapsed()));
+            Instant::now() + PAUSE_MIN.max(CpuShare::Unhurried.pause_after(begun.elapsed()));
         Ok(Duration::from_secs(60 * 60))
     }
 
     async fn woken(&mut self) {
-        self.jobs.local.unattached.added.notified().await;
+        self.jobs.local.unattached_uploads.added.notified().await;
         sleep_until(self.next_run_at).await;
     }
 }
@@ -54,7 +54,7 @@ impl Worker for AttachmentLinker {
 pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreError> {
     let jobs = Arc::clone(jobs);
     let attached = blocking(move || {
-        let unattached = &jobs.local.unattached;
+        let unattached = &jobs.local.unattached_uploads;
         let mut orphans = unattached.orphans.lock();
         if !unattached.take_request() {
             return Ok(());
@@ -204,7 +204,7 @@ impl PathMatcher<'_> {
     fn match_logs(&self, logs: &mut BTreeSet<String>) -> Result<AttachmentLinks, StoreError> {
         let mut links = Vec::new();
         if !logs.is_empty() {
-            each_row(self.local, self.cache, |row| {
+            for_each_row(self.local, self.cache, |row| {
                 links.extend(match_log(&row.info, logs));
                 Ok(())
             })?;

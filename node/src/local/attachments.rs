@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 /// Signals the background search that some uploads may not be attached to their paths yet.
-pub(crate) struct Unattached {
+pub(crate) struct UnattachedUploads {
     is_due: AtomicBool,
     pub(crate) added: Notify,
     /// When the last debug link arrived. Clients upload a link before its path.
@@ -23,10 +23,10 @@ pub(crate) struct Unattached {
     pub(crate) orphans: Mutex<BTreeSet<(u32, String)>>,
 }
 
-impl Unattached {
+impl UnattachedUploads {
     /// Starts with a search due, because the node may have stopped before its last one.
-    pub(crate) fn new() -> Unattached {
-        Unattached {
+    pub(crate) fn new() -> UnattachedUploads {
+        UnattachedUploads {
             is_due: AtomicBool::new(true),
             added: Notify::new(),
             last_link_at: Mutex::default(),
@@ -40,13 +40,13 @@ impl Unattached {
     }
 
     /// Records the upload of a debug link, which may now point at another path. Waits for a running search.
-    pub(crate) fn link_added(&self, cache: u32, key: String) {
+    pub(crate) fn on_link_added(&self, cache: u32, key: String) {
         self.orphans.lock().remove(&(cache, key));
         *self.last_link_at.lock() = Some(Instant::now());
     }
 
     /// Requests a search after a path was published, if a recent debug link may be waiting for it.
-    pub(crate) fn path_added(&self) {
+    pub(crate) fn on_path_added(&self) {
         if self
             .last_link_at
             .lock()

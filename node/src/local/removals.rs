@@ -8,23 +8,23 @@ use attic_p2p::record::NarTag;
 use attic_store::{CacheName, StorePathHash};
 use parking_lot::Mutex;
 
-use crate::sys::file::{FileError, Secrecy, make_dir, read_list, remove_file, replace_file};
+use crate::sys::file::{FileError, FileMode, make_dir, read_list, remove_file, replace_file};
 
 /// Paths, each with the time of its quarantine in seconds since 1970.
-pub(crate) type Quarantines = BTreeMap<StorePathHash, u64>;
+pub(crate) type QuarantineTimes = BTreeMap<StorePathHash, u64>;
 /// For some paths, the NARs that were quarantined, each with the time.
-pub(crate) type QuarantinedBuilds = BTreeMap<StorePathHash, Vec<(u64, NarTag)>>;
+pub(crate) type QuarantinedVersions = BTreeMap<StorePathHash, Vec<(u64, NarTag)>>;
 
 /// The files of removed paths. Each cache has one with a hash part on each line, newest first. A second file lists the
 /// quarantined paths as `HASH TIME`, and their NARs as `HASH TIME TAG`, which older versions skip.
-pub(crate) struct Removals {
+pub(crate) struct RemovalLists {
     dir: PathBuf,
     writing: Mutex<()>,
 }
 
-impl Removals {
-    pub(super) fn new(dir: PathBuf) -> Removals {
-        Removals {
+impl RemovalLists {
+    pub(super) fn new(dir: PathBuf) -> RemovalLists {
+        RemovalLists {
             dir,
             writing: Mutex::default(),
         }
@@ -38,8 +38,8 @@ impl Removals {
     pub(crate) fn add_quarantines(
         &self,
         cache: &CacheName,
-        quarantines: &Quarantines,
-        builds: &QuarantinedBuilds,
+        quarantines: &QuarantineTimes,
+        versions: &QuarantinedVersions,
     ) -> Result<(), FileError> {
         if quarantines.is_empty() {
             return Ok(());
@@ -48,8 +48,8 @@ impl Removals {
         for (hash, at) in quarantines {
             lines.push(format!("{hash} {at}"));
         }
-        for (hash, builds) in builds {
-            for (at, nar) in builds {
+        for (hash, versions) in versions {
+            for (at, nar) in versions {
                 let tag = u64::from_be_bytes(*nar.as_bytes());
                 lines.push(format!("{hash} {at} {tag:016x}"));
             }
@@ -66,7 +66,7 @@ impl Removals {
     }
 
     /// Reads the quarantined paths of a cache, including those that were pushed again since.
-    pub(crate) fn quarantines(&self, cache: &CacheName) -> Result<Quarantines, FileError> {
+    pub(crate) fn quarantines(&self, cache: &CacheName) -> Result<QuarantineTimes, FileError> {
         let parse = |line: &str| {
             let (hash, at) = line.split_once(' ')?;
             Some((hash.parse().ok()?, at.parse().ok()?))
@@ -76,10 +76,10 @@ impl Removals {
         Ok(text.lines().rev().filter_map(parse).collect())
     }
 
-    pub(crate) fn quarantined_builds(
+    pub(crate) fn quarantined_versions(
         &self,
         cache: &CacheName,
-    ) -> Result<QuarantinedBuilds, FileError> {
+    ) -> Result<QuarantinedVersions, FileError> {
         let parse = |line: &str| {
             let mut words = line.split(' ');
             let hash = words.next()?.parse().ok()?;
@@ -87,14 +87,14 @@ impl Removals {
             let tag = u64::from_str_radix(words.next()?, 16).ok()?;
             Some((hash, at, NarTag::from_bytes(tag.to_be_bytes())))
         };
-        let mut builds = QuarantinedBuilds::new();
+        let mut versions = QuarantinedVersions::new();
         for (hash, at, nar) in read(&self.quarantines_file(cache))?
             .lines()
             .filter_map(parse)
         {
-            builds.entry(hash).or_default().push((at, nar));
+            versions.entry(hash).or_default().push((at, nar));
         }
-        Ok(builds)
+        Ok(versions)
     }
 
     pub(crate) fn forget(&self, cache: &CacheName) -> Result<(), FileError> {
@@ -114,7 +114,7 @@ impl Removals {
         lines.extend(read(file)?.lines().map(str::to_owned));
         lines.truncate(len_max);
         make_dir(&self.dir)?;
-        replace_file(file, &lines.join("\n"), Secrecy::Secret)
+        replace_file(file, &lines.join("\n"), FileMode::Secret)
     }
 
     fn file(&self, cache: &CacheName) -> PathBuf {

@@ -7,16 +7,16 @@ use crate::caches::Cache;
 use crate::local::Local;
 
 /// Runs `work` for every row of a cache.
-pub(crate) fn each_row(
+pub(crate) fn for_each_row(
     local: &Local,
     cache: &Cache,
     mut work: impl FnMut(&PathRow) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    each_page(local, cache, |page| page.iter().try_for_each(&mut work))
+    for_each_page(local, cache, |page| page.iter().try_for_each(&mut work))
 }
 
 /// Runs `work` for each page of a cache's rows.
-pub(crate) fn each_page<E: From<StoreError>>(
+pub(crate) fn for_each_page<E: From<StoreError>>(
     local: &Local,
     cache: &Cache,
     mut work: impl FnMut(&[PathRow]) -> Result<(), E>,

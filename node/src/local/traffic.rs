@@ -12,11 +12,11 @@ use crate::api::health::FetchSavings;
 use crate::api::inspect::{HourlyTraffic, SentBytes};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
-use crate::sys::file::{FileError, Secrecy, read_file, replace_file};
+use crate::sys::file::{FileError, FileMode, read_file, replace_file};
 
 /// The counters that are summed over all runs of the node.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Traffic {
+pub(crate) struct TrafficTotals {
     /// When counting began.
     pub(crate) since: u64,
     pub(crate) sent: SentBytes,
@@ -36,9 +36,9 @@ pub(crate) struct Traffic {
 
 /// The contents of the file.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct History {
+struct TrafficHistory {
     #[serde(flatten)]
-    total: Traffic,
+    total: TrafficTotals,
     /// By hours since 1970.
     #[serde(default)]
     hours: BTreeMap<u64, SentBytes>,
@@ -53,9 +53,9 @@ struct History {
 /// Adds this run's metrics to the totals of earlier runs, and saves the sums.
 pub(crate) struct TrafficFile {
     file: PathBuf,
-    before_start: Traffic,
-    history: Mutex<History>,
-    saved: Mutex<History>,
+    before_start: TrafficTotals,
+    history: Mutex<TrafficHistory>,
+    saved: Mutex<TrafficHistory>,
 }
 
 impl TrafficFile {
@@ -64,12 +64,12 @@ impl TrafficFile {
         let saved = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
-        let mut history = saved.unwrap_or(History {
-            total: Traffic {
+        let mut history = saved.unwrap_or(TrafficHistory {
+            total: TrafficTotals {
                 since: unix_now(),
-                ..Traffic::default()
+                ..TrafficTotals::default()
             },
-            ..History::default()
+            ..TrafficHistory::default()
         });
         history.days_since.get_or_insert_with(unix_now);
         TrafficFile {
@@ -80,8 +80,8 @@ impl TrafficFile {
         }
     }
 
-    pub(crate) fn total(&self, metrics: &Metrics) -> Traffic {
-        let Traffic {
+    pub(crate) fn total(&self, metrics: &Metrics) -> TrafficTotals {
+        let TrafficTotals {
             since,
             sent,
             served,
@@ -91,7 +91,7 @@ impl TrafficFile {
             delta_saved,
         } = self.before_start;
         let add = |before: u64, origin| before.saturating_add(metrics.sent(origin).get());
-        Traffic {
+        TrafficTotals {
             since,
             sent: SentBytes {
                 local: add(sent.local, Origin::Local),
@@ -111,8 +111,8 @@ impl TrafficFile {
 
     /// Returns the bytes sent in each of the last 24 hours, oldest first. The last hour contains `now`.
     pub(crate) fn last_day(&self, metrics: &Metrics, now: u64) -> Vec<HourlyTraffic> {
-        let hours = self.record(metrics, now).hours;
-        day_until(now)
+        let hours = self.update_history(metrics, now).hours;
+        last_24_hours(now)
             .map(|hour| HourlyTraffic {
                 start: hour * HOUR_SECONDS,
                 sent: hours.get(&hour).copied().unwrap_or_default(),
@@ -122,7 +122,7 @@ impl TrafficFile {
 
     pub(crate) fn add_savings(&self, more: &FetchSavings, now: u64) {
         let days = &mut self.history.lock().days;
-        days.retain(|day, _| week_until(now).contains(day));
+        days.retain(|day, _| last_7_days(now).contains(day));
         days.entry(now / DAY_SECONDS).or_default().add(more);
     }
 
@@ -137,7 +137,7 @@ impl TrafficFile {
     /// The sum of the day that `now` is in, and the six before it.
     pub(crate) fn savings(&self, now: u64) -> FetchSavings {
         let history = self.history.lock();
-        let week = week_until(now);
+        let week = last_7_days(now);
         let mut sum = FetchSavings::default();
         for (_, day) in history.days.range(week.clone()) {
             sum.add(day);
@@ -150,17 +150,17 @@ impl TrafficFile {
     /// Writes only if the totals have changed, so an idle disk can sleep. Blocks on the disk.
     pub(crate) fn save(&self, metrics: &Metrics, now: u64) -> Result<(), FileError> {
         let mut saved = self.saved.lock();
-        let history = self.record(metrics, now);
+        let history = self.update_history(metrics, now);
         if *saved != history {
             let text = serde_json::to_string(&history).expect("plain data");
-            replace_file(&self.file, &text, Secrecy::Public)?;
+            replace_file(&self.file, &text, FileMode::Public)?;
             *saved = history;
         }
         Ok(())
     }
 
     /// Adds the bytes that were sent since the last call to the present hour.
-    fn record(&self, metrics: &Metrics, now: u64) -> History {
+    fn update_history(&self, metrics: &Metrics, now: u64) -> TrafficHistory {
         let mut history = self.history.lock();
         let before = history.total.sent;
         history.total = self.total(metrics);
@@ -168,7 +168,7 @@ impl TrafficFile {
         if after != before {
             history
                 .hours
-                .retain(|hour, _| day_until(now).contains(hour));
+                .retain(|hour, _| last_24_hours(now).contains(hour));
             let hour = history.hours.entry(now / HOUR_SECONDS).or_default();
             for (sum, added) in [
                 (&mut hour.local, after.local - before.local),
@@ -185,13 +185,13 @@ impl TrafficFile {
 }
 
 /// Returns the range in hours since 1970.
-fn day_until(now: u64) -> RangeInclusive<u64> {
+fn last_24_hours(now: u64) -> RangeInclusive<u64> {
     let hour = now / HOUR_SECONDS;
     hour.saturating_sub(23)..=hour
 }
 
 /// Returns the range in days since 1970.
-fn week_until(now: u64) -> RangeInclusive<u64> {
+fn last_7_days(now: u64) -> RangeInclusive<u64> {
     let day = now / DAY_SECONDS;
     day.saturating_sub(6)..=day
 }
@@ -219,7 +219,7 @@ mod tests {
             let traffic = TrafficFile::open(file.clone());
             traffic.save(&metrics, START + hour * HOUR_SECONDS).unwrap();
         }
-        let totals: Traffic = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        let totals: TrafficTotals = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         assert_eq!(totals.sent.peers, 1000 + (0..30).sum::<u64>());
 
         let traffic = TrafficFile::open(file);

@@ -5,18 +5,18 @@ use std::sync::atomic::Ordering;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use crate::metrics::table::{Level, registered};
+use crate::metrics::table::{ScrapedGauge, register};
 
 /// The gauge and the counter of each cluster metric. They are set on scrape, and are 0 outside a cluster.
-pub(crate) struct ClusterMetrics([(Level, Counter); CLUSTER_METRICS.len()]);
+pub(crate) struct ClusterMetrics([(ScrapedGauge, Counter); CLUSTER_METRICS.len()]);
 
 impl ClusterMetrics {
     pub(super) fn new(registry: &mut Registry) -> ClusterMetrics {
         ClusterMetrics(CLUSTER_METRICS.map(|(kind, name, help)| {
             let name = format!("mesh_{name}");
             // Earlier versions exported only gauges, so counters keep theirs for compatibility.
-            let gauge = registered(registry, &name, help);
-            let counter = (kind == Kind::Total).then(|| registered(registry, &name, help));
+            let gauge = register(registry, &name, help);
+            let counter = (kind == MetricKind::Total).then(|| register(registry, &name, help));
             (gauge, counter.unwrap_or_default())
         }))
     }
@@ -32,7 +32,7 @@ impl ClusterMetrics {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MetricKind {
     /// A gauge.
     Current,
     /// A counter since the node entered its cluster or started.
@@ -42,8 +42,8 @@ pub(crate) enum Kind {
 macro_rules! cluster_metrics {
     ($($name:ident: $kind:ident, $help:literal;)*) => {
         /// Kind, name and help text of each metric.
-        pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); [$($help),*].len()] =
-            [$((Kind::$kind, stringify!($name), $help)),*];
+        pub(crate) const CLUSTER_METRICS: [(MetricKind, &str, &str); [$($help),*].len()] =
+            [$((MetricKind::$kind, stringify!($name), $help)),*];
 
         /// The value of each metric, under its name.
         #[derive(Default)]

@@ -7,9 +7,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
 /// A gauge that is set on scrape.
-pub(super) type Level = Gauge<u64, AtomicU64>;
+pub(super) type ScrapedGauge = Gauge<u64, AtomicU64>;
 
-pub(super) fn registered<M: Metric + Clone + Default>(
+pub(super) fn register<M: Metric + Clone + Default>(
     registry: &mut Registry,
     name: &str,
     help: &str,
@@ -27,7 +27,7 @@ macro_rules! groups {
 
         impl $group {
             pub(super) fn new(registry: &mut Registry) -> $group {
-                $group { $($field: registered(registry, $name, $help),)* }
+                $group { $($field: register(registry, $name, $help),)* }
             }
         }
     )*};
@@ -45,11 +45,11 @@ groups! {
         paths_refused: Counter = "push_paths_refused", "Paths refused";
         sessions_expired: Counter = "push_sessions_expired", "Push sessions ended unused";
         sessions: Gauge = "push_sessions", "Open push sessions";
-        queue_paths: Level = "push_queue_paths", "Builds of this machine that wait to be pushed";
-        only_here_paths: Level = "push_only_here_paths", "Builds of this machine that no other member and no bucket has yet";
-        only_here_bytes: Level = "push_only_here_bytes", "NAR bytes of the builds that no other member and no bucket has yet";
-        not_on_server_paths: Level = "push_not_on_server_paths", "Builds of this machine that another member has, but not the bucket or a member that keeps all copies";
-        queue_stalled: Level = "push_queue_stalled", "1 while their pushes fail or are held back, or nothing pushes them";
+        queue_paths: ScrapedGauge = "push_queue_paths", "Builds of this machine that wait to be pushed";
+        only_here_paths: ScrapedGauge = "push_only_here_paths", "Builds of this machine that no other member and no bucket has yet";
+        only_here_bytes: ScrapedGauge = "push_only_here_bytes", "NAR bytes of the builds that no other member and no bucket has yet";
+        not_on_server_paths: ScrapedGauge = "push_not_on_server_paths", "Builds of this machine that another member has, but not the bucket or a member that keeps all copies";
+        queue_stalled: ScrapedGauge = "push_queue_stalled", "1 while their pushes fail or are held back, or nothing pushes them";
     }
     GcMetrics {
         runs: Counter = "gc_runs", "Garbage collections finished";
@@ -68,32 +68,32 @@ groups! {
         throttled: Counter = "bucket_throttled", "Requests that the bucket's server throttled";
         sent_bytes: Counter = "bucket_sent_bytes", "Bytes written to the bucket";
         received_bytes: Counter = "bucket_received_bytes", "Bytes read from the bucket";
-        waiting_paths: Level = "bucket_waiting_paths", "Paths that wait to be written to the bucket";
-        unreachable: Level = "bucket_unreachable", "1 while the bucket does not answer";
-        damaged_packs: Level = "bucket_damaged_packs", "Packs in the bucket known to be damaged";
+        waiting_paths: ScrapedGauge = "bucket_waiting_paths", "Paths that wait to be written to the bucket";
+        unreachable: ScrapedGauge = "bucket_unreachable", "1 while the bucket does not answer";
+        damaged_packs: ScrapedGauge = "bucket_damaged_packs", "Packs in the bucket known to be damaged";
     }
     StoreMetrics {
         read_errors: Counter = "store_read_errors", "Reads that found damage or failed";
-        packs: Level = "store_packs", "Pack files";
-        chunks: Level = "store_chunks", "Approximate number of chunks stored";
-        damaged_nars: Level = "store_damaged_nars", "NARs not served because they are damaged";
-        free_bytes: Level = "store_free_bytes", "Free space on the disk of the store";
-        full: Level = "store_full", "1 while there is no room for anything new";
-        bytes: Level = "store_bytes", "Disk taken by the store";
+        packs: ScrapedGauge = "store_packs", "Pack files";
+        chunks: ScrapedGauge = "store_chunks", "Approximate number of chunks stored";
+        damaged_nars: ScrapedGauge = "store_damaged_nars", "NARs not served because they are damaged";
+        free_bytes: ScrapedGauge = "store_free_bytes", "Free space on the disk of the store";
+        full: ScrapedGauge = "store_full", "1 while there is no room for anything new";
+        bytes: ScrapedGauge = "store_bytes", "Disk taken by the store";
     }
     BuildMetrics {
         claimed: Counter = "builds_claimed", "Builds that this machine has claimed";
         fetched: Counter = "builds_fetched", "Builds whose outputs came from the member that claimed them";
         not_fetched: Counter = "builds_not_fetched", "Builds whose outputs were on offer and did not arrive";
         saved: Counter<f64, AtomicU64> = "builds_saved_seconds", "Time that the fetched builds took their builders";
-        running: Level = "builds_running", "Claimed builds that this machine runs";
-        awaited: Level = "builds_awaited", "Builds of other members that this machine waits for";
+        running: ScrapedGauge = "builds_running", "Claimed builds that this machine runs";
+        awaited: ScrapedGauge = "builds_awaited", "Builds of other members that this machine waits for";
     }
     NixStoreMetrics {
         served_bytes: Counter = "nix_store_served_bytes", "NAR bytes sent to members from the Nix store";
         reused_bytes: Counter = "nix_store_reused_bytes", "Bytes of chunks found in the Nix store";
-        paths: Level = "nix_store_offered_paths", "Paths of the Nix store that are offered";
-        damaged_paths: Level = "nix_store_damaged_paths", "Paths of the Nix store that need a repair";
-        filter_bytes: Level = "nix_store_filter_bytes", "Memory for the filters of other members";
+        paths: ScrapedGauge = "nix_store_offered_paths", "Paths of the Nix store that are offered";
+        damaged_paths: ScrapedGauge = "nix_store_damaged_paths", "Paths of the Nix store that need a repair";
+        filter_bytes: ScrapedGauge = "nix_store_filter_bytes", "Memory for the filters of other members";
     }
 }

@@ -7,32 +7,32 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::{Assignment, read};
+use super::{Assignment, read_assignments};
 
 /// The difference between the record and Nix's settings.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Lost {
+pub(crate) struct LostSettings {
     /// The names of the settings whose lines are gone.
     pub(crate) settings: Vec<String>,
     /// Our post-build-hook, and the one that Nix runs instead.
     pub(crate) replaced_hook: Option<(String, String)>,
 }
 
-impl Lost {
+impl LostSettings {
     /// Compares `record` with `conf`. Finds nothing without a record, or if this user may not read `conf`. Blocks.
-    pub(crate) fn find(record: &Path, conf: &Path, queue: &Path) -> Lost {
-        let mut lost = Lost::default();
+    pub(crate) fn find(record: &Path, conf: &Path, queue: &Path) -> LostSettings {
+        let mut lost = LostSettings::default();
         let mut recorded = Vec::new();
-        read(record, 0, &mut recorded);
+        read_assignments(record, 0, &mut recorded);
         if recorded.is_empty()
             || fs::read(conf).is_err_and(|error| error.kind() != ErrorKind::NotFound)
         {
             return lost;
         }
         let mut present = Vec::new();
-        read(conf, 0, &mut present);
+        read_assignments(conf, 0, &mut present);
         for line in &recorded {
-            let is_there = present.iter().any(|other| stands_for(other, line));
+            let is_there = present.iter().any(|other| is_equivalent(other, line));
             if !is_there && line.name != HOOK && !lost.settings.contains(&line.name) {
                 lost.settings.push(line.name.clone());
             }
@@ -42,7 +42,8 @@ impl Lost {
             match hooks(&present).pop().filter(|hook| !hook.is_empty()) {
                 None => lost.settings.push(HOOK.to_owned()),
                 Some(hook) if hook == *ours || hook.ends_with(JOB_HOOK) => {}
-                Some(hook) if queues(&hook, ours, queue).unwrap_or(known.contains(&hook)) => {}
+                Some(hook)
+                    if hook_fills_queue(&hook, ours, queue).unwrap_or(known.contains(&hook)) => {}
                 Some(hook) => lost.replaced_hook = Some((ours.clone(), hook)),
             }
         }
@@ -54,20 +55,20 @@ impl Lost {
 /// Returns `false` in case of doubt. Blocks on the disk.
 pub(crate) fn is_push_off(record: &Path, conf: &Path, queue: &Path) -> bool {
     let mut recorded = Vec::new();
-    read(record, 0, &mut recorded);
+    read_assignments(record, 0, &mut recorded);
     if !hooks(&recorded).is_empty() || fs::read(conf).is_err() {
         return false;
     }
     let mut present = Vec::new();
-    read(conf, 0, &mut present);
+    read_assignments(conf, 0, &mut present);
     match hooks(&present).pop().filter(|hook| !hook.is_empty()) {
-        Some(hook) => queues(&hook, "attic-node hook", queue) == Some(false),
+        Some(hook) => hook_fills_queue(&hook, "attic-node hook", queue) == Some(false),
         None => true,
     }
 }
 
 /// Whether the script `hook` calls `ours`, or fills `queue` in another way. `None` if this user cannot read it.
-pub fn queues(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
+pub fn hook_fills_queue(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
     let commands = |file: &str| {
         let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
         let lines = text
@@ -90,7 +91,7 @@ pub fn queues(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
 }
 
 /// Whether a present line satisfies a recorded one. The operator may change a value, and add parameters to a URL.
-fn stands_for(present: &Assignment, recorded: &Assignment) -> bool {
+fn is_equivalent(present: &Assignment, recorded: &Assignment) -> bool {
     let has = |word: &String| {
         let word = word.split('?').next();
         let mut words = present.value.iter();
@@ -120,10 +121,10 @@ mod tests {
         extra-trusted-public-keys = main:AAAA\n\
         post-build-hook = /etc/nix/push-hook\n";
 
-    fn lost(dir: &Path, record: &str, conf: &str) -> Lost {
+    fn lost(dir: &Path, record: &str, conf: &str) -> LostSettings {
         fs::write(dir.join("record"), record).unwrap();
         fs::write(dir.join("conf"), conf).unwrap();
-        Lost::find(
+        LostSettings::find(
             &dir.join("record"),
             &dir.join("conf"),
             "/data/queue".as_ref(),
@@ -138,18 +139,18 @@ mod tests {
             let conf = LINES.replace(line, &format!("# {line}"));
             assert_eq!(lost(dir.path(), LINES, &conf).settings, [name]);
         }
-        assert_eq!(lost(dir.path(), "", ""), Lost::default());
+        assert_eq!(lost(dir.path(), "", ""), LostSettings::default());
     }
 
     #[test]
-    fn lines_that_the_owner_has_moved_or_tuned_are_not_gone() {
+    fn lines_that_the_operator_has_moved_or_tuned_are_not_gone() {
         let dir = tempfile::tempdir().unwrap();
         let tuned = LINES
             .replace("= 60", "= 0")
             .replace("/main", "/main?priority=1");
         fs::write(dir.path().join("included"), tuned.replace("extra-", "")).unwrap();
         for conf in [&tuned, "!include included\n"] {
-            assert_eq!(lost(dir.path(), LINES, conf), Lost::default());
+            assert_eq!(lost(dir.path(), LINES, conf), LostSettings::default());
         }
     }
 

@@ -4,7 +4,7 @@
 //! comment, and white space separates words.
 
 /// A line, which need not be UTF-8.
-pub struct Line<'a> {
+pub struct NixConfLine<'a> {
     /// The whole line, with its line break.
     pub raw: &'a [u8],
     /// The words before the comment.
@@ -13,7 +13,7 @@ pub struct Line<'a> {
     pub comment: &'a [u8],
 }
 
-impl Line<'_> {
+impl NixConfLine<'_> {
     /// The name and the words of the value, if the line is a setting.
     pub fn setting(&self) -> Option<(&str, &[String])> {
         match self.words.as_slice() {
@@ -31,7 +31,7 @@ impl Line<'_> {
     /// The file that the line includes.
     pub fn included(&self) -> Option<&str> {
         match self.words.as_slice() {
-            [verb, file] if verb == "include" || verb == "!include" => Some(file),
+            [directive, file] if directive == "include" || directive == "!include" => Some(file),
             _ => None,
         }
     }
@@ -48,12 +48,12 @@ impl Line<'_> {
 }
 
 /// The lines of a file's contents.
-pub fn lines(text: &[u8]) -> impl Iterator<Item = Line<'_>> {
+pub fn lines(text: &[u8]) -> impl Iterator<Item = NixConfLine<'_>> {
     text.split_inclusive(|byte| *byte == b'\n').map(|raw| {
         let hash = raw.iter().position(|byte| *byte == b'#');
         let (code, comment) = raw.split_at(hash.unwrap_or(raw.len()));
         let code = String::from_utf8_lossy(code);
-        Line {
+        NixConfLine {
             raw,
             words: code.split_ascii_whitespace().map(str::to_owned).collect(),
             comment: comment.trim_ascii_end(),

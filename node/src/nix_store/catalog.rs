@@ -17,7 +17,7 @@ use crate::nix_store::reader::{NixStoreReader, ValidPath};
 use crate::nix_store::session::DaemonSession;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
-use crate::sys::stamp::Stamp;
+use crate::sys::stamp::FileStamp;
 
 pub(super) struct PathCatalog {
     root: PathBuf,
@@ -53,8 +53,8 @@ impl Drop for ConnectionGuard<'_> {
 /// [`PathCatalog::notices_signatures`].
 #[derive(PartialEq)]
 pub(super) struct CatalogVersion {
-    store: Stamp,
-    database: Stamp,
+    store: FileStamp,
+    database: FileStamp,
     /// The length and modification time of the write-ahead log, unless it is empty. A [`FileStamp`] would change
     /// whenever Nix merely opens the database.
     log: Option<(u64, SystemTime)>,
@@ -124,8 +124,8 @@ impl PathCatalog {
             .ok()
             .filter(|log| log.len() > 0);
         CatalogVersion {
-            store: Stamp::of(&self.root.join("nix/store")),
-            database: Stamp::of(&self.root.join(DATABASE)),
+            store: FileStamp::of(&self.root.join("nix/store")),
+            database: FileStamp::of(&self.root.join(DATABASE)),
             log: log.and_then(|log| Some((log.len(), log.modified().ok()?))),
         }
     }

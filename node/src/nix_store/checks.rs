@@ -20,10 +20,10 @@ use crate::nix_store::archive::{NarFileMap, piece_range};
 use crate::nix_store::catalog::PathCatalog;
 use crate::nix_store::dump::DumpError;
 use crate::nix_store::file_offsets::FileOffsets;
-use crate::sys::file::{Secrecy, read_file, replace_file};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits};
+use crate::sys::file::{FileMode, read_file, replace_file};
 use crate::sys::log::chain;
-use crate::sys::recent::{Bounds, Recent};
-use crate::sys::stamp::Stamp;
+use crate::sys::stamp::FileStamp;
 
 /// How closely a path is compared with Nix's record of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -163,9 +163,9 @@ pub(super) struct PathChecker {
 
 struct PathCheckerState {
     running: Vec<StorePathHash>,
-    passed: Recent<StorePathHash, Arc<VerifiedPath>>,
+    passed: ExpiringMap<StorePathHash, Arc<VerifiedPath>>,
     /// Each damaged path with its stamp. A repair replaces the path, which changes the stamp.
-    damaged: BTreeMap<StorePath, Stamp>,
+    damaged: BTreeMap<StorePath, FileStamp>,
 }
 
 impl PathCheckerState {
@@ -187,7 +187,7 @@ impl PathChecker {
             .and_then(|text| serde_json::from_str(&text).ok());
         let state = PathCheckerState {
             running: Vec::new(),
-            passed: Recent::new(PASSED_LIMITS),
+            passed: ExpiringMap::new(PASSED_LIMITS),
             damaged: damaged.unwrap_or_default(),
         };
         PathChecker {
@@ -222,7 +222,7 @@ impl PathChecker {
             return CheckOutcome::Busy;
         }
         state.running.push(hash);
-        state.passed.forget(&hash);
+        state.passed.remove(&hash);
         drop(state);
 
         let checked = self.check_files(catalog, info, check).map(Arc::new);
@@ -251,18 +251,18 @@ impl PathChecker {
                 tracing::error!(
                     "the Nix store is damaged: run `sudo nix-store --repair-path /nix/store/{path}`"
                 );
-                self.record_damage(path, Stamp::of(&location));
+                self.record_damage(path, FileStamp::of(&location));
             }
         }
         None
     }
 
     /// Records and saves a damaged path. The entry may stay in the file after a repair, since the stamp then differs.
-    fn record_damage(&self, path: &StorePath, stamp: Stamp) {
+    fn record_damage(&self, path: &StorePath, stamp: FileStamp) {
         let mut state = self.state.lock();
         state.damaged.insert(path.clone(), stamp);
         let text = serde_json::to_string(&state.damaged).expect("a store path is a text");
-        if let Err(error) = replace_file(&self.file, &text, Secrecy::Secret) {
+        if let Err(error) = replace_file(&self.file, &text, FileMode::Secret) {
             tracing::warn!(
                 cause = chain(&error),
                 "save the damaged paths of the Nix store"
@@ -279,7 +279,7 @@ impl PathChecker {
     ) -> Option<Vec<u8>> {
         let piece = checked.file_map.read_piece(number);
         if piece.is_none() && checked.file_map.piece_numbers().contains(&number) {
-            self.state.lock().passed.forget(checked.info.path.hash());
+            self.state.lock().passed.remove(checked.info.path.hash());
             self.check(catalog, &checked.info, CheckLevel::Hash);
         }
         piece
@@ -297,13 +297,13 @@ impl PathChecker {
         self.state
             .lock()
             .damaged
-            .retain(|path, stamp| Stamp::of(&catalog.location(path)) == *stamp);
+            .retain(|path, stamp| FileStamp::of(&catalog.location(path)) == *stamp);
     }
 }
 
 const RUNNING_MAX: usize = 16;
 const WAIT_MAX: Duration = Duration::from_millis(100);
-const PASSED_LIMITS: Bounds = Bounds {
+const PASSED_LIMITS: MapLimits = MapLimits {
     ttl: Duration::from_secs(24 * 3600),
     len_max: 16 << 10,
     weight_max: 32 << 20,

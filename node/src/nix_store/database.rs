@@ -10,7 +10,7 @@ use rusqlite::{Connection, OptionalExtension, Result, Row};
 use crate::nix_store::entry::{CatalogEntry, CatalogRecord, closure};
 use crate::nix_store::reader::ValidPath;
 use crate::sys::sqlite;
-use crate::sys::stamp::Stamp;
+use crate::sys::stamp::FileStamp;
 
 /// The valid paths among these and all that they refer to. Returns `None` if the file cannot be read, or has columns
 /// that this code does not know. The caller should then run Nix instead. Blocks on the disk.
@@ -38,12 +38,12 @@ pub fn read_referrers(file: &Path, paths: &[String]) -> Option<Vec<String>> {
 }
 
 fn read_consistently<T>(file: &Path, query: impl FnOnce(&Connection) -> Option<T>) -> Option<T> {
-    let before = Stamp::of(file);
+    let before = FileStamp::of(file);
     let database = sqlite::open(file).ok()?;
     database.execute_batch("BEGIN").ok()?;
     let found = query(&database)?;
     // A file without a write-ahead log is read without locks, so the result is void if the file has changed.
-    (Stamp::of(file) == before).then_some(found)
+    (FileStamp::of(file) == before).then_some(found)
 }
 
 pub(super) fn referrers(database: &Connection, path: &str) -> Result<Vec<String>> {

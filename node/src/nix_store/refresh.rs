@@ -68,6 +68,6 @@ impl LocalNixStore {
             });
         }
         // A huge store that keeps changing takes at most a tenth of a processor.
-        scan.paused_until = Some(Instant::now() + CpuShare::Awaited.rest(started.elapsed()));
+        scan.paused_until = Some(Instant::now() + CpuShare::Awaited.pause_after(started.elapsed()));
     }
 }

@@ -58,15 +58,15 @@ impl<A: ListenAddress> ListenerBinding<A> {
 }
 
 /// Tries a missing address until it can be opened, and then hands the listener to its server.
-pub(super) struct LateOpener<A: ListenAddress> {
+pub(super) struct ListenRetrier<A: ListenAddress> {
     address: A,
     to_server: Option<oneshot::Sender<A::Listener>>,
     tries: u32,
 }
 
-impl<A: ListenAddress> LateOpener<A> {
-    pub(super) fn new(address: A, to_server: oneshot::Sender<A::Listener>) -> LateOpener<A> {
-        LateOpener {
+impl<A: ListenAddress> ListenRetrier<A> {
+    pub(super) fn new(address: A, to_server: oneshot::Sender<A::Listener>) -> ListenRetrier<A> {
+        ListenRetrier {
             address,
             to_server: Some(to_server),
             tries: 0,
@@ -74,7 +74,7 @@ impl<A: ListenAddress> LateOpener<A> {
     }
 }
 
-impl<A: ListenAddress> Worker for LateOpener<A> {
+impl<A: ListenAddress> Worker for ListenRetrier<A> {
     type Error = ListenError;
 
     fn name(&self) -> &'static str {
@@ -102,8 +102,8 @@ impl ListenAddress for SocketAddr {
         let listener = TcpListener::bind(self).await?;
         let bound = listener.local_addr()?;
         // Nagle's algorithm would delay small responses.
-        let undelay: fn(&mut tokio::net::TcpStream) = |stream| drop(stream.set_nodelay(true));
-        Ok((listener.tap_io(undelay), bound))
+        let set_nodelay: fn(&mut tokio::net::TcpStream) = |stream| drop(stream.set_nodelay(true));
+        Ok((listener.tap_io(set_nodelay), bound))
     }
 
     /// Port 0 is not retried, because the port that the system chooses must be known at the start.

@@ -16,9 +16,9 @@ use crate::bucket::chunks::BucketChunks;
 use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::network::query::BucketServeRequest;
 use crate::cluster::requests::finder::PathFinder;
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 
 /// Remembers the NARs in the bucket that members have requested, so that the chunk server may read them.
@@ -27,13 +27,13 @@ pub(crate) struct BucketProvider {
     chunks: Arc<BucketChunks>,
     finder: Arc<PathFinder>,
     provenance: Arc<NarProvenance>,
-    offered: Mutex<Recent<NarObject, ()>>,
+    offered: Mutex<ExpiringMap<NarObject, ()>>,
 }
 
 impl BucketProvider {
     pub(crate) fn new(
         bucket: Arc<SharedBucket>,
-        exchange: &Exchange,
+        exchange: &ChunkExchange,
         finder: Arc<PathFinder>,
         provenance: Arc<NarProvenance>,
     ) -> Arc<BucketProvider> {
@@ -42,14 +42,14 @@ impl BucketProvider {
             bucket,
             finder,
             provenance,
-            offered: Mutex::new(recent(OFFERED_FOR, OFFERED_MAX)),
+            offered: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
         })
     }
 
     /// Offers a NAR if the member may read it and the bucket can deliver it. Returns whether the NAR is offered now.
     pub(crate) async fn offer(self: &Arc<Self>, from: NodeId, request: BucketServeRequest) -> bool {
         let provider = Arc::clone(self);
-        let Some(nar) = blocking(move || provider.readable_by(from, request)).await else {
+        let Some(nar) = blocking(move || provider.find_readable_nar(from, request)).await else {
             return false;
         };
         if !self
@@ -66,7 +66,7 @@ impl BucketProvider {
     }
 
     /// Returns the reader for a NAR that is offered. Each use extends the offer.
-    pub(super) fn source_of(&self, object: NarObject) -> Option<Arc<BucketChunks>> {
+    pub(super) fn offered_source(&self, object: NarObject) -> Option<Arc<BucketChunks>> {
         let now = Instant::now();
         let mut offered = self.offered.lock();
         offered.find(&object, now)?;
@@ -79,7 +79,7 @@ impl BucketProvider {
 
     /// Returns the NAR if the peer may read it. Knowing its hashes grants no access, because the bucket has the NARs of
     /// all caches. This blocks the thread.
-    fn readable_by(&self, peer: NodeId, request: BucketServeRequest) -> Option<AnnouncedNar> {
+    fn find_readable_nar(&self, peer: NodeId, request: BucketServeRequest) -> Option<AnnouncedNar> {
         let BucketServeRequest {
             cache,
             nar,

@@ -30,10 +30,12 @@ use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::spec::DownloadKey;
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::provider::bucket::BucketProvider;
-use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up, on_thread, plain_chunk};
-use crate::provider::chunks::stream::{Incoming, StreamId, StreamParts};
+use crate::provider::chunks::reads::{
+    OpenNar, ReadAheadCache, ServerTaskResult, decompress_chunk, look_up, run_on_thread,
+};
+use crate::provider::chunks::stream::{StreamId, StreamMessage, StreamTask};
 use crate::provider::deltas::DeltaEncoder;
 use crate::sys::clock::until_next_second;
 use crate::sys::task::{joined, spawn};
@@ -48,7 +50,7 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) bucket: Option<Arc<BucketProvider>>,
     /// The server bans peers that violate the protocol through this.
-    pub(crate) exchange: Exchange,
+    pub(crate) exchange: ChunkExchange,
     pub(crate) permission: Arc<dyn PeerAccessControl>,
     pub(crate) deltas: Arc<DeltaEncoder>,
     /// Reports the start of each download of chunks, and the sections (runs of chunks) that it gains.
@@ -67,7 +69,7 @@ impl ChunkProvider {
     pub(crate) fn start(tasks: &ClusterTasks, parts: ChunkProviderParts) -> ChunkProvider {
         let (inbox, incoming) = mpsc::channel(INBOX_MAX);
         let (report, stats) = watch::channel(ProviderStats::default());
-        let server = Server {
+        let server = ChunkServer {
             parts,
             inbox,
             report,
@@ -79,7 +81,7 @@ impl ChunkProvider {
             threads: Arc::new(Semaphore::new(THREADS)),
             open_nars: BTreeMap::new(),
             ready: VecDeque::new(),
-            ahead: ReadAhead::default(),
+            read_ahead: ReadAheadCache::default(),
             offers: BTreeMap::new(),
         };
         tasks.spawn_once("chunk server", server.run(incoming));
@@ -93,42 +95,42 @@ impl ChunkProvider {
 }
 
 /// The queue of outgoing frames and the task of one peer's stream. Dropping it ends the stream.
-struct Client {
+struct PeerStream {
     id: StreamId,
     queue: mpsc::Sender<Frame>,
     _task: AbortOnDropHandle<()>,
 }
 
 /// The state of the server task.
-struct Server {
+struct ChunkServer {
     parts: ChunkProviderParts,
-    inbox: mpsc::Sender<Incoming>,
+    inbox: mpsc::Sender<StreamMessage>,
     report: watch::Sender<ProviderStats>,
     epoch: Instant,
     provider: ProviderScheduler,
-    clients: BTreeMap<NodeId, Client>,
+    clients: BTreeMap<NodeId, PeerStream>,
     next_stream: u64,
-    tasks: JoinSet<Done>,
+    tasks: JoinSet<ServerTaskResult>,
     /// Limits the tasks running on blocking threads.
     threads: Arc<Semaphore>,
     /// The recently opened NARs, each with the time of its last use.
     open_nars: BTreeMap<NarObject, (OpenNar, Instant)>,
     /// The results of reads that the provider has not been given yet.
     ready: VecDeque<ProviderEvent>,
-    ahead: ReadAhead,
+    read_ahead: ReadAheadCache,
     /// The reads whose chunk may be sent as a delta.
     offers: BTreeMap<ProviderTaskId, (CacheId, DeltaOffer)>,
 }
 
-impl Server {
-    async fn run(mut self, mut incoming: mpsc::Receiver<Incoming>) {
+impl ChunkServer {
+    async fn run(mut self, mut incoming: mpsc::Receiver<StreamMessage>) {
         let mut tick = pin!(sleep(TICK));
         loop {
             tokio::select! {
-                Some(stream) = self.parts.streams.recv() => self.open(stream),
-                Some(message) = incoming.recv(), if self.tasks.len() < TASKS_MAX => self.take(message),
+                Some(stream) = self.parts.streams.recv() => self.open_stream(stream),
+                Some(message) = incoming.recv(), if self.tasks.len() < TASKS_MAX => self.on_message(message),
                 Some(gained) = self.parts.gained.recv() => self.step(gained),
-                Some(done) = self.tasks.join_next() => self.done(joined(done)),
+                Some(done) = self.tasks.join_next() => self.on_task_done(joined(done)),
                 () = &mut tick => {
                     self.tick();
                     let pause = if self.open_nars.is_empty() { until_next_second() } else { TICK };
@@ -141,23 +143,23 @@ impl Server {
         }
     }
 
-    fn take(&mut self, incoming: Incoming) {
+    fn on_message(&mut self, incoming: StreamMessage) {
         let is_open = |id: StreamId| self.clients.get(&id.peer).map(|client| client.id) == Some(id);
         match incoming {
-            Incoming::Event(id, event) if is_open(id) => self.step(event),
-            Incoming::Over(id) if is_open(id) => self.close(id.peer),
-            Incoming::Event(..) | Incoming::Over(_) => {}
+            StreamMessage::Event(id, event) if is_open(id) => self.step(event),
+            StreamMessage::Ended(id) if is_open(id) => self.close_stream(id.peer),
+            StreamMessage::Event(..) | StreamMessage::Ended(_) => {}
         }
     }
 
-    fn open(&mut self, stream: BulkStream) {
+    fn open_stream(&mut self, stream: BulkStream) {
         let peer = stream.node();
         let number = self.next_stream;
-        self.close(peer);
+        self.close_stream(peer);
         self.next_stream += 1;
         let id = StreamId { peer, number };
         let (queue, frames) = mpsc::channel(QUEUE_MAX);
-        let parts = StreamParts {
+        let parts = StreamTask {
             id,
             cluster: self.parts.cluster,
             exchange: self.parts.exchange.clone(),
@@ -165,11 +167,11 @@ impl Server {
             inbox: self.inbox.clone(),
         };
         let _task = AbortOnDropHandle::new(spawn(parts.serve(stream, frames)));
-        self.clients.insert(peer, Client { id, queue, _task });
+        self.clients.insert(peer, PeerStream { id, queue, _task });
     }
 
     /// Ends a peer's stream, if it has one.
-    fn close(&mut self, peer: NodeId) {
+    fn close_stream(&mut self, peer: NodeId) {
         if self.clients.remove(&peer).is_some() {
             self.step(ProviderEvent::PeerGone { peer });
         }
@@ -178,9 +180,9 @@ impl Server {
     fn tick(&mut self) {
         self.step(ProviderEvent::Tick);
         self.open_nars.retain(|object, (_, used)| {
-            used.elapsed() < KEPT_FOR || self.provider.is_sending(object)
+            used.elapsed() < OPEN_IDLE_MAX || self.provider.is_sending(object)
         });
-        self.ahead.forget_old();
+        self.read_ahead.forget_old();
         self.parts.deltas.close_idle();
         self.report.send_replace(self.provider.stats());
     }
@@ -212,7 +214,7 @@ impl Server {
         let client = self.clients.get(&peer);
         if client.is_some_and(|client| client.queue.try_send(frame).is_err()) {
             tracing::debug!(%peer, "stream ended: the peer does not read");
-            self.close(peer);
+            self.close_stream(peer);
         }
     }
 
@@ -225,25 +227,25 @@ impl Server {
         let threads = Arc::clone(&self.threads);
         self.tasks.spawn(async move {
             let open = known.clone();
-            let stored = on_thread(&threads, move || match permission.access(peer, &object) {
+            let stored = run_on_thread(&threads, move || match permission.access(peer, &object) {
                 ObjectAccess::Denied => None,
                 ObjectAccess::DownloadsOnly => Some(None),
                 ObjectAccess::Full => Some(look_up(&store, &object, open)),
             });
             let Some(mut found) = stored.await else {
-                return Done::Refused(task);
+                return ServerTaskResult::Refused(task);
             };
             if found.is_none()
-                && let Some(source) = bucket.and_then(|bucket| bucket.source_of(object))
+                && let Some(source) = bucket.and_then(|bucket| bucket.offered_source(object))
             {
-                found = OpenNar::in_bucket(source, object, known).await;
+                found = OpenNar::from_bucket(source, object, known).await;
             }
             let download = downloads.find(&DownloadKey::from_object(&object));
             if let Some(download) = &download {
                 download.add_requester(peer);
             }
-            let found = found.or_else(|| OpenNar::downloading(download?));
-            Done::LookUp(task, object, found)
+            let found = found.or_else(|| OpenNar::from_download(download?));
+            ServerTaskResult::LookUp(task, object, found)
         });
     }
 
@@ -253,13 +255,13 @@ impl Server {
             return self.finish_read(task, None);
         };
         *used = Instant::now();
-        if let bytes @ Some(_) = self.ahead.take(&object, chunk) {
+        if let bytes @ Some(_) = self.read_ahead.find(&object, chunk) {
             self.finish_read(task, bytes);
-        } else if let Some(run) = self.ahead.request(task, object, chunk, nar) {
+        } else if let Some(run) = self.read_ahead.request(task, object, chunk, nar) {
             let nar = nar.clone();
             let threads = Arc::clone(&self.threads);
             self.tasks
-                .spawn(async move { Done::Run(nar.read(run, &threads).await) });
+                .spawn(async move { ServerTaskResult::Run(nar.read(run, &threads).await) });
         }
     }
 
@@ -272,16 +274,16 @@ impl Server {
         };
         let deltas = Arc::clone(&self.parts.deltas);
         self.tasks.spawn(async move {
-            let delta = deltas.encode(cache, offer, frame.len(), move || plain_chunk(&frame));
+            let delta = deltas.encode(cache, offer, frame.len(), move || decompress_chunk(&frame));
             match delta.await {
-                Ok(Some(bytes)) => Done::Encoded(ProviderEvent::Delta { task, bytes }),
-                Ok(None) | Err(_) => Done::Encoded(ProviderEvent::Read { task, bytes }),
+                Ok(Some(bytes)) => ServerTaskResult::Encoded(ProviderEvent::Delta { task, bytes }),
+                Ok(None) | Err(_) => ServerTaskResult::Encoded(ProviderEvent::Read { task, bytes }),
             }
         });
     }
 
     /// Caches an open object for later reads. If too many are open, the idle ones are closed.
-    fn keep(&mut self, object: NarObject, nar: OpenNar) {
+    fn keep_open(&mut self, object: NarObject, nar: OpenNar) {
         if self
             .open_nars
             .insert(object, (nar, Instant::now()))
@@ -289,33 +291,33 @@ impl Server {
         {
             return;
         }
-        let len = |(nar, _): &(OpenNar, Instant)| nar.holding.manifest.len();
-        if self.open_nars.len() > SERVED_MAX
-            || self.open_nars.values().map(len).sum::<usize>() > SERVED_LEN_MAX
+        let len = |(nar, _): &(OpenNar, Instant)| nar.local_copy.manifest.len();
+        if self.open_nars.len() > OPEN_NARS_MAX
+            || self.open_nars.values().map(len).sum::<usize>() > OPEN_MANIFESTS_LEN_MAX
         {
             self.open_nars
                 .retain(|other, _| *other == object || self.provider.is_sending(other));
         }
     }
 
-    fn done(&mut self, done: Done) {
-        match done {
-            Done::LookUp(task, object, Some(nar)) => {
-                let holding = nar.holding.clone();
-                self.keep(object, nar);
+    fn on_task_done(&mut self, on_task_done: ServerTaskResult) {
+        match on_task_done {
+            ServerTaskResult::LookUp(task, object, Some(nar)) => {
+                let local_copy = nar.local_copy.clone();
+                self.keep_open(object, nar);
                 self.step(ProviderEvent::Found {
                     task,
-                    copy: holding,
+                    copy: local_copy,
                 });
             }
-            Done::LookUp(task, _, None) => self.step(ProviderEvent::Absent { task }),
-            Done::Refused(task) => self.step(ProviderEvent::Forbidden { task }),
-            Done::Run(run) => {
-                for (task, bytes) in self.ahead.finish(run) {
+            ServerTaskResult::LookUp(task, _, None) => self.step(ProviderEvent::Absent { task }),
+            ServerTaskResult::Refused(task) => self.step(ProviderEvent::Forbidden { task }),
+            ServerTaskResult::Run(run) => {
+                for (task, bytes) in self.read_ahead.finish(run) {
                     self.finish_read(task, bytes);
                 }
             }
-            Done::Encoded(event) => self.step(event),
+            ServerTaskResult::Encoded(event) => self.step(event),
         }
     }
 }
@@ -328,10 +330,10 @@ const TASKS_MAX: usize = 512;
 const QUEUE_MAX: usize = 64 << 10;
 /// These limit the open NARs and the total bytes of their manifests. A NAR with queued requests stays open beyond the
 /// limits, because its peer would otherwise consider it lost.
-const SERVED_MAX: usize = 256;
-const SERVED_LEN_MAX: usize = 128 << 20;
+const OPEN_NARS_MAX: usize = 256;
+const OPEN_MANIFESTS_LEN_MAX: usize = 128 << 20;
 /// An idle NAR is closed after this time. The time is short, because an open NAR cannot be garbage-collected.
-const KEPT_FOR: Duration = Duration::from_secs(2);
+const OPEN_IDLE_MAX: Duration = Duration::from_secs(2);
 /// At most this many blocking threads work for peers.
 const THREADS: usize = 8;
 const TICK: Duration = Duration::from_millis(250);

@@ -12,27 +12,27 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::cluster::requests::delta_bases::DeltaBaseSource;
-use crate::local::base::{Base, NoBase, STORED_LEN_MAX};
-use crate::sys::recent::{Bounds, Recent};
+use crate::local::delta_base::{BaseError, DeltaBase, STORED_LEN_MAX};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 use crate::sys::task::blocking;
 
 /// Encodes the deltas for the chunk server and the Nix store provider, on [`THREADS`] threads with under 4 MiB each.
 pub(crate) struct DeltaEncoder {
     source: Arc<dyn DeltaBaseSource>,
     /// Caches the opened bases, which saves a check of the rights for each chunk. `None` marks an unusable base.
-    open_bases: Mutex<Recent<Grant, Option<Arc<Base>>>>,
+    open_bases: Mutex<ExpiringMap<BaseAccessKey, Option<Arc<DeltaBase>>>>,
     /// Limits the deltas that are being encoded or wait for a thread.
     queue: Arc<Semaphore>,
     threads: Arc<Semaphore>,
 }
 
-type Grant = (NodeId, CacheId, DeltaBaseId);
+type BaseAccessKey = (NodeId, CacheId, DeltaBaseId);
 
 impl DeltaEncoder {
     pub(crate) fn new(source: Arc<dyn DeltaBaseSource>) -> Arc<DeltaEncoder> {
         Arc::new(DeltaEncoder {
             source,
-            open_bases: Mutex::new(Recent::new(OPEN_BASES)),
+            open_bases: Mutex::new(ExpiringMap::new(OPEN_BASES)),
             queue: Arc::new(Semaphore::new(THREADS + WAITING_MAX)),
             threads: Arc::new(Semaphore::new(THREADS)),
         })
@@ -46,16 +46,16 @@ impl DeltaEncoder {
         offer: DeltaOffer,
         len_to_beat: usize,
         read: impl FnOnce() -> Option<Bytes> + Send + 'static,
-    ) -> Result<Option<Bytes>, NoBase> {
-        let Ok(place_in_queue) = Arc::clone(&self.queue).try_acquire_owned() else {
+    ) -> Result<Option<Bytes>, BaseError> {
+        let Ok(queue_permit) = Arc::clone(&self.queue).try_acquire_owned() else {
             return Ok(None);
         };
         // The semaphore is never closed.
         let thread = Arc::clone(&self.threads).acquire_owned().await;
         blocking(move || {
-            let _permits = (place_in_queue, thread);
+            let _permits = (queue_permit, thread);
             let base = self.open((offer.peer, cache, offer.base))?;
-            let region = base.read(offer.region).ok_or(NoBase::Unusable)?;
+            let region = base.read(offer.region).ok_or(BaseError::Unusable)?;
             let delta = read().and_then(|plain| delta::encode(&region, &plain, len_to_beat));
             Ok(delta.map(Bytes::from))
         })
@@ -68,26 +68,26 @@ impl DeltaEncoder {
     }
 
     /// Opens a base if the member may use it. This blocks the thread.
-    pub(super) fn open(&self, grant: Grant) -> Result<Arc<Base>, NoBase> {
-        if let Some(known) = self.open_bases.lock().find(&grant, Instant::now()) {
-            return known.clone().ok_or(NoBase::Unusable);
+    pub(super) fn open(&self, key: BaseAccessKey) -> Result<Arc<DeltaBase>, BaseError> {
+        if let Some(known) = self.open_bases.lock().find(&key, Instant::now()) {
+            return known.clone().ok_or(BaseError::Unusable);
         }
-        let (member, cache, name) = grant;
+        let (member, cache, name) = key;
         let base = match self.source.open(member, cache, name) {
             Ok(base) => Some(Arc::new(base)),
-            Err(NoBase::Unusable) => None,
-            Err(NoBase::Later) => return Err(NoBase::Later),
+            Err(BaseError::Unusable) => None,
+            Err(BaseError::Busy) => return Err(BaseError::Busy),
         };
         let weight = base.as_ref().map_or(0, |base| base.size >> 10) as usize;
         let mut open_bases = self.open_bases.lock();
-        open_bases.keep(grant, base.clone(), weight, Instant::now());
-        base.ok_or(NoBase::Unusable)
+        open_bases.keep(key, base.clone(), weight, Instant::now());
+        base.ok_or(BaseError::Unusable)
     }
 }
 
 const THREADS: usize = 2;
 const WAITING_MAX: usize = 32;
-const OPEN_BASES: Bounds = Bounds {
+const OPEN_BASES: MapLimits = MapLimits {
     ttl: Duration::from_secs(1),
     len_max: 256,
     weight_max: 2 * (STORED_LEN_MAX >> 10) as usize,

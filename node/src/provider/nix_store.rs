@@ -19,41 +19,41 @@ use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::local::Local;
-use crate::local::base::NoBase;
+use crate::local::delta_base::BaseError;
 use crate::nix_store::archive::piece_range;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
 use crate::nix_store::filter::{FilterSummary, PathFilterSet};
 use crate::nix_store::rules::OfferScope;
 use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::compression::{LevelTuner, compress};
-use crate::provider::nix_store::narinfos::{Grant, Narinfos, PathsRequest};
+use crate::provider::nix_store::narinfos::{NarinfoResponder, PathAccessKey, PathsRequest};
 use crate::sys::clock::until_next_second;
-use crate::sys::recent::{Recent, recent};
-use crate::sys::task::{Tasks, blocking};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::task::{TaskSet, blocking};
 use crate::sys::worker::Worker;
 
 mod compression;
 mod narinfos;
 
 /// A background worker that refreshes the node's view of this machine's Nix store.
-pub(crate) struct StoreWatcher {
+pub(crate) struct NixStoreWatcher {
     local: Arc<Local>,
     /// While the store needs no refresh, as when it is not shared, this is the time of the last one.
     idle_since: Option<Instant>,
 }
 
-impl StoreWatcher {
-    pub(crate) fn new(local: Arc<Local>) -> StoreWatcher {
-        StoreWatcher {
+impl NixStoreWatcher {
+    pub(crate) fn new(local: Arc<Local>) -> NixStoreWatcher {
+        NixStoreWatcher {
             local,
             idle_since: None,
         }
     }
 }
 
-impl Worker for StoreWatcher {
+impl Worker for NixStoreWatcher {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -79,21 +79,21 @@ impl Worker for StoreWatcher {
 pub(crate) struct NixStoreProvider {
     local: Arc<Local>,
     context: ClusterContext,
-    exchange: Exchange,
-    narinfos: Arc<Narinfos>,
-    paces: Mutex<Recent<NodeId, LevelTuner>>,
+    exchange: ChunkExchange,
+    narinfos: Arc<NarinfoResponder>,
+    level_tuners: Mutex<ExpiringMap<NodeId, LevelTuner>>,
     deltas: Arc<DeltaEncoder>,
 }
 
 /// The offer that each connected member was last notified of, and when.
-type Announced = BTreeMap<NodeId, (Vec<(OfferScope, FilterSummary)>, Instant)>;
+type AnnouncedOffers = BTreeMap<NodeId, (Vec<(OfferScope, FilterSummary)>, Instant)>;
 
 /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
 pub(crate) struct OfferAnnouncer {
     provider: Arc<NixStoreProvider>,
     changes: EventSubscription,
-    announced: Announced,
-    requests: Tasks,
+    announced: AnnouncedOffers,
+    requests: TaskSet,
 }
 
 impl OfferAnnouncer {
@@ -104,8 +104,8 @@ impl OfferAnnouncer {
                 .events
                 .subscribe(ClusterEvent::OfferChanged),
             provider: Arc::clone(provider),
-            announced: Announced::new(),
-            requests: Tasks::default(),
+            announced: AnnouncedOffers::new(),
+            requests: TaskSet::default(),
         }
     }
 }
@@ -135,7 +135,7 @@ impl Worker for OfferAnnouncer {
 
 #[derive(Clone, Copy)]
 struct PieceRequest {
-    grant: Grant,
+    access_key: PathAccessKey,
     nar: NarHash,
     number: u64,
     check: CheckLevel,
@@ -144,10 +144,10 @@ struct PieceRequest {
 }
 
 /// A piece that was read for a member.
-struct Piece {
+struct PlainPiece {
     member: NodeId,
     plain: Bytes,
-    passed: CheckLevel,
+    passed_check: CheckLevel,
     is_of_small_nar: bool,
     /// The region of the offered base that has the same files.
     region: Option<BaseRegion>,
@@ -157,24 +157,24 @@ impl NixStoreProvider {
     pub(crate) fn new(
         local: Arc<Local>,
         context: ClusterContext,
-        exchange: Exchange,
+        exchange: ChunkExchange,
         deltas: Arc<DeltaEncoder>,
     ) -> NixStoreProvider {
         NixStoreProvider {
-            narinfos: Arc::new(Narinfos::new(context.clone())),
+            narinfos: Arc::new(NarinfoResponder::new(context.clone())),
             local,
             context,
             exchange,
-            paces: Mutex::new(recent(Duration::from_secs(3600), 256)),
+            level_tuners: Mutex::new(expiring_map(Duration::from_secs(3600), 256)),
             deltas,
         }
     }
 
     async fn announce_changes(
         self: &Arc<Self>,
-        mut before: Announced,
-        requests: &mut Tasks,
-    ) -> Announced {
+        mut before: AnnouncedOffers,
+        requests: &mut TaskSet,
+    ) -> AnnouncedOffers {
         let provider = Arc::clone(self);
         let offers = blocking(move || {
             provider
@@ -185,7 +185,7 @@ impl NixStoreProvider {
                 .map(|peer| (provider.summaries(peer.node), peer))
                 .collect::<Vec<_>>()
         });
-        let mut announced = Announced::new();
+        let mut announced = AnnouncedOffers::new();
         for (offer, peer) in offers.await {
             let is_fresh = |at: Instant| at > peer.since && at.elapsed() < REPEAT_AFTER;
             let at = match before.remove(&peer.node) {
@@ -218,7 +218,7 @@ impl NixStoreProvider {
                 takes_any_region,
             } => {
                 let request = PieceRequest {
-                    grant: (from, cache, hash),
+                    access_key: (from, cache, hash),
                     nar,
                     number: piece,
                     check,
@@ -237,7 +237,7 @@ impl NixStoreProvider {
                     cache,
                     hashes,
                 });
-                or_later(reply).await
+                reply_or_postpone(reply).await
             }
             StoreQuery::Hash { cache, hash, nar } => {
                 let provider = Arc::clone(self);
@@ -247,7 +247,7 @@ impl NixStoreProvider {
                         Err(reply) => reply,
                     }
                 });
-                or_later(reply).await
+                reply_or_postpone(reply).await
             }
             query => {
                 let provider = Arc::clone(self);
@@ -262,12 +262,12 @@ impl NixStoreProvider {
     }
 
     async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> StoreReply {
-        let prepare = or_later(self.piece_reply(request));
+        let prepare = reply_or_postpone(self.piece_reply(request));
         let frame_len = |reply: &StoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
         let admitted = self.exchange.uploads().admit(prepare, frame_len).await;
         let reply = admitted.unwrap_or(StoreReply::RetryLater);
         if let Some(frame) = reply.frame() {
-            self.exchange.traffic().sent(member, frame.len() as u64);
+            self.exchange.traffic().add_sent(member, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
                 self.local.metrics.nix_store.served_bytes.inc_by(plain_len);
             }
@@ -278,9 +278,9 @@ impl NixStoreProvider {
     async fn piece_reply(self: &Arc<Self>, request: PieceRequest) -> StoreReply {
         let provider = Arc::clone(self);
         let Some(mut offer) = request.offer else {
-            let asked_at = Instant::now();
+            let requested_at = Instant::now();
             return blocking(move || match provider.read_piece(&request) {
-                Ok(piece) => provider.compressed(piece, asked_at),
+                Ok(piece) => provider.compress_piece(piece, requested_at),
                 Err(reply) => reply,
             })
             .await;
@@ -289,7 +289,7 @@ impl NixStoreProvider {
             Ok(piece) => piece,
             Err(reply) => return reply,
         };
-        let (_, cache, _) = request.grant;
+        let (_, cache, _) = request.access_key;
         offer.region = piece.region.unwrap_or(offer.region);
         let plain = piece.plain.clone();
         let delta = Arc::clone(&self.deltas).encode(cache, offer, plain.len(), move || Some(plain));
@@ -298,11 +298,11 @@ impl NixStoreProvider {
                 Some(region) => StoreReply::RegionDelta(region, delta),
                 None => StoreReply::Delta(delta),
             },
-            Err(NoBase::Later) => StoreReply::RetryLater,
-            Ok(None) | Err(NoBase::Unusable) => {
+            Err(BaseError::Busy) => StoreReply::RetryLater,
+            Ok(None) | Err(BaseError::Unusable) => {
                 let provider = Arc::clone(self);
-                let asked_at = Instant::now();
-                blocking(move || provider.compressed(piece, asked_at)).await
+                let requested_at = Instant::now();
+                blocking(move || provider.compress_piece(piece, requested_at)).await
             }
         }
     }
@@ -310,11 +310,11 @@ impl NixStoreProvider {
     /// Checks that the member may have the NAR and that it passes `check`. The error is the reply. This blocks.
     fn open(
         &self,
-        grant: Grant,
+        access_key: PathAccessKey,
         nar: NarHash,
         check: CheckLevel,
     ) -> Result<Arc<VerifiedPath>, StoreReply> {
-        let info = self.narinfos.granted(grant);
+        let info = self.narinfos.find_allowed(access_key);
         let Some(info) = info.filter(|info| info.nar_hash == nar) else {
             return Err(StoreReply::Unavailable);
         };
@@ -326,54 +326,54 @@ impl NixStoreProvider {
     }
 
     /// Reads a piece from the Nix store. The error is the reply to send. This blocks on the disk.
-    fn read_piece(&self, request: &PieceRequest) -> Result<Piece, StoreReply> {
-        let checked = self.open(request.grant, request.nar, request.check)?;
-        let (member, cache, _) = request.grant;
+    fn read_piece(&self, request: &PieceRequest) -> Result<PlainPiece, StoreReply> {
+        let checked = self.open(request.access_key, request.nar, request.check)?;
+        let (member, cache, _) = request.access_key;
         let mut region = None;
         if request.takes_any_region
             && let Some(offer) = request.offer
         {
             match self.deltas.open((member, cache, offer.base)) {
                 Ok(base) => region = base.piece_region(&checked, request.number),
-                Err(NoBase::Later) => return Err(StoreReply::RetryLater),
-                Err(NoBase::Unusable) => {}
+                Err(BaseError::Busy) => return Err(StoreReply::RetryLater),
+                Err(BaseError::Unusable) => {}
             }
         }
         let plain = self.local.nix_store.read_piece(&checked, request.number);
-        Ok(Piece {
+        Ok(PlainPiece {
             member,
             plain: plain.ok_or(StoreReply::Unavailable)?.into(),
-            passed: checked.passed_level(),
+            passed_check: checked.passed_level(),
             is_of_small_nar: checked.info.nar_size <= SMALL_LEN_MAX,
             region,
         })
     }
 
     /// Compresses a piece at the level that suits the member's link, and returns the reply. This blocks the thread.
-    fn compressed(&self, piece: Piece, asked_at: Instant) -> StoreReply {
+    fn compress_piece(&self, piece: PlainPiece, requested_at: Instant) -> StoreReply {
         let is_slow = self.exchange.is_slow(&piece.member);
         let first = if is_slow {
-            LevelTuner::for_slow_link(asked_at)
+            LevelTuner::for_slow_link(requested_at)
         } else {
-            LevelTuner::new(asked_at)
+            LevelTuner::new(requested_at)
         };
-        let pace_now = |paces: &Recent<NodeId, LevelTuner>| {
-            let known = paces.find(&piece.member, Instant::now());
+        let current_tuner = |level_tuners: &ExpiringMap<NodeId, LevelTuner>| {
+            let known = level_tuners.find(&piece.member, Instant::now());
             known.copied().unwrap_or(first)
         };
-        let mut level = pace_now(&self.paces.lock()).level();
+        let mut level = current_tuner(&self.level_tuners.lock()).level();
         if piece.is_of_small_nar && !is_slow {
             level = level.min(1);
         }
         let Ok(frame) = compress(&piece.plain, level) else {
             return StoreReply::Unavailable;
         };
-        let mut paces = self.paces.lock();
-        let mut pace = pace_now(&paces);
+        let mut level_tuners = self.level_tuners.lock();
+        let mut tuner = current_tuner(&level_tuners);
         let now = Instant::now();
-        pace.prepared(asked_at, now);
-        paces.keep(piece.member, pace, 1, now);
-        match piece.passed {
+        tuner.record_piece(requested_at, now);
+        level_tuners.keep(piece.member, tuner, 1, now);
+        match piece.passed_check {
             CheckLevel::Size => StoreReply::Unhashed(frame.into()),
             CheckLevel::Hash => StoreReply::Bytes(frame.into()),
         }
@@ -397,7 +397,7 @@ impl NixStoreProvider {
                 StoreReply::Bytes(filter.slice(range.start as usize..range.end as usize))
             }
             StoreQuery::Path { cache, hash } => {
-                let info = self.narinfos.granted((from, cache, hash))?;
+                let info = self.narinfos.find_allowed((from, cache, hash))?;
                 StoreReply::Bytes(serde_json::to_vec(&*info).ok()?.into())
             }
         })
@@ -441,14 +441,14 @@ impl NixStoreProvider {
 }
 
 /// Replies `Later` if `reply` takes long. The work continues on its thread, and the member sees that this node is up.
-async fn or_later(reply: impl Future<Output = StoreReply>) -> StoreReply {
-    timeout(ANSWER_WITHIN, reply)
+async fn reply_or_postpone(reply: impl Future<Output = StoreReply>) -> StoreReply {
+    timeout(REPLY_WITHIN, reply)
         .await
         .unwrap_or(StoreReply::RetryLater)
 }
 
 /// An unchanged offer is announced again after this time, in case a notification was lost.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
-const ANSWER_WITHIN: Duration = Duration::from_millis(250);
+const REPLY_WITHIN: Duration = Duration::from_millis(250);
 /// On a fast link, small NARs wait for round trips rather than for the link.
 const SMALL_LEN_MAX: u64 = 2 << 20;

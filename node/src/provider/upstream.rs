@@ -20,8 +20,8 @@ use crate::download::block::decode_frame;
 use crate::download::handle::DownloadHandle;
 use crate::download::reader::DownloadReader;
 use crate::download::spec::{NarEncoding, Purpose};
-use crate::exchange::Exchange;
-use crate::exchange::uploads::Busy;
+use crate::exchange::ChunkExchange;
+use crate::exchange::uploads::UploadLimitReached;
 use crate::local::Local;
 use crate::source::NarQuery;
 use crate::source::upstream::UpstreamSource;
@@ -32,7 +32,7 @@ use crate::sys::task::blocking;
 pub(crate) struct UpstreamProvider {
     pub(crate) local: Arc<Local>,
     pub(crate) view: DirectoryView,
-    pub(crate) exchange: Exchange,
+    pub(crate) exchange: ChunkExchange,
     pub(crate) signings: Arc<RemoteSigningState>,
     pub(crate) upstreams: Arc<UpstreamSource>,
     pub(crate) downloads: Arc<Downloads>,
@@ -54,22 +54,22 @@ impl UpstreamProvider {
         {
             Ok(pulled) => pulled,
             // A signer has no other source for the NAR, and continues to wait after this reply.
-            Err(Busy) if self.signings.is_granted(from, &pull.nar) => {
+            Err(UploadLimitReached) if self.signings.is_granted(from, &pull.nar) => {
                 PullReply::AllSoFar(Vec::new())
             }
-            Err(Busy) => PullReply::Chunks(Vec::new()),
+            Err(UploadLimitReached) => PullReply::Chunks(Vec::new()),
         };
-        self.exchange.traffic().sent(from, pulled.bytes());
+        self.exchange.traffic().add_sent(from, pulled.bytes());
         pulled
     }
 
     async fn chunks(&self, from: NodeId, pull: PullRequest) -> Option<PullReply> {
         let deadline = Instant::now() + WAIT_MAX;
-        let room = self.exchange.uploads().reply_len_max();
+        let len_max = self.exchange.uploads().reply_len_max();
         let store = self.local.store.clone();
-        let room = room.min(CHUNKS_LEN_MAX as u64);
+        let len_max = len_max.min(CHUNKS_LEN_MAX as u64);
         if self.signings.is_granted(from, &pull.nar) {
-            return logged(blocking(move || from_store(&store, pull, room)).await)?;
+            return ok_or_log(blocking(move || read_from_store(&store, pull, len_max)).await)?;
         }
         // A paused node may refuse, because the peer can use the upstream itself.
         if self.local.nix_store.switch.is_paused() {
@@ -96,57 +96,59 @@ impl UpstreamProvider {
             if !publisher.is_readable(&cache, &pull.nar)? {
                 return Ok(None);
             }
-            from_store(&store, pull, room)
+            read_from_store(&store, pull, len_max)
         };
         let handle = match self.downloads.join(&nar.spec().key, Purpose::Peer) {
             Some(handle) => handle,
-            None => match logged(blocking(stored).await)? {
+            None => match ok_or_log(blocking(stored).await)? {
                 Some(pulled) => return Some(pulled),
                 None if !self.downloads.can_keep(&nar.spec()).await => return None,
                 None => self.downloads.start_spooled(nar, Purpose::Peer).ok()?,
             },
         };
-        from_download(handle, pull.from, room, deadline).await
+        read_from_download(handle, pull.from, len_max, deadline).await
     }
 }
 
 /// Returns the chunks of a download that arrive by `deadline`, or `None` if the download fails.
-async fn from_download(
+async fn read_from_download(
     handle: DownloadHandle,
     from: u64,
-    room: u64,
+    len_max: u64,
     deadline: Instant,
 ) -> Option<PullReply> {
     let received = |handle: &DownloadHandle| handle.wire_bytes.load(Ordering::Relaxed);
     let received_before = received(&handle);
     let mut reader = DownloadReader::new(handle, NarEncoding::Plain, from..u64::MAX);
-    let mut reply = Chunks::new(room);
-    let mut has_all = true;
-    while has_all && (reply.chunks.is_empty() || !reader.has_caught_up()) {
+    let mut reply = ReplyChunks::new(len_max);
+    let mut has_capacity = true;
+    while has_capacity && (reply.chunks.is_empty() || !reader.has_caught_up()) {
         let Ok(next) = timeout_at(deadline, reader.next()).await else {
             break;
         };
         let Some((_, plain)) = next.ok()? else { break };
-        has_all = reply.push(blocking(move || compressed(&plain)).await?);
+        has_capacity = reply.push(blocking(move || compress_chunk(&plain)).await?);
     }
-    let is_moving = !reply.chunks.is_empty() || received(reader.handle()) > received_before;
-    Some(if is_moving && has_all && reader.handle().has_client() {
-        PullReply::AllSoFar(reply.chunks)
-    } else {
-        PullReply::Chunks(reply.chunks)
-    })
+    let is_progressing = !reply.chunks.is_empty() || received(reader.handle()) > received_before;
+    Some(
+        if is_progressing && has_capacity && reader.handle().has_client() {
+            PullReply::AllSoFar(reply.chunks)
+        } else {
+            PullReply::Chunks(reply.chunks)
+        },
+    )
 }
 
 /// Returns the next chunks of a stored NAR, or `None` if it is not stored. This blocks on the disk.
-fn from_store(
+fn read_from_store(
     store: &Store,
     pull: PullRequest,
-    room: u64,
+    len_max: u64,
 ) -> Result<Option<PullReply>, StoreError> {
     let Some(nar) = store.open_nar(&pull.nar)? else {
         return Ok(None);
     };
-    let mut reply = Chunks::new(room);
+    let mut reply = ReplyChunks::new(len_max);
     let mut end = 0;
     for &ManifestEntry { id, raw_len, .. } in nar.manifest().chunks() {
         let skipped = pull.from.saturating_sub(end);
@@ -157,7 +159,7 @@ fn from_store(
         let chunk = store.frame(&id)?.and_then(|frame| match skipped {
             0 => Some(PulledChunk { raw_len, frame }),
             // The peer began to pull during the download, whose blocks do not end at chunk boundaries.
-            _ => compressed(&decode_frame(&frame, raw_len).ok()?[skipped as usize..]),
+            _ => compress_chunk(&decode_frame(&frame, raw_len).ok()?[skipped as usize..]),
         });
         let Some(chunk) = chunk else {
             return Ok(Some(PullReply::Unavailable));
@@ -169,35 +171,35 @@ fn from_store(
     Ok(Some(PullReply::Chunks(reply.chunks)))
 }
 
-fn compressed(plain: &[u8]) -> Option<PulledChunk> {
+fn compress_chunk(plain: &[u8]) -> Option<PulledChunk> {
     let frame = FrameEncoder::new().encode(plain).ok()?.into();
     let raw_len = plain.len() as u32;
     Some(PulledChunk { raw_len, frame })
 }
 
-fn logged<T>(outcome: Result<T, StoreError>) -> Option<T> {
+fn ok_or_log<T>(outcome: Result<T, StoreError>) -> Option<T> {
     outcome
         .inspect_err(|error| tracing::error!(cause = chain(error), "read NAR for a peer"))
         .ok()
 }
 
 /// Collects the chunks of one reply, up to a limit of bytes.
-struct Chunks {
+struct ReplyChunks {
     chunks: Vec<PulledChunk>,
-    room: u64,
+    bytes_left: u64,
 }
 
-impl Chunks {
-    fn new(room: u64) -> Chunks {
+impl ReplyChunks {
+    fn new(bytes_left: u64) -> ReplyChunks {
         let chunks = Vec::new();
-        Chunks { chunks, room }
+        ReplyChunks { chunks, bytes_left }
     }
 
     /// Adds the chunk if it fits, and returns whether it did. The first chunk always fits.
     fn push(&mut self, chunk: PulledChunk) -> bool {
-        let left = self.room.checked_sub(chunk.frame.len() as u64);
+        let left = self.bytes_left.checked_sub(chunk.frame.len() as u64);
         let fits = self.chunks.is_empty() || (left.is_some() && self.chunks.len() < CHUNKS_MAX);
-        self.room = left.unwrap_or(0);
+        self.bytes_left = left.unwrap_or(0);
         if fits {
             self.chunks.push(chunk);
         }

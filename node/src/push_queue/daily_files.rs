@@ -12,7 +12,7 @@ pub(super) fn open_todays(dir: &Path, now: u64) -> io::Result<File> {
 }
 
 /// Lists the files of the last seven days, and deletes the older ones.
-pub(super) fn recent(dir: &Path, now: u64) -> Vec<PathBuf> {
+pub(super) fn prune_and_list(dir: &Path, now: u64) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for file in fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(day) = file.file_name().to_string_lossy().parse::<u64>() else {

@@ -17,7 +17,7 @@ use crate::push_queue::daily_files::{self, DAY, DAYS_KEPT};
 /// The numbers of builds that were dropped in the last seven days.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Dropped {
+pub struct DroppedCounts {
     /// Nix's collector had deleted them.
     pub collected: u64,
     /// Their pushes had failed for a week.
@@ -42,11 +42,15 @@ pub enum DropCause {
     Reserved = b'r',
 }
 
-impl Dropped {
+impl DroppedCounts {
     /// Reads the counts of a queue. Deletes those that are too old, and the reserved builds that have
     /// reached a private cache.
-    pub fn of(queue: &Path, now: u64, is_private: impl Fn(&StorePathHash) -> bool) -> Dropped {
-        let mut dropped = Dropped::default();
+    pub fn read(
+        queue: &Path,
+        now: u64,
+        is_private: impl Fn(&StorePathHash) -> bool,
+    ) -> DroppedCounts {
+        let mut dropped = DroppedCounts::default();
         let reserved = fs::read_dir(queue.join(DIR).join(RESERVED));
         for file in reserved.into_iter().flatten().flatten() {
             let since = file
@@ -59,7 +63,7 @@ impl Dropped {
                 dropped.reserved += 1;
             }
         }
-        for file in daily_files::recent(&queue.join(DIR), now) {
+        for file in daily_files::prune_and_list(&queue.join(DIR), now) {
             let marks = fs::read(file).unwrap_or_default();
             let count =
                 |cause: DropCause| marks.iter().filter(|mark| **mark == cause as u8).count() as u64;
@@ -99,11 +103,11 @@ mod tests {
     fn a_dropped_build_is_counted_for_a_week() {
         let queue = tempfile::tempdir().unwrap();
         let queue = queue.path();
-        Dropped::add(queue, DropCause::Collected, 2, 100 * DAY + DAY - 1).unwrap();
-        Dropped::add(queue, DropCause::QueueFull, 1, 103 * DAY).unwrap();
-        Dropped::add(queue, DropCause::TooOld, 3, 103 * DAY).unwrap();
+        DroppedCounts::add(queue, DropCause::Collected, 2, 100 * DAY + DAY - 1).unwrap();
+        DroppedCounts::add(queue, DropCause::QueueFull, 1, 103 * DAY).unwrap();
+        DroppedCounts::add(queue, DropCause::TooOld, 3, 103 * DAY).unwrap();
         let counts = |day| {
-            let dropped = Dropped::of(queue, day * DAY, |_| false);
+            let dropped = DroppedCounts::read(queue, day * DAY, |_| false);
             [dropped.collected, dropped.too_old, dropped.queue_full]
         };
         assert_eq!(counts(107), [2, 3, 1]);

@@ -32,7 +32,7 @@ impl ExecReservations {
 
     /// Tells the CI job that reservations may follow. Does nothing if no job has created the directory.
     pub fn announce(&self) {
-        let _ = File::create_new(self.0.join(ANNOUNCED));
+        let _ = File::create_new(self.0.join(ANNOUNCED_FILE));
     }
 
     /// Reserves a path or derivation. Does nothing if no CI job has created the directory.
@@ -44,15 +44,15 @@ impl ExecReservations {
     ///
     /// **Errors**: `QuotaExceeded` if there would be too many; none is added then.
     pub fn add_all(&self, paths: &[StorePath]) -> io::Result<()> {
-        let running = self.0.join(RUNNING);
+        let running = self.0.join(RUNNING_DIR);
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&running)?;
-        let has_room = || count(&self.0) + count(&running) + paths.len() < FILES_MAX;
-        if !has_room() {
+        let has_capacity = || count(&self.0) + count(&running) + paths.len() < FILES_MAX;
+        if !has_capacity() {
             self.remove_expired();
-            if !has_room() {
+            if !has_capacity() {
                 let message = format!(
                     "the queue is at its limit of {FILES_MAX} reserved builds; each expires after 8 days"
                 );
@@ -71,24 +71,24 @@ impl ExecReservations {
         static RENEWING: Mutex<()> = Mutex::new(());
         let _renewing = RENEWING.lock();
         self.add_all(paths)?;
-        let sign = self.0.join(RUNNING).join(exec.to_string());
-        touch(&sign)?;
+        let marker = self.0.join(RUNNING_DIR).join(exec.to_string());
+        touch(&marker)?;
         if is_over {
-            fs::remove_file(sign)?;
+            fs::remove_file(marker)?;
             self.remove_expired();
         }
         Ok(())
     }
 
     fn remove_expired(&self) {
-        remove_older(&self.0, RESERVATIONS_LAST);
-        remove_older(&self.0.join(RUNNING), RUNNING_LASTS);
+        remove_older(&self.0, RESERVATION_TTL);
+        remove_older(&self.0.join(RUNNING_DIR), RUNNING_TTL);
     }
 
     /// Whether a path or derivation is reserved.
     pub fn contains(&self, path: &StorePath) -> bool {
         let file = self.0.join(path.to_string());
-        age_of(&file).is_some_and(|age| age <= RESERVATIONS_LAST)
+        age_of(&file).is_some_and(|age| age <= RESERVATION_TTL)
     }
 
     /// Whether a build is reserved, by its path or by its derivation.
@@ -97,9 +97,10 @@ impl ExecReservations {
     }
 
     /// Waits 2 s if an `exec` is running. Another pusher's hook may see a build just before `exec` has reserved it.
-    pub async fn await_latest(&self) {
-        let mut running = files(&self.0.join(RUNNING));
-        if age_of(&self.0.join(ANNOUNCED)).is_some() || running.any(|(_, age)| age < RUNNING_LASTS)
+    pub async fn wait_for_pending(&self) {
+        let mut running = files(&self.0.join(RUNNING_DIR));
+        if age_of(&self.0.join(ANNOUNCED_FILE)).is_some()
+            || running.any(|(_, age)| age < RUNNING_TTL)
         {
             sleep(Duration::from_secs(2)).await;
         }
@@ -136,13 +137,13 @@ fn age_of(file: &Path) -> Option<Duration> {
 /// How often an `exec` tells the node that it still runs.
 pub const RENEW_EVERY: Duration = Duration::from_secs(2);
 /// A reservation lasts a day longer than a path stays in a queue.
-const RESERVATIONS_LAST: Duration = Duration::from_secs(8 * 86_400);
+const RESERVATION_TTL: Duration = Duration::from_secs(8 * 86_400);
 /// An `exec` that is silent for this long has ended.
-const RUNNING_LASTS: Duration = RENEW_EVERY.saturating_mul(3);
+const RUNNING_TTL: Duration = RENEW_EVERY.saturating_mul(3);
 /// The limit on reservations and running commands together. Any user of the machine can have the node add them.
 const FILES_MAX: usize = 50_000;
-const ANNOUNCED: &str = "exec";
-const RUNNING: &str = "running";
+const ANNOUNCED_FILE: &str = "exec";
+const RUNNING_DIR: &str = "running";
 
 #[cfg(test)]
 mod tests {

@@ -17,63 +17,65 @@ use crate::source::race::running::DownloadRace;
 use crate::source::race::sides::RaceSources;
 
 /// Keeps the download of a NAR running that its client has not requested yet.
-pub(crate) enum Ahead {
+pub(crate) enum PrefetchHandle {
     Single(DownloadHandle),
     Race(DownloadRace),
 }
 
-impl Ahead {
+impl PrefetchHandle {
     /// Starts a race if there are two sides, or else a download. The caller must have checked that the spool has space.
     pub(crate) fn start(
         downloads: &Arc<Downloads>,
         nar: Arc<dyn RemoteNar>,
         sides: Option<RaceSources>,
-    ) -> Option<Ahead> {
+    ) -> Option<PrefetchHandle> {
         Some(match sides {
-            Some(sides) => Ahead::Race(DownloadRace::start(downloads, sides, Purpose::Ahead)),
-            None => Ahead::Single(downloads.start_spooled(nar, Purpose::Ahead).ok()?),
+            Some(sides) => {
+                PrefetchHandle::Race(DownloadRace::start(downloads, sides, Purpose::Ahead))
+            }
+            None => PrefetchHandle::Single(downloads.start_spooled(nar, Purpose::Ahead).ok()?),
         })
     }
 
     /// Waits until the NAR is verified. The returned future does not keep the download running.
-    pub(crate) fn verified(&self) -> BoxFuture<'static, Result<(), DownloadError>> {
+    pub(crate) fn until_verified(&self) -> BoxFuture<'static, Result<(), DownloadError>> {
         match self {
-            Ahead::Single(handle) => {
+            PrefetchHandle::Single(handle) => {
                 let download = handle.download();
                 Box::pin(async move { download.until_verified().await })
             }
-            Ahead::Race(race) => Box::pin(race.until_verified()),
+            PrefetchHandle::Race(race) => Box::pin(race.until_verified()),
         }
     }
 
     pub(crate) fn has_failed(&self) -> bool {
         match self {
-            Ahead::Single(handle) => handle.has_failed(),
-            Ahead::Race(race) => race.has_failed(),
+            PrefetchHandle::Single(handle) => handle.has_failed(),
+            PrefetchHandle::Race(race) => race.has_failed(),
         }
     }
 
     /// Returns the kind of source that delivers the NAR, or `None` while a race is undecided.
     pub(crate) fn origin(&self) -> Option<Origin> {
         match self {
-            Ahead::Single(handle) => Some(handle.spec.key.origin),
-            Ahead::Race(race) => race.origin(),
+            PrefetchHandle::Single(handle) => Some(handle.spec.key.origin),
+            PrefetchHandle::Race(race) => race.origin(),
         }
     }
 }
 
 /// Reads the body of a response from a download or a race.
-pub(crate) enum NarReader {
+pub(crate) enum RemoteNarReader {
     Single(DownloadReader),
     Race(Box<RaceReader>),
 }
 
-impl NarReader {
+impl RemoteNarReader {
     /// Returns the next bytes and their origin, or `None` at the end of the range. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         match self {
-            NarReader::Single(reader) => reader.next().await,
-            NarReader::Race(reader) => reader.next().await,
+            RemoteNarReader::Single(reader) => reader.next().await,
+            RemoteNarReader::Race(reader) => reader.next().await,
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::rights::Rights;
 use crate::auth::Caller;
-use crate::auth::token::{Issuer, Token, TokenError};
+use crate::auth::token::{AuthToken, TokenError, TokenIssuer};
 use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
 use crate::cluster::membership::members::now;
 use crate::service::Services;
@@ -56,23 +56,23 @@ impl Services {
     }
 
     /// Returns the other nodes that have issued the token or its parent.
-    fn other_issuers(&self, token: &Token) -> impl Iterator<Item = NodeId> + use<> {
+    fn other_issuers(&self, token: &AuthToken) -> impl Iterator<Item = NodeId> + use<> {
         let me = self.local.identity().node_id();
         token.issuers().filter_map(move |issuer| match issuer {
-            Issuer::Node(node) if node != me => Some(node),
-            Issuer::Node(_) | Issuer::Configured(_) => None,
+            TokenIssuer::Node(node) if node != me => Some(node),
+            TokenIssuer::Node(_) | TokenIssuer::Configured(_) => None,
         })
     }
 
     /// Whether any node revoked the token. For error messages only, not for access decisions.
-    pub(crate) fn may_be_revoked(&self, token: &Token) -> bool {
+    pub(crate) fn may_be_revoked(&self, token: &AuthToken) -> bool {
         let cluster = self.cluster.get();
         let elsewhere = |cluster: Arc<Cluster>| revokers(token, &cluster).next().is_some();
         self.tokens.has_revoked(token) || cluster.is_some_and(elsewhere)
     }
 
     /// The revocation that voids the token for every cache, if there is one.
-    pub(crate) fn revocation_reason(&self, token: &Token) -> Option<&'static str> {
+    pub(crate) fn revocation_reason(&self, token: &AuthToken) -> Option<&'static str> {
         if self.tokens.has_revoked(token) {
             return Some("it was revoked here");
         }
@@ -149,7 +149,12 @@ pub(super) fn member_rights(node: NodeId, cluster: &Cluster, cache: CacheId) -> 
 
 /// Whether an authorized member revoked the token: its issuer, or a member that may write the cache
 /// (or its name, if unshared) and so could delete the token's uploads anyway.
-fn is_revoked(token: &Token, cluster: &Cluster, shared: Option<CacheId>, name: &CacheName) -> bool {
+fn is_revoked(
+    token: &AuthToken,
+    cluster: &Cluster,
+    shared: Option<CacheId>,
+    name: &CacheName,
+) -> bool {
     let may_write = |node: NodeId| match shared {
         Some(cache) => cluster.view.may_write(node, cache),
         None => cluster.view.may_write_cache_named(node, name),
@@ -158,7 +163,7 @@ fn is_revoked(token: &Token, cluster: &Cluster, shared: Option<CacheId>, name: &
 }
 
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.
-fn revokers(token: &Token, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
+fn revokers(token: &AuthToken, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
     revocation_ids(token).flat_map(move |id| {
         cluster
             .view

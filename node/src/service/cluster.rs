@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
-use crate::builds::Builds;
+use crate::builds::BuildAdvisor;
 use crate::builds::own::BuildWatcher;
 use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::directory::view::DirectoryView;
@@ -36,7 +36,7 @@ use crate::durable::backlog::UploadBacklog;
 use crate::durable::check::BucketChecker;
 use crate::durable::collect::BucketCollector;
 use crate::durable::write_behind::BucketUploader;
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies;
 use crate::jobs::copies::attachments::AttachmentCopier;
@@ -51,7 +51,7 @@ use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
 use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::{NixStoreProvider, OfferAnnouncer};
 use crate::provider::upstream::UpstreamProvider;
-use crate::resolve::{ClusterSources, Resolver};
+use crate::resolve::{ClusterSources, PathResolver};
 use crate::service::state::join_state::{CacheNameChanges, JoinState};
 use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
@@ -80,12 +80,12 @@ pub(crate) struct Cluster {
     pub(crate) finder: Arc<PathFinder>,
     pub(crate) addresses: Arc<AddressBook>,
     pub(crate) names: Arc<NodeNames>,
-    pub(crate) exchange: Exchange,
+    pub(crate) exchange: ChunkExchange,
     pub(crate) pulls: Arc<PullClient>,
     pub(crate) signings: Arc<RemoteSigningState>,
     pub(crate) sources: Arc<ClusterSources>,
     pub(crate) providers: PeerProviders,
-    pub(crate) builds: Builds,
+    pub(crate) builds: BuildAdvisor,
     /// The bucket's garbage collector and writer; `None` without a bucket.
     pub(crate) collector: Option<Arc<BucketCollector>>,
     pub(crate) tasks: ClusterTasks,
@@ -111,7 +111,7 @@ impl Cluster {
     /// After an error, nothing is left running.
     pub(super) async fn start(
         jobs: &JobContext,
-        resolver: &Resolver,
+        resolver: &PathResolver,
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
         start_reason: StartReason,
@@ -203,7 +203,7 @@ impl Cluster {
         let names = Arc::new(names);
         let nix_stores = Arc::clone(&sources.nix_stores);
         let cluster = Cluster {
-            builds: Builds::new(local.clone(), context.clone(), names.clone(), nix_stores),
+            builds: BuildAdvisor::new(local.clone(), context.clone(), names.clone(), nix_stores),
             view: context.view.clone(),
             members: Arc::clone(&parts.member_records.members),
             promiser: Arc::new(PromiseResponder::new(
@@ -404,7 +404,7 @@ fn open_files(
 fn build_sources(
     started: &StartedCluster,
     bucket: Option<Arc<SharedBucket>>,
-    resolver: &Resolver,
+    resolver: &PathResolver,
     tasks: &ClusterTasks,
 ) -> (
     Arc<ClusterSources>,

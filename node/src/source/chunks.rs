@@ -21,7 +21,7 @@ use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BucketChunks;
 use crate::download::remote::NarTransfer;
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::source::chunks::context::{ChunkTotals, ChunkTransferContext};
 use crate::source::chunks::crowd::CrowdedHolders;
@@ -45,7 +45,7 @@ pub(crate) struct ChunkFetcher(Arc<ChunkTransferContext>);
 impl ChunkFetcher {
     /// Also returns a receiver of each transfer's progress, which the chunk server passes on to the waiting peers.
     pub(crate) fn new(
-        exchange: Exchange,
+        exchange: ChunkExchange,
         bucket: Option<Arc<SharedBucket>>,
         holders: Arc<dyn HolderLookup>,
     ) -> (Arc<ChunkFetcher>, mpsc::Receiver<provider::ProviderEvent>) {

@@ -10,11 +10,11 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::cluster::requests::delta_bases::BaseCandidate;
 use crate::local::Local;
-use crate::local::base::Base;
+use crate::local::delta_base::DeltaBase;
 
 /// Decodes the deltas of one download. After the first failure, the base is no longer offered to any member.
 pub(crate) struct DeltaDecoder {
-    pub(super) base: Base,
+    pub(super) base: DeltaBase,
     /// The members that have the base, and may be told that this node has it too.
     members: Vec<NodeId>,
     saved_bytes: Counter,
@@ -29,7 +29,7 @@ pub(super) struct DecodedDelta {
 }
 
 impl DeltaDecoder {
-    pub(crate) fn new(base: Base, members: Vec<NodeId>, saved_bytes: Counter) -> DeltaDecoder {
+    pub(crate) fn new(base: DeltaBase, members: Vec<NodeId>, saved_bytes: Counter) -> DeltaDecoder {
         DeltaDecoder {
             base,
             members,

@@ -36,7 +36,7 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::download::publish::{PathPublication, PublicationKind};
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, WithheldBytes};
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::nix_store::checks::CheckLevel;
@@ -46,7 +46,7 @@ use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::transfer::PieceTransfer;
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::clock::until_next_second;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
@@ -63,7 +63,7 @@ mod window;
 pub(crate) struct NixStoreSource {
     local: Arc<Local>,
     context: ClusterContext,
-    exchange: Exchange,
+    exchange: ChunkExchange,
     tasks: ClusterTasks,
     bases: Arc<DeltaBaseFinder>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
@@ -71,10 +71,10 @@ pub(crate) struct NixStoreSource {
     sync: StartupSync,
     late_pieces: Arc<AtomicUsize>,
     /// The paths that a member has just built, and that may still be missing from its filter.
-    expected: Mutex<Recent<StorePathHash, NodeId>>,
+    expected: Mutex<ExpiringMap<StorePathHash, NodeId>>,
     /// The members that were queried for each served narinfo. A large cluster may disconnect them before Nix requests
     /// the NAR.
-    offered_by: Mutex<Recent<StorePathHash, Vec<NodeId>>>,
+    offered_by: Mutex<ExpiringMap<StorePathHash, Vec<NodeId>>>,
 }
 
 impl PathSource for NixStoreSource {
@@ -115,7 +115,7 @@ impl NixStoreSource {
     pub(crate) fn start(
         local: Arc<Local>,
         context: ClusterContext,
-        exchange: Exchange,
+        exchange: ChunkExchange,
         tasks: ClusterTasks,
         peer_sync: StartupSync,
     ) -> Arc<NixStoreSource> {
@@ -129,8 +129,8 @@ impl NixStoreSource {
             members: Mutex::default(),
             sync: StartupSync(has_synced),
             late_pieces: Arc::default(),
-            offered_by: Mutex::new(recent(OFFERED_FOR, OFFERED_MAX)),
-            expected: Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)),
+            offered_by: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
+            expected: Mutex::new(expiring_map(EXPECTED_FOR, EXPECTED_MAX)),
         });
         stores.tasks.spawn(Arc::clone(&stores).sync(peer_sync, end));
         stores

@@ -28,7 +28,7 @@ use crate::source::race::sides::RaceSources;
 use crate::source::upstream::UpstreamSource;
 use crate::source::upstream::transfer::DelegationPolicy;
 use crate::source::{NarQuery, RemotePath};
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 
 mod choice;
@@ -45,7 +45,7 @@ pub(crate) struct RaceFinder {
     meters: Mutex<HashMap<SpeedMeterKey, Arc<Mutex<SpeedMeter>>>>,
     /// The keys of each publicly signed narinfo that this machine's Nix has got. Nix remembers such a narinfo after its
     /// holders have gone.
-    served: Mutex<Recent<ServedPathVersion, Vec<Arc<PublicKey>>>>,
+    served: Mutex<ExpiringMap<ServedPathVersion, Vec<Arc<PublicKey>>>>,
 }
 
 /// The serial number of a cache, a path, and the hash of its NAR.
@@ -60,7 +60,7 @@ impl RaceFinder {
         RaceFinder {
             public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
-            served: Mutex::new(recent(SERVED_FOR, SERVED_MAX)),
+            served: Mutex::new(expiring_map(SERVED_FOR, SERVED_MAX)),
             finder,
             upstreams,
         }

@@ -33,16 +33,16 @@ fn read_file(path: &Path, name: &str) -> Result<String, FileError> {
         unquote(label).eq_ignore_ascii_case(name).then_some(value)
     });
     let value = unquote(assigned.unwrap_or(&text));
-    check(name, &value).map_err(|fault| {
+    check_key_part(name, &value).map_err(|problem| {
         let message =
-            format!("it {fault}: it must hold one part of the access key, and nothing else");
+            format!("it {problem}: it must hold one part of the access key, and nothing else");
         FileError::new("read", path, io::Error::other(message))
     })?;
     Ok(value)
 }
 
 /// Validates a part of a key. A secret is only hashed, so it may have characters that a header cannot.
-fn check(name: &str, value: &str) -> Result<(), &'static str> {
+fn check_key_part(name: &str, value: &str) -> Result<(), &'static str> {
     if value.is_empty() {
         Err("is empty")
     } else if value.contains(char::is_control) {
@@ -62,15 +62,15 @@ pub(crate) fn read_aws_settings() -> io::Result<AwsSettings> {
     if let Some(id) = variable(ID)
         && let Some(secret) = secret
     {
-        let checked = |name, value: String| match check(name, &value) {
+        let checked = |name, value: String| match check_key_part(name, &value) {
             Ok(()) => Ok(value),
-            Err(fault) => Err(io::Error::other(format!("{name} {fault}"))),
+            Err(problem) => Err(io::Error::other(format!("{name} {problem}"))),
         };
         return Ok(AwsSettings::Key {
             id: checked(ID, id)?,
             secret: checked(SECRET, secret)?,
-            session_token: variable(TOKEN)
-                .map(|token| checked(TOKEN, token))
+            session_token: variable(TOKEN_VARIABLE)
+                .map(|token| checked(TOKEN_VARIABLE, token))
                 .transpose()?,
         });
     }
@@ -115,18 +115,18 @@ fn read_profiles(path: &Path) -> String {
     });
     // A comment in an older encoding does no harm.
     let text = decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
-    tidy_profiles(&text)
+    normalise_profiles(&text)
 }
 
 /// Fixes the indentation of a profile file. The SDK treats every indented line as a continuation of the setting above.
 /// After this, as in AWS's command line, only a line that is indented further is one. A part of a key has none.
-fn tidy_profiles(text: &str) -> String {
+fn normalise_profiles(text: &str) -> String {
     let mut tidied = String::new();
     let mut setting_indent = None;
     for line in text.lines() {
         let indent = line.chars().take_while(|c| c.is_whitespace()).count();
-        let tidy = tidy_line(line.trim_start());
-        let is_key = [ID, SECRET, TOKEN]
+        let tidy = normalise_line(line.trim_start());
+        let is_key = [ID, SECRET, TOKEN_VARIABLE]
             .iter()
             .any(|name| tidy.to_ascii_uppercase().starts_with(name));
         let is_blank = tidy.is_empty() || tidy.starts_with(['#', ';']);
@@ -143,12 +143,12 @@ fn tidy_profiles(text: &str) -> String {
 }
 
 /// Unquotes the parts of keys. In other settings, such as a command, quotes have a meaning.
-fn tidy_line(line: &str) -> String {
+fn normalise_line(line: &str) -> String {
     let Some((label, value)) = line.split_once('=') else {
         return unquote(line);
     };
     let name = unquote(label).to_ascii_uppercase();
-    if ![ID, SECRET, TOKEN].contains(&name.as_str()) {
+    if ![ID, SECRET, TOKEN_VARIABLE].contains(&name.as_str()) {
         return line.to_owned();
     }
     let value = value.split(" #").next().unwrap_or(value);
@@ -163,7 +163,7 @@ fn tidy_line(line: &str) -> String {
 
 const ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
-const TOKEN: &str = "AWS_SESSION_TOKEN";
+const TOKEN_VARIABLE: &str = "AWS_SESSION_TOKEN";
 
 #[cfg(test)]
 mod tests {
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn a_bad_key_file_is_refused_without_its_text() {
-        for (name, saved, fault) in [
+        for (name, saved, problem) in [
             (ID, "\n", "is empty"),
             (ID, "GK31\nsesame\n", "several lines"),
             (ID, "Key ID: sesame", "a space"),
@@ -212,7 +212,7 @@ mod tests {
         ] {
             let error = read(name, saved.as_bytes()).unwrap_err();
             assert!(
-                error.contains(fault) && !error.contains("sesame"),
+                error.contains(problem) && !error.contains("sesame"),
                 "{error}"
             );
         }
@@ -238,7 +238,7 @@ mod tests {
                 "aws_access_key_id = i\ny = 2\n",
             ),
         ] {
-            assert_eq!(tidy_profiles(saved), wanted);
+            assert_eq!(normalise_profiles(saved), wanted);
         }
     }
 
@@ -260,7 +260,7 @@ mod tests {
             ("aws_access_key_id = ''", ""),
             ("[default]\u{a0}", "[default]"),
         ] {
-            assert_eq!(tidy_line(line), wanted);
+            assert_eq!(normalise_line(line), wanted);
         }
     }
 }

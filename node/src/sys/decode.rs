@@ -16,9 +16,9 @@ use thiserror::Error;
 
 use crate::sys::task::blocking;
 
-/// A compression format, as a file's name or a `Content-Encoding` declares it.
+/// A compression format, as a file's name or a `Content-CompressionFormat` declares it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Encoding {
+pub enum CompressionFormat {
     /// Uncompressed.
     #[default]
     Identity,
@@ -34,41 +34,41 @@ pub enum Encoding {
     Br,
 }
 
-impl From<Compression> for Encoding {
-    fn from(compression: Compression) -> Encoding {
+impl From<Compression> for CompressionFormat {
+    fn from(compression: Compression) -> CompressionFormat {
         match compression {
-            Compression::None => Encoding::Identity,
-            Compression::Zstd => Encoding::Zstd,
-            Compression::Xz => Encoding::Xz,
-            Compression::Bzip2 => Encoding::Bzip2,
-            Compression::Gzip => Encoding::Gzip,
-            Compression::Br => Encoding::Br,
+            Compression::None => CompressionFormat::Identity,
+            Compression::Zstd => CompressionFormat::Zstd,
+            Compression::Xz => CompressionFormat::Xz,
+            Compression::Bzip2 => CompressionFormat::Bzip2,
+            Compression::Gzip => CompressionFormat::Gzip,
+            Compression::Br => CompressionFormat::Br,
         }
     }
 }
 
-impl Encoding {
-    /// Parses a `Content-Encoding`. Nix sends `none` for uncompressed data.
-    pub(crate) fn of_content(name: &str) -> Option<Encoding> {
+impl CompressionFormat {
+    /// Parses a `Content-CompressionFormat`. Nix sends `none` for uncompressed data.
+    pub(crate) fn from_content_encoding(name: &str) -> Option<CompressionFormat> {
         Some(match name.trim().to_ascii_lowercase().as_str() {
-            "identity" | "none" | "" => Encoding::Identity,
-            "gzip" | "x-gzip" => Encoding::Gzip,
-            "br" => Encoding::Br,
-            "zstd" => Encoding::Zstd,
-            "xz" => Encoding::Xz,
-            "bzip2" => Encoding::Bzip2,
+            "identity" | "none" | "" => CompressionFormat::Identity,
+            "gzip" | "x-gzip" => CompressionFormat::Gzip,
+            "br" => CompressionFormat::Br,
+            "zstd" => CompressionFormat::Zstd,
+            "xz" => CompressionFormat::Xz,
+            "bzip2" => CompressionFormat::Bzip2,
             _ => return None,
         })
     }
 
     /// Detects the format from the first [`MAGIC_LEN`] bytes, or all bytes of a shorter input.
     /// Brotli and plain data have no magic number and yield `None`.
-    pub fn sniff(start: &[u8]) -> Option<Encoding> {
+    pub fn sniff(start: &[u8]) -> Option<CompressionFormat> {
         match start {
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(Encoding::Zstd),
-            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Encoding::Xz),
-            [b'B', b'Z', b'h', ..] => Some(Encoding::Bzip2),
-            [0x1f, 0x8b, ..] => Some(Encoding::Gzip),
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(CompressionFormat::Zstd),
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(CompressionFormat::Xz),
+            [b'B', b'Z', b'h', ..] => Some(CompressionFormat::Bzip2),
+            [0x1f, 0x8b, ..] => Some(CompressionFormat::Gzip),
             _ => None,
         }
     }
@@ -76,20 +76,20 @@ impl Encoding {
 
 /// Decodes a small in-memory body on a blocking thread.
 pub(crate) async fn decode_small(
-    encoding: Encoding,
+    encoding: CompressionFormat,
     encoded: Bytes,
     len_max: u64,
-) -> Result<Bytes, SmallError> {
-    if encoding == Encoding::Identity {
+) -> Result<Bytes, BodyDecodeError> {
+    if encoding == CompressionFormat::Identity {
         return Ok(encoded);
     }
     let decode = move || {
         let mut plain = Vec::new();
-        let decoder = Decoder::new(encoding, encoded.reader()).map_err(SmallError::Damaged)?;
+        let decoder = Decoder::new(encoding, encoded.reader()).map_err(BodyDecodeError::Damaged)?;
         let read = decoder.take(len_max + 1).read_to_end(&mut plain);
-        read.map_err(SmallError::Damaged)?;
+        read.map_err(BodyDecodeError::Damaged)?;
         if plain.len() as u64 > len_max {
-            Err(SmallError::TooLong)
+            Err(BodyDecodeError::TooLong)
         } else {
             Ok(plain.into())
         }
@@ -99,7 +99,7 @@ pub(crate) async fn decode_small(
 
 /// Why a small body cannot be decoded.
 #[derive(Debug, Error)]
-pub(crate) enum SmallError {
+pub(crate) enum BodyDecodeError {
     #[error("it does not match its declared encoding")]
     Damaged(#[source] io::Error),
     #[error("it is too long")]
@@ -110,9 +110,9 @@ pub(crate) enum SmallError {
 pub const MAGIC_LEN: usize = 6;
 
 /// Reads plain bytes from encoded ones.
-pub struct Decoder<R: BufRead>(Form<R>);
+pub struct Decoder<R: BufRead>(FormatDecoder<R>);
 
-enum Form<R: BufRead> {
+enum FormatDecoder<R: BufRead> {
     Identity(R),
     Zstd(zstd::Decoder<'static, R>),
     Xz(XzDecoder<R>),
@@ -123,35 +123,37 @@ enum Form<R: BufRead> {
 
 impl<R: BufRead> Decoder<R> {
     /// A decoder of `encoding` over `input`.
-    pub fn new(encoding: Encoding, input: R) -> io::Result<Decoder<R>> {
-        let form = match encoding {
-            Encoding::Identity => Form::Identity(input),
-            Encoding::Zstd => {
+    pub fn new(encoding: CompressionFormat, input: R) -> io::Result<Decoder<R>> {
+        let inner = match encoding {
+            CompressionFormat::Identity => FormatDecoder::Identity(input),
+            CompressionFormat::Zstd => {
                 let mut decoder = zstd::Decoder::with_buffer(input)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
-                Form::Zstd(decoder)
+                FormatDecoder::Zstd(decoder)
             }
-            Encoding::Xz => {
+            CompressionFormat::Xz => {
                 let stream = Stream::new_stream_decoder(XZ_MEMORY_MAX, CONCATENATED)?;
-                Form::Xz(XzDecoder::new_stream(input, stream))
+                FormatDecoder::Xz(XzDecoder::new_stream(input, stream))
             }
-            Encoding::Bzip2 => Form::Bzip2(MultiBzDecoder::new(input)),
-            Encoding::Gzip => Form::Gzip(MultiGzDecoder::new(input)),
-            Encoding::Br => Form::Br(Box::new(Decompressor::new(input, BROTLI_BUFFER))),
+            CompressionFormat::Bzip2 => FormatDecoder::Bzip2(MultiBzDecoder::new(input)),
+            CompressionFormat::Gzip => FormatDecoder::Gzip(MultiGzDecoder::new(input)),
+            CompressionFormat::Br => {
+                FormatDecoder::Br(Box::new(Decompressor::new(input, BROTLI_BUFFER)))
+            }
         };
-        Ok(Decoder(form))
+        Ok(Decoder(inner))
     }
 }
 
 impl<R: BufRead> Read for Decoder<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match &mut self.0 {
-            Form::Identity(input) => input.read(buffer),
-            Form::Zstd(decoder) => decoder.read(buffer),
-            Form::Xz(decoder) => decoder.read(buffer),
-            Form::Bzip2(decoder) => decoder.read(buffer),
-            Form::Gzip(decoder) => decoder.read(buffer),
-            Form::Br(decoder) => decoder.read(buffer),
+            FormatDecoder::Identity(input) => input.read(buffer),
+            FormatDecoder::Zstd(decoder) => decoder.read(buffer),
+            FormatDecoder::Xz(decoder) => decoder.read(buffer),
+            FormatDecoder::Bzip2(decoder) => decoder.read(buffer),
+            FormatDecoder::Gzip(decoder) => decoder.read(buffer),
+            FormatDecoder::Br(decoder) => decoder.read(buffer),
         }
     }
 }
@@ -166,11 +168,11 @@ mod tests {
 
     use super::Compression::{Br, Bzip2, Gzip, Xz, Zstd};
     use super::*;
-    use crate::sys::encode::encoded;
+    use crate::sys::encode::compress;
 
     fn encode(encoding: Compression, plain: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut reader = encoded(io::Cursor::new(plain.to_vec()), encoding).unwrap();
+        let mut reader = compress(io::Cursor::new(plain.to_vec()), encoding).unwrap();
         reader.read_to_end(&mut out).unwrap();
         out
     }
@@ -191,7 +193,10 @@ mod tests {
             let encoded = encode(encoding, &plain);
             assert_eq!(decode(encoding, &encoded).unwrap(), plain, "{encoding:?}");
             let marked = !matches!(encoding, Compression::None | Compression::Br);
-            assert_eq!(Encoding::sniff(&encoded), marked.then_some(encoding.into()));
+            assert_eq!(
+                CompressionFormat::sniff(&encoded),
+                marked.then_some(encoding.into())
+            );
         }
     }
 

@@ -9,7 +9,7 @@ use flate2::read::GzEncoder;
 use liblzma::read::XzEncoder;
 
 /// Compresses `plain`, favouring speed over size. Deterministic; uses up to 10 MB of memory.
-pub(crate) fn encoded(
+pub(crate) fn compress(
     plain: impl Read + Send + 'static,
     compression: Compression,
 ) -> io::Result<Box<dyn Read + Send>> {

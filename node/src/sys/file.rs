@@ -77,7 +77,7 @@ impl FileError {
 
 /// The permissions of a file that is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Secrecy {
+pub(crate) enum FileMode {
     Secret = 0o600,
     Public = 0o644,
 }
@@ -91,9 +91,9 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), FileError> {
 /// Atomically replaces `path` with `text`; durable on return.
 ///
 /// The temporary file's name is fixed, so this relies on the data directory's lock.
-pub(crate) fn replace_file(path: &Path, text: &str, secrecy: Secrecy) -> Result<(), FileError> {
+pub(crate) fn replace_file(path: &Path, text: &str, file_mode: FileMode) -> Result<(), FileError> {
     let write = || {
-        let mode = secrecy as u32;
+        let mode = file_mode as u32;
         let mut file = AtomicFile::create(path, mode)?;
         // The mode is set again, so that the umask does not affect it.
         file.file().set_permissions(Permissions::from_mode(mode))?;
@@ -185,15 +185,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_replaced_whole_with_the_right_mode() {
+    fn files_are_replaced_atomically_with_the_right_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
-        for (text, secrecy, mode) in [
-            ("a", Secrecy::Public, 0o644),
-            ("b", Secrecy::Secret, 0o600),
-            ("", Secrecy::Secret, 0o600),
+        for (text, file_mode, mode) in [
+            ("a", FileMode::Public, 0o644),
+            ("b", FileMode::Secret, 0o600),
+            ("", FileMode::Secret, 0o600),
         ] {
-            replace_file(&path, text, secrecy).unwrap();
+            replace_file(&path, text, file_mode).unwrap();
             assert_eq!(read_file(&path).unwrap(), text);
             assert_eq!(path.metadata().unwrap().mode() & 0o7777, mode);
         }
@@ -207,12 +207,12 @@ mod tests {
     fn a_secret_that_others_can_read_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
-        replace_file(&path, "secret", Secrecy::Public).unwrap();
+        replace_file(&path, "secret", FileMode::Public).unwrap();
         assert!(matches!(
             read_secret(&path),
             Err(FileError::Mode { mode: 0o644, .. })
         ));
-        replace_file(&path, "secret", Secrecy::Secret).unwrap();
+        replace_file(&path, "secret", FileMode::Secret).unwrap();
         assert_eq!(read_secret(&path).unwrap(), "secret");
     }
 

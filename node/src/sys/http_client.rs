@@ -16,13 +16,13 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 use url::Url;
 
-use crate::sys::decode::{Encoding, SmallError, decode_small};
+use crate::sys::decode::{BodyDecodeError, CompressionFormat, decode_small};
 use crate::sys::redact::redact;
 
-use self::error::Elsewhere;
-pub(crate) use self::error::{FailureKind, FetchError};
-pub(crate) use self::login::{Login, LoginSource};
-pub(crate) use self::retry::Retries;
+use self::error::RedirectedOrigin;
+pub(crate) use self::error::{FetchError, FetchFailureKind};
+pub(crate) use self::login::{LoginSource, ServerLogin};
+pub(crate) use self::retry::RetryState;
 
 mod error;
 mod login;
@@ -30,20 +30,20 @@ mod retry;
 
 /// Downloads files from one upstream. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Client {
+pub(crate) struct DownloadClient {
     http: HttpClient<Empty<Bytes>>,
     read_timeout: Duration,
-    login: Option<Arc<Login>>,
+    login: Option<Arc<ServerLogin>>,
 }
 
-type Fetched<T> = Result<T, FetchError>;
+type FetchResult<T> = Result<T, FetchError>;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Resume {
+pub(crate) struct ResumeState {
     /// Bytes already received, as transferred.
-    pub(crate) at: u64,
+    pub(crate) offset: u64,
     /// Their content encoding.
-    pub(crate) encoding: Encoding,
+    pub(crate) encoding: CompressionFormat,
     /// Strong tag of the file.
     etag: Option<HeaderValue>,
     /// Total length, if known.
@@ -51,20 +51,20 @@ pub(crate) struct Resume {
 }
 
 /// The body of a download.
-pub(crate) struct Opened {
+pub(crate) struct DownloadBody {
     pub(crate) body: Incoming,
     /// The bytes at the start of `body` that were received before, and that the caller must skip.
     pub(crate) skip: u64,
 }
 
-impl Client {
+impl DownloadClient {
     /// A client with the given connect and read timeouts.
     pub(crate) fn new(
         tls: ClientConfig,
         proxies: Proxies,
         connect_timeout: Duration,
         read_timeout: Duration,
-    ) -> Client {
+    ) -> DownloadClient {
         let options = HttpClientOptions {
             connect_timeout: Some(connect_timeout),
             response_timeout: Some(read_timeout),
@@ -74,87 +74,91 @@ impl Client {
             proxies,
         };
         let http = HttpClient::new(tls, options);
-        Client {
+        DownloadClient {
             http,
             read_timeout,
             login: None,
         }
     }
 
-    pub(crate) fn with_login(self, login: Option<Login>) -> Client {
-        Client {
+    pub(crate) fn with_login(self, login: Option<ServerLogin>) -> DownloadClient {
+        DownloadClient {
             login: login.map(Arc::new),
             ..self
         }
     }
 
     /// Fetches a small file into memory; `None` if it does not exist. Dropping the future abandons the request.
-    pub(crate) async fn small(&self, url: &Url, len_max: usize) -> Fetched<Option<Bytes>> {
-        match self.required(url, len_max).await {
+    pub(crate) async fn small(&self, url: &Url, len_max: usize) -> FetchResult<Option<Bytes>> {
+        match self.fetch_required(url, len_max).await {
             Err(error) if error.is_not_found() => Ok(None),
             fetched => fetched.map(Some),
         }
     }
 
     /// Like [`DownloadClient::small`], but a missing file is an error with the server's status.
-    pub(crate) async fn required(&self, url: &Url, len_max: usize) -> Fetched<Bytes> {
-        let response = self.get(url, &Resume::default()).await?;
+    pub(crate) async fn fetch_required(&self, url: &Url, len_max: usize) -> FetchResult<Bytes> {
+        let response = self.get(url, &ResumeState::default()).await?;
         if response.status() != StatusCode::OK {
-            return Err(FetchError::of(&response));
+            return Err(FetchError::from_response(&response));
         }
         // Nix may store these files encoded, and servers send that encoding regardless of the
         // request.
         let encoding = encoding(&response).ok_or(FetchError::Encoded)?;
         let mut body = response.into_body();
-        let mut whole = BytesMut::new();
-        while let Some(piece) = self.next_piece(&mut body).await? {
-            if whole.len() + piece.len() > len_max {
+        let mut buffer = BytesMut::new();
+        while let Some(part) = self.next_part(&mut body).await? {
+            if buffer.len() + part.len() > len_max {
                 return Err(FetchError::TooLong(len_max as u64));
             }
-            whole.extend_from_slice(&piece);
+            buffer.extend_from_slice(&part);
         }
-        let decoded = decode_small(encoding, whole.freeze(), len_max as u64).await;
+        let decoded = decode_small(encoding, buffer.freeze(), len_max as u64).await;
         decoded.map_err(|error| match error {
-            SmallError::Damaged(error) => FetchError::Damaged(error),
-            SmallError::TooLong => FetchError::TooLong(len_max as u64),
+            BodyDecodeError::Damaged(error) => FetchError::Damaged(error),
+            BodyDecodeError::TooLong => FetchError::TooLong(len_max as u64),
         })
     }
 
     /// Starts or resumes a download, and records in `resume` what identifies the file. The caller must decode the body
     /// according to [`ResumeState::encoding`].
-    pub(crate) async fn open(&self, url: &Url, resume: &mut Resume) -> Fetched<Opened> {
+    pub(crate) async fn open(
+        &self,
+        url: &Url,
+        resume: &mut ResumeState,
+    ) -> FetchResult<DownloadBody> {
         let response = self.get(url, resume).await?;
         let header = |name| response.headers().get(name);
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         let etag = header(ETAG)
             .filter(|tag| !tag.as_bytes().starts_with(b"W/"))
             .cloned();
-        let (at, len) = match response.status() {
+        let (offset, len) = match response.status() {
             StatusCode::OK => (0, header(CONTENT_LENGTH).and_then(number)),
-            StatusCode::PARTIAL_CONTENT if resume.at > 0 => {
+            StatusCode::PARTIAL_CONTENT if resume.offset > 0 => {
                 let range = header(CONTENT_RANGE).and_then(content_range);
                 range.ok_or(FetchError::Changed)?
             }
-            _ => return Err(FetchError::of(&response)),
+            _ => return Err(FetchError::from_response(&response)),
         };
         let encoding = encoding(&response).ok_or(FetchError::Encoded)?;
         let is_changed = matches!((resume.len, len), (Some(was), Some(is)) if was != is)
             || (resume.etag.is_some() && etag != resume.etag)
             || encoding != resume.encoding;
-        if resume.at > 0 && (at > resume.at || is_changed) {
+        if resume.offset > 0 && (offset > resume.offset || is_changed) {
             return Err(FetchError::Changed);
         }
         resume.encoding = encoding;
         resume.etag = etag;
         resume.len = len;
-        Ok(Opened {
+        Ok(DownloadBody {
             body: response.into_body(),
-            skip: resume.at - at,
+            skip: resume.offset - offset,
         })
     }
 
     /// The next bytes of a body, never empty; `None` at its end.
-    pub(crate) async fn next_piece(&self, body: &mut Incoming) -> Fetched<Option<Bytes>> {
+    pub(crate) async fn next_part(&self, body: &mut Incoming) -> FetchResult<Option<Bytes>> {
         loop {
             let frame = timeout(self.read_timeout, body.frame())
                 .await
@@ -168,7 +172,7 @@ impl Client {
     }
 
     /// Sends a `GET` and follows redirects. Returns the response before its body is read.
-    async fn get(&self, url: &Url, resume: &Resume) -> Fetched<Response<Incoming>> {
+    async fn get(&self, url: &Url, resume: &ResumeState) -> FetchResult<Response<Incoming>> {
         let origin = url.origin();
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
@@ -179,8 +183,8 @@ impl Client {
             }
             let mut response = self.http.send(request).await?;
             if self.login.is_some() && url.origin() != origin {
-                let elsewhere = Elsewhere(url.origin().ascii_serialization());
-                response.extensions_mut().insert(elsewhere);
+                let redirect = RedirectedOrigin(url.origin().ascii_serialization());
+                response.extensions_mut().insert(redirect);
             }
             if matches!(response.status().as_u16(), 400 | 401 | 403)
                 && let Some(login) = &self.login
@@ -203,15 +207,15 @@ impl Client {
     }
 }
 
-fn request(url: &Url, resume: &Resume) -> Fetched<Request<Empty<Bytes>>> {
+fn request(url: &Url, resume: &ResumeState) -> FetchResult<Request<Empty<Bytes>>> {
     let refused = || FetchError::Url(redact(url.as_str()).into());
     if !matches!(url.scheme(), "http" | "https") {
         return Err(refused());
     }
     let mut request = Request::get(url.as_str()).header(USER_AGENT, AGENT);
     // A server that compresses on the fly applies ranges to the plain file, so an encoded download restarts at 0.
-    if resume.at > 0 && resume.encoding == Encoding::Identity {
-        request = request.header(RANGE, format!("bytes={}-", resume.at));
+    if resume.offset > 0 && resume.encoding == CompressionFormat::Identity {
+        request = request.header(RANGE, format!("bytes={}-", resume.offset));
         if let Some(etag) = &resume.etag {
             request = request.header(IF_RANGE, etag);
         }
@@ -220,10 +224,10 @@ fn request(url: &Url, resume: &Resume) -> Fetched<Request<Empty<Bytes>>> {
 }
 
 /// `None` for an unsupported encoding.
-fn encoding(response: &Response<Incoming>) -> Option<Encoding> {
+fn encoding(response: &Response<Incoming>) -> Option<CompressionFormat> {
     match response.headers().get(CONTENT_ENCODING) {
-        Some(name) => Encoding::of_content(name.to_str().ok()?),
-        None => Some(Encoding::Identity),
+        Some(name) => CompressionFormat::from_content_encoding(name.to_str().ok()?),
+        None => Some(CompressionFormat::Identity),
     }
 }
 

@@ -9,7 +9,7 @@ use if_addrs::{IfAddr, Interface};
 
 /// The sort key of an address: lower is better. The fields are compared in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rank {
+pub(crate) struct AddressRank {
     /// Its interface is down, or serves this machine's containers or virtual machines.
     is_internal: bool,
     /// Its interface has two better addresses, one of them of its IP version.
@@ -17,18 +17,18 @@ pub(crate) struct Rank {
     /// It is the first address of a private network, which is typical of a NAT bridge, but also of a VPN server.
     is_gateway: bool,
     /// Its index on its interface, IPv4 first. So each network is named once before any is named twice.
-    place: usize,
-    lacks_default_route: bool,
+    index: usize,
+    has_no_default_route: bool,
 }
 
-impl Rank {
+impl AddressRank {
     /// The rank of an address that is not this machine's own. It follows the first address of each real network.
-    pub(crate) const ELSEWHERE: Rank = Rank {
+    pub(crate) const EXTERNAL: AddressRank = AddressRank {
         is_internal: false,
         is_spare: false,
         is_gateway: false,
-        place: 0,
-        lacks_default_route: true,
+        index: 0,
+        has_no_default_route: true,
     };
 
     /// Whether the address is of little use to other machines, and likely to come and go.
@@ -38,8 +38,8 @@ impl Rank {
 }
 
 /// Ranks the addresses of this machine. Empty if they cannot be listed.
-pub(crate) fn ranks() -> BTreeMap<IpAddr, Rank> {
-    rank(if_addrs::get_if_addrs().unwrap_or_default(), &routes())
+pub(crate) fn rank_addresses() -> BTreeMap<IpAddr, AddressRank> {
+    rank(if_addrs::get_if_addrs().unwrap_or_default(), &read_routes())
 }
 
 /// Whether this machine reaches its local network by Wi-Fi alone. This is only detected on Linux.
@@ -47,7 +47,7 @@ pub(crate) fn ranks() -> BTreeMap<IpAddr, Rank> {
 /// **Source**: cfg80211 gives each of its interfaces a link `phy80211`, and older drivers make `wireless`.
 pub(crate) fn is_wireless() -> bool {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    let uplinks = uplinks(interfaces, &routes());
+    let uplinks = uplinks(interfaces, &read_routes());
     !uplinks.is_empty()
         && uplinks.iter().all(|name| {
             let dir = Path::new("/sys/class/net").join(name);
@@ -56,7 +56,7 @@ pub(crate) fn is_wireless() -> bool {
 }
 
 /// Reads Linux's routing table. Without it, the other criteria decide.
-fn routes() -> String {
+fn read_routes() -> String {
     fs::read_to_string("/proc/net/route").unwrap_or_default()
 }
 
@@ -75,7 +75,7 @@ fn uplinks(mut interfaces: Vec<Interface>, routes: &str) -> BTreeSet<String> {
     if routed.is_empty() { others } else { routed }
 }
 
-fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> {
+fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, AddressRank> {
     interfaces.retain(|interface| !interface.is_link_local());
     interfaces.sort_by_key(|interface| interface.ip().is_ipv6());
     let gateways: Vec<&str> = interfaces
@@ -84,15 +84,15 @@ fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> 
         .map(|interface| &*interface.name)
         .collect();
     let mut counts = BTreeMap::<&str, usize>::new();
-    let rank = |interface: &'_ Interface, place, is_first_of_version: bool| {
+    let rank = |interface: &'_ Interface, index, is_first_of_version: bool| {
         let name = &*interface.name;
-        let lacks_default_route = !has_default_route(routes, name);
-        Rank {
+        let has_no_default_route = !has_default_route(routes, name);
+        AddressRank {
             is_internal: is_internal(interface, routes),
-            is_spare: place >= 2 && !is_first_of_version,
-            is_gateway: gateways.contains(&name) && lacks_default_route,
-            place,
-            lacks_default_route,
+            is_spare: index >= 2 && !is_first_of_version,
+            is_gateway: gateways.contains(&name) && has_no_default_route,
+            index,
+            has_no_default_route,
         }
     };
     let mut ranks = BTreeMap::new();
@@ -183,7 +183,7 @@ mod tests {
         ];
         let routes = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\n\
                       br-lan\t00000000\tFE01A8C0\t0003\t0\t0\t100\t00000000\t0\t0\t0\n";
-        let listed = [5, 3, 2, 4, 1, 0].map(|place| interface(best_first[place]));
+        let listed = [5, 3, 2, 4, 1, 0].map(|index| interface(best_first[index]));
         let ranks = rank(listed.to_vec(), routes);
         let ranks = best_first.map(|text| ranks[&interface(text).ip()]);
         assert!(ranks.is_sorted_by(|one, next| one < next), "{ranks:#?}");

@@ -26,4 +26,4 @@ pub(crate) fn io_causes(error: &(dyn Error + 'static)) -> impl Iterator<Item = i
 }
 
 /// Tracing target of the debug-level request spans. They contain no private data.
-pub const TRACED: &str = "attic_node::requests";
+pub const REQUEST_SPAN_TARGET: &str = "attic_node::requests";

@@ -1,7 +1,7 @@
 //! Reads a netrc file as curl does, which is how Nix reads it.
 
 /// A line, which need not be UTF-8.
-pub struct Line<'a> {
+pub struct NetrcLine<'a> {
     /// The whole line, with its line break.
     pub raw: &'a [u8],
     /// The words, without quotes and without a comment.
@@ -9,11 +9,12 @@ pub struct Line<'a> {
 }
 
 /// Splits a file into lines and words.
-pub fn lines(text: &[u8]) -> impl Iterator<Item = Line<'_>> {
-    text.split_inclusive(|byte| *byte == b'\n').map(|raw| Line {
-        raw,
-        words: words(&String::from_utf8_lossy(raw)),
-    })
+pub fn lines(text: &[u8]) -> impl Iterator<Item = NetrcLine<'_>> {
+    text.split_inclusive(|byte| *byte == b'\n')
+        .map(|raw| NetrcLine {
+            raw,
+            words: words(&String::from_utf8_lossy(raw)),
+        })
 }
 
 /// `login:password` of the first entry that applies to `host`. The login may be empty.

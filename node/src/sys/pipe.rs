@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 /// A message to a [`BodyReader`].
-pub(crate) enum Piece {
+pub(crate) enum PipeMessage {
     Data(Bytes),
     /// The body is complete. A channel closed without this means truncation.
     End,
@@ -14,17 +14,17 @@ pub(crate) enum Piece {
 
 /// A body as a blocking reader. Yields an error, not an end, when the body breaks off.
 pub(crate) struct BodyReader {
-    pieces: Receiver<Piece>,
+    parts: Receiver<PipeMessage>,
     current: Bytes,
     ended: bool,
 }
 
 impl BodyReader {
     /// A reader and the sender that feeds it.
-    pub(crate) fn channel() -> (Sender<Piece>, BodyReader) {
-        let (sender, pieces) = channel(QUEUE);
+    pub(crate) fn channel() -> (Sender<PipeMessage>, BodyReader) {
+        let (sender, parts) = channel(QUEUE_LEN);
         let reader = BodyReader {
-            pieces,
+            parts,
             current: Bytes::new(),
             ended: false,
         };
@@ -35,9 +35,9 @@ impl BodyReader {
 impl BufRead for BodyReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.current.is_empty() && !self.ended {
-            match self.pieces.blocking_recv() {
-                Some(Piece::Data(data)) => self.current = data,
-                Some(Piece::End) => self.ended = true,
+            match self.parts.blocking_recv() {
+                Some(PipeMessage::Data(data)) => self.current = data,
+                Some(PipeMessage::End) => self.ended = true,
                 None => return Err(io::ErrorKind::UnexpectedEof.into()),
             }
         }
@@ -59,4 +59,4 @@ impl Read for BodyReader {
 }
 
 /// The parts in flight between the connection and the blocking thread. Each is at most one socket read.
-const QUEUE: usize = 8;
+const QUEUE_LEN: usize = 8;

@@ -22,17 +22,17 @@ pub fn restart_command(service: &str) -> String {
     command("restart", "kickstart -k", service)
 }
 
-fn command(of_systemd: &str, of_launchd: &str, service: &str) -> String {
+fn command(systemctl_command: &str, launchctl_command: &str, service: &str) -> String {
     if !is_launchd() {
-        return format!("sudo systemctl {of_systemd} {service}");
+        return format!("sudo systemctl {systemctl_command} {service}");
     }
     // nix-darwin gives its jobs this prefix.
-    let of_module = format!("org.nixos.{service}");
-    let plist = format!("/Library/LaunchDaemons/{of_module}.plist");
+    let nix_darwin_job = format!("org.nixos.{service}");
+    let plist = format!("/Library/LaunchDaemons/{nix_darwin_job}.plist");
     let job = if Path::new(&plist).exists() {
-        &of_module
+        &nix_darwin_job
     } else {
         service
     };
-    format!("sudo launchctl {of_launchd} system/{job}")
+    format!("sudo launchctl {launchctl_command} system/{job}")
 }

@@ -10,7 +10,7 @@ use url::Url;
 
 /// Why a database cannot be opened.
 #[derive(Debug, Error)]
-pub enum OpenError {
+pub enum SqliteOpenError {
     /// The file cannot be read.
     #[error(transparent)]
     File(#[from] io::Error),
@@ -32,7 +32,7 @@ pub enum OpenError {
 /// In WAL mode SQLite creates two extra files even for readers. Without a log file, no process has
 /// the database open, so it is opened as immutable. With a log file, its writer is running or was
 /// killed: the extra files already exist, and the log must be read.
-pub fn open(path: &Path) -> Result<Connection, OpenError> {
+pub fn open(path: &Path) -> Result<Connection, SqliteOpenError> {
     let path = std::path::absolute(path)?;
     let uses_log = uses_log(&path)?;
     let mut log = path.clone().into_os_string();
@@ -51,18 +51,18 @@ pub fn open(path: &Path) -> Result<Connection, OpenError> {
         connection.query_row("SELECT count(*) FROM sqlite_master", [], |_| Ok(()))?;
         Ok(connection)
     });
-    opened.map_err(|source| OpenError::Open { has_log, source })
+    opened.map_err(|source| SqliteOpenError::Open { has_log, source })
 }
 
 /// Whether the database header specifies WAL mode.
 ///
 /// **Source**: section 1.3 of SQLite's file format.
-fn uses_log(path: &Path) -> Result<bool, OpenError> {
+fn uses_log(path: &Path) -> Result<bool, SqliteOpenError> {
     let mut header = [0; 20];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut header));
     match read {
         Ok(()) if header.starts_with(b"SQLite format 3\0") => Ok(header[19] == 2),
         Err(source) if source.kind() != io::ErrorKind::UnexpectedEof => Err(source.into()),
-        Ok(()) | Err(_) => Err(OpenError::NotSqlite),
+        Ok(()) | Err(_) => Err(SqliteOpenError::NotSqlite),
     }
 }

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 /// A file's inode, length and change time. It differs after the file was written, replaced, created or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stamp(Option<(u64, u64, i64, i64)>);
+pub struct FileStamp(Option<(u64, u64, i64, i64)>);
 
-impl Stamp {
+impl FileStamp {
     /// The present stamp of `file`, or of the file that it links to.
-    pub fn of(file: &Path) -> Stamp {
+    pub fn of(file: &Path) -> FileStamp {
         // Nix sets all modification times to 1, so only the inode's change time differs.
         let file = file.metadata().ok();
-        Stamp(file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())))
+        FileStamp(file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())))
     }
 }

@@ -40,9 +40,9 @@ pub(crate) fn joined<T>(outcome: Result<T, JoinError>) -> T {
 
 /// Tasks without results, which are cancelled when the set is dropped.
 #[derive(Default)]
-pub(crate) struct Tasks(JoinSet<()>);
+pub(crate) struct TaskSet(JoinSet<()>);
 
-impl Tasks {
+impl TaskSet {
     /// Starts `work`. Finished tasks are removed first, so the set does not grow with time.
     pub(crate) fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         while let Some(outcome) = self.0.try_join_next() {
@@ -87,7 +87,7 @@ mod tests {
 
     #[tokio::test]
     async fn finished_tasks_do_not_pile_up() {
-        let mut tasks = Tasks::default();
+        let mut tasks = TaskSet::default();
         for _ in 0..100 {
             let (done, is_done) = oneshot::channel();
             tasks.spawn(async { done.send(()).unwrap() });

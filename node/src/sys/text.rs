@@ -19,7 +19,7 @@ pub fn read(source: impl Read, len_max: u64) -> io::Result<String> {
 
 /// Decodes UTF-8, or the UTF-16 that Windows programs write. Strips a byte order mark, and converts
 /// CR-only line endings to LF.
-pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
+pub fn decode(bytes: &[u8]) -> Result<String, TextDecodeError> {
     let text = match *bytes {
         [0xFF, 0xFE, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xFE, 0xFF, ..] => utf16(&bytes[2..], u16::from_be_bytes)?,
@@ -55,7 +55,7 @@ pub(crate) fn is_invisible(c: char) -> bool {
 }
 
 /// An error message if the TOML line around `offset` has non-ASCII white space, as text copied from a web page does.
-pub fn odd_space(text: &str, offset: usize) -> Option<&'static str> {
+pub fn invisible_space_hint(text: &str, offset: usize) -> Option<&'static str> {
     let before = text.bytes().take(offset);
     let line = text
         .lines()
@@ -68,11 +68,11 @@ pub fn odd_space(text: &str, offset: usize) -> Option<&'static str> {
         )
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, NotText> {
+fn utf8(bytes: &[u8]) -> Result<String, TextDecodeError> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
         let line = before.split(|byte| *byte == b'\n').count();
-        NotText {
+        TextDecodeError {
             line,
             is_binary: bytes.contains(&0),
         }
@@ -80,7 +80,7 @@ fn utf8(bytes: &[u8]) -> Result<String, NotText> {
     Ok(text.strip_prefix('\u{FEFF}').unwrap_or(text).to_owned())
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextDecodeError> {
     let (pairs, rest) = bytes.as_chunks();
     let mut text = String::with_capacity(bytes.len());
     let units = pairs.iter().map(|pair| unit(*pair));
@@ -89,7 +89,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
             Ok(character) if character != '\u{FFFD}' => text.push(character),
             _ => {
                 let line = 1 + text.matches('\n').count();
-                return Err(NotText {
+                return Err(TextDecodeError {
                     line,
                     is_binary: false,
                 });
@@ -101,13 +101,13 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
 
 /// A file that should be text is something else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub struct NotText {
+pub struct TextDecodeError {
     /// The first line that is wrong, counted from 1.
     pub line: usize,
     is_binary: bool,
 }
 
-impl Display for NotText {
+impl Display for TextDecodeError {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         if self.is_binary {
             return f.write_str("the file is binary, not text; convert a key from DER to PEM");

@@ -20,7 +20,7 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-pub(crate) use self::certificate::Certificate;
+pub(crate) use self::certificate::X509Certificate;
 use crate::sys::text;
 
 mod certificate;
@@ -30,7 +30,7 @@ pub(crate) mod server;
 /// and `SSL_CERT_DIR` replace. These are read at the first handshake, so plain HTTP needs none.
 pub fn client_config(extra: Vec<CertificateDer<'static>>) -> ClientConfig {
     let provider = default_provider();
-    let verifier = Verifier {
+    let verifier = CertificateVerifier {
         extra,
         trusted: OnceLock::new(),
         algorithms: provider.signature_verification_algorithms,
@@ -46,10 +46,10 @@ pub fn client_config(extra: Vec<CertificateDer<'static>>) -> ClientConfig {
 /// Reads at least one certificate, as PEM or DER.
 pub fn read_certificates(file: impl Read) -> io::Result<Vec<CertificateDer<'static>>> {
     let bytes = read_bytes(file)?;
-    if Certificate::parse(&bytes).is_some() {
+    if X509Certificate::parse(&bytes).is_some() {
         return Ok(vec![bytes.into()]);
     }
-    from_pem(&bytes).ok_or_else(|| holds_no("certificate"))
+    from_pem(&bytes).ok_or_else(|| missing_object_error("certificate"))
 }
 
 /// Reads a private key, as PEM or DER.
@@ -57,7 +57,7 @@ fn read_private_key(file: impl Read) -> io::Result<PrivateKeyDer<'static>> {
     let bytes = read_bytes(file)?;
     let key = from_pem(&bytes).map(|mut keys| keys.remove(0));
     key.or_else(|| bytes.try_into().ok())
-        .ok_or_else(|| holds_no("unencrypted private key"))
+        .ok_or_else(|| missing_object_error("unencrypted private key"))
 }
 
 fn read_bytes(file: impl Read) -> io::Result<Vec<u8>> {
@@ -76,49 +76,49 @@ fn from_pem<T: PemObject>(bytes: &[u8]) -> Option<Vec<T>> {
     objects.ok().filter(|objects| !objects.is_empty())
 }
 
-fn holds_no(kind: &str) -> io::Error {
+fn missing_object_error(kind: &str) -> io::Error {
     let message = format!("it holds no {kind} in PEM or DER form");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[derive(Debug)]
-struct Verifier {
+struct CertificateVerifier {
     extra: Vec<CertificateDer<'static>>,
-    trusted: OnceLock<Trusted>,
+    trusted: OnceLock<TrustStore>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 #[derive(Debug)]
-struct Trusted {
+struct TrustStore {
     certificates: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
     /// Why the system has no certificates, if it has none.
-    fault: Option<String>,
+    load_error: Option<String>,
 }
 
-impl Trusted {
-    fn load(extra: &[CertificateDer<'static>]) -> Trusted {
+impl TrustStore {
+    fn load(extra: &[CertificateDer<'static>]) -> TrustStore {
         let system = rustls_native_certs::load_native_certs();
-        let fault = system
+        let load_error = system
             .certs
             .is_empty()
-            .then(|| no_certificates(system.errors.first()));
+            .then(|| explain_no_certificates(system.errors.first()));
         for error in system.errors {
             tracing::warn!(%error, "read the system's certificates");
         }
         let certificates = [extra, &system.certs].concat();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
-        Trusted {
+        TrustStore {
             certificates,
             roots,
-            fault,
+            load_error,
         }
     }
 }
 
 /// Explains why the system has no certificates. A pure `nix-shell` points `SSL_CERT_FILE` at a missing file.
-fn no_certificates(error: Option<&rustls_native_certs::Error>) -> String {
+fn explain_no_certificates(error: Option<&rustls_native_certs::Error>) -> String {
     for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"] {
         if let Some(value) = std::env::var_os(name).filter(|value| !value.is_empty()) {
             let value = value.display();
@@ -133,7 +133,7 @@ fn no_certificates(error: Option<&rustls_native_certs::Error>) -> String {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -142,7 +142,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let trusted = self.trusted.get_or_init(|| Trusted::load(&self.extra));
+        let trusted = self.trusted.get_or_init(|| TrustStore::load(&self.extra));
         let by_chain = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
             let roots = &trusted.roots;
             let all = self.algorithms.all;
@@ -154,10 +154,10 @@ impl ServerCertVerifier for Verifier {
                 .certificates
                 .iter()
                 .any(|certificate| **certificate == **end_entity);
-            match (Certificate::parse(end_entity), &trusted.fault) {
+            match (X509Certificate::parse(end_entity), &trusted.load_error) {
                 (Some(certificate), _) if is_trusted => certificate.check(server, now)?,
-                (_, Some(fault)) if trusted.certificates.is_empty() => {
-                    return Err(Error::General(fault.clone()));
+                (_, Some(load_error)) if trusted.certificates.is_empty() => {
+                    return Err(Error::General(load_error.clone()));
                 }
                 // rustls would complain about the certificate's form, although the fix is to trust it.
                 (Some(certificate), _) if certificate.is_self_issued => {
@@ -187,7 +187,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let key = match ParsedCertificate::try_from(certificate) {
             Ok(parsed) => parsed.subject_public_key_info(),
-            Err(error) => Certificate::parse(certificate).ok_or(error)?.public_key,
+            Err(error) => X509Certificate::parse(certificate).ok_or(error)?.public_key,
         };
         verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }

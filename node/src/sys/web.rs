@@ -5,10 +5,10 @@
 //! use std::io::Read;
 //!
 //! use attic_node_core::sys::tls::client_config;
-//! use attic_node_core::sys::web::Web;
+//! use attic_node_core::sys::web::WebClient;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let web = Web::new(client_config(Vec::new()), Default::default());
+//! let web = WebClient::new(client_config(Vec::new()), Default::default());
 //! let url = "https://cache.nixos.org/nix-cache-info".parse()?;
 //! println!("{:?}", web.small(&url, 4096).await?);
 //! let mut whole = Vec::new();
@@ -31,31 +31,31 @@ use tokio::time::sleep;
 use url::Url;
 
 use crate::sys::decode::Decoder;
-use crate::sys::http_client::{Client, FetchError, Resume, Retries};
+use crate::sys::http_client::{DownloadClient, FetchError, ResumeState, RetryState};
 
 /// An HTTP client. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
-pub struct Web(Client);
+pub struct WebClient(DownloadClient);
 
 /// Why a download failed.
 #[derive(Debug, Error)]
 #[error(transparent)]
 pub struct WebError(#[from] FetchError);
 
-impl Web {
+impl WebClient {
     /// A client with these TLS settings and proxies.
-    pub fn new(tls: ClientConfig, proxies: Proxies) -> Web {
-        Web(Client::new(tls, proxies, TIMEOUT, TIMEOUT))
+    pub fn new(tls: ClientConfig, proxies: Proxies) -> WebClient {
+        WebClient(DownloadClient::new(tls, proxies, TIMEOUT, TIMEOUT))
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and
     /// network errors.
     pub async fn small(&self, url: &Url, len_max: usize) -> Result<Option<Bytes>, WebError> {
-        let mut retries = Retries::within(RETRY_TIME_MAX);
+        let mut retries = RetryState::within(RETRY_TIME_MAX);
         loop {
             match self.0.small(url, len_max).await {
                 Err(error) if wait_to_retry(&error, &mut retries).await => {}
-                answer => return Ok(answer?),
+                result => return Ok(result?),
             }
         }
     }
@@ -64,13 +64,13 @@ impl Web {
     ///
     /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn open(&self, url: &Url) -> WebFile {
-        let transfer = Transfer {
+        let transfer = RawDownload {
             client: self.0.clone(),
             url: url.clone(),
             runtime: Handle::current(),
-            resume: Resume::default(),
+            resume: ResumeState::default(),
             body: None,
-            piece: Bytes::new(),
+            part: Bytes::new(),
         };
         WebFile {
             unread: Some(transfer),
@@ -82,8 +82,8 @@ impl Web {
 /// A download being read, without its content encoding.
 pub struct WebFile {
     /// The transfer until its response names the encoding.
-    unread: Option<Transfer>,
-    decoder: Option<Decoder<Transfer>>,
+    unread: Option<RawDownload>,
+    decoder: Option<Decoder<RawDownload>>,
 }
 
 impl Read for WebFile {
@@ -101,32 +101,32 @@ impl Read for WebFile {
 }
 
 /// A reader of a download's bytes, before their content encoding is decoded.
-struct Transfer {
-    client: Client,
+struct RawDownload {
+    client: DownloadClient,
     url: Url,
     runtime: Handle,
-    resume: Resume,
+    resume: ResumeState,
     body: Option<Incoming>,
     /// Bytes received but not yet read.
-    piece: Bytes,
+    part: Bytes,
 }
 
-impl BufRead for Transfer {
+impl BufRead for RawDownload {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.piece.is_empty() {
+        if self.part.is_empty() {
             let runtime = self.runtime.clone();
-            let piece = runtime.block_on(self.next());
-            self.piece = piece.map_err(|error| io::Error::other(WebError(error)))?;
+            let part = runtime.block_on(self.next_part());
+            self.part = part.map_err(|error| io::Error::other(WebError(error)))?;
         }
-        Ok(&self.piece)
+        Ok(&self.part)
     }
 
     fn consume(&mut self, amount: usize) {
-        self.piece.advance(amount);
+        self.part.advance(amount);
     }
 }
 
-impl Read for Transfer {
+impl Read for RawDownload {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.fill_buf()?.read(buffer)?;
         self.consume(len);
@@ -134,14 +134,14 @@ impl Read for Transfer {
     }
 }
 
-impl Transfer {
+impl RawDownload {
     /// The next bytes; empty at the end of the file.
-    async fn next(&mut self) -> Result<Bytes, FetchError> {
-        let mut retries = Retries::within(RETRY_TIME_MAX);
+    async fn next_part(&mut self) -> Result<Bytes, FetchError> {
+        let mut retries = RetryState::within(RETRY_TIME_MAX);
         loop {
             match self.attempt().await {
                 Err(error) if wait_to_retry(&error, &mut retries).await => self.body = None,
-                answer => return answer,
+                result => return result,
             }
         }
     }
@@ -156,13 +156,13 @@ impl Transfer {
                 none.insert(opened.body)
             }
         };
-        while let Some(mut piece) = self.client.next_piece(body).await? {
-            let skipped = skip.min(piece.len() as u64);
+        while let Some(mut part) = self.client.next_part(body).await? {
+            let skipped = skip.min(part.len() as u64);
             skip -= skipped;
-            let piece = piece.split_off(skipped as usize);
-            if !piece.is_empty() {
-                self.resume.at += piece.len() as u64;
-                return Ok(piece);
+            let part = part.split_off(skipped as usize);
+            if !part.is_empty() {
+                self.resume.offset += part.len() as u64;
+                return Ok(part);
             }
         }
         Ok(Bytes::new())
@@ -170,7 +170,7 @@ impl Transfer {
 }
 
 /// Whether to retry after a failure. Backs off before returning true.
-async fn wait_to_retry(error: &FetchError, retries: &mut Retries) -> bool {
+async fn wait_to_retry(error: &FetchError, retries: &mut RetryState) -> bool {
     let Some(pause) = retries.pause_after(error) else {
         return false;
     };

@@ -18,8 +18,8 @@ pub(crate) struct WorkQueue<K> {
 }
 
 struct QueueState<K> {
-    by_key: BTreeMap<K, Waiting>,
-    by_turn: BTreeMap<Turn, K>,
+    by_key: BTreeMap<K, QueuedKey>,
+    by_position: BTreeMap<QueuePosition, K>,
     next_number: u64,
     /// The number of keys with failures.
     failed: usize,
@@ -27,19 +27,19 @@ struct QueueState<K> {
 }
 
 #[derive(Clone, Copy)]
-struct Waiting {
-    turn: Turn,
+struct QueuedKey {
+    position: QueuePosition,
     failures: u32,
 }
 
 /// The time when a key is due, and a number that keeps equal times in order.
-type Turn = (Instant, u64);
+type QueuePosition = (Instant, u64);
 
 impl<K: Copy + Ord> WorkQueue<K> {
     pub(crate) fn new(len_max: usize) -> WorkQueue<K> {
         let state = QueueState {
             by_key: BTreeMap::new(),
-            by_turn: BTreeMap::new(),
+            by_position: BTreeMap::new(),
             next_number: 0,
             failed: 0,
             needs_scan: false,
@@ -81,7 +81,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
         let failed = state
             .by_key
             .iter()
-            .filter(|(_, waiting)| waiting.failures > 0);
+            .filter(|(_, queued)| queued.failures > 0);
         let failed: Vec<K> = failed.map(|(key, _)| *key).collect();
         for key in failed {
             state.insert(key, due, None);
@@ -95,11 +95,11 @@ impl<K: Copy + Ord> WorkQueue<K> {
         let state = &mut *self.state.lock();
         let mut due = Vec::new();
         while due.len() < len_max
-            && let Some(first) = state.by_turn.first_entry()
+            && let Some(first) = state.by_position.first_entry()
             && first.key().0 <= now
         {
             let key = first.remove();
-            if let Some(Waiting { failures, .. }) = state.by_key.remove(&key) {
+            if let Some(QueuedKey { failures, .. }) = state.by_key.remove(&key) {
                 state.failed -= usize::from(failures > 0);
                 due.push((key, failures));
             }
@@ -114,7 +114,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
 
     pub(crate) fn first_due(&self) -> Option<Instant> {
         let state = self.state.lock();
-        let ((due, _), _) = state.by_turn.first_key_value()?;
+        let ((due, _), _) = state.by_position.first_key_value()?;
         Some(*due)
     }
 
@@ -127,7 +127,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
     }
 
     /// The number of keys that wait for their first attempt.
-    pub(crate) fn untried(&self) -> usize {
+    pub(crate) fn untried_count(&self) -> usize {
         let state = self.state.lock();
         state.by_key.len() - state.failed
     }
@@ -168,17 +168,17 @@ impl<K: Copy + Ord> QueueState<K> {
     /// Inserts a key. One that is already queued keeps an earlier position, and its count if `failures` is `None`.
     fn insert(&mut self, key: K, due: Instant, failures: Option<u32>) {
         self.next_number += 1;
-        let turn = (due, self.next_number);
-        let waiting = self
-            .by_key
-            .entry(key)
-            .or_insert(Waiting { turn, failures: 0 });
-        self.by_turn.remove(&waiting.turn);
-        waiting.turn = waiting.turn.min(turn);
-        self.failed -= usize::from(waiting.failures > 0);
-        waiting.failures = failures.unwrap_or(waiting.failures);
-        self.failed += usize::from(waiting.failures > 0);
-        self.by_turn.insert(waiting.turn, key);
+        let position = (due, self.next_number);
+        let queued = self.by_key.entry(key).or_insert(QueuedKey {
+            position,
+            failures: 0,
+        });
+        self.by_position.remove(&queued.position);
+        queued.position = queued.position.min(position);
+        self.failed -= usize::from(queued.failures > 0);
+        queued.failures = failures.unwrap_or(queued.failures);
+        self.failed += usize::from(queued.failures > 0);
+        self.by_position.insert(queued.position, key);
     }
 }
 
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_queue_asks_for_one_scan_when_it_has_room_again() {
+    async fn a_full_queue_requests_one_scan_when_it_has_space_again() {
         let queue = WorkQueue::new(2);
         for key in 0..5 {
             queue.add(key);

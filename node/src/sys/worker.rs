@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::sys::log::chain;
-use crate::sys::task::Tasks;
+use crate::sys::task::TaskSet;
 
 /// A recurring background task.
 pub(crate) trait Worker: Send + 'static {
@@ -51,22 +51,22 @@ pub(crate) enum CpuShare {
 
 impl CpuShare {
     /// The pause that keeps to this share after work that `took` this long.
-    pub(crate) fn rest(self, took: Duration) -> Duration {
+    pub(crate) fn pause_after(self, took: Duration) -> Duration {
         took * (self as u32 - 1)
     }
 }
 
 /// The workers that are currently failing, each with its last cause. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Failures(Arc<Mutex<BTreeMap<&'static str, String>>>);
+pub(crate) struct WorkerFailures(Arc<Mutex<BTreeMap<&'static str, String>>>);
 
-impl Failures {
+impl WorkerFailures {
     pub(crate) fn list(&self) -> BTreeMap<&'static str, String> {
         self.0.lock().clone()
     }
 
     /// Runs work that cannot be restarted. If it panics, the failure is shown until the node restarts.
-    pub(crate) async fn watch(self, name: &'static str, work: impl Future<Output = ()>) {
+    pub(crate) async fn run_once(self, name: &'static str, work: impl Future<Output = ()>) {
         if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
             let cause = format!("{}; restart the node", panic_message(&*panic));
             tracing::error!(worker = name, cause, "worker ended");
@@ -76,17 +76,17 @@ impl Failures {
 }
 
 /// The workers of a node. Those of its membership are [`ClusterTasks`](crate::cluster::tasks::ClusterTasks).
-pub(crate) struct Workers {
-    tasks: Tasks,
+pub(crate) struct WorkerSet {
+    tasks: TaskSet,
     stop: watch::Receiver<bool>,
-    failures: Failures,
+    failures: WorkerFailures,
 }
 
-impl Workers {
+impl WorkerSet {
     /// An empty set whose workers run until `stop` turns true.
-    pub(crate) fn new(stop: watch::Receiver<bool>, failures: Failures) -> Workers {
-        Workers {
-            tasks: Tasks::default(),
+    pub(crate) fn new(stop: watch::Receiver<bool>, failures: WorkerFailures) -> WorkerSet {
+        WorkerSet {
+            tasks: TaskSet::default(),
             stop,
             failures,
         }
@@ -109,26 +109,26 @@ impl Workers {
 /// Runs a worker's steps until `stop` turns true. Without `stop`, it runs until the future is dropped.
 pub(crate) async fn run(
     mut worker: impl Worker,
-    failures: Failures,
+    failures: WorkerFailures,
     mut stop: Option<watch::Receiver<bool>>,
 ) {
     let name = worker.name();
-    let mut in_a_row = 0;
+    let mut failure_streak = 0;
     let mut last_cause = None;
     while !stop.as_ref().is_some_and(|stop| *stop.borrow()) {
         let begun = Instant::now();
         let outcome = match AssertUnwindSafe(worker.step()).catch_unwind().await {
-            Ok(Ok(rest)) => Ok(rest),
+            Ok(Ok(pause)) => Ok(pause),
             Ok(Err(error)) => Err((chain(&error), false)),
             Err(panic) => Err((panic_message(&*panic), true)),
         };
-        let rest = match outcome {
-            Ok(rest) => {
-                in_a_row = 0;
+        let pause = match outcome {
+            Ok(pause) => {
+                failure_streak = 0;
                 if last_cause.take().is_some() {
                     failures.0.lock().remove(name);
                 }
-                rest
+                pause
             }
             Err((cause, is_panic)) => {
                 if is_panic {
@@ -137,16 +137,16 @@ pub(crate) async fn run(
                     tracing::warn!(worker = name, cause, "worker failed");
                 }
                 // A single error is usual, as when the node is just leaving its cluster.
-                if is_panic || in_a_row > 0 {
+                if is_panic || failure_streak > 0 {
                     failures.0.lock().insert(name, cause.clone());
                 }
                 last_cause = Some(cause);
-                in_a_row += 1;
-                pause_after_failure(in_a_row, begun.elapsed())
+                failure_streak += 1;
+                pause_after_failure(failure_streak, begun.elapsed())
             }
         };
         tokio::select! {
-            () = sleep(rest) => {}
+            () = sleep(pause) => {}
             () = worker.woken() => {}
             () = stopped(&mut stop) => {}
         }
@@ -154,9 +154,9 @@ pub(crate) async fn run(
 }
 
 /// The pause before a failed step is repeated. It is short for a quick step, and longer for a slow one.
-fn pause_after_failure(in_a_row: u32, took: Duration) -> Duration {
-    let share = (took * in_a_row.min(20)).min(PAUSE_MAX);
-    BACKOFF.pause(in_a_row - 1).max(share)
+fn pause_after_failure(failure_streak: u32, took: Duration) -> Duration {
+    let share = (took * failure_streak.min(20)).min(PAUSE_MAX);
+    BACKOFF.pause(failure_streak - 1).max(share)
 }
 
 async fn stopped(stop: &mut Option<watch::Receiver<bool>>) {
@@ -189,12 +189,12 @@ mod tests {
     use super::*;
 
     /// Fails on its first step, and then counts.
-    struct Counting {
+    struct CountingWorker {
         steps: Arc<AtomicU32>,
         done: Arc<Notify>,
     }
 
-    impl Worker for Counting {
+    impl Worker for CountingWorker {
         type Error = io::Error;
 
         fn name(&self) -> &'static str {
@@ -215,8 +215,8 @@ mod tests {
         let (stop, stopped) = watch::channel(false);
         let steps = Arc::new(AtomicU32::new(0));
         let done = Arc::new(Notify::new());
-        let mut workers = Workers::new(stopped, Failures::default());
-        workers.spawn(Counting {
+        let mut workers = WorkerSet::new(stopped, WorkerFailures::default());
+        workers.spawn(CountingWorker {
             steps: Arc::clone(&steps),
             done: Arc::clone(&done),
         });
@@ -227,9 +227,9 @@ mod tests {
     }
 
     /// Does what it is told at each step.
-    struct Scripted(watch::Receiver<fn() -> io::Result<Duration>>);
+    struct ScriptedWorker(watch::Receiver<fn() -> io::Result<Duration>>);
 
-    impl Worker for Scripted {
+    impl Worker for ScriptedWorker {
         type Error = io::Error;
 
         fn name(&self) -> &'static str {
@@ -244,10 +244,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_panic_and_a_repeated_error_are_shown_until_a_step_succeeds() {
-        let failures = Failures::default();
+        let failures = WorkerFailures::default();
         let shown = || failures.list().remove("scripted");
         let (script, steps) = watch::channel::<fn() -> _>(|| Err(io::Error::other("disk full")));
-        let _running = tokio::spawn(run(Scripted(steps), failures.clone(), None));
+        let _running = tokio::spawn(run(ScriptedWorker(steps), failures.clone(), None));
         sleep(BACKOFF.first / 2).await;
         assert_eq!(shown(), None);
         sleep(BACKOFF.first).await;
@@ -263,9 +263,10 @@ mod tests {
     }
 
     #[test]
-    fn a_long_step_that_keeps_failing_rests_longer() {
-        let pause =
-            |in_a_row, took| pause_after_failure(in_a_row, Duration::from_secs(took)).as_secs();
+    fn a_long_step_that_keeps_failing_pauses_longer() {
+        let pause = |failure_streak, took| {
+            pause_after_failure(failure_streak, Duration::from_secs(took)).as_secs()
+        };
         assert_eq!([pause(1, 0), pause(30, 0)], [1, 15]);
         assert_eq!([pause(1, 5), pause(30, 5), pause(30, 60)], [5, 100, 300]);
     }

@@ -17,8 +17,8 @@ use crate::exchange::stream::greeting;
 use crate::tests::world::CLUSTER;
 
 /// One bit of every frame is wrong.
-pub(super) fn flips(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
-    Box::pin(lie(stream, store, |frames, chunk| {
+pub(super) fn flip_bits(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve_wrong_chunks(stream, store, |frames, chunk| {
         let mut frame = frames[chunk].to_vec();
         let middle = frame.len() / 2;
         frame[middle] ^= 1;
@@ -27,34 +27,34 @@ pub(super) fn flips(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> 
 }
 
 /// Sends a different chunk of the same NAR.
-pub(super) fn swaps(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
-    Box::pin(lie(stream, store, |frames, chunk| {
+pub(super) fn swap_chunks(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve_wrong_chunks(stream, store, |frames, chunk| {
         vec![frames[(chunk + 1) % frames.len()].clone()]
     }))
 }
 
 /// Truncates every frame.
-pub(super) fn cuts(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
-    Box::pin(lie(stream, store, |frames, chunk| {
+pub(super) fn truncate_frames(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve_wrong_chunks(stream, store, |frames, chunk| {
         vec![frames[chunk].slice(..frames[chunk].len() - 1)]
     }))
 }
 
 /// Sends every chunk 1,000 times.
-pub(super) fn floods(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
-    Box::pin(lie(stream, store, |frames, chunk| {
+pub(super) fn flood_chunks(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve_wrong_chunks(stream, store, |frames, chunk| {
         vec![frames[chunk].clone(); 1_000]
     }))
 }
 
 /// Advertises chunks but never sends them.
-pub(super) fn withholds(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
-    Box::pin(lie(stream, store, |_, _| Vec::new()))
+pub(super) fn withhold_chunks(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve_wrong_chunks(stream, store, |_, _| Vec::new()))
 }
 
 /// Is honest, but its first streams break: one at once, and two after some chunks. Two take longer
 /// to open than a download lasts without a source. Serves one test only.
-pub(super) fn changes_routes(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+pub(super) fn break_first_streams(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     static STREAMS: AtomicU32 = AtomicU32::new(0);
     Box::pin(async move {
         let number = STREAMS.fetch_add(1, Ordering::Relaxed);
@@ -77,9 +77,9 @@ pub(super) fn changes_routes(stream: BulkStream, store: Store) -> BoxFuture<'sta
 }
 
 /// Answers only requests for whole NARs of one chunk.
-pub(super) fn sends_only_whole(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+pub(super) fn send_only_small_nars(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut requester = Requester::greet(stream).await;
+        let mut requester = RequesterStream::greet(stream).await;
         while let Some(frame) = requester.next().await {
             if let Frame::GetMany { req, objects } = frame {
                 requester.send(manifest(&store, req, &objects[0])).await;
@@ -93,9 +93,9 @@ pub(super) fn sends_only_whole(stream: BulkStream, store: Store) -> BoxFuture<'s
 
 /// Refuses whole NARs. Says what it has only long after the manifest, and keeps its link busy
 /// meanwhile. Serves one NAR of one chunk.
-pub(super) fn is_crowded(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+pub(super) fn reply_late(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut requester = Requester::greet(stream).await;
+        let mut requester = RequesterStream::greet(stream).await;
         let mut query = 0;
         while let Some(frame) = requester.next().await {
             match frame {
@@ -105,8 +105,8 @@ pub(super) fn is_crowded(stream: BulkStream, store: Store) -> BoxFuture<'static,
                 Frame::HaveQuery { req, .. } => query = req,
                 Frame::ManifestQuery { req, object } => {
                     requester.send(manifest(&store, req, &object)).await;
-                    let answer_at = Instant::now() + NO_SOURCE_AFTER + Duration::from_secs(1);
-                    while Instant::now() < answer_at {
+                    let reply_at = Instant::now() + NO_SOURCE_AFTER + Duration::from_secs(1);
+                    while Instant::now() < reply_at {
                         requester.send(Frame::Credit { bytes: 1 }).await;
                         sleep(RETRY).await;
                     }
@@ -125,11 +125,11 @@ pub(super) fn is_crowded(stream: BulkStream, store: Store) -> BoxFuture<'static,
 }
 
 /// Sends the wrong manifest.
-pub(super) fn invents(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+pub(super) fn send_wrong_manifest(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
     Box::pin(async {
-        let mut requester = Requester::greet(stream).await;
+        let mut requester = RequesterStream::greet(stream).await;
         while let Some(frame) = requester.next().await {
-            let answer = match frame {
+            let reply = match frame {
                 Frame::HaveQuery { req, .. } => Frame::Have {
                     req,
                     have: Have::Complete,
@@ -142,24 +142,24 @@ pub(super) fn invents(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
                 },
                 _ => continue,
             };
-            requester.send(answer).await;
+            requester.send(reply).await;
         }
     })
 }
 
 /// Sends a manifest one byte a second.
-pub(super) fn drips(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+pub(super) fn trickle_manifest(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
     Box::pin(begin_manifests(stream, 1, 1_000))
 }
 
 /// Sends the first part of a manifest, and then asks to be asked again.
-pub(super) fn starts_over(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+pub(super) fn restart_manifest(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
     Box::pin(begin_manifests(stream, 64 << 10, 1))
 }
 
 /// Answers each request for a manifest with `count` parts of `len` bytes, and then with `Busy`.
 async fn begin_manifests(stream: BulkStream, len: u32, count: u32) {
-    let mut requester = Requester::greet(stream).await;
+    let mut requester = RequesterStream::greet(stream).await;
     while let Some(frame) = requester.next().await {
         let Frame::ManifestQuery { req, .. } = frame else {
             continue;
@@ -180,7 +180,7 @@ async fn begin_manifests(stream: BulkStream, len: u32, count: u32) {
 }
 
 /// Answers a request that has a base with well-formed deltas of other bytes, and others honestly.
-pub(super) fn forges_deltas(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+pub(super) fn forge_deltas(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(serve(stream, store, |frames, req, chunk, has_base| {
         let frame = frames[chunk as usize].clone();
         if !has_base {
@@ -193,7 +193,7 @@ pub(super) fn forges_deltas(stream: BulkStream, store: Store) -> BoxFuture<'stat
 }
 
 /// Sends deltas that nobody has allowed.
-pub(super) fn forces_deltas(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+pub(super) fn force_deltas(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(serve(stream, store, |_, req, chunk, _| {
         vec![delta(req, chunk, &[0; 1000])]
     }))
@@ -221,21 +221,25 @@ fn delta(req: u32, chunk: u32, plain: &[u8]) -> Frame {
 }
 
 /// Answers honestly but for the frames of chunks.
-async fn lie(stream: BulkStream, store: Store, answer: fn(&[Bytes], usize) -> Vec<Bytes>) {
-    let answer = |frames: &[Bytes], req, chunk: u32, _| {
-        let frames = answer(frames, chunk as usize).into_iter();
+async fn serve_wrong_chunks(
+    stream: BulkStream,
+    store: Store,
+    make_reply: fn(&[Bytes], usize) -> Vec<Bytes>,
+) {
+    let reply_for = |frames: &[Bytes], req, chunk: u32, _| {
+        let frames = make_reply(frames, chunk as usize).into_iter();
         frames.map(|bytes| data(req, chunk, bytes)).collect()
     };
-    serve(stream, store, answer).await;
+    serve(stream, store, reply_for).await;
 }
 
-/// `answer` gets the NAR's frames, the request's number, a chunk, and whether the request has a base.
+/// `make_reply` gets the NAR's frames, the request's number, a chunk, and whether the request has a base.
 async fn serve(
     stream: BulkStream,
     store: Store,
-    answer: impl Fn(&[Bytes], u32, u32, bool) -> Vec<Frame>,
+    make_reply: impl Fn(&[Bytes], u32, u32, bool) -> Vec<Frame>,
 ) {
-    let mut requester = Requester::greet(stream).await;
+    let mut requester = RequesterStream::greet(stream).await;
     while let Some(frame) = requester.next().await {
         match frame {
             Frame::HaveQuery { req, .. } => {
@@ -247,7 +251,7 @@ async fn serve(
             }
             Frame::GetMany { req, objects } => {
                 requester.send(manifest(&store, req, &objects[0])).await;
-                for frame in answer(&frames(&store, &objects[0]), req, 0, false) {
+                for frame in make_reply(&frames(&store, &objects[0]), req, 0, false) {
                     requester.send(frame).await;
                 }
             }
@@ -263,7 +267,7 @@ async fn serve(
                     .iter()
                     .flat_map(|range| range.first..range.first + range.count);
                 for chunk in chunks {
-                    for frame in answer(&frames, req, chunk, base.is_some()) {
+                    for frame in make_reply(&frames, req, chunk, base.is_some()) {
                         requester.send(frame).await;
                     }
                 }
@@ -291,17 +295,17 @@ fn frames(store: &Store, object: &NarObject) -> Vec<Bytes> {
 }
 
 /// The other end of a stream.
-struct Requester {
+struct RequesterStream {
     sender: BulkSender,
     receiver: BulkReceiver,
     decoder: WireDecoder,
 }
 
-impl Requester {
-    async fn greet(stream: BulkStream) -> Requester {
+impl RequesterStream {
+    async fn greet(stream: BulkStream) -> RequesterStream {
         let (sender, receiver) = stream.split();
         let decoder = WireDecoder::new();
-        let mut requester = Requester {
+        let mut requester = RequesterStream {
             sender,
             receiver,
             decoder,

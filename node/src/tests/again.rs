@@ -17,24 +17,24 @@ use crate::api::PushPlanReply;
 use crate::caches::announce::Cause;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::service::Services;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 /// Two members that write a cache, and a path that the first pushed and both hold.
-struct Pair {
-    one: Member,
-    two: Member,
+struct WriterPair {
+    one: TestMember,
+    two: TestMember,
     name: &'static str,
     id: CacheId,
     hash: StorePathHash,
     first: Vec<RecordId>,
 }
 
-impl Pair {
+impl WriterPair {
     /// `name` is the public cache `main`, or a private cache to create.
-    async fn holding(name: &'static str) -> Pair {
-        let one = Member::start().await;
-        let two = Member::start().await;
+    async fn with_pushed_path(name: &'static str) -> WriterPair {
+        let one = TestMember::start().await;
+        let two = TestMember::start().await;
         one.post("/cluster/init", json!({})).await;
         one.admit(&two, "*", &["*"]).await;
         if name != "main" {
@@ -45,14 +45,14 @@ impl Pair {
         until("both may write", || {
             [&one, &two].iter().all(|member| {
                 let writes =
-                    |of: &Member| member.cluster().view.may_write(of.cluster().context.me, id);
+                    |of: &TestMember| member.cluster().view.may_write(of.cluster().context.me, id);
                 let key = member.shared(&id);
                 writes(&one) && writes(&two) && key.is_some_and(|cache| cache.secret.is_some())
             })
         })
         .await;
         let (hash, _) = one.publish(name, 1, noise(name, 50_000)).await;
-        let mut pair = Pair {
+        let mut pair = WriterPair {
             one,
             two,
             name,
@@ -72,27 +72,27 @@ impl Pair {
         pair
     }
 
-    fn dots(&self, at: &Member) -> Vec<RecordId> {
+    fn dots(&self, at: &TestMember) -> Vec<RecordId> {
         at.cluster().view.dots(self.id, &self.hash)
     }
 
-    fn signatures(&self, at: &Member) -> usize {
+    fn signatures(&self, at: &TestMember) -> usize {
         let record = at.cluster().view.path(self.id, &self.hash);
         record.map_or(0, |record| record.info.signatures.len())
     }
 
-    fn is_here(&self, at: &Member) -> bool {
+    fn is_here(&self, at: &TestMember) -> bool {
         at.row(self.name, &self.hash).is_some()
     }
 
-    fn row(&self, at: &Member) -> PathRow {
+    fn row(&self, at: &TestMember) -> PathRow {
         at.row(self.name, &self.hash).unwrap()
     }
 
     /// Sends a push plan for the path.
-    async fn plan(&self, at: &Member, dry_run: bool) {
-        let answer = at.plan(self.name, self.hash, dry_run).await;
-        assert!(answer.missing.is_empty() && answer.session.is_none());
+    async fn plan(&self, at: &TestMember, dry_run: bool) {
+        let reply = at.plan(self.name, self.hash, dry_run).await;
+        assert!(reply.missing.is_empty() && reply.session.is_none());
     }
 
     /// Removes only the first record on `two` and waits until both members have the removal.
@@ -109,7 +109,7 @@ impl Pair {
 
     /// Waits until both members have only a new record by `author`, and checks that `author` stores
     /// the path.
-    async fn check_stays(&self, author: &Member) {
+    async fn check_stays(&self, author: &TestMember) {
         let is_new = |dots: &[RecordId]| match dots {
             [dot] => dot.node == author.cluster().context.me && !self.first.contains(dot),
             _ => false,
@@ -124,7 +124,7 @@ impl Pair {
     }
 
     /// Removes the path on `two` as its user does, and waits until it is gone from both.
-    async fn remove_for_good(&self) {
+    async fn remove_everywhere(&self) {
         let remove = json!({ "paths": [self.hash], "force": false, "dry_run": false });
         let route = format!("/caches/{}/remove", self.name);
         self.two.post(&route, remove).await;
@@ -144,24 +144,24 @@ impl Pair {
 #[tokio::test(flavor = "multi_thread")]
 async fn repush_of_own_path_survives_a_concurrent_removal() {
     for name in ["main", "vault"] {
-        let pair = Pair::holding(name).await;
+        let pair = WriterPair::with_pushed_path(name).await;
         pair.plan(&pair.one, false).await;
         until("announced again", || pair.dots(&pair.two) != pair.first).await;
         pair.remove_first_at_two().await;
         pair.check_stays(&pair.one).await;
-        pair.remove_for_good().await;
+        pair.remove_everywhere().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
     for name in ["main", "vault"] {
-        let pair = Pair::holding(name).await;
+        let pair = WriterPair::with_pushed_path(name).await;
         pair.plan(&pair.two, false).await;
         until("both announce it", || pair.dots(&pair.one).len() == 2).await;
         pair.remove_first_at_two().await;
         pair.check_stays(&pair.two).await;
-        pair.remove_for_good().await;
+        pair.remove_everywhere().await;
     }
 }
 
@@ -170,7 +170,7 @@ async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_survives_a_removal_before_its_announcement() {
     for name in ["main", "vault"] {
-        let pair = Pair::holding(name).await;
+        let pair = WriterPair::with_pushed_path(name).await;
         let announcer = pair.one.cluster().owners.announcer.clone();
         let planner = pair.one.cluster().owners.planner.clone();
         let id = pair.id;
@@ -193,7 +193,7 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         };
         spawn_blocking(look).await.unwrap();
         pair.check_stays(&pair.one).await;
-        pair.remove_for_good().await;
+        pair.remove_everywhere().await;
     }
 }
 
@@ -201,14 +201,14 @@ async fn a_push_survives_a_removal_before_its_announcement() {
 /// which left the path open to pruning.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
     let announcer = pair.one.cluster().owners.announcer.clone();
     let cache = pair.one.cache("main");
     let hash = StorePathHash::from_bytes([2; 20]);
     let push = move || {
         let locks = &cache.lifecycle.paths;
-        let _held = locks.lock(&[hash]);
+        let _guard = locks.lock(&[hash]);
         announcer.add_to_outbox(id, &[hash], Cause::Pushed).unwrap();
         let retrier = announcer.clone();
         let retry = thread::spawn(move || retrier.announce_pending(&[(id, hash)]).is_ok());
@@ -224,7 +224,7 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
 /// Regression: the job that signs with a new key announced pushes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_signed_with_a_new_key_does_not_survive_a_concurrent_removal() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
     let applier = pair.one.cluster().owners.applier.clone();
     let rotated = applier.blocking(move |applier| {
@@ -245,7 +245,7 @@ async fn a_path_signed_with_a_new_key_does_not_survive_a_concurrent_removal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
     let hash = pair.hash;
     let announcer = pair.one.cluster().owners.announcer.clone();
@@ -261,33 +261,33 @@ async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
 /// Covers committing an existing path and re-uploading its narinfo.
 #[tokio::test(flavor = "multi_thread")]
 async fn republishing_an_unchanged_path_announces_it_again() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     let contents = noise("main", 50_000);
     pair.one.publish("main", 1, contents).await;
     until("announced again", || pair.dots(&pair.two) != pair.first).await;
     pair.remove_first_at_two().await;
     pair.check_stays(&pair.one).await;
-    pair.remove_for_good().await;
+    pair.remove_everywhere().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removal_right_after_a_push_removes_the_new_record() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     for _ in 0..3 {
         pair.plan(&pair.two, false).await;
     }
-    pair.remove_for_good().await;
+    pair.remove_everywhere().await;
     assert_eq!(pair.two.cluster().owners.announcer.count_pending(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_runs_and_read_only_members_announce_nothing() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     pair.plan(&pair.one, true).await;
     assert_eq!(pair.one.cluster().owners.announcer.count_pending(), 0);
     assert_eq!(pair.dots(&pair.one), pair.first);
 
-    let reader = Member::start().await;
+    let reader = TestMember::start().await;
     pair.one.admit(&reader, "*", &[]).await;
     until("the reader knows of the path", || {
         pair.dots(&reader) == pair.first && reader.shared(&pair.id).is_some()
@@ -302,7 +302,7 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
 /// Simulates a partition that outlasted the path's signing key.
 #[tokio::test(flavor = "multi_thread")]
 async fn repush_signs_a_path_without_a_valid_signature() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     let mut row = pair.row(&pair.two);
     row.info.signatures.clear();
     pair.two.services.local.store.publish(vec![row]).unwrap();
@@ -316,7 +316,7 @@ async fn repush_signs_a_path_without_a_valid_signature() {
     .await;
 }
 
-impl Member {
+impl TestMember {
     /// Sends a push plan for a stored path.
     async fn plan(&self, cache: &str, hash: StorePathHash, dry_run: bool) -> PushPlanReply {
         let nar_hash = self.row(cache, &hash).expect("it is stored").info.nar_hash;
@@ -331,7 +331,7 @@ impl Member {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
-        let pair = Pair::holding(name).await;
+        let pair = WriterPair::with_pushed_path(name).await;
         let (hash, _) = pair.one.publish_referring(name, 25_000).await;
         let announcer = pair.one.cluster().owners.announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
@@ -347,8 +347,8 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         })
         .await;
         assert_eq!(spawn_blocking(look).await.unwrap(), (1, 0), "{name}");
-        let answer = pair.one.plan(name, hash, false).await;
-        assert_eq!((answer.missing, answer.untold), (vec![], vec![hash]));
+        let reply = pair.one.plan(name, hash, false).await;
+        assert_eq!((reply.missing, reply.untold), (vec![], vec![hash]));
         assert!(pair.two.cluster().view.path(pair.id, &hash).is_none());
 
         let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
@@ -365,7 +365,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
 /// because of paths that other nodes signed.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_local_pushes_are_signed_with_the_next_key() {
-    let pair = Pair::holding("main").await;
+    let pair = WriterPair::with_pushed_path("main").await;
     let secret = || pair.two.cache("main").secret.clone().unwrap();
     let old = secret();
     let (own, _) = pair.two.publish("main", 2, noise("own", 1000)).await;
@@ -374,7 +374,7 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
     let theirs = StorePathHash::from_bytes([9; 20]);
     let rotate = json!({ "keep_old_seconds": 0 });
     pair.one.post("/caches/main/key/rotate", rotate).await;
-    let keys_known = |member: &Member| {
+    let keys_known = |member: &TestMember| {
         member
             .cluster()
             .view
@@ -434,7 +434,7 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         services.local.caches.install_key(&name, before).unwrap();
         services.local.caches.install_key(&name, after).unwrap();
     };
-    pair.two.work(give).await;
+    pair.two.run_blocking(give).await;
     until("all was looked through", || {
         pair.two.cache("main").settings.signing.is_none()
     })

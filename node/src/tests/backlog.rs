@@ -5,16 +5,16 @@ use serde_json::json;
 
 use crate::api::CopyShortageCause;
 use crate::jobs::copies::shortfalls::find_shortfalls;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 const PATHS: u8 = 100;
 
-async fn start() -> Member {
-    Member::with(&[("mesh.replicas", "2")]).await
+async fn start() -> TestMember {
+    TestMember::with(&[("mesh.replicas", "2")]).await
 }
 
-async fn publish_all(member: &Member) {
+async fn publish_all(member: &TestMember) {
     for number in 0..PATHS {
         member
             .publish("main", number, noise(&number.to_string(), 100))
@@ -22,7 +22,7 @@ async fn publish_all(member: &Member) {
     }
 }
 
-async fn until_copied(from: &Member, to: &Member) {
+async fn until_copied(from: &TestMember, to: &TestMember) {
     let id = from.cache_id("main");
     let is_copied = |number| {
         let hash = StorePathHash::from_bytes([number; 20]);
@@ -67,7 +67,7 @@ async fn a_burst_of_pushes_that_overflows_the_queue_is_copied() {
 async fn paths_that_no_member_takes_are_counted() {
     let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
     let one = start().await;
-    let two = Member::with(&small).await;
+    let two = TestMember::with(&small).await;
     one.publish("main", 1, noise("too large", 3 << 20)).await;
     one.admit(&two, "*", &[]).await;
     let status = || crate::service::status::overview::cluster_summary(&one.services).unwrap();
@@ -79,5 +79,5 @@ async fn paths_that_no_member_takes_are_counted() {
     assert_eq!(status().paths_with_one_copy, 1);
     assert!(!status().one_copy_is_on_server);
     assert_eq!(status().paths_lacking_copies, 1);
-    assert_eq!(two.cluster().exchange.traffic().all().received, 0);
+    assert_eq!(two.cluster().exchange.traffic().total().received, 0);
 }

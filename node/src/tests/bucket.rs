@@ -30,12 +30,12 @@ use crate::download::error::DownloadError;
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
-use crate::resolve::OwnPaths;
+use crate::resolve::OwnPathPolicy;
 use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
 use crate::source::RemotePath;
-use crate::tests::member::Member;
-use crate::tests::world::{Fetcher, available, noise, until};
+use crate::tests::member::TestMember;
+use crate::tests::world::{TestFetcher, noise, until, wait_for_sources};
 
 mod delegated;
 mod emptied;
@@ -49,40 +49,40 @@ mod unordered;
 mod unreadable;
 
 /// A member that shares a bucket.
-pub(super) struct Keeper {
-    pub(super) member: Member,
+pub(super) struct TestKeeper {
+    pub(super) member: TestMember,
     bucket: Arc<MemoryBucket>,
 }
 
-impl Keeper {
-    async fn start(bucket: MemoryBucket) -> Keeper {
-        Keeper::with(bucket, &[]).await
+impl TestKeeper {
+    async fn start(bucket: MemoryBucket) -> TestKeeper {
+        TestKeeper::with(bucket, &[]).await
     }
 
-    async fn with(bucket: MemoryBucket, flags: &[(&'static str, &str)]) -> Keeper {
+    async fn with(bucket: MemoryBucket, flags: &[(&'static str, &str)]) -> TestKeeper {
         let bucket = Arc::new(bucket);
-        let member = with_bucket(Member::with(flags).await, bucket.clone());
-        Keeper { member, bucket }
+        let member = with_bucket(TestMember::with(flags).await, bucket.clone());
+        TestKeeper { member, bucket }
     }
 
     /// The only node of a cluster, which has the cache `main`.
-    pub(super) async fn founding(bucket: MemoryBucket) -> Keeper {
-        let keeper = Keeper::start(bucket).await;
+    pub(super) async fn start_founder(bucket: MemoryBucket) -> TestKeeper {
+        let keeper = TestKeeper::start(bucket).await;
         keeper.member.post("/cluster/init", json!({})).await;
         keeper
     }
 
     /// A founder with one durable path of about `len` bytes.
-    async fn with_path(len: usize) -> (Keeper, StorePathHash, AnnouncedNar) {
-        let keeper = Keeper::founding(MemoryBucket::new()).await;
-        let (path, wanted) = keeper.push_durable(1, noise("one", len)).await;
-        (keeper, path, wanted)
+    async fn with_path(len: usize) -> (TestKeeper, StorePathHash, AnnouncedNar) {
+        let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
+        let (path, announced) = keeper.push_durable(1, noise("one", len)).await;
+        (keeper, path, announced)
     }
 
-    pub(super) fn lose(self) -> Remains {
+    pub(super) fn lose_all_nodes(self) -> LostCluster {
         let key = self.cluster_key();
         let bucket = self.bucket.new_shared_client();
-        Remains { key, bucket }
+        LostCluster { key, bucket }
     }
 
     fn object_of(&self, pack: &PackId) -> String {
@@ -104,7 +104,7 @@ impl Keeper {
     }
 
     /// Makes a private cache with something in it.
-    async fn make_vault(&self) -> AnnouncedNar {
+    async fn create_private_cache(&self) -> AnnouncedNar {
         let create = json!({ "name": "vault", "settings": { "public": false } });
         let created = self.member.post("/caches", create).await;
         assert_eq!(created["shared"], true);
@@ -113,9 +113,9 @@ impl Keeper {
     }
 
     /// Admits another keeper on the same bucket and waits until both see each other.
-    async fn admit_keeper(&self) -> Keeper {
+    async fn admit_keeper(&self) -> TestKeeper {
         let keepers = self.member.cluster().view.keepers().len() + 1;
-        let other = Keeper::start(self.bucket.new_shared_client()).await;
+        let other = TestKeeper::start(self.bucket.new_shared_client()).await;
         let terms = json!({
             "role": "keeper", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
         });
@@ -133,7 +133,7 @@ impl Keeper {
     }
 
     /// Simulates a partition by banning `other`.
-    async fn part_from(&self, other: &Keeper) {
+    async fn partition_from(&self, other: &TestKeeper) {
         let one = self.member.cluster();
         let two = other.member.cluster();
         let long = Duration::from_secs(600);
@@ -307,14 +307,14 @@ impl Keeper {
 }
 
 /// A cluster whose nodes are lost.
-pub(super) struct Remains {
+pub(super) struct LostCluster {
     key: String,
     bucket: MemoryBucket,
 }
 
-impl Remains {
-    pub(super) async fn rebuild(&self) -> (Keeper, Value) {
-        let keeper = Keeper::start(self.bucket.new_shared_client()).await;
+impl LostCluster {
+    pub(super) async fn rebuild(&self) -> (TestKeeper, Value) {
+        let keeper = TestKeeper::start(self.bucket.new_shared_client()).await;
         let request = json!({ "cluster_key": self.key });
         let reply = keeper.member.post("/cluster/rebuild", request).await;
         (keeper, reply)
@@ -322,32 +322,37 @@ impl Remains {
 }
 
 /// Downloads and stores a NAR.
-pub(super) async fn fetch(member: &Member, wanted: &AnnouncedNar) -> Result<(), DownloadError> {
-    let handle = Fetcher::of(&member.cluster()).download(wanted, Purpose::Client);
+pub(super) async fn fetch(
+    member: &TestMember,
+    announced: &AnnouncedNar,
+) -> Result<(), DownloadError> {
+    let handle = TestFetcher::of(&member.cluster()).download(announced, Purpose::Client);
     handle.until_stored().await?;
-    assert!(member.services.local.store.nar(&wanted.nar)?.is_some());
+    assert!(member.services.local.store.nar(&announced.nar)?.is_some());
     Ok(())
 }
 
 /// Looks a path of the cache `main` up as a narinfo request does.
-async fn find(member: &Member, path: StorePathHash) -> Option<RemotePath> {
+async fn find(member: &TestMember, path: StorePathHash) -> Option<RemotePath> {
     let resolver = &member.services.resolver;
     let cache = member.cache("main");
-    resolver.path(&cache, path, OwnPaths::Hidden).await
+    resolver
+        .resolve_path(&cache, path, OwnPathPolicy::Hidden)
+        .await
 }
 
 /// Damages one byte of an object.
-fn flip(bucket: &MemoryBucket, object: &str, at: usize) {
+fn corrupt_object(bucket: &MemoryBucket, object: &str, at: usize) {
     let mut bytes = bucket.objects()[object].to_vec();
     bytes[at] ^= 1;
     bucket.insert_object(object, bytes.into());
 }
 
-async fn member_with(bucket: Arc<dyn Bucket>) -> Member {
-    with_bucket(Member::start().await, bucket)
+async fn member_with(bucket: Arc<dyn Bucket>) -> TestMember {
+    with_bucket(TestMember::start().await, bucket)
 }
 
-fn with_bucket(member: Member, bucket: Arc<dyn Bucket>) -> Member {
+fn with_bucket(member: TestMember, bucket: Arc<dyn Bucket>) -> TestMember {
     let slot = &member.services.local.bucket;
     assert!(slot.set((bucket, "memory/".to_owned())).is_ok());
     member
@@ -355,7 +360,7 @@ fn with_bucket(member: Member, bucket: Arc<dyn Bucket>) -> Member {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_rebuilt_from_its_bucket_alone() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let shared = noise("shared", 2_000_000);
     let mut pushed = Vec::new();
     for number in 1..=3 {
@@ -373,33 +378,37 @@ async fn a_cluster_is_rebuilt_from_its_bucket_alone() {
         "{stored} bytes: shared chunks are stored once"
     );
 
-    let (rebuilt, reply) = keeper.lose().rebuild().await;
+    let (rebuilt, reply) = keeper.lose_all_nodes().rebuild().await;
     let cache = &reply["caches"][0];
     assert_eq!(
         (&cache["name"], &cache["paths"], &cache["lost"]),
         (&json!("main"), &json!(3), &json!(0))
     );
-    for (path, wanted) in &pushed {
+    for (path, announced) in &pushed {
         let found = find(&rebuilt.member, *path).await;
-        assert_eq!(found.map(|record| record.info.nar_hash), Some(wanted.nar));
-        fetch(&rebuilt.member, wanted).await.unwrap();
+        assert_eq!(
+            found.map(|record| record.info.nar_hash),
+            Some(announced.nar)
+        );
+        fetch(&rebuilt.member, announced).await.unwrap();
     }
     // The recovered records are already durable, so nothing is rewritten.
-    let counters = |keeper: &Keeper| keeper.bucket.counters().for_operation(BucketOp::Put).bytes;
+    let counters =
+        |keeper: &TestKeeper| keeper.bucket.counters().for_operation(BucketOp::Put).bytes;
     assert!(counters(&rebuilt) < 100_000, "{}", counters(&rebuilt));
 }
 
 /// A copy is begun at the push, and its only peer may be gone before the bucket has the NAR.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_download_uses_packs_that_appear_after_it_began() {
-    let (writer, _, mut wanted) = Keeper::with_path(300_000).await;
-    let reader = Keeper::founding(MemoryBucket::new()).await;
+    let (writer, _, mut announced) = TestKeeper::with_path(300_000).await;
+    let reader = TestKeeper::start_founder(MemoryBucket::new()).await;
     let cluster = reader.member.cluster();
-    wanted.cache = reader.cache();
+    announced.cache = reader.cache();
 
-    let handle = Fetcher::of(&cluster).download(&wanted, Purpose::Client);
+    let handle = TestFetcher::of(&cluster).download(&announced, Purpose::Client);
     let deadline = tokio::time::Instant::now() + Duration::from_millis(200);
-    let outcome = available(&handle, deadline).await;
+    let outcome = wait_for_sources(&handle, deadline).await;
     assert!(matches!(outcome, Err(DownloadError::Timeout)));
 
     let objects = writer.bucket.objects();
@@ -415,27 +424,27 @@ async fn a_download_uses_packs_that_appear_after_it_began() {
 /// vouches for it. The keeper's latest records are lost with it, including the private cache's key.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_beside_a_private_cache_is_rebuilt_for_any_owner() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    keeper.make_vault().await;
-    let pusher = Member::start().await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
+    keeper.create_private_cache().await;
+    let pusher = TestMember::start().await;
     keeper.member.admit(&pusher, "main", &["main"]).await;
     pusher.until_signer(keeper.cache()).await;
-    let (path, wanted) = pusher.publish("main", 1, noise("one", 300_000)).await;
+    let (path, announced) = pusher.publish("main", 1, noise("one", 300_000)).await;
     keeper.until_durable(path).await;
-    let remains = keeper.lose();
+    let remains = keeper.lose_all_nodes();
     drop(pusher);
     let (rebuilt, _) = remains.rebuild().await;
-    fetch(&rebuilt.member, &wanted).await.unwrap();
+    fetch(&rebuilt.member, &announced).await.unwrap();
 }
 
 /// Other members would trust the keeper and fetch the path from the bucket.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forged_path_is_not_marked_durable() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let secret = keeper.make_vault().await;
-    let outsider = Member::start().await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
+    let secret = keeper.create_private_cache().await;
+    let outsider = TestMember::start().await;
     keeper.member.admit(&outsider, "main", &["den"]).await;
-    let den = outsider.make("den", &[&keeper.member]).await;
+    let den = outsider.create_public_cache("den", &[&keeper.member]).await;
     let forged = outsider.forge("den", 7, &secret).await;
     let (own, _) = outsider.publish("den", 2, noise("own", 100_000)).await;
     let cluster = keeper.member.cluster();
@@ -449,9 +458,9 @@ async fn a_forged_path_is_not_marked_durable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
-    let (keeper, _, _) = Keeper::with_path(100_000).await;
-    let other = Keeper::founding(MemoryBucket::new()).await;
-    let newcomer = Keeper::start(keeper.bucket.new_shared_client()).await;
+    let (keeper, _, _) = TestKeeper::with_path(100_000).await;
+    let other = TestKeeper::start_founder(MemoryBucket::new()).await;
+    let newcomer = TestKeeper::start(keeper.bucket.new_shared_client()).await;
     for (member, key, word) in [
         (&newcomer.member, other.cluster_key(), "404"),
         (&keeper.member, keeper.cluster_key(), "409"),
@@ -467,7 +476,7 @@ async fn another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
 
 /// Injects each fault into each early write. The paths still become durable and no pack is leaked.
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_requests_and_answers_lose_and_leak_nothing() {
+async fn lost_requests_and_responses_lose_and_leak_nothing() {
     let loss = [
         InjectedFault::RequestLost,
         InjectedFault::ResponseLost,
@@ -483,14 +492,14 @@ async fn lost_requests_and_answers_lose_and_leak_nothing() {
             for _ in 0..at {
                 bucket.inject_faults([None]);
             }
-            let keeper = Keeper::founding(bucket).await;
+            let keeper = TestKeeper::start_founder(bucket).await;
             keeper.bucket.inject_next_fault(BucketOp::Put, fault);
             keeper.bucket.inject_next_fault(BucketOp::Put, fault);
-            let (one, wanted) = keeper.push_durable(1, noise("one", 700_000)).await;
+            let (one, announced) = keeper.push_durable(1, noise("one", 700_000)).await;
             let (two, _) = keeper.push_durable(2, noise("two", 500_000)).await;
             keeper.check_nothing_lost_or_leaked(&[one, two]);
-            let (rebuilt, _) = keeper.lose().rebuild().await;
-            let outcome = fetch(&rebuilt.member, &wanted).await;
+            let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
+            let outcome = fetch(&rebuilt.member, &announced).await;
             assert!(outcome.is_ok(), "{fault:?} at {at}: {outcome:?}");
         });
     }
@@ -500,7 +509,7 @@ async fn lost_requests_and_answers_lose_and_leak_nothing() {
 /// Condemned or missing packs are not reused, even if they are indexed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let shared = noise("shared", 1_000_000);
     keeper.push_durable(1, shared.clone()).await;
     let condemned = keeper.packs();
@@ -533,9 +542,9 @@ async fn a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
 /// collecting because the bucket's log was ahead of its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_keepers_records_are_read_from_the_bucket() {
-    let one = Keeper::founding(MemoryBucket::new()).await;
+    let one = TestKeeper::start_founder(MemoryBucket::new()).await;
     let two = one.admit_keeper().await;
-    two.part_from(&one).await;
+    two.partition_from(&one).await;
     let cache = one.cache();
     let (path, _) = one.push_durable(1, noise("one", 100_000)).await;
     drop(one);
@@ -548,9 +557,9 @@ async fn a_dead_keepers_records_are_read_from_the_bucket() {
 /// A long list of changes collapses, and then hides a keeper's announcement.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_index_is_refreshed_when_everything_may_have_changed() {
-    let one = Keeper::founding(MemoryBucket::new()).await;
+    let one = TestKeeper::start_founder(MemoryBucket::new()).await;
     let two = one.admit_keeper().await;
-    two.part_from(&one).await;
+    two.partition_from(&one).await;
     let bucket = two.member.cluster().bucket().unwrap().clone();
     // Two refreshes may still be due from the join.
     for number in 1..=3 {
@@ -566,7 +575,7 @@ async fn the_index_is_refreshed_when_everything_may_have_changed() {
 /// Regression: packs condemned by a keeper that never returned were never deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn packs_condemned_by_a_dead_keeper_are_deleted() {
-    let (one, path, _) = Keeper::with_path(100_000).await;
+    let (one, path, _) = TestKeeper::with_path(100_000).await;
     let two = one.admit_keeper().await;
     two.condemn(one.packs());
     drop(two);
@@ -580,9 +589,9 @@ async fn packs_condemned_by_a_dead_keeper_are_deleted() {
 /// delete it before receiving the pin.
 #[tokio::test(flavor = "multi_thread")]
 async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
-    let (one, path, _) = Keeper::with_path(100_000).await;
+    let (one, path, _) = TestKeeper::with_path(100_000).await;
     let two = one.admit_keeper().await;
-    let member = Member::start().await;
+    let member = TestMember::start().await;
     one.member.admit(&member, "*", &["*"]).await;
     let id = one.cache();
     let cluster = member.cluster();
@@ -622,7 +631,7 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
 /// A keeper with a copy rewrites a truncated or corrupt pack. The old pack is then deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_packs_are_rewritten_and_deleted() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let shared = keeper.member.cluster().bucket().cloned().unwrap();
     let (path, _) = keeper.push_durable(1, noise("one", 500_000)).await;
     for is_cut in [true, false] {
@@ -640,7 +649,7 @@ async fn damaged_packs_are_rewritten_and_deleted() {
         } else {
             // The repair starts automatically.
 
-            flip(&keeper.bucket, &object, 100_000);
+            corrupt_object(&keeper.bucket, &object, 100_000);
             shared.suspect_pack(pack);
         }
         keeper.until_rewritten(&pack).await;
@@ -654,58 +663,61 @@ async fn damaged_packs_are_rewritten_and_deleted() {
 /// prefer the damaged pack.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keeper_repairs_damage_found_by_a_reader() {
-    let (keeper, path, wanted) = Keeper::with_path(500_000).await;
-    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
+    let (keeper, path, announced) = TestKeeper::with_path(500_000).await;
+    let reader = TestKeeper::start(keeper.bucket.new_shared_client()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;
     let shared = reader.member.cluster().bucket().cloned().unwrap();
-    until("it knows the bucket", || shared.has(&wanted.manifest)).await;
-    let place = shared.find(wanted.manifest.as_bytes()).unwrap().unwrap();
-    let object = keeper.object_of(&place.pack);
+    until("it knows the bucket", || shared.has(&announced.manifest)).await;
+    let location = shared.find(announced.manifest.as_bytes()).unwrap().unwrap();
+    let object = keeper.object_of(&location.pack);
     // Give the damaged pack the newest timestamp.
     let later = SystemTime::now() + Duration::from_secs(30 * 60);
     keeper.bucket.set_clock(later);
-    flip(&keeper.bucket, &object, place.offset as usize);
+    corrupt_object(&keeper.bucket, &object, location.offset as usize);
 
     keeper.allow_collection();
     assert!(
         shared
-            .read_manifest(wanted.manifest)
+            .read_manifest(announced.manifest)
             .await
             .unwrap()
             .is_none()
     );
-    keeper.until_rewritten(&place.pack).await;
-    until("the reader finds it there", || shared.has(&wanted.manifest)).await;
+    keeper.until_rewritten(&location.pack).await;
+    until("the reader finds it there", || {
+        shared.has(&announced.manifest)
+    })
+    .await;
     assert!(
         shared
-            .read_manifest(wanted.manifest)
+            .read_manifest(announced.manifest)
             .await
             .unwrap()
             .is_some()
     );
     let other = keeper.admit_keeper().await;
-    other.until_gone(&place.pack).await;
+    other.until_gone(&location.pack).await;
     keeper.check_nothing_lost_or_leaked(&[path]);
 }
 
 /// Corruption in transit hides an intact path only briefly and removes nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_recovers_from_transient_corruption() {
-    let (keeper, _, wanted) = Keeper::with_path(700_000).await;
+    let (keeper, _, announced) = TestKeeper::with_path(700_000).await;
     let pack = *keeper.packs().first().unwrap();
     let object = keeper.object_of(&pack);
-    let remains = keeper.lose();
-    let whole = remains.bucket.objects()[&object].clone();
-    flip(&remains.bucket, &object, 200_000);
+    let remains = keeper.lose_all_nodes();
+    let intact = remains.bucket.objects()[&object].clone();
+    corrupt_object(&remains.bucket, &object, 200_000);
     let (rebuilt, _) = remains.rebuild().await;
-    assert!(fetch(&rebuilt.member, &wanted).await.is_err());
+    assert!(fetch(&rebuilt.member, &announced).await.is_err());
     let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
-    assert!(!shared.has(&wanted.manifest));
-    remains.bucket.insert_object(&object, whole);
-    until("it is there again", || shared.has(&wanted.manifest)).await;
+    assert!(!shared.has(&announced.manifest));
+    remains.bucket.insert_object(&object, intact);
+    until("it is there again", || shared.has(&announced.manifest)).await;
     assert_eq!(shared.damaged_count(), 0);
     let fetching = async {
-        while fetch(&rebuilt.member, &wanted).await.is_err() {
+        while fetch(&rebuilt.member, &announced).await.is_err() {
             sleep(Duration::from_millis(100)).await;
         }
     };
@@ -720,11 +732,11 @@ async fn a_path_recovers_from_transient_corruption() {
 /// A path with no remaining copy is reported, and blocks collection until it is removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn permanently_lost_paths_are_reported() {
-    let (keeper, path, _) = Keeper::with_path(300_000).await;
+    let (keeper, path, _) = TestKeeper::with_path(300_000).await;
     let pack = *keeper.packs().first().unwrap();
     let (kept, _) = keeper.push_durable(2, noise("two", 300_000)).await;
     let object = keeper.object_of(&pack);
-    let remains = keeper.lose();
+    let remains = keeper.lose_all_nodes();
     remains.bucket.remove_object(&object);
     let (rebuilt, _) = remains.rebuild().await;
     let reply = rebuilt.collect(false).await;
@@ -742,7 +754,7 @@ async fn permanently_lost_paths_are_reported() {
 /// Pushes and local reads continue during an outage. The backlog is written afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_of_the_bucket_queues_and_replays() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let (before, _) = keeper.push_durable(1, noise("before", 100_000)).await;
     keeper.bucket.set_down(true);
     let mut during = Vec::new();
@@ -776,7 +788,7 @@ async fn an_outage_of_the_bucket_queues_and_replays() {
 /// of 100.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_small_paths_take_few_requests() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     keeper.bucket.set_down(true);
     let mut pushed = Vec::new();
     for number in 1..=100 {
@@ -805,13 +817,13 @@ async fn many_small_paths_take_few_requests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_bytes_of_the_bucket_are_not_served() {
-    let (keeper, _, wanted) = Keeper::with_path(700_000).await;
+    let (keeper, _, announced) = TestKeeper::with_path(700_000).await;
     let pack = *keeper.packs().first().unwrap();
     let object = keeper.object_of(&pack);
-    let remains = keeper.lose();
-    flip(&remains.bucket, &object, 200_000);
+    let remains = keeper.lose_all_nodes();
+    corrupt_object(&remains.bucket, &object, 200_000);
     let (rebuilt, _) = remains.rebuild().await;
-    let outcome = fetch(&rebuilt.member, &wanted).await;
+    let outcome = fetch(&rebuilt.member, &announced).await;
     assert!(outcome.is_err(), "{outcome:?}");
     let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
     until("the damage is known", || shared.damaged_count() == 1).await;
@@ -820,36 +832,40 @@ async fn damaged_bytes_of_the_bucket_are_not_served() {
 /// The status line is not sent until the first chunk is verified.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
-    let (keeper, path, wanted) = Keeper::with_path(3_000_000).await;
-    let manifest = keeper.member.services.local.store.manifest(&wanted.nar);
+    let (keeper, path, announced) = TestKeeper::with_path(3_000_000).await;
+    let manifest = keeper.member.services.local.store.manifest(&announced.nar);
     let first = manifest.unwrap().unwrap().chunks()[0].id;
     let cluster = keeper.member.cluster();
-    let place = cluster.bucket().unwrap().find(first.as_bytes());
-    let place = place.unwrap().unwrap();
-    let object = keeper.object_of(&place.pack);
+    let location = cluster.bucket().unwrap().find(first.as_bytes());
+    let location = location.unwrap().unwrap();
+    let object = keeper.object_of(&location.pack);
     drop(cluster);
-    let remains = keeper.lose();
-    flip(&remains.bucket, &object, place.range().start as usize + 10);
+    let remains = keeper.lose_all_nodes();
+    corrupt_object(
+        &remains.bucket,
+        &object,
+        location.range().start as usize + 10,
+    );
     let (rebuilt, _) = remains.rebuild().await;
-    let answer = rebuilt.member.get_nar("main", &wanted).await;
-    assert_eq!(answer.status(), StatusCode::NOT_FOUND);
+    let response = rebuilt.member.get_nar("main", &announced).await;
+    assert_eq!(response.status(), StatusCode::NOT_FOUND);
     // From now on the narinfo is a 404 too.
-    let answer = rebuilt.member.get_narinfo(path).await;
-    assert_eq!(answer.status(), StatusCode::NOT_FOUND);
+    let response = rebuilt.member.get_narinfo(path).await;
+    assert_eq!(response.status(), StatusCode::NOT_FOUND);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_hits_are_counted_as_s3() {
-    let (keeper, path, wanted) = Keeper::with_path(3_000_000).await;
-    let (rebuilt, _) = keeper.lose().rebuild().await;
+    let (keeper, path, announced) = TestKeeper::with_path(3_000_000).await;
+    let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
     let services = &rebuilt.member.services;
     let mut sent = 0;
-    for answer in [
+    for response in [
         rebuilt.member.get_narinfo(path).await,
-        rebuilt.member.get_nar("main", &wanted).await,
+        rebuilt.member.get_nar("main", &announced).await,
     ] {
-        assert_eq!(answer.status(), StatusCode::OK);
-        let body = answer.into_body().collect().await.unwrap();
+        assert_eq!(response.status(), StatusCode::OK);
+        let body = response.into_body().collect().await.unwrap();
         sent += body.to_bytes().len() as u64;
     }
     assert!(sent > 3_000_000, "{sent}");
@@ -862,11 +878,11 @@ async fn bucket_hits_are_counted_as_s3() {
 #[ignore = "must run alone"]
 async fn nodes_share_the_reading_of_the_bucket() {
     const NODES: usize = 5;
-    let (keeper, path, wanted) = Keeper::with_path(24_000_000).await;
-    let stored = wanted.file.1;
+    let (keeper, path, announced) = TestKeeper::with_path(24_000_000).await;
+    let stored = announced.file.1;
     let mut others = Vec::new();
     for _ in 0..NODES {
-        let other = Keeper::start(keeper.bucket.new_shared_client()).await;
+        let other = TestKeeper::start(keeper.bucket.new_shared_client()).await;
         keeper.member.admit(&other.member, "*", &[]).await;
         others.push(other);
     }
@@ -880,7 +896,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
         .await;
         let cluster = other.member.cluster();
         until("it knows the bucket", || {
-            cluster.bucket().unwrap().has(&wanted.manifest)
+            cluster.bucket().unwrap().has(&announced.manifest)
         })
         .await;
     }
@@ -908,8 +924,8 @@ async fn nodes_share_the_reading_of_the_bucket() {
             other
         });
     }
-    let others: Vec<Keeper> = fetching.join_all().await;
-    let read = |keeper: &Keeper| keeper.bucket.counters().for_operation(BucketOp::Get).bytes;
+    let others: Vec<TestKeeper> = fetching.join_all().await;
+    let read = |keeper: &TestKeeper| keeper.bucket.counters().for_operation(BucketOp::Get).bytes;
     let all: u64 = others.iter().map(read).sum();
     let ratio = all as f64 / stored as f64;
     // The exact share depends on timing, so the simulator checks it.
@@ -923,9 +939,9 @@ async fn nodes_share_the_reading_of_the_bucket() {
 /// With no holder left and a stalled bucket, a lookup ends at the narinfo deadline. The
 /// bucket read continues, so a retry hits.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
-    let (keeper, path, wanted) = Keeper::with_path(100_000).await;
-    let bucket = Arc::new(Late::new(keeper.bucket.new_shared_client()));
+async fn a_slow_bucket_misses_at_the_deadline_and_hits_on_retry() {
+    let (keeper, path, announced) = TestKeeper::with_path(100_000).await;
+    let bucket = Arc::new(StallingBucket::new(keeper.bucket.new_shared_client()));
     let member = member_with(bucket.clone()).await;
     let cache = keeper.cache();
     keeper.member.admit(&member, "*", &[]).await;
@@ -940,7 +956,7 @@ async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     // The bucket has not answered, so only the deadline can end this.
     let miss = timeout(Duration::from_secs(60), find(&member, path)).await;
     assert!(miss.expect("the lookup ends").is_none());
-    bucket.answers.send_replace(true);
+    bucket.is_responding.send_replace(true);
     let retried = async {
         loop {
             if let Some(found) = find(&member, path).await {
@@ -950,54 +966,57 @@ async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     };
     let found = timeout(Duration::from_secs(60), retried).await;
     let found = found.expect("a retry finds it");
-    assert_eq!(found.info.nar_hash, wanted.nar);
+    assert_eq!(found.info.nar_hash, announced.nar);
 }
 
 /// A bucket that stalls until `answers` is set.
-struct Late {
+struct StallingBucket {
     bucket: MemoryBucket,
-    answers: watch::Sender<bool>,
+    is_responding: watch::Sender<bool>,
 }
 
-impl Late {
-    fn new(bucket: MemoryBucket) -> Late {
-        let answers = watch::Sender::new(false);
-        Late { bucket, answers }
+impl StallingBucket {
+    fn new(bucket: MemoryBucket) -> StallingBucket {
+        let is_responding = watch::Sender::new(false);
+        StallingBucket {
+            bucket,
+            is_responding,
+        }
     }
 
-    fn answer<'a, T: Send + 'a>(&'a self, answer: BucketFuture<'a, T>) -> BucketFuture<'a, T> {
-        let mut answers = self.answers.subscribe();
+    fn delayed<'a, T: Send + 'a>(&'a self, delayed: BucketFuture<'a, T>) -> BucketFuture<'a, T> {
+        let mut is_responding = self.is_responding.subscribe();
         Box::pin(async move {
             // The sender lives as long as `self`.
-            let _ = answers.wait_for(|answers| *answers).await;
-            answer.await
+            let _ = is_responding.wait_for(|is_responding| *is_responding).await;
+            delayed.await
         })
     }
 }
 
-impl Bucket for Late {
+impl Bucket for StallingBucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
-        self.answer(self.bucket.put(key, body))
+        self.delayed(self.bucket.put(key, body))
     }
 
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
-        self.answer(self.bucket.get_range(key, range))
+        self.delayed(self.bucket.get_range(key, range))
     }
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
-        self.answer(self.bucket.get(key, len_max))
+        self.delayed(self.bucket.get(key, len_max))
     }
 
     fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
-        self.answer(self.bucket.head(key))
+        self.delayed(self.bucket.head(key))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
-        self.answer(self.bucket.list(prefix, after))
+        self.delayed(self.bucket.list(prefix, after))
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
-        self.answer(self.bucket.delete(key))
+        self.delayed(self.bucket.delete(key))
     }
 
     fn counters(&self) -> BucketCounters {

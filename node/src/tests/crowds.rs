@@ -8,54 +8,55 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::cluster::network::request::EnterCrowd;
-use crate::exchange::link::{Request, ResponseBody};
-use crate::tests::member::{Member, parted};
-use crate::tests::world::{Serving, noise};
-use crate::tests::{adversaries, holders};
+use crate::exchange::link::{DataRequest, ReplyBody};
+use crate::tests::member::{TestMember, founder_reader_outsider};
+use crate::tests::world::{ServingMode, noise};
+use crate::tests::{adversaries, client_and_holders};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_whose_answer_is_queued_is_waited_for() {
-    let (client, holders, wanted) =
-        holders(b"late", vec![Serving::By(adversaries::is_crowded)]).await;
-    assert!(client.fetch(&wanted).await.unwrap() == holders[0].frames(&wanted));
+async fn a_holder_whose_reply_is_queued_is_waited_for() {
+    let (client, holders, announced) =
+        client_and_holders(b"late", vec![ServingMode::By(adversaries::reply_late)]).await;
+    assert!(client.fetch(&announced).await.unwrap() == holders[0].frames(&announced));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_tells_each_neighbour_its_place_in_the_crowd() {
-    let ([holder, first, second], _) = parted().await;
-    let place = async |asker: &Member| {
-        let cluster = asker.cluster();
-        let answer = cluster.context.call(holder.id(), EnterCrowd).await;
-        answer.ok().map(|crowd| (crowd.others, crowd.ahead))
+async fn a_holder_tells_each_neighbour_its_queue_position() {
+    let ([holder, first, second], _) = founder_reader_outsider().await;
+    let queue_position = async |requester: &TestMember| {
+        let cluster = requester.cluster();
+        let reply = cluster.context.call(holder.id(), EnterCrowd).await;
+        reply.ok().map(|crowd| (crowd.others, crowd.ahead))
     };
-    let asking = async {
+    let polling = async {
         loop {
-            let mut places = [place(&first).await, place(&second).await];
+            let mut positions = [queue_position(&first).await, queue_position(&second).await];
             // On a busy machine, the first may have lost its position in the queue.
-            places.sort();
-            if places == [Some((1, 0)), Some((1, 1))] {
+            positions.sort();
+            if positions == [Some((1, 0)), Some((1, 1))] {
                 break;
             }
         }
     };
-    let told = timeout(Duration::from_secs(60), asking).await;
+    let told = timeout(Duration::from_secs(60), polling).await;
     assert!(told.is_ok(), "the two do not get a place each");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queued_request_is_served_after_hundreds_of_other_nars_were_opened() {
     let contents = noise("queued", CREDIT_WINDOW as usize + (4 << 20));
-    let (client, holders, wanted) = holders(&contents, vec![Serving::Honestly]).await;
+    let (client, holders, announced) =
+        client_and_holders(&contents, vec![ServingMode::Honestly]).await;
     let holder = &holders[0];
     let count = holder
         .store
-        .manifest(&wanted.nar)
+        .manifest(&announced.nar)
         .unwrap()
         .unwrap()
         .chunks()
         .len();
-    let request = Request::Chunks {
-        object: wanted.object(),
+    let request = DataRequest::Chunks {
+        object: announced.object(),
         ranges: vec![ChunkRange {
             first: 0,
             count: count as u32,
@@ -68,15 +69,15 @@ async fn a_queued_request_is_served_after_hundreds_of_other_nars_were_opened() {
     let (listener, mut chunks) = mpsc::channel(count);
     let _call = client.exchange.send(holder.node, request, &listener);
 
-    let (listener, mut answers) = mpsc::channel(1);
+    let (listener, mut replies) = mpsc::channel(1);
     for number in 0..400_u32 {
-        let query = Request::Have(holder.import(&number.to_be_bytes()).object());
+        let query = DataRequest::Have(holder.import(&number.to_be_bytes()).object());
         let _call = client.exchange.send(holder.node, query, &listener);
-        answers.recv().await.unwrap();
+        replies.recv().await.unwrap();
     }
     for _ in 0..count {
-        let answer = chunks.recv().await.unwrap();
-        assert!(matches!(answer.body, ResponseBody::Chunk { .. }));
+        let reply = chunks.recv().await.unwrap();
+        assert!(matches!(reply.body, ReplyBody::Chunk { .. }));
     }
 }
 
@@ -91,11 +92,12 @@ mod long {
     /// As on a line that drops large packets. Nix 2.8 builds after a 404, and fails after a 200.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "long"]
-    async fn no_response_begins_while_only_short_answers_arrive() {
-        let serving = vec![Serving::By(adversaries::withholds)];
-        let (client, _holders, wanted) = holders(&noise("dropped", 1 << 20), serving).await;
+    async fn no_response_begins_while_only_short_replies_arrive() {
+        let serving = vec![ServingMode::By(adversaries::withhold_chunks)];
+        let (client, _holders, announced) =
+            client_and_holders(&noise("dropped", 1 << 20), serving).await;
         let mut reader =
-            DownloadReader::new(client.download(&wanted), NarEncoding::Plain, 0..u64::MAX);
+            DownloadReader::new(client.download(&announced), NarEncoding::Plain, 0..u64::MAX);
         let started = reader.start(Instant::now() + WAIT_MAX).await;
         assert!(
             matches!(started, Err(DownloadError::Unavailable(_))),

@@ -19,13 +19,13 @@ use crate::caches::samples::nar_of_file;
 use crate::cluster::requests::delta_bases::DeltaBaseSource;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link::{Request, ResponseBody};
-use crate::local::base::Base;
+use crate::exchange::link::{DataRequest, ReplyBody};
+use crate::local::delta_base::DeltaBase;
 use crate::provider::deltas::DeltaEncoder;
 use crate::source::deltas::DeltaDecoder;
-use crate::tests::member::Member;
-use crate::tests::world::{Peer, Serving, noise, numbered_hash, slow_down, until};
-use crate::tests::{adversaries, holders};
+use crate::tests::member::TestMember;
+use crate::tests::world::{ServingMode, TestPeer, noise, numbered_hash, slow_down, until};
+use crate::tests::{adversaries, client_and_holders};
 
 const LEN: usize = 3 << 20;
 
@@ -39,23 +39,24 @@ pub(super) fn version(number: u8, len: usize) -> Vec<u8> {
 }
 
 /// A client on a slow link that has version 1, and a peer with version 2.
-struct Update {
-    client: Peer,
-    holder: Peer,
-    wanted: AnnouncedNar,
+struct DeltaFixture {
+    client: TestPeer,
+    holder: TestPeer,
+    announced: AnnouncedNar,
     saved: Counter,
 }
 
-impl Update {
-    async fn new(serving: Serving, len: usize) -> Update {
-        let (client, mut holders, wanted) = holders(&version(2, len), vec![serving]).await;
+impl DeltaFixture {
+    async fn new(serving: ServingMode, len: usize) -> DeltaFixture {
+        let (client, mut holders, announced) =
+            client_and_holders(&version(2, len), vec![serving]).await;
         let holder = holders.remove(0);
         until("the link", || !client.network.peers().is_empty()).await;
         slow_down(&client.exchange, holder.node);
-        Update {
+        DeltaFixture {
             client,
             holder,
-            wanted,
+            announced,
             saved: Counter::default(),
         }
     }
@@ -70,9 +71,9 @@ impl Update {
 
     /// Returns the bytes that travelled.
     async fn fetch(&self) -> u64 {
-        let fetched = self.client.fetch(&self.wanted).await.unwrap();
-        assert!(fetched == self.holder.frames(&self.wanted));
-        let bans = BanCause::ALL.map(|cause| self.client.exchange.bans(cause));
+        let fetched = self.client.fetch(&self.announced).await.unwrap();
+        assert!(fetched == self.holder.frames(&self.announced));
+        let bans = BanCause::ALL.map(|cause| self.client.exchange.ban_count(cause));
         assert_eq!(bans, [0; 4]);
         self.client.received()
     }
@@ -85,14 +86,14 @@ fn name(nar: &AnnouncedNar) -> DeltaBaseId {
     }
 }
 
-fn open(peer: &Peer, nar: &AnnouncedNar) -> Base {
+fn open(peer: &TestPeer, nar: &AnnouncedNar) -> DeltaBase {
     DeltaBaseSource::open(&peer.store, peer.node, nar.cache, name(nar)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_update_beyond_the_credit_window_takes_a_hundredth_of_its_bytes() {
     let len = 40 << 20;
-    let update = Update::new(Serving::Honestly, len).await;
+    let update = DeltaFixture::new(ServingMode::Honestly, len).await;
     let old = version(1, len);
     update.set_base(&update.holder.import(&old), &old);
     let received = update.fetch().await;
@@ -102,7 +103,7 @@ async fn an_update_beyond_the_credit_window_takes_a_hundredth_of_its_bytes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sender_without_the_base_sends_frames() {
-    let update = Update::new(Serving::Honestly, LEN).await;
+    let update = DeltaFixture::new(ServingMode::Honestly, LEN).await;
     let old = version(1, LEN);
     update.set_base(&update.client.import(&old), &old);
     assert!(update.fetch().await >= LEN as u64);
@@ -111,7 +112,7 @@ async fn a_sender_without_the_base_sends_frames() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_base_costs_only_time() {
-    let update = Update::new(Serving::Honestly, LEN).await;
+    let update = DeltaFixture::new(ServingMode::Honestly, LEN).await;
     let old = version(1, LEN);
     let mut damaged = old.clone();
     damaged[LEN / 2 + 1] ^= 1;
@@ -121,7 +122,7 @@ async fn a_damaged_base_costs_only_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_delta_costs_only_time() {
-    let update = Update::new(Serving::By(adversaries::forges_deltas), LEN).await;
+    let update = DeltaFixture::new(ServingMode::By(adversaries::forge_deltas), LEN).await;
     let old = version(1, LEN);
     update.set_base(&update.holder.import(&old), &old);
     assert!(update.fetch().await > LEN as u64);
@@ -130,17 +131,17 @@ async fn a_wrong_delta_costs_only_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delta_for_a_request_without_a_base_is_a_violation() {
-    let update = Update::new(Serving::By(adversaries::forces_deltas), LEN).await;
-    let _download = update.client.download(&update.wanted);
+    let update = DeltaFixture::new(ServingMode::By(adversaries::force_deltas), LEN).await;
+    let _download = update.client.download(&update.announced);
     until("the ban", || {
-        update.client.exchange.bans(BanCause::Protocol) == 1
+        update.client.exchange.ban_count(BanCause::Protocol) == 1
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_base_that_is_collected_meanwhile_stays_readable() {
-    let update = Update::new(Serving::Honestly, LEN).await;
+    let update = DeltaFixture::new(ServingMode::Honestly, LEN).await;
     let old = version(1, LEN);
     update.set_base(&update.holder.import(&old), &old);
     let everything = CollectionOptions {
@@ -153,7 +154,7 @@ async fn a_base_that_is_collected_meanwhile_stays_readable() {
 
 #[tokio::test]
 async fn a_busy_sender_makes_no_further_deltas() {
-    let peer = Peer::start(1, Serving::Honestly).await;
+    let peer = TestPeer::start(1, ServingMode::Honestly).await;
     let contents = version(1, 100_000);
     let base = peer.import(&contents);
     let encoder = DeltaEncoder::new(Arc::new(peer.store.clone()));
@@ -180,9 +181,9 @@ async fn a_busy_sender_makes_no_further_deltas() {
 }
 
 /// A founder and a member that may read everything, with a private cache beside `main`.
-async fn two_readers() -> (Member, Member) {
-    let founder = Member::start().await;
-    let reader = Member::start().await;
+async fn two_readers() -> (TestMember, TestMember) {
+    let founder = TestMember::start().await;
+    let reader = TestMember::start().await;
     founder.post("/cluster/init", json!({})).await;
     founder.admit(&reader, "*", &[]).await;
     let create = json!({ "name": "vault", "settings": { "public": false } });
@@ -194,15 +195,20 @@ async fn two_readers() -> (Member, Member) {
 
 /// The founder publishes a version, and the reader fetches and stores it. Returns the bytes that
 /// travelled.
-async fn pass_on(founder: &Member, reader: &Member, cache: &str, number: u8) -> u64 {
+async fn publish_and_fetch(
+    founder: &TestMember,
+    reader: &TestMember,
+    cache: &str,
+    number: u8,
+) -> u64 {
     let contents = version(number, LEN);
-    let (hash, wanted) = founder.publish(cache, number, contents.clone()).await;
-    reader.until_known(wanted.cache, &hash).await;
+    let (hash, announced) = founder.publish(cache, number, contents.clone()).await;
+    reader.until_known(announced.cache, &hash).await;
     let exchange = reader.cluster().exchange.clone();
     slow_down(&exchange, founder.cluster().context.me);
-    let before = exchange.traffic().all().received;
+    let before = exchange.traffic().total().received;
     let nar = reader
-        .get_nar(cache, &wanted)
+        .get_nar(cache, &announced)
         .await
         .into_body()
         .collect()
@@ -211,23 +217,23 @@ async fn pass_on(founder: &Member, reader: &Member, cache: &str, number: u8) -> 
     assert!(nar == nar_of_file(&contents));
     reader.services.store_downloads().await;
     assert!(reader.row(cache, &hash).is_some());
-    exchange.traffic().all().received - before
+    exchange.traffic().total().received - before
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_receiver_takes_its_base_from_the_same_cache_alone_and_counts_the_savings() {
+async fn a_receiver_takes_its_base_only_from_the_same_cache_and_counts_the_savings() {
     let (founder, reader) = two_readers().await;
-    assert!(pass_on(&founder, &reader, "vault", 1).await >= LEN as u64);
-    assert!(pass_on(&founder, &reader, "main", 2).await >= LEN as u64);
+    assert!(publish_and_fetch(&founder, &reader, "vault", 1).await >= LEN as u64);
+    assert!(publish_and_fetch(&founder, &reader, "main", 2).await >= LEN as u64);
     assert_eq!(reader.services.local.metrics.delta_saved.get(), 0);
-    assert!(pass_on(&founder, &reader, "vault", 3).await < LEN as u64 / 100);
+    assert!(publish_and_fetch(&founder, &reader, "vault", 3).await < LEN as u64 / 100);
 
     let reader = reader.restart().await;
     until("the link", || {
         !reader.cluster().context.connected().is_empty()
     })
     .await;
-    assert!(pass_on(&founder, &reader, "main", 4).await < LEN as u64 / 100);
+    assert!(publish_and_fetch(&founder, &reader, "main", 4).await < LEN as u64 / 100);
     let local = &reader.services.local;
     let saved = local.traffic.total(&local.metrics).delta_saved;
     assert!(
@@ -237,17 +243,17 @@ async fn a_receiver_takes_its_base_from_the_same_cache_alone_and_counts_the_savi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sender_takes_its_base_from_the_same_cache_alone() {
+async fn a_sender_takes_its_base_only_from_the_same_cache() {
     let (founder, reader) = two_readers().await;
     let private = founder.publish("vault", 1, version(1, LEN)).await;
     let public = founder.publish("main", 2, version(2, LEN)).await;
-    let (_, wanted) = founder.publish("main", 3, version(3, LEN)).await;
+    let (_, announced) = founder.publish("main", 3, version(3, LEN)).await;
     let peer = founder.cluster().context.me;
     let is_delta = async |(path, base): (StorePathHash, AnnouncedNar)| {
         first_chunk(
             &reader,
             peer,
-            &wanted,
+            &announced,
             DeltaBaseId {
                 path,
                 nar: base.nar,
@@ -280,29 +286,29 @@ async fn a_sender_takes_its_base_from_the_same_cache_alone() {
 /// Asks a peer for the first chunk of a NAR, against the start of a base. Returns whether the answer
 /// is a delta, and its bytes.
 pub(super) async fn first_chunk(
-    member: &Member,
+    member: &TestMember,
     peer: NodeId,
-    wanted: &AnnouncedNar,
+    announced: &AnnouncedNar,
     name: DeltaBaseId,
 ) -> (bool, Bytes) {
     let regions = vec![BaseRegion {
         offset: 0,
         len: 290_000,
     }];
-    let request = Request::Chunks {
-        object: wanted.object(),
+    let request = DataRequest::Chunks {
+        object: announced.object(),
         ranges: vec![ChunkRange { first: 0, count: 1 }],
         priority: RequestPriority::Client,
         deadline: Duration::from_secs(60),
         base: Some(BaseRegions { name, regions }),
     };
-    let (listener, mut answers) = mpsc::channel(1);
+    let (listener, mut replies) = mpsc::channel(1);
     let _call = member
         .cluster()
         .exchange
         .send(peer, request, &listener)
         .unwrap();
-    let ResponseBody::Chunk { bytes: frame, .. } = answers.recv().await.unwrap().body else {
+    let ReplyBody::Chunk { bytes: frame, .. } = replies.recv().await.unwrap().body else {
         panic!("the chunk is refused");
     };
     (frame.is_delta, frame.bytes.clone())

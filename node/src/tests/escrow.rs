@@ -13,19 +13,19 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::cluster::caches::steps::ApplyStep;
-use crate::tests::bucket::{Keeper, fetch};
-use crate::tests::member::Member;
+use crate::tests::bucket::{TestKeeper, fetch};
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 const VAULT: &str = "geheimfach-7q";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_cache_comes_back_with_the_clusters_key() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let create = json!({ "name": VAULT, "settings": { "public": false } });
     keeper.member.post("/caches", create).await;
     let secret = noise("secret", 300_000);
-    let (path, wanted) = keeper.member.publish(VAULT, 200, secret).await;
+    let (path, announced) = keeper.member.publish(VAULT, 200, secret).await;
     keeper.until_durable_in(VAULT, path).await;
     let cluster = keeper.member.cluster();
     let vault = keeper.member.cache(VAULT);
@@ -56,19 +56,19 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
 
     let trusted = vault.public_key();
     drop((cluster, vault));
-    let (rebuilt, reply) = keeper.lose().rebuild().await;
+    let (rebuilt, reply) = keeper.lose_all_nodes().rebuild().await;
     assert_eq!(reply["unopened"], 0, "{reply}");
     let member = &rebuilt.member;
     assert_eq!(member.cluster().view.path(id, &path), record);
-    fetch(member, &wanted).await.unwrap();
+    fetch(member, &announced).await.unwrap();
 
     // The cache keeps its key and its access control.
     let vault = member.cache(VAULT);
     assert_eq!(vault.secret.as_ref().map(SecretKey::public), trusted);
     let (later, _) = member.publish(VAULT, 201, noise("later", 50_000)).await;
     rebuilt.until_durable_in(VAULT, later).await;
-    let reader = Member::start().await;
-    let outsider = Member::start().await;
+    let reader = TestMember::start().await;
+    let outsider = TestMember::start().await;
     member.admit(&reader, "*", &[]).await;
     member.admit(&outsider, "main", &[]).await;
     reader.until_known(id, &path).await;
@@ -81,7 +81,7 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
 /// This is reported until the creating node is upgraded.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_without_an_escrowed_key_is_not_durable() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let seed = [7; 32];
     let caches = &keeper.member.services.local.caches;
     let owner = Identity::from_seed(seed);
@@ -136,8 +136,8 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rebuild_keeps_the_ends_of_keys() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+async fn a_rebuild_keeps_the_expiry_times_of_keys() {
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let member = &keeper.member;
     let (path, _) = member.publish("main", 1, noise("one", 5000)).await;
     keeper.until_durable_in("main", path).await;
@@ -149,7 +149,7 @@ async fn a_rebuild_keeps_the_ends_of_keys() {
     let before = member.post("/caches/main/key/retire", retire).await;
     assert_eq!(before["retiring_keys"].as_array().unwrap().len(), 1);
 
-    let (rebuilt, _) = keeper.lose().rebuild().await;
+    let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
     let after = serde_json::to_value(rebuilt.member.cache("main").view()).unwrap();
     for field in ["public_key", "old_public_keys", "retiring_keys"] {
         assert_eq!(after[field], before[field], "{field}");

@@ -7,13 +7,13 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::tests::lifetimes::{main_cache, pair};
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::until;
 
 const FOLLOWER: &str = "follower of the logs";
 
 /// Puts a folder where the next version of a file is written.
-fn block(file: &Path) -> PathBuf {
+fn block_writes(file: &Path) -> PathBuf {
     let folder = PathBuf::from(format!("{}.tmp", file.display()));
     fs::create_dir_all(folder.join("inside")).unwrap();
     folder
@@ -23,7 +23,7 @@ fn block(file: &Path) -> PathBuf {
 async fn a_setting_counts_at_once_and_is_saved_when_that_is_possible() {
     let (admin, member, _) = pair().await;
     let file = member.services.local.data.cache_settings(&main_cache());
-    let folder = block(&file);
+    let folder = block_writes(&file);
     let patch = json!({ "priority": 7 });
     admin
         .node
@@ -45,7 +45,7 @@ async fn a_setting_counts_at_once_and_is_saved_when_that_is_possible() {
 async fn a_new_key_is_installed_when_that_is_possible() {
     let (admin, member, _) = pair().await;
     let file = member.services.local.data.cache_key(&main_cache());
-    let folder = block(&file);
+    let folder = block_writes(&file);
     admin.post("/caches/main/key/rotate", json!({})).await;
     until("the fault is reported", || member.is_failing(FOLLOWER)).await;
 
@@ -61,8 +61,8 @@ async fn a_new_key_is_installed_when_that_is_possible() {
 /// A reader can get the new signature from a signer before it is in the logs.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_record_does_not_take_the_newest_signature_from_a_copy() {
-    let admin = Member::start().await;
-    let reader = Member::start().await;
+    let admin = TestMember::start().await;
+    let reader = TestMember::start().await;
     admin.admit(&reader, "*", &[]).await;
     let (hash, _) = admin.publish("main", 1, b"signed".to_vec()).await;
     reader.until_known(admin.cache_id("main"), &hash).await;
@@ -78,7 +78,7 @@ async fn an_older_record_does_not_take_the_newest_signature_from_a_copy() {
 
     let cache = reader.cache("main");
     reader
-        .work(move |services| services.local.publisher.follow(&cache, &older).unwrap())
+        .run_blocking(move |services| services.local.publisher.follow(&cache, &older).unwrap())
         .await;
     assert_eq!(stored().signatures.len(), 2);
 }

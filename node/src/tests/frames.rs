@@ -8,19 +8,19 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::caches::samples::nar_of_file;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_of_one_cache_cannot_plant_a_frame_that_another_serves() {
-    let founder = Member::start().await;
+    let founder = TestMember::start().await;
     assert!(!copies_odd_frame(&founder, "main").await);
-    founder.make("later", &[]).await;
+    founder.create_public_cache("later", &[]).await;
     check_serves_own_frame(&founder, "later").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_member_can_plant_a_frame_beside_a_local_cache() {
-    let founder = Member::start().await;
+    let founder = TestMember::start().await;
     founder.post("/cluster/init", json!({})).await;
     let local = json!({ "name": "local", "settings": { "shared": false } });
     founder.post("/caches", local).await;
@@ -30,12 +30,12 @@ async fn no_member_can_plant_a_frame_beside_a_local_cache() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_frames_of_a_writer_of_all_caches_are_not_compressed_again() {
-    assert!(copies_odd_frame(&Member::start().await, "*").await);
+    assert!(copies_odd_frame(&TestMember::start().await, "*").await);
 }
 
 /// Whether `founder` stores the path that a new member with this right pushes to `main`.
-async fn copies_odd_frame(founder: &Member, write: &str) -> bool {
-    let writer = Member::start().await;
+async fn copies_odd_frame(founder: &TestMember, write: &str) -> bool {
+    let writer = TestMember::start().await;
     founder.admit(&writer, "*", &[write]).await;
     let id = founder.cache_id("main");
     writer.until_signer(id).await;
@@ -49,7 +49,11 @@ async fn copies_odd_frame(founder: &Member, write: &str) -> bool {
 }
 
 /// Stores a file as one uncompressed chunk, under a hash that is not checked.
-pub(super) async fn store_odd_frame(member: &Member, contents: &[u8], hash: NarHash) -> FileHash {
+pub(super) async fn store_odd_frame(
+    member: &TestMember,
+    contents: &[u8],
+    hash: NarHash,
+) -> FileHash {
     let nar = nar_of_file(contents);
     let frame = Bytes::from(FrameEncoder::uncompressed().encode(&nar).unwrap());
     let entry = ManifestEntry {
@@ -62,7 +66,7 @@ pub(super) async fn store_odd_frame(member: &Member, contents: &[u8], hash: NarH
     let mut parser = NarParser::new(NarLimits::default());
     parser.push(&nar).unwrap();
     let listing = parser.finish().unwrap();
-    let imported = member.work(move |services| {
+    let imported = member.run_blocking(move |services| {
         let store = &services.local.store;
         store.import_verified::<ImportError>(&store.lease(), (&manifest, &listing), &mut |_| {
             Ok(frame.clone())
@@ -71,7 +75,7 @@ pub(super) async fn store_odd_frame(member: &Member, contents: &[u8], hash: NarH
     imported.await.unwrap().file_hash
 }
 
-async fn check_serves_own_frame(member: &Member, cache: &str) {
+async fn check_serves_own_frame(member: &TestMember, cache: &str) {
     let frame = FrameEncoder::new().encode(&nar_of_file(CONTENTS)).unwrap();
     let (_, announced) = member.publish(cache, 2, CONTENTS.to_vec()).await;
     assert_eq!(announced.file.0, FileHash::of(&frame));

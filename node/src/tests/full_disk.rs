@@ -5,10 +5,10 @@ use serde_json::json;
 
 use crate::cluster::network::path_version::PathVersion;
 use crate::tests::lifetimes::pair;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
-fn has_unwritten(member: &Member) -> bool {
+fn has_unwritten(member: &TestMember) -> bool {
     member.cluster().view.replica().log().has_unwritten()
 }
 
@@ -35,7 +35,7 @@ async fn a_quarantine_arrives_and_is_written_later() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_arrives() {
     let (admin, member, _) = pair().await;
-    let thief = Member::start().await;
+    let thief = TestMember::start().await;
     admin.admit(&thief, "*", &["*"]).await;
     let is_connected = || member.cluster().context.is_connected(&thief.id());
     until("all are connected", is_connected).await;
@@ -90,7 +90,8 @@ async fn no_promise_relies_on_a_record_that_is_only_in_memory() {
     let promise = async || {
         let cache = member.shared(&id).unwrap();
         let cluster = member.cluster();
-        let promised = member.work(move |_| cluster.owners.promises.promise(&cache, &[build]));
+        let promised =
+            member.run_blocking(move |_| cluster.owners.promises.promise(&cache, &[build]));
         promised.await.unwrap().0
     };
     assert_eq!(promise().await, []);

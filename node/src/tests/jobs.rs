@@ -14,20 +14,20 @@ use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::copies::pulled::evict_pulled;
 use crate::metrics::Origin;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 /// A member with one path in `main`, and the node of a job that knows of it.
-struct Site {
-    office: Member,
-    job: Member,
+struct CiJobFixture {
+    office: TestMember,
+    job: TestMember,
     hash: StorePathHash,
-    wanted: AnnouncedNar,
+    announced: AnnouncedNar,
 }
 
-impl Site {
-    async fn new() -> Site {
-        let office = Member::start().await;
+impl CiJobFixture {
+    async fn new() -> CiJobFixture {
+        let office = TestMember::start().await;
         office.post("/cluster/init", json!({})).await;
         office
             .post(
@@ -35,31 +35,31 @@ impl Site {
                 json!({ "name": "pr", "settings": { "public": true } }),
             )
             .await;
-        let (hash, wanted) = office.publish("main", 1, noise("tool", 1 << 20)).await;
+        let (hash, announced) = office.publish("main", 1, noise("tool", 1 << 20)).await;
         let terms = json!({
             "role": "member", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
         });
         let invite = office.post("/cluster/invites", terms).await;
-        let job = Member::start().await;
+        let job = TestMember::start().await;
         let join = json!({ "ticket": invite["ticket"], "temporary": true });
         job.post("/cluster/join", join).await;
-        job.until_known(wanted.cache, &hash).await;
+        job.until_known(announced.cache, &hash).await;
         until("the holder and the job know each other", || {
-            !job.cluster().finder.holders(&wanted.nar).is_empty()
+            !job.cluster().finder.holders(&announced.nar).is_empty()
                 && office.cluster().view.is_temporary(job.id())
         })
         .await;
-        Site {
+        CiJobFixture {
             office,
             job,
             hash,
-            wanted,
+            announced,
         }
     }
 }
 
 /// Whether a push to this node would send the path.
-async fn is_missing(node: &Member, hash: StorePathHash, nar_hash: NarHash) -> bool {
+async fn is_missing(node: &TestMember, hash: StorePathHash, nar_hash: NarHash) -> bool {
     let plan = json!({ "cache": "main", "paths": [{ "hash": hash, "nar_hash": nar_hash }] });
     let reply: PushPlanReply = serde_json::from_value(node.post("/push", plan).await).unwrap();
     reply.missing == [hash]
@@ -67,11 +67,11 @@ async fn is_missing(node: &Member, hash: StorePathHash, nar_hash: NarHash) -> bo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_keeps_no_copy_of_what_it_serves() {
-    let site = Site::new().await;
-    let response = site.job.get_nar("main", &site.wanted).await;
+    let site = CiJobFixture::new().await;
+    let response = site.job.get_nar("main", &site.announced).await;
     let body = response.into_body().collect().await;
     let body = body.map_err(|error| error.to_string()).unwrap().to_bytes();
-    assert_eq!(body.len() as u64, site.wanted.file.1);
+    assert_eq!(body.len() as u64, site.announced.file.1);
 
     let services = &site.job.services;
     services.store_downloads().await;
@@ -80,15 +80,15 @@ async fn a_job_keeps_no_copy_of_what_it_serves() {
         downloads.stats(Origin::Peer).running == 0
     })
     .await;
-    assert_eq!(services.local.store.nar(&site.wanted.nar).unwrap(), None);
+    assert_eq!(services.local.store.nar(&site.announced.nar).unwrap(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_stores_a_nar_on_request_although_a_client_began_its_download() {
-    let site = Site::new().await;
+    let site = CiJobFixture::new().await;
     let cluster = site.job.cluster();
     let paths = cluster.paths();
-    let record = Arc::new(cluster.view.path(site.wanted.cache, &site.hash).unwrap());
+    let record = Arc::new(cluster.view.path(site.announced.cache, &site.hash).unwrap());
     let nar = paths.nar_for_copy(&site.job.cache("main"), Arc::clone(&record));
     let client = paths.downloads.start_spooled(nar, Purpose::Client).unwrap();
     client.until_verified().await.unwrap();
@@ -99,47 +99,51 @@ async fn a_job_stores_a_nar_on_request_although_a_client_began_its_download() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_pushes_only_the_builds_that_it_could_not_fetch() {
-    let Site {
+    let CiJobFixture {
         office,
         job,
         hash,
-        wanted,
-    } = Site::new().await;
-    assert!(!is_missing(&job, hash, wanted.nar).await);
+        announced,
+    } = CiJobFixture::new().await;
+    assert!(!is_missing(&job, hash, announced.nar).await);
     assert!(is_missing(&job, hash, NarHash::of(b"another build")).await);
-    assert!(is_missing(&job, StorePathHash::from_bytes([2; 20]), wanted.nar).await);
+    assert!(is_missing(&job, StorePathHash::from_bytes([2; 20]), announced.nar).await);
 
     office.stop().await;
     until("the holder is gone", || {
         job.cluster().context.connected().is_empty()
     })
     .await;
-    assert!(is_missing(&job, hash, wanted.nar).await);
+    assert!(is_missing(&job, hash, announced.nar).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_pushes_a_path_that_a_laptop_has_and_the_server_lacks() {
-    let site = Site::new().await;
-    let (large, wanted) = site
+async fn a_job_pushes_a_path_that_is_on_a_laptop_but_not_on_the_server() {
+    let site = CiJobFixture::new().await;
+    let (large, announced) = site
         .office
         .publish("main", 2, noise("large", 9 << 20))
         .await;
-    let server = Member::with(&[("mesh.copies", "all"), ("store.size-cap", "8MiB")]).await;
+    let server = TestMember::with(&[("mesh.copies", "all"), ("store.size-cap", "8MiB")]).await;
     site.office.admit(&server, "*", &["main"]).await;
     let cluster = site.job.cluster();
     until("the job knows the server and the holder", || {
-        let members = cluster.owners.promises.copy_counter(wanted.cache).members;
+        let members = cluster
+            .owners
+            .promises
+            .copy_counter(announced.cache)
+            .members;
         members.servers() == [server.id()]
             && members.is_available(server.id())
-            && !cluster.finder.holders(&wanted.nar).is_empty()
+            && !cluster.finder.holders(&announced.nar).is_empty()
     })
     .await;
-    assert!(is_missing(&site.job, large, wanted.nar).await);
+    assert!(is_missing(&site.job, large, announced.nar).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_frees_a_path_of_another_cache_once_a_member_keeps_it() {
-    let Site { office, job, .. } = Site::new().await;
+    let CiJobFixture { office, job, .. } = CiJobFixture::new().await;
     let pr = office.cache_id("pr");
     job.until_signer(pr).await;
     let contents = noise("library", 5 << 20);
@@ -148,7 +152,7 @@ async fn a_job_frees_a_path_of_another_cache_once_a_member_keeps_it() {
     let (pulled, _) = job.publish("pr", 2, contents).await;
     for hash in [own, pulled] {
         assert_eq!(
-            office.final_answer(&job, pr, hash).await,
+            office.final_keep_reply(&job, pr, hash).await,
             KeepReply::Promised
         );
     }
@@ -160,12 +164,12 @@ async fn a_job_frees_a_path_of_another_cache_once_a_member_keeps_it() {
 /// Regression test: the job collected once a second until its end.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pinned_path_of_another_cache_is_no_garbage_of_a_job() {
-    let Site { office, job, .. } = Site::new().await;
+    let CiJobFixture { office, job, .. } = CiJobFixture::new().await;
     let pr = office.cache_id("pr");
     job.until_signer(pr).await;
     let (hash, _) = job.publish("pr", 2, noise("library", 1000)).await;
     assert_eq!(
-        office.final_answer(&job, pr, hash).await,
+        office.final_keep_reply(&job, pr, hash).await,
         KeepReply::Promised
     );
     let pin = json!({ "path": job.row("pr", &hash).unwrap().info.path });
@@ -190,27 +194,27 @@ async fn a_pinned_path_of_another_cache_is_no_garbage_of_a_job() {
 /// Regression test: a laptop closed during the server's copy. A job built the path too, and was refused.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_takes_a_path_from_a_job_just_after_another_holder_has_failed() {
-    let Site { office, job, .. } = Site::new().await;
+    let CiJobFixture { office, job, .. } = CiJobFixture::new().await;
     let main = office.cache_id("main");
-    let laptop = Member::start().await;
+    let laptop = TestMember::start().await;
     office.admit(&laptop, "*", &["main"]).await;
     laptop.until_signer(main).await;
-    let (hash, wanted) = laptop.publish("main", 2, noise("app", 1000)).await;
+    let (hash, announced) = laptop.publish("main", 2, noise("app", 1000)).await;
     office.until_known(main, &hash).await;
     laptop.stop().await;
     assert_eq!(
-        office.final_answer(&job, main, hash).await,
+        office.final_keep_reply(&job, main, hash).await,
         KeepReply::Declined
     );
 
     job.until_signer(main).await;
     job.publish("main", 2, noise("app", 1000)).await;
     until("the job is a holder", || {
-        office.cluster().finder.holders(&wanted.nar) == [job.id()]
+        office.cluster().finder.holders(&announced.nar) == [job.id()]
     })
     .await;
     assert_eq!(
-        office.final_answer(&job, main, hash).await,
+        office.final_keep_reply(&job, main, hash).await,
         KeepReply::Promised
     );
 }

@@ -15,7 +15,7 @@ use crate::caches::SharedCache;
 use crate::cluster::paths::retention::RetentionReason;
 use crate::jobs::gc::retention::{ExpireOptions, expire};
 use crate::service::caches::manage::patch_cache;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 const HOUR: u64 = 60 * 60;
@@ -25,9 +25,9 @@ pub(super) fn main_cache() -> CacheName {
 }
 
 /// Two members that may write the cache `main`.
-pub(super) async fn pair() -> (Member, Member, CacheId) {
-    let one = Member::start().await;
-    let two = Member::start().await;
+pub(super) async fn pair() -> (TestMember, TestMember, CacheId) {
+    let one = TestMember::start().await;
+    let two = TestMember::start().await;
     one.post("/cluster/init", json!({})).await;
     one.admit(&two, "*", &["*"]).await;
     let id = one.cache_id("main");
@@ -35,9 +35,9 @@ pub(super) async fn pair() -> (Member, Member, CacheId) {
     (one, two, id)
 }
 
-impl Member {
+impl TestMember {
     async fn set_period(&self, seconds: u64) {
-        self.work(move |services| {
+        self.run_blocking(move |services| {
             let patch = CachePatch {
                 retention_period: Some(RetentionPeriod::Period(seconds)),
                 ..CachePatch::default()
@@ -48,15 +48,15 @@ impl Member {
     }
 
     /// The reasons why expiry is suspended on this node, if any.
-    async fn held_back(&self) -> Vec<String> {
+    async fn expiry_suspensions(&self) -> Vec<String> {
         let order = ExpireOptions {
             dry_run: true,
             by_turn: false,
         };
         let expired =
-            self.work(move |services| expire(&services.jobs, order, Some(Duration::ZERO)));
-        let held_back = expired.await.unwrap().blocked.into_iter();
-        held_back.map(|held| held.why).collect()
+            self.run_blocking(move |services| expire(&services.jobs, order, Some(Duration::ZERO)));
+        let suspensions = expired.await.unwrap().blocked.into_iter();
+        suspensions.map(|suspension| suspension.why).collect()
     }
 }
 
@@ -69,7 +69,7 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
     until("the other path is announced", || is_announced(hash)).await;
     let row = two.row("main", &hash).unwrap();
     let [pinned, unpinned] = [8, 9].map(|byte| StorePathHash::from_bytes([byte; 20]));
-    two.work(move |services| {
+    two.run_blocking(move |services| {
         for hash in [pinned, unpinned] {
             let mut row = row.clone();
             row.info.path = StorePath::new(hash, "file").unwrap();
@@ -113,10 +113,10 @@ async fn references_are_kept_until_the_setting_is_disabled() {
             keep_references: Some(keep_references),
             ..CachePatch::default()
         };
-        let set = async |member: &Member| {
+        let set = async |member: &TestMember| {
             let patch = patch.clone();
-            let set =
-                member.work(move |services| patch_cache(services, &main_cache(), &patch).is_ok());
+            let set = member
+                .run_blocking(move |services| patch_cache(services, &main_cache(), &patch).is_ok());
             set.await
         };
         assert!(!set(&two).await, "the other made the cache");
@@ -128,7 +128,7 @@ async fn references_are_kept_until_the_setting_is_disabled() {
                 && settings.retention_period == Some(100 * HOUR)
         })
         .await;
-        let is_needed = two.work(move |services| {
+        let is_needed = two.run_blocking(move |services| {
             let retention = &services.cluster.get().unwrap().owners.retention;
             retention.invalidate_path_sets();
             let cache = services.local.caches.find_shared(&id).unwrap();
@@ -162,7 +162,7 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     let cluster = two.cluster();
     let cache = two.cache("main");
     two.store_copy("main", 1, contents).await;
-    two.work(move |services| {
+    two.run_blocking(move |services| {
         // Evict the copy before the read is announced.
         cluster.owners.retention.note_use(&cache.name, &hash);
         services.local.store.remove(&cache.name, &[hash]).unwrap();
@@ -188,13 +188,13 @@ async fn a_read_of_an_evicted_copy_is_announced() {
 async fn nothing_expires_by_a_period_that_is_new() {
     let (one, two, id) = pair().await;
     one.set_period(100 * HOUR).await;
-    let seen = |member: &Member| {
+    let seen = |member: &TestMember| {
         let cache = member.shared(&id).unwrap();
         cache.settings.period_seen.map(|seen| seen.seconds)
     };
     for member in [&one, &two] {
         until("the period is met", || seen(member) == Some(100 * HOUR)).await;
-        let why = member.held_back().await;
+        let why = member.expiry_suspensions().await;
         assert!(why.len() == 1 && why[0].contains("is new"), "{why:?}");
     }
     let caches = &one.services.local.caches;
@@ -203,7 +203,7 @@ async fn nothing_expires_by_a_period_that_is_new() {
     see(1, 5);
     assert_eq!(see(100 * HOUR, 10), 10);
     assert_eq!(see(100 * HOUR, 20), 10, "it was known");
-    assert_eq!(one.held_back().await, [""; 0]);
+    assert_eq!(one.expiry_suspensions().await, [""; 0]);
     // A first-seen time from a clock that ran ahead must not persist.
     assert_eq!(see(100 * HOUR, 9), 9);
 }
@@ -219,7 +219,8 @@ async fn the_longest_period_there_is_keeps_everything() {
     .await;
     one.set_period(u64::MAX).await;
     let order = ExpireOptions::default();
-    let expired = one.work(move |services| expire(&services.jobs, order, Some(Duration::ZERO)));
+    let expired =
+        one.run_blocking(move |services| expire(&services.jobs, order, Some(Duration::ZERO)));
     assert_eq!(expired.await.unwrap().paths, []);
     assert!(one.is_here("main", &hash));
 }

@@ -12,8 +12,8 @@ use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::{LookUpPaths, PeerRequest};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
-use crate::tests::bucket::{Keeper, fetch};
-use crate::tests::member::Member;
+use crate::tests::bucket::{TestKeeper, fetch};
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, numbered_hash, until};
 
 pub(super) fn references(count: u32) -> BTreeSet<StorePath> {
@@ -22,7 +22,7 @@ pub(super) fn references(count: u32) -> BTreeSet<StorePath> {
     (0..count).map(reference).collect()
 }
 
-impl Member {
+impl TestMember {
     /// Publishes a path with `count` references.
     pub(super) async fn publish_referring(
         &self,
@@ -44,8 +44,8 @@ impl Member {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_path_is_replicated_and_removed_everywhere() {
     for (name, count) in [("main", 1_000), ("main", 15_000), ("vault", 1_500)] {
-        let one = Member::with(&[("mesh.replicas", "2")]).await;
-        let two = Member::start().await;
+        let one = TestMember::with(&[("mesh.replicas", "2")]).await;
+        let two = TestMember::start().await;
         one.admit(&two, "*", &["*"]).await;
         let create = json!({ "name": "vault", "settings": { "public": false } });
         one.post("/caches", create).await;
@@ -63,16 +63,18 @@ async fn a_long_path_is_replicated_and_removed_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_answers_a_query_for_a_long_path() {
-    let one = Member::start().await;
-    let two = Member::start().await;
+async fn a_holder_replies_to_a_query_for_a_long_path() {
+    let one = TestMember::start().await;
+    let two = TestMember::start().await;
     one.admit(&two, "*", &[]).await;
-    let (hash, wanted) = one.publish_referring("main", 15_000).await;
-    one.until_known(wanted.cache, &hash).await;
+    let (hash, announced) = one.publish_referring("main", 15_000).await;
+    one.until_known(announced.cache, &hash).await;
     // Only the first fits into the reply.
-    let cache = wanted.cache;
+    let cache = announced.cache;
     let hashes = vec![hash; 3];
-    let reply = two.ask(&one, PeerQuery::Paths { cache, hashes }).await;
+    let reply = two
+        .send_query(&one, PeerQuery::Paths { cache, hashes })
+        .await;
     let records = PeerReply::decode(&reply)
         .and_then(LookUpPaths::response)
         .unwrap();
@@ -82,11 +84,11 @@ async fn a_holder_answers_a_query_for_a_long_path() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_path_is_restored_from_the_bucket() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (hash, wanted) = keeper.member.publish_referring("main", 1_500).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
+    let (hash, announced) = keeper.member.publish_referring("main", 1_500).await;
     keeper.until_durable_in("main", hash).await;
-    let (rebuilt, _) = keeper.lose().rebuild().await;
-    let record = rebuilt.member.cluster().view.path(wanted.cache, &hash);
+    let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
+    let record = rebuilt.member.cluster().view.path(announced.cache, &hash);
     assert!(record.unwrap().info.references == references(1_500));
-    fetch(&rebuilt.member, &wanted).await.unwrap();
+    fetch(&rebuilt.member, &announced).await.unwrap();
 }

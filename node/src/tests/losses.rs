@@ -5,12 +5,12 @@ use serde_json::json;
 
 use crate::jobs::copies::lost::{count_lost, lost_paths};
 use crate::tests::lifetimes::pair;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
-async fn count(member: &Member) -> u64 {
+async fn count(member: &TestMember) -> u64 {
     let cluster = member.cluster();
-    let counted = member.work(move |_| {
+    let counted = member.run_blocking(move |_| {
         count_lost(&cluster.owners.promises);
         lost_paths(&cluster.owners.promises).count
     });
@@ -39,10 +39,10 @@ async fn a_path_is_lost_when_its_only_holder_is_revoked_and_not_while_that_is_of
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_that_was_just_delivered_is_no_miss_when_its_holder_has_gone() {
     let (holder, member, id) = pair().await;
-    let (hash, wanted) = holder.publish("main", 1, noise("read", 3_000_000)).await;
+    let (hash, announced) = holder.publish("main", 1, noise("read", 3_000_000)).await;
     member.until_known(id, &hash).await;
     assert_eq!(member.get_narinfo(hash).await.status(), 200);
-    let body = member.get_nar("main", &wanted).await.into_body();
+    let body = member.get_nar("main", &announced).await.into_body();
     body.collect().await.unwrap();
     drop(holder);
     until("the holder is gone", || {

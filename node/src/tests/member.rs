@@ -33,44 +33,44 @@ use crate::service::cluster::Cluster;
 use crate::source::chunks::holders::HolderLookup;
 use crate::sys::clock::unix_now;
 use crate::testing::InProcessNode;
-use crate::tests::world::{Fetcher, available, import, path_info, until};
+use crate::tests::world::{TestFetcher, import, path_info, until, wait_for_sources};
 
-pub(super) struct Member {
+pub(super) struct TestMember {
     pub(super) services: Arc<Services>,
     pub(super) node: InProcessNode,
 }
 
-impl Member {
-    pub(super) async fn start() -> Member {
-        Member::with(&[]).await
+impl TestMember {
+    pub(super) async fn start() -> TestMember {
+        TestMember::with(&[]).await
     }
 
     /// Starts a member with extra settings.
-    pub(super) async fn with(flags: &[(&'static str, &str)]) -> Member {
-        Member::of(InProcessNode::start(CONFIG, flags).await)
+    pub(super) async fn with(flags: &[(&'static str, &str)]) -> TestMember {
+        TestMember::from_node(InProcessNode::start(CONFIG, flags).await)
     }
 
     /// The same node after a restart.
-    pub(super) async fn restart(self) -> Member {
-        Member::boot(self.stop().await).await
+    pub(super) async fn restart(self) -> TestMember {
+        TestMember::boot(self.stop().await).await
     }
 
     pub(super) async fn stop(self) -> InProcessNode {
-        let Member { services, mut node } = self;
+        let TestMember { services, mut node } = self;
         // They hold the store.
         drop(services);
         node.stop().await;
         node
     }
 
-    pub(super) async fn boot(mut node: InProcessNode) -> Member {
+    pub(super) async fn boot(mut node: InProcessNode) -> TestMember {
         node.boot().await;
-        Member::of(node)
+        TestMember::from_node(node)
     }
 
-    fn of(node: InProcessNode) -> Member {
+    fn from_node(node: InProcessNode) -> TestMember {
         let services = Arc::clone(node.running().services());
-        Member { services, node }
+        TestMember { services, node }
     }
 
     /// Posts to the admin API and expects success.
@@ -91,7 +91,7 @@ impl Member {
     }
 
     /// Lets `other` join, and waits for its first log record: until then, its queries are refused.
-    pub(super) async fn admit(&self, other: &Member, read: &str, write: &[&str]) {
+    pub(super) async fn admit(&self, other: &TestMember, read: &str, write: &[&str]) {
         let terms = json!({
             "role": "member", "read": [read], "write": write, "expires_seconds": 600, "uses": 1,
         });
@@ -142,7 +142,7 @@ impl Member {
     }
 
     /// Runs `work` on a blocking thread.
-    pub(super) async fn work<T: Send + 'static>(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Services) -> T + Send + 'static,
     ) -> T {
@@ -163,9 +163,9 @@ impl Member {
     }
 
     /// Asks this member to keep a path, until it has decided.
-    pub(super) async fn final_answer(
+    pub(super) async fn final_keep_reply(
         &self,
-        asker: &Member,
+        requester: &TestMember,
         cache: CacheId,
         hash: StorePathHash,
     ) -> KeepReply {
@@ -179,25 +179,25 @@ impl Member {
             is_handover: false,
             frontiers: Vec::new(),
         };
-        let asking = async {
+        let polling = async {
             loop {
                 match cluster
                     .promiser
-                    .handle_request(asker.id(), request.clone())
+                    .handle_request(requester.id(), request.clone())
                     .await[0]
                 {
                     KeepReply::Working => sleep(Duration::from_millis(20)).await,
-                    answer => return answer,
+                    reply => return reply,
                 }
             }
         };
-        let answer = timeout(Duration::from_secs(60), asking).await;
-        answer.expect("the member decides")
+        let reply = timeout(Duration::from_secs(60), polling).await;
+        reply.expect("the member decides")
     }
 
     pub(super) async fn append(&self, records: Vec<Record>) {
         let cluster = self.cluster();
-        self.work(move |_| cluster.owners.writer.append(records).detach())
+        self.run_blocking(move |_| cluster.owners.writer.append(records).detach())
             .await;
     }
 
@@ -208,13 +208,13 @@ impl Member {
         narinfo::get(&server, self.cache("main"), hash, &head).await
     }
 
-    pub(super) async fn get_nar(&self, cache: &str, wanted: &AnnouncedNar) -> Response<Body> {
+    pub(super) async fn get_nar(&self, cache: &str, announced: &AnnouncedNar) -> Response<Body> {
         let server = HttpServer::new(&self.services);
         let head = Request::new(()).into_parts().0;
-        let file = NarFile::canonical(&wanted.nar);
+        let file = NarFile::canonical(&announced.nar);
         let path = None;
-        let wanted = nar::NarTarget { file, path };
-        nar::get(&server, self.cache(cache), wanted, &head).await
+        let target = nar::NarTarget { file, path };
+        nar::get(&server, self.cache(cache), target, &head).await
     }
 
     /// Stores a known path as if fetched from a peer, without announcing it.
@@ -272,51 +272,55 @@ impl Member {
     ) -> (StorePathHash, AnnouncedNar) {
         let cache = self.cache(cache);
         let hash = StorePathHash::from_bytes([number; 20]);
-        let published = self.work(move |services| {
+        let published = self.run_blocking(move |services| {
             let lease = services.local.store.lease();
-            let mut wanted = import(&services.local.store, &lease, &contents);
-            wanted.cache = cache.settings.shared_as.unwrap_or(wanted.cache);
-            let info = path_info(hash, wanted.nar, wanted.nar_size);
+            let mut announced = import(&services.local.store, &lease, &contents);
+            announced.cache = cache.settings.shared_as.unwrap_or(announced.cache);
+            let info = path_info(hash, announced.nar, announced.nar_size);
             publish(services, &cache, info);
-            wanted
+            announced
         });
         (hash, published.await)
     }
 
-    pub(super) async fn ask(&self, other: &Member, query: PeerQuery) -> Bytes {
-        self.try_ask(other, &query).await.unwrap()
+    pub(super) async fn send_query(&self, other: &TestMember, query: PeerQuery) -> Bytes {
+        self.try_send_query(other, &query).await.unwrap()
     }
 
     /// The bytes of the reply to any query, also one that no honest member sends.
-    pub(super) async fn try_ask(&self, other: &Member, query: &PeerQuery) -> Option<Bytes> {
+    pub(super) async fn try_send_query(
+        &self,
+        other: &TestMember,
+        query: &PeerQuery,
+    ) -> Option<Bytes> {
         let network = &self.cluster().context.network;
         let reply = network.request(other.id(), SlotPolicy::Any, query.encode());
         reply.await.ok()
     }
 
     /// Whether `other` withholds a NAR. A refusal is silent, so this waits only briefly.
-    pub(super) async fn is_refused(&self, other: &Member, wanted: &AnnouncedNar) -> bool {
+    pub(super) async fn is_refused(&self, other: &TestMember, announced: &AnnouncedNar) -> bool {
         let shortly = Instant::now() + Duration::from_millis(500);
-        !self.can_fetch(other, wanted, shortly).await
+        !self.can_fetch(other, announced, shortly).await
     }
 
     /// Tries to fetch a NAR directly from `other`, given all its metadata.
     pub(super) async fn can_fetch(
         &self,
-        other: &Member,
-        wanted: &AnnouncedNar,
+        other: &TestMember,
+        announced: &AnnouncedNar,
         deadline: Instant,
     ) -> bool {
         let cluster = self.cluster();
-        let before = cluster.exchange.traffic().all().received;
+        let before = cluster.exchange.traffic().total().received;
         let local = &self.services.local;
-        let holders = Arc::new(Only(other.cluster().context.me));
+        let holders = Arc::new(SingleHolder(other.cluster().context.me));
         let (fetcher, _progress) =
-            Fetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
-        let handle = fetcher.download(wanted, Purpose::Client);
-        let fetched =
-            available(&handle, deadline).await.is_ok() && handle.until_stored().await.is_ok();
-        let received = cluster.exchange.traffic().all().received - before;
+            TestFetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
+        let handle = fetcher.download(announced, Purpose::Client);
+        let fetched = wait_for_sources(&handle, deadline).await.is_ok()
+            && handle.until_stored().await.is_ok();
+        let received = cluster.exchange.traffic().total().received - before;
         assert_eq!(received > 0, fetched, "{received} bytes");
         assert_eq!(handle.chunk_map().is_some(), fetched);
         fetcher.downloads.shutdown().await;
@@ -325,9 +329,9 @@ impl Member {
 }
 
 /// Lists one node as the source of every NAR.
-struct Only(NodeId);
+struct SingleHolder(NodeId);
 
-impl HolderLookup for Only {
+impl HolderLookup for SingleHolder {
     fn holders_of(&self, _: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         vec![(self.0, Tier::Lan)]
     }
@@ -342,16 +346,16 @@ impl HolderLookup for Only {
 }
 
 /// A founder with a private cache, a reader, and an outsider without access.
-pub(super) async fn parted() -> ([Member; 3], CacheId) {
-    parted_from(&[]).await
+pub(super) async fn founder_reader_outsider() -> ([TestMember; 3], CacheId) {
+    with_writing_outsider(&[]).await
 }
 
 /// Like `parted`, but the outsider may write the named caches.
-pub(super) async fn parted_from(write: &[&str]) -> ([Member; 3], CacheId) {
+pub(super) async fn with_writing_outsider(write: &[&str]) -> ([TestMember; 3], CacheId) {
     let [founder, reader, outsider] = [
-        Member::start().await,
-        Member::start().await,
-        Member::start().await,
+        TestMember::start().await,
+        TestMember::start().await,
+        TestMember::start().await,
     ];
     founder.post("/cluster/init", json!({})).await;
     founder.admit(&reader, "*", &[]).await;

@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use crate::api::{CachePatch, JoinReply};
 use crate::caches::CacheRegistry;
 use crate::data_dir::DataDir;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
-impl Member {
+impl TestMember {
     /// Admits a node with full read and write access.
-    async fn let_in(&self, other: &Member) -> JoinReply {
+    async fn let_in(&self, other: &TestMember) -> JoinReply {
         let terms = json!({
             "role": "member", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
         });
@@ -66,14 +66,14 @@ impl Member {
 }
 
 /// The derived name of a cache.
-fn apart(name: &str, id: CacheId) -> String {
+fn derived_name(name: &str, id: CacheId) -> String {
     format!("{name}-{}", &id.to_string()[..8])
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() {
-    let one = Member::start().await;
-    let two = Member::start().await;
+    let one = TestMember::start().await;
+    let two = TestMember::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
     let local = [("foo", true), ("bar", false)];
@@ -85,7 +85,7 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
     for (name, public) in [("foo", true), ("bar", false)] {
         one.create(name, json!({ "public": public })).await;
         let id = one.cache_id(name);
-        let here = apart(name, one.cache_id(name));
+        let here = derived_name(name, one.cache_id(name));
         until("it is there", || {
             two.services.local.caches.find(&here).is_some()
         })
@@ -112,14 +112,14 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
     let on_disk = CacheRegistry::load(DataDir::new(two.services.local.data.root())).unwrap();
     for (name, _) in local {
         let cache = on_disk.find_shared(&one.cache_id(name)).unwrap();
-        assert_eq!(cache.name.as_str(), apart(name, one.cache_id(name)));
+        assert_eq!(cache.name.as_str(), derived_name(name, one.cache_id(name)));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn join_lists_all_readable_caches() {
-    let one = Member::start().await;
-    let two = Member::start().await;
+    let one = TestMember::start().await;
+    let two = TestMember::start().await;
     one.post("/cluster/init", json!({})).await;
     for (name, public) in [("a", true), ("b", true), ("vault", false)] {
         one.create(name, json!({ "public": public })).await;
@@ -133,8 +133,8 @@ async fn join_lists_all_readable_caches() {
 /// Caches keep their names and contents across repeated rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejoining_node_keeps_its_caches() {
-    let one = Member::start().await;
-    let two = Member::start().await;
+    let one = TestMember::start().await;
+    let two = TestMember::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
     two.create("own", json!({})).await;
@@ -209,8 +209,8 @@ async fn a_rejoining_node_keeps_its_caches() {
 /// Pushes to a cache that its owner made private in the meantime are not announced.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cache_made_private_before_rejoining_stays_local() {
-    let one = Member::start().await;
-    let two = Member::start().await;
+    let one = TestMember::start().await;
+    let two = TestMember::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
     two.create("own", json!({})).await;

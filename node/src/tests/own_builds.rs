@@ -18,42 +18,42 @@ use crate::service::Services;
 use crate::service::push::own_builds;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
-fn line(member: &Member) -> Option<UnreplicatedBuilds> {
+fn own_builds_status(member: &TestMember) -> Option<UnreplicatedBuilds> {
     own_builds::find_all(&member.services, &BTreeMap::new()).map(|findings| findings.builds)
 }
 
-async fn until_reason(member: &Member, reason: OnlyHereReason) -> UnreplicatedBuilds {
+async fn until_reason(member: &TestMember, reason: OnlyHereReason) -> UnreplicatedBuilds {
     until("the reason", || {
-        line(member).is_some_and(|builds| builds.count(&[reason]) > 0)
+        own_builds_status(member).is_some_and(|builds| builds.count(&[reason]) > 0)
     })
     .await;
-    line(member).unwrap()
+    own_builds_status(member).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_paths_are_estimated_until_each_is_with_the_team() {
-    let laptop = Member::with(&[("mesh.replicas", "2")]).await;
-    let server = Member::with(&[("mesh.replicas", "2")]).await;
+    let laptop = TestMember::with(&[("mesh.replicas", "2")]).await;
+    let server = TestMember::with(&[("mesh.replicas", "2")]).await;
     laptop.admit(&server, "*", &[]).await;
-    assert_eq!(line(&laptop), None, "it has pushed nothing");
+    assert_eq!(own_builds_status(&laptop), None, "it has pushed nothing");
     let server = server.stop().await;
     for number in 0..100 {
         laptop
             .publish("main", number, noise(&number.to_string(), 1000))
             .await;
-        assert!(line(&laptop).unwrap().only_here_paths > 0);
+        assert!(own_builds_status(&laptop).unwrap().only_here_paths > 0);
     }
     let builds = until_reason(&laptop, OnlyHereReason::NobodyOn).await;
     assert!(builds.is_estimate);
     assert_eq!(builds.only_here_paths, 100);
     assert!((100_000..120_000).contains(&builds.only_here_bytes));
 
-    let server = Member::boot(server).await;
+    let server = TestMember::boot(server).await;
     until("all to be with the team", || {
-        line(&laptop) == Some(UnreplicatedBuilds::default())
+        own_builds_status(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
     let totals = server
@@ -62,30 +62,34 @@ async fn many_paths_are_estimated_until_each_is_with_the_team() {
         .store
         .totals(&server.cache("main").name);
     assert_eq!(totals.unwrap().paths, 100);
-    assert_eq!(line(&server), None, "its copies are no builds of its own");
+    assert_eq!(
+        own_builds_status(&server),
+        None,
+        "its copies are no builds of its own"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_wants_no_copies_has_no_line_and_refuses_to_wait() {
-    let laptop = Member::with(&[("mesh.replicas", "1")]).await;
+    let laptop = TestMember::with(&[("mesh.replicas", "1")]).await;
     let refusal = async || {
         let query = json!({ "cache": "main", "paths": [] });
         laptop.try_post("/push/copies", query).await.unwrap_err()
     };
     laptop.publish("main", 1, noise("one", 1000)).await;
     assert!(refusal().await.contains("in no cluster"));
-    let other = Member::with(&[("mesh.replicas", "1")]).await;
+    let other = TestMember::with(&[("mesh.replicas", "1")]).await;
     laptop.admit(&other, "*", &[]).await;
     assert!(refusal().await.contains("no other member takes"));
-    assert_eq!(line(&laptop), None);
+    assert_eq!(own_builds_status(&laptop), None);
 }
 
 /// A laptop that has admitted a colleague and the server "nas", which gets these settings.
-async fn office(settings: &[(&'static str, &str)]) -> [Member; 3] {
-    let laptop = Member::with(&[TWO_COPIES]).await;
-    let colleague = Member::with(&[TWO_COPIES]).await;
+async fn office(settings: &[(&'static str, &str)]) -> [TestMember; 3] {
+    let laptop = TestMember::with(&[TWO_COPIES]).await;
+    let colleague = TestMember::with(&[TWO_COPIES]).await;
     let keeps_all = [TWO_COPIES, ("mesh.copies", "all"), ("mesh.name", "nas")];
-    let server = Member::with(&[&keeps_all[..], settings].concat()).await;
+    let server = TestMember::with(&[&keeps_all[..], settings].concat()).await;
     laptop.admit(&colleague, "*", &["*"]).await;
     laptop.admit(&server, "*", &[]).await;
     let cluster = laptop.cluster();
@@ -100,10 +104,10 @@ async fn office(settings: &[(&'static str, &str)]) -> [Member; 3] {
 /// Waits until a wait for `hash` is told that "nas" lacks one path, and none is only here.
 async fn until_server_is(
     state: ServerCopyState,
-    laptop: &Member,
+    laptop: &TestMember,
     hash: StorePathHash,
 ) -> UnreplicatedBuilds {
-    let wanted = UnreplicatedBuilds {
+    let expected = UnreplicatedBuilds {
         not_on_server_paths: 1,
         servers: [("nas".to_owned(), state)].into(),
         ..UnreplicatedBuilds::default()
@@ -113,7 +117,7 @@ async fn until_server_is(
         let query = json!({ "cache": "main", "paths": [hash] });
         let found: UnreplicatedBuilds =
             serde_json::from_value(laptop.post("/push/copies", query).await).unwrap();
-        if found == wanted {
+        if found == expected {
             return found;
         }
         assert!(Instant::now() < deadline, "not {state:?}: {found:?}");
@@ -133,20 +137,20 @@ async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() 
     let found = until_server_is(ServerCopyState::Copying, &laptop, app).await;
     assert!(found.is_worth_waiting());
     until("the line to count it", || {
-        line(&laptop).is_some_and(|builds| builds.not_on_server_paths == 1)
+        own_builds_status(&laptop).is_some_and(|builds| builds.not_on_server_paths == 1)
     })
     .await;
 
     drop(busy);
     until("it to be with the team", || {
-        line(&laptop) == Some(UnreplicatedBuilds::default())
+        own_builds_status(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
     assert!(server.row("main", &app).is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_lacks_what_it_needs() {
+async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_is_missing_a_reference() {
     let [laptop, _colleague, server] = office(&SMALL).await;
     let (library, _) = laptop.publish("main", 1, noise("library", 3 << 20)).await;
     let needs_library = move |services: &Services, cache: &Cache, mut info: PathInfo| {
@@ -182,20 +186,20 @@ async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back
         let contents = noise(&number.to_string(), 1000);
         laptop.publish("main", number, contents).await;
     }
-    let wanted = UnreplicatedBuilds {
+    let expected = UnreplicatedBuilds {
         not_on_server_paths: 100,
         is_estimate: true,
         servers: [("nas".to_owned(), ServerCopyState::Off)].into(),
         ..UnreplicatedBuilds::default()
     };
     until("the colleague to have all", || {
-        line(&laptop).as_ref() == Some(&wanted)
+        own_builds_status(&laptop).as_ref() == Some(&expected)
     })
     .await;
 
-    let server = Member::boot(server).await;
+    let server = TestMember::boot(server).await;
     until("all to be with the team", || {
-        line(&laptop) == Some(UnreplicatedBuilds::default())
+        own_builds_status(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
     let store = &server.services.local.store;
@@ -204,8 +208,8 @@ async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_laptops_are_no_cause_for_a_warning_while_the_server_has_the_paths() {
-    let server = Member::with(&[TWO_COPIES, ("mesh.copies", "all")]).await;
-    let laptop = Member::with(&SMALL).await;
+    let server = TestMember::with(&[TWO_COPIES, ("mesh.copies", "all")]).await;
+    let laptop = TestMember::with(&SMALL).await;
     server.admit(&laptop, "*", &[]).await;
     server.publish("main", 1, noise("large", 3 << 20)).await;
     until_reason(&server, OnlyHereReason::NoRoom).await;

@@ -21,13 +21,13 @@ use crate::fuzz;
 use crate::http::condition::{RangeSelection, select_range};
 use crate::http::host::AllowedHosts;
 use crate::nix_store::checks::CheckLevel;
-use crate::sys::tls::Certificate;
+use crate::sys::tls::X509Certificate;
 
 /// Overwrites up to three bytes, and sometimes cuts the end off.
-fn damaged(whole: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
+fn damaged(intact: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     let changes = prop::collection::vec(any::<(Index, u8)>(), 0..4);
     let cut = prop::option::weighted(0.2, any::<Index>());
-    (whole, changes, cut).prop_map(|(mut bytes, changes, cut)| {
+    (intact, changes, cut).prop_map(|(mut bytes, changes, cut)| {
         for (at, byte) in changes {
             *at.get_mut(&mut bytes) = byte;
         }
@@ -145,7 +145,7 @@ static CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         .args(new.split(' '))
         .output()
         .unwrap();
-    assert!(Certificate::parse(&made.stdout).is_some(), "{made:?}");
+    assert!(X509Certificate::parse(&made.stdout).is_some(), "{made:?}");
     made.stdout
 });
 
@@ -211,7 +211,7 @@ proptest! {
 fn a_query_for_a_piece_is_understood_across_versions() {
     /// The variants of the released versions, up to that for a piece.
     #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-    enum Released {
+    enum ReleasedStoreQuery {
         Changed,
         Offer,
         Filter,
@@ -230,7 +230,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
         takes_any_region: false,
         base,
     };
-    let released = Released::Nar(cache, hash, nar, 7);
+    let released = ReleasedStoreQuery::Nar(cache, hash, nar, 7);
     let old_bytes = postcard::to_stdvec(&released).unwrap();
     assert_eq!(postcard::from_bytes(&old_bytes), Ok(query(None)));
     let base = (

@@ -3,14 +3,14 @@
 use serde_json::json;
 
 use crate::download::spec::Purpose;
-use crate::tests::member::Member;
-use crate::tests::world::{Fetcher, noise, until};
+use crate::tests::member::TestMember;
+use crate::tests::world::{TestFetcher, noise, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_member_serves_only_what_no_other_has() {
-    let laptop = Member::start().await;
-    let server = Member::start().await;
-    let reader = Member::start().await;
+    let laptop = TestMember::start().await;
+    let server = TestMember::start().await;
+    let reader = TestMember::start().await;
     laptop.post("/cluster/init", json!({})).await;
     laptop.admit(&server, "*", &["*"]).await;
     laptop.admit(&reader, "*", &[]).await;
@@ -30,10 +30,10 @@ async fn a_paused_member_serves_only_what_no_other_has() {
             cluster.finder.holders(&nar.nar).len() == holders
         })
         .await;
-        let download = Fetcher::of(&cluster).download(&nar, Purpose::Client);
+        let download = TestFetcher::of(&cluster).download(&nar, Purpose::Client);
         download.until_verified().await.unwrap();
         assert_eq!(
-            cluster.exchange.traffic().of(&paused).received > 0,
+            cluster.exchange.traffic().for_peer(&paused).received > 0,
             holders == 1
         );
     }
@@ -50,7 +50,7 @@ async fn a_paused_or_limited_member_is_spared_as_a_relay_unless_it_was_made_one(
         (vec![("mesh.upload-rate-max", "1 MB")], (false, true)),
         (vec![hook, ("mesh.relay-server", "true")], (true, false)),
     ] {
-        let member = Member::with(&settings).await;
+        let member = TestMember::with(&settings).await;
         member.post("/cluster/init", json!({})).await;
         let view = member.cluster().view.clone();
         let is_announced = || {

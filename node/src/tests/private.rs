@@ -7,55 +7,66 @@ use tokio::task::spawn_blocking;
 
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::exchange::announced::AnnouncedNar;
-use crate::tests::member::parted;
-use crate::tests::world::{noise, soon, until};
+use crate::tests::member::founder_reader_outsider;
+use crate::tests::world::{generous_deadline, noise, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_paths_look_absent_to_outsiders() {
-    let ([founder, reader, outsider], cache) = parted().await;
+    let ([founder, reader, outsider], cache) = founder_reader_outsider().await;
     let (present, _) = founder.publish("vault", 1, noise("secret", 50_000)).await;
     let absent = StorePathHash::from_bytes([9; 20]);
     let paths = |hash| PeerQuery::Paths {
         cache,
         hashes: vec![hash],
     };
-    let hold = |hash| PeerQuery::LegacyFetchPaths {
+    let fetch_query = |hash| PeerQuery::LegacyFetchPaths {
         cache,
         hashes: vec![hash],
     };
-    let reply = reader.ask(&founder, paths(present)).await;
+    let reply = reader.send_query(&founder, paths(present)).await;
     let Some(PeerReply::Paths(reply)) = PeerReply::decode(&reply) else {
         panic!("no answer");
     };
     assert!(reply[0].is_some(), "readers are answered");
-    for query in [&paths as &dyn Fn(StorePathHash) -> PeerQuery, &hold] {
-        let of_present = outsider.ask(&founder, query(present)).await;
-        let of_absent = outsider.ask(&founder, query(absent)).await;
+    for query in [&paths as &dyn Fn(StorePathHash) -> PeerQuery, &fetch_query] {
+        let of_present = outsider.send_query(&founder, query(present)).await;
+        let of_absent = outsider.send_query(&founder, query(absent)).await;
         assert_eq!(of_present, of_absent);
     }
     let elsewhere = PeerQuery::Paths {
         cache: CacheId::from_bytes([9; 16]),
         hashes: vec![absent],
     };
-    let of_no_cache = outsider.ask(&founder, elsewhere).await;
-    assert_eq!(outsider.ask(&founder, paths(present)).await, of_no_cache);
+    let of_no_cache = outsider.send_query(&founder, elsewhere).await;
+    assert_eq!(
+        outsider.send_query(&founder, paths(present)).await,
+        of_no_cache
+    );
     let known = outsider.cluster().view.caches();
     assert!(known.iter().all(|(id, ..)| *id != cache));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn knowing_a_hash_opens_nothing() {
-    let ([founder, reader, outsider], _) = parted().await;
+async fn knowing_a_hash_grants_no_access() {
+    let ([founder, reader, outsider], _) = founder_reader_outsider().await;
     let (_, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
     let (_, open) = founder.publish("main", 2, noise("open", 3 << 20)).await;
-    assert!(outsider.can_fetch(&founder, &open, soon()).await);
+    assert!(
+        outsider
+            .can_fetch(&founder, &open, generous_deadline())
+            .await
+    );
     assert!(outsider.is_refused(&founder, &secret).await);
     let as_if_open = AnnouncedNar {
         cache: open.cache,
         ..secret.clone()
     };
     assert!(outsider.is_refused(&founder, &as_if_open).await);
-    assert!(reader.can_fetch(&founder, &secret, soon()).await);
+    assert!(
+        reader
+            .can_fetch(&founder, &secret, generous_deadline())
+            .await
+    );
     // The reader refuses the outsider too.
     let stored = reader.services.local.store.nar(&secret.nar);
     assert!(stored.unwrap().is_some());
@@ -63,12 +74,16 @@ async fn knowing_a_hash_opens_nothing() {
     // A NAR that is also in a public cache is readable.
     let (_, public) = founder.publish("main", 3, noise("secret", 3 << 20)).await;
     assert_eq!(public, as_if_open);
-    assert!(outsider.can_fetch(&founder, &public, soon()).await);
+    assert!(
+        outsider
+            .can_fetch(&founder, &public, generous_deadline())
+            .await
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_of_a_private_cache_is_asked_of_readers_only() {
-    let ([founder, reader, outsider], vault) = parted().await;
+async fn only_readers_are_queried_for_a_private_path() {
+    let ([founder, reader, outsider], vault) = founder_reader_outsider().await;
     let (secret, _) = founder.publish("vault", 1, noise("secret", 10_000)).await;
     let own = json!({ "name": "own", "settings": { "public": false, "shared": false } });
     reader.post("/caches", own).await;
@@ -83,7 +98,7 @@ async fn a_path_of_a_private_cache_is_asked_of_readers_only() {
     let one = founder.cluster().context.me;
     let other = outsider.cluster().context.me;
     let context = cluster.context.clone();
-    let asked = spawn_blocking(move || {
+    let queried = spawn_blocking(move || {
         let of = |cache, hash| context.audience((cache, hash), vec![one, other]);
         [
             of(main, nowhere),
@@ -94,5 +109,5 @@ async fn a_path_of_a_private_cache_is_asked_of_readers_only() {
         ]
     });
     let expected = [vec![one, other], vec![one], vec![one], vec![one], vec![]];
-    assert_eq!(asked.await.unwrap(), expected);
+    assert_eq!(queried.await.unwrap(), expected);
 }

@@ -13,16 +13,16 @@ use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
-use crate::tests::member::{Member, parted_from};
+use crate::tests::member::{TestMember, with_writing_outsider};
 use crate::tests::world::{noise, path_info, until};
 
-impl Member {
+impl TestMember {
     fn node(&self) -> NodeId {
         self.cluster().context.me
     }
 
     /// Makes a public cache of the cluster, and waits until the others have it.
-    pub(super) async fn make(&self, name: &str, others: &[&Member]) -> CacheId {
+    pub(super) async fn create_public_cache(&self, name: &str, others: &[&TestMember]) -> CacheId {
         let create = json!({ "name": name, "settings": { "public": true } });
         let created = self.post("/caches", create).await;
         assert_eq!(created["shared"], true);
@@ -59,19 +59,19 @@ impl Member {
         hash
     }
 
-    async fn access(&self, peer: &Member, wanted: &AnnouncedNar) -> ObjectAccess {
+    async fn access(&self, peer: &TestMember, announced: &AnnouncedNar) -> ObjectAccess {
         let cluster = self.cluster();
         let peer = peer.node();
-        let object = wanted.object();
+        let object = announced.object();
         let access = spawn_blocking(move || cluster.paths().provenance.access(peer, &object));
         access.await.unwrap()
     }
 
     /// Whether local chunks may be reused for this NAR.
-    async fn may_reuse(&self, wanted: &AnnouncedNar) -> bool {
+    async fn may_reuse(&self, announced: &AnnouncedNar) -> bool {
         let cluster = self.cluster();
-        let wanted = wanted.clone();
-        let may_reuse = spawn_blocking(move || cluster.paths().provenance.may_reuse(&wanted));
+        let announced = announced.clone();
+        let may_reuse = spawn_blocking(move || cluster.paths().provenance.may_reuse(&announced));
         may_reuse.await.unwrap()
     }
 
@@ -81,14 +81,14 @@ impl Member {
     }
 
     /// Replicates a path to this node, as if `pusher` had requested it.
-    async fn keep(&self, pusher: &Member, cache: CacheId, hash: StorePathHash) {
+    async fn keep(&self, pusher: &TestMember, cache: CacheId, hash: StorePathHash) {
         let cluster = self.cluster();
         until("its own log to name it", || {
             cluster.view.member(cluster.context.me).is_some()
         })
         .await;
         assert_eq!(
-            self.final_answer(pusher, cache, hash).await,
+            self.final_keep_reply(pusher, cache, hash).await,
             KeepReply::Promised
         );
         until("the path is kept", || self.has_path(cache, &hash)).await;
@@ -99,12 +99,14 @@ impl Member {
 /// serve it to that member or to that cache's clients, even after a request to replicate the path.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forged_record_opens_no_private_nar() {
-    let ([founder, reader, outsider], vault) = parted_from(&["den"]).await;
+    let ([founder, reader, outsider], vault) = with_writing_outsider(&["den"]).await;
     let (path, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
     reader.until_known(vault, &path).await;
     reader.keep(&founder, vault, path).await;
 
-    let den = outsider.make("den", &[&founder, &reader]).await;
+    let den = outsider
+        .create_public_cache("den", &[&founder, &reader])
+        .await;
     let forged = outsider.forge("den", 7, &secret).await;
     let lie = AnnouncedNar {
         cache: den,
@@ -113,11 +115,11 @@ async fn a_forged_record_opens_no_private_nar() {
     for victim in [&founder, &reader] {
         victim.until_known(den, &forged).await;
         assert!(outsider.is_refused(victim, &lie).await);
-        let hold = PeerQuery::LegacyFetchPaths {
+        let fetch_query = PeerQuery::LegacyFetchPaths {
             cache: den,
             hashes: vec![forged],
         };
-        let reply = PeerReply::decode(&outsider.ask(victim, hold).await);
+        let reply = PeerReply::decode(&outsider.send_query(victim, fetch_query).await);
         assert_eq!(
             reply,
             Some(PeerReply::LegacyFetchPaths { accepted: 1 }),
@@ -137,7 +139,7 @@ async fn a_forged_record_opens_no_private_nar() {
             cache: den,
             hashes: vec![forged],
         };
-        let reply = PeerReply::decode(&outsider.ask(victim, paths).await);
+        let reply = PeerReply::decode(&outsider.send_query(victim, paths).await);
         assert_eq!(reply, Some(PeerReply::Paths(vec![None])));
         assert_eq!(
             victim.access(&outsider, &secret).await,
@@ -152,9 +154,9 @@ async fn a_forged_record_opens_no_private_nar() {
 /// belong to both caches.
 #[tokio::test(flavor = "multi_thread")]
 async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
-    let ([founder, _reader, outsider], _) = parted_from(&["den"]).await;
+    let ([founder, _reader, outsider], _) = with_writing_outsider(&["den"]).await;
     founder.publish("vault", 1, noise("both", 3 << 20)).await;
-    let den = outsider.make("den", &[&founder]).await;
+    let den = outsider.create_public_cache("den", &[&founder]).await;
     let (path, own) = outsider.publish("den", 2, noise("both", 3 << 20)).await;
     founder.until_known(den, &path).await;
     assert!(!founder.may_reuse(&own).await);
@@ -163,7 +165,11 @@ async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
         ObjectAccess::DownloadsOnly
     );
     founder.keep(&outsider, den, path).await;
-    let traffic = founder.cluster().exchange.traffic().of(&outsider.node());
+    let traffic = founder
+        .cluster()
+        .exchange
+        .traffic()
+        .for_peer(&outsider.node());
     assert_eq!(traffic.received, own.file.1);
     assert_eq!(founder.access(&outsider, &own).await, ObjectAccess::Full);
     assert!(founder.may_reuse(&own).await, "to mend it");
@@ -173,9 +179,11 @@ async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
 /// manifest: another manifest of the same NAR could name any chunks.
 #[tokio::test(flavor = "multi_thread")]
 async fn chunk_reuse_across_caches_needs_read_access() {
-    let ([founder, reader, outsider], _) = parted_from(&["den"]).await;
+    let ([founder, reader, outsider], _) = with_writing_outsider(&["den"]).await;
     let (_, secret) = founder.publish("vault", 1, noise("shared", 300_000)).await;
-    let den = outsider.make("den", &[&founder, &reader]).await;
+    let den = outsider
+        .create_public_cache("den", &[&founder, &reader])
+        .await;
     let (path, own) = outsider.publish("den", 2, noise("own", 300_000)).await;
     let (public, open) = founder.publish("main", 3, noise("shared", 300_000)).await;
     let main = open.cache;
@@ -190,13 +198,13 @@ async fn chunk_reuse_across_caches_needs_read_access() {
         ..secret
     };
     // The reader has the private cache but stores no paths yet.
-    for (what, wanted, expected) in [
+    for (what, announced, expected) in [
         ("its author reads everything", &open, true),
         ("its author does not", &own, false),
         ("another manifest", &other_chunks, false),
         ("not announced", &unannounced, false),
     ] {
-        assert_eq!(reader.may_reuse(wanted).await, expected, "{what}");
+        assert_eq!(reader.may_reuse(announced).await, expected, "{what}");
     }
     // A node without private caches may reuse any chunk.
     assert!(outsider.may_reuse(&other_chunks).await);

@@ -6,10 +6,10 @@ use serde_json::json;
 use crate::api::PushPlanReply;
 use crate::exchange::announced::AnnouncedNar;
 use crate::tests::lifetimes::pair;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
-async fn is_quarantined(member: &Member, hash: StorePathHash, build: &AnnouncedNar) -> bool {
+async fn is_quarantined(member: &TestMember, hash: StorePathHash, build: &AnnouncedNar) -> bool {
     let paths = json!([{ "hash": hash, "nar_hash": build.nar }]);
     let plan = json!({ "cache": "main", "paths": paths, "dry_run": true });
     let session: PushPlanReply = member.node.post("push", &plan).await;
@@ -17,7 +17,7 @@ async fn is_quarantined(member: &Member, hash: StorePathHash, build: &AnnouncedN
 }
 
 /// Quarantines a path, and pushes another build of it. Returns the bad build and the clean one.
-async fn rebuild(member: &Member) -> (StorePathHash, AnnouncedNar, AnnouncedNar) {
+async fn rebuild(member: &TestMember) -> (StorePathHash, AnnouncedNar, AnnouncedNar) {
     let (hash, bad) = member.publish("main", 1, noise("bad", 1000)).await;
     let removal = json!({ "paths": [hash], "quarantine": true });
     member.post("/caches/main/remove", removal).await;
@@ -42,7 +42,7 @@ async fn a_clean_build_does_not_lift_the_quarantine_of_the_bad_one_on_any_member
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_cluster_remembers_a_quarantine_after_a_restart() {
-    let node = Member::start().await;
+    let node = TestMember::start().await;
     let (hash, bad, clean) = rebuild(&node).await;
     let node = node.restart().await;
     assert!(is_quarantined(&node, hash, &bad).await);
@@ -51,14 +51,14 @@ async fn a_node_without_a_cluster_remembers_a_quarantine_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quarantine_outlasts_its_cluster_and_reaches_the_members_of_the_next() {
-    let admin = Member::start().await;
+    let admin = TestMember::start().await;
     admin.post("/cluster/init", json!({})).await;
     let (hash, bad) = admin.publish("main", 1, noise("bad", 1000)).await;
     let removal = json!({ "paths": [hash], "quarantine": true });
     admin.post("/caches/main/remove", removal).await;
     admin.post("/cluster/refound", json!({})).await;
 
-    let newcomer = Member::start().await;
+    let newcomer = TestMember::start().await;
     admin.admit(&newcomer, "*", &["*"]).await;
     for member in [&admin, &newcomer] {
         assert!(is_quarantined(member, hash, &bad).await);

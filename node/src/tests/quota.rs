@@ -20,7 +20,7 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
             priority,
             ..CachePatch::default()
         };
-        two.work(move |services| {
+        two.run_blocking(move |services| {
             let patched = patch_cache(services, &main_cache(), &patch);
             patched.map(|cache| cache.settings.quota)
         })
@@ -34,7 +34,7 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let (hash, _) = one.publish("main", 1, noise("copied", 10_000)).await;
     two.until_known(id, &hash).await;
     two.store_copy("main", 1, noise("copied", 10_000)).await;
-    let held = two.cluster().view.path(id, &hash).unwrap().info;
+    let record = two.cluster().view.path(id, &hash).unwrap().info;
     let contents = noise("pushed", 1000);
     two.publish_by("main", 2, contents, move |services, cache, info| {
         let publisher = &services.local.publisher;
@@ -46,9 +46,9 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
         // Rejected or duplicate entries must not free up quota.
         let wrong = PathInfo {
             nar_size: 1,
-            ..held.clone()
+            ..record.clone()
         };
-        let infos = vec![wrong, held.clone(), held, info];
+        let infos = vec![wrong, record.clone(), record, info];
         let outcomes = publisher.publish(cache, infos, Arrival::Pushed);
         assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
     })

@@ -11,14 +11,14 @@ use crate::api::{CachePatch, CacheView};
 use crate::caches::publish::Arrival;
 use crate::sys::clock::unix_now;
 use crate::tests::lifetimes::{main_cache, pair};
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 fn key() -> SecretKey {
     SecretKey::generate("release-1", [1; 32]).unwrap()
 }
 
-impl Member {
+impl TestMember {
     async fn require(&self, keys: &[SecretKey]) -> CacheView {
         let keys: Vec<String> = keys.iter().map(|key| key.public().to_string()).collect();
         let patch = json!({ "require_signed_by": keys });
@@ -34,7 +34,12 @@ impl Member {
     }
 
     /// Whether `main` takes a new path that `key` has signed.
-    async fn takes(&self, number: u8, key: Option<SecretKey>, arrival: Arrival) -> bool {
+    async fn accepts_signed_path(
+        &self,
+        number: u8,
+        key: Option<SecretKey>,
+        arrival: Arrival,
+    ) -> bool {
         let (sender, receiver) = oneshot::channel();
         self.publish_by(
             "main",
@@ -56,7 +61,7 @@ impl Member {
     async fn configure_as_older(&self, priority: u32) {
         let id = self.cache_id("main");
         let cluster = self.cluster();
-        self.work(move |_| {
+        self.run_blocking(move |_| {
             let commit = cluster.owners.configs.announce_change(id, None, |config| {
                 config.priority = priority;
                 config.required = None;
@@ -73,16 +78,20 @@ async fn every_writer_refuses_pushes_until_the_limit_is_lifted_but_no_copy_or_up
     let (earlier, _) = admin.publish("main", 1, noise("earlier", 1000)).await;
     assert!(admin.require(&[key()]).await.older_writers.is_empty());
     until("the limit has arrived", || writer.has_limit()).await;
-    assert!(!writer.takes(2, None, Arrival::Pushed).await);
-    assert!(!writer.takes(2, None, Arrival::Put).await);
-    assert!(writer.takes(2, Some(key()), Arrival::Pushed).await);
-    assert!(writer.takes(3, None, Arrival::Pulled).await);
+    assert!(!writer.accepts_signed_path(2, None, Arrival::Pushed).await);
+    assert!(!writer.accepts_signed_path(2, None, Arrival::Put).await);
+    assert!(
+        writer
+            .accepts_signed_path(2, Some(key()), Arrival::Pushed)
+            .await
+    );
+    assert!(writer.accepts_signed_path(3, None, Arrival::Pulled).await);
     writer.until_known(id, &earlier).await;
     writer.store_copy("main", 1, noise("earlier", 1000)).await;
 
     admin.require(&[]).await;
     until("the limit is lifted", || !writer.has_limit()).await;
-    assert!(writer.takes(4, None, Arrival::Pushed).await);
+    assert!(writer.accepts_signed_path(4, None, Arrival::Pushed).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,7 +104,7 @@ async fn a_change_by_an_older_administrator_lifts_no_limit_even_for_a_newcomer()
     })
     .await;
     assert!(writer.has_limit());
-    let newcomer = Member::start().await;
+    let newcomer = TestMember::start().await;
     admin.admit(&newcomer, "*", &["*"]).await;
     assert!(newcomer.has_limit());
 }
@@ -104,7 +113,7 @@ async fn a_change_by_an_older_administrator_lifts_no_limit_even_for_a_newcomer()
 async fn a_limit_of_an_earlier_version_stays_on_its_node() {
     let (admin, writer, _) = pair().await;
     admin
-        .work(|services| {
+        .run_blocking(|services| {
             let patch = CachePatch {
                 require_signed_by: Some(vec![key().public().to_string()]),
                 ..CachePatch::default()

@@ -32,7 +32,7 @@ use crate::http::state::HttpServer;
 use crate::http::{HttpEndpoint, SocketKind};
 use crate::nix_store::checks::CheckLevel;
 use crate::tests::deltas::first_chunk;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, path_info, until};
 
 mod builder;
@@ -57,17 +57,17 @@ const VARYING: [(&str, Option<&[&str]>); 2] = [
 ];
 
 /// The private data, as a caller who guesses right would name it.
-struct Secret {
+struct PrivateFixture {
     path: StorePathHash,
     nar: AnnouncedNar,
     chunk_ids: Vec<u8>,
 }
 
-impl Secret {
+impl PrivateFixture {
     /// Computes the hashes on a node of its own.
-    async fn new() -> Secret {
-        let other = Member::start().await;
-        let (path, nar) = other.publish("main", 1, Secret::contents()).await;
+    async fn new() -> PrivateFixture {
+        let other = TestMember::start().await;
+        let (path, nar) = other.publish("main", 1, PrivateFixture::contents()).await;
         let manifest = other.services.local.store.manifest(&nar.nar).unwrap();
         let ids = manifest
             .unwrap()
@@ -75,7 +75,7 @@ impl Secret {
             .iter()
             .map(|chunk| chunk.id)
             .collect::<Vec<_>>();
-        Secret {
+        PrivateFixture {
             path,
             nar,
             chunk_ids: ids.iter().flat_map(|id| *id.as_bytes()).collect(),
@@ -94,10 +94,10 @@ impl Secret {
     }
 
     /// Makes a private cache with a path, a pin, a log and a token.
-    async fn add_to(&self, member: &Member) -> CacheId {
+    async fn add_to(&self, member: &TestMember) -> CacheId {
         let create = json!({ "name": VAULT, "settings": { "public": false } });
         member.post("/caches", create).await;
-        member.publish(VAULT, 1, Secret::contents()).await;
+        member.publish(VAULT, 1, PrivateFixture::contents()).await;
         member.until_known(member.cache_id(VAULT), &self.path).await;
         let store = &member.services.local.store;
         store
@@ -109,8 +109,8 @@ impl Secret {
         let path = store.path(&VAULT.parse().unwrap(), &self.path).unwrap();
         let pin = json!({ "path": path.unwrap().info.path });
         let target = format!("/_node/v1/caches/{VAULT}/pins/{PIN}");
-        let pinned = Caller::admin(member)
-            .send(&Call::json("PUT", &target, &pin))
+        let pinned = ProbeClient::admin(member)
+            .send(&ProbeRequest::json("PUT", &target, &pin))
             .await;
         assert!(pinned.starts_with("HTTP/1.1 200"), "{pinned}");
         member.cache_id(VAULT)
@@ -118,15 +118,15 @@ impl Secret {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Call {
+struct ProbeRequest {
     method: &'static str,
     target: String,
     body: Vec<u8>,
 }
 
-impl Call {
-    fn json(method: &'static str, target: &str, body: &Value) -> Call {
-        Call {
+impl ProbeRequest {
+    fn json(method: &'static str, target: &str, body: &Value) -> ProbeRequest {
+        ProbeRequest {
             method,
             target: target.to_owned(),
             body: body.to_string().into_bytes(),
@@ -135,26 +135,26 @@ impl Call {
 }
 
 #[derive(Clone, Debug)]
-enum Caller {
+enum ProbeClient {
     Tcp(SocketAddr, Option<String>),
     Guest(PathBuf),
 }
 
-impl Caller {
-    fn admin(member: &Member) -> Caller {
-        Caller::Tcp(member.node.address(), Some(member.node.token().to_owned()))
+impl ProbeClient {
+    fn admin(member: &TestMember) -> ProbeClient {
+        ProbeClient::Tcp(member.node.address(), Some(member.node.token().to_owned()))
     }
 
-    async fn with_rights_on_main(member: &Member, rights: Value) -> Caller {
+    async fn with_rights_on_main(member: &TestMember, rights: Value) -> ProbeClient {
         let caches = json!({ "main": rights });
         let create = json!({ "subject": "client", "validity_seconds": 600, "caches": caches });
         let created = member.post("/tokens", create).await;
         let token = created["token"].as_str().unwrap().to_owned();
-        Caller::Tcp(member.node.address(), Some(token))
+        ProbeClient::Tcp(member.node.address(), Some(token))
     }
 
     /// Returns the whole response.
-    async fn send(&self, call: &Call) -> String {
+    async fn send(&self, call: &ProbeRequest) -> String {
         let mut head = format!(
             "{} {} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n",
@@ -162,25 +162,25 @@ impl Caller {
             call.target,
             call.body.len()
         );
-        if let Caller::Tcp(_, Some(token)) = self {
+        if let ProbeClient::Tcp(_, Some(token)) = self {
             head += &format!("Authorization: Bearer {token}\r\n");
         }
         let request = [head.as_bytes(), b"\r\n", &call.body].concat();
         match self {
-            Caller::Tcp(address, _) => {
+            ProbeClient::Tcp(address, _) => {
                 exchange(TcpStream::connect(address).await.unwrap(), &request).await
             }
-            Caller::Guest(path) => {
+            ProbeClient::Guest(path) => {
                 exchange(UnixStream::connect(path).await.unwrap(), &request).await
             }
         }
     }
 
-    async fn send_all(&self, calls: &BTreeSet<Call>) -> BTreeMap<Call, String> {
-        let answers = calls
+    async fn send_all(&self, calls: &BTreeSet<ProbeRequest>) -> BTreeMap<ProbeRequest, String> {
+        let responses = calls
             .iter()
             .map(|call| async move { (call.clone(), self.send(call).await) });
-        stream::iter(answers).buffered(4).collect().await
+        stream::iter(responses).buffered(4).collect().await
     }
 }
 
@@ -192,7 +192,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
 }
 
 /// axum has no list of a router's paths, but `Debug` shows them.
-fn routes(member: &Member) -> BTreeSet<String> {
+fn routes(member: &TestMember) -> BTreeSet<String> {
     let endpoint = HttpEndpoint::new(&HttpServer::new(&member.services), SocketKind::Tcp, None);
     let shown = format!("{:?}", endpoint.routes);
     let quoted = shown.split('"').skip(1).step_by(2);
@@ -207,7 +207,7 @@ fn routes(member: &Member) -> BTreeSet<String> {
 }
 
 /// Every method on every route and object, naming the private data in every way that fits.
-fn calls(member: &Member, secret: &Secret, session: &str) -> BTreeSet<Call> {
+fn calls(member: &TestMember, secret: &PrivateFixture, session: &str) -> BTreeSet<ProbeRequest> {
     let hash = secret.path;
     let file = NarFile::canonical(&secret.nar.nar);
     let objects = [
@@ -251,7 +251,7 @@ fn calls(member: &Member, secret: &Secret, session: &str) -> BTreeSet<Call> {
                 .replace("{session}", session)
                 .replace("{node}", &member.cluster().context.me.to_string());
             assert!(!target.contains('{'), "{route} has an unknown parameter");
-            let call = |method, body| Call {
+            let call = |method, body| ProbeRequest {
                 method,
                 target: target.clone(),
                 body,
@@ -269,7 +269,7 @@ fn calls(member: &Member, secret: &Secret, session: &str) -> BTreeSet<Call> {
 }
 
 /// The part of a response that must not depend on private data.
-fn comparable(call: &Call, response: &str) -> String {
+fn comparable(call: &ProbeRequest, response: &str) -> String {
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.lines().next().unwrap();
     if !status.contains(" 200 ") {
@@ -299,7 +299,7 @@ fn without_date(response: &str) -> String {
 }
 
 /// Fails if the response names private data that the request did not.
-fn check_names_nothing(call: &Call, response: &str, secret: &Secret) {
+fn check_names_nothing(call: &ProbeRequest, response: &str, secret: &PrivateFixture) {
     let request = format!("{} {}", call.target, String::from_utf8_lossy(&call.body));
     let path = secret.path.to_string();
     let nar = secret.nar.nar.to_string();
@@ -310,28 +310,28 @@ fn check_names_nothing(call: &Call, response: &str, secret: &Secret) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_route_answers_the_same_with_and_without_private_data() {
+async fn every_route_responds_the_same_with_and_without_private_data() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("guest.sock");
     let flag = socket.to_str().unwrap();
-    let member = Member::with(&[("http.guest-socket", flag)]).await;
+    let member = TestMember::with(&[("http.guest-socket", flag)]).await;
     member.post("/cluster/init", json!({})).await;
     let (open, _) = member.publish("main", 2, noise("open", 5000)).await;
     member.until_known(member.cache_id("main"), &open).await;
-    let secret = Secret::new().await;
+    let secret = PrivateFixture::new().await;
 
-    let pusher = Caller::with_rights_on_main(&member, json!({ "r": 1, "w": 1 })).await;
+    let pusher = ProbeClient::with_rights_on_main(&member, json!({ "r": 1, "w": 1 })).await;
     let planned = json!([{ "hash": secret.path, "nar_hash": secret.nar.nar }]);
     let plan = json!({ "cache": "main", "paths": planned });
     let opened = pusher
-        .send(&Call::json("POST", "/_node/v1/push", &plan))
+        .send(&ProbeRequest::json("POST", "/_node/v1/push", &plan))
         .await;
     let opened: Value = serde_json::from_str(opened.split_once("\r\n\r\n").unwrap().1).unwrap();
     let calls = calls(&member, &secret, opened["session"]["id"].as_str().unwrap());
     let callers = [
-        Caller::Tcp(member.node.address(), None),
-        Caller::Guest(socket),
-        Caller::with_rights_on_main(&member, json!({ "r": 1 })).await,
+        ProbeClient::Tcp(member.node.address(), None),
+        ProbeClient::Guest(socket),
+        ProbeClient::with_rights_on_main(&member, json!({ "r": 1 })).await,
         pusher.clone(),
     ];
     // Some of these requests write to `main`, which repeating them does not change.
@@ -353,7 +353,7 @@ async fn every_route_answers_the_same_with_and_without_private_data() {
             let before = comparable(&call, &before[&call]);
             let after = comparable(&call, &after);
             if before != after {
-                let Call { method, target, .. } = call;
+                let ProbeRequest { method, target, .. } = call;
                 differences.push(format!("{caller:?}: {method} {target}\n{before}\n{after}"));
             }
         }
@@ -363,30 +363,30 @@ async fn every_route_answers_the_same_with_and_without_private_data() {
     // The requests do name the data.
     let reads = calls.into_iter().filter(|call| call.method == "GET");
     let reads = reads.filter(|call| call.target.starts_with(&format!("/{VAULT}/")));
-    for (call, response) in Caller::admin(&member).send_all(&reads.collect()).await {
+    for (call, response) in ProbeClient::admin(&member).send_all(&reads.collect()).await {
         assert!(response.starts_with("HTTP/1.1 200"), "{call:?}: {response}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_owner_of_a_member_without_rights_is_told_no_private_name() {
-    let founder = Member::start().await;
-    let outsider = Member::start().await;
+async fn the_operator_of_a_member_without_rights_sees_no_private_name() {
+    let founder = TestMember::start().await;
+    let outsider = TestMember::start().await;
     founder.admit(&outsider, "main", &["main"]).await;
-    let secret = Secret::new().await;
+    let secret = PrivateFixture::new().await;
     secret.add_to(&founder).await;
     let (later, _) = founder.publish("main", 2, noise("open", 5000)).await;
     outsider.until_known(founder.cache_id("main"), &later).await;
 
     let mut reads = calls(&outsider, &secret, "none");
     reads.retain(|call| call.method == "GET");
-    for (call, response) in Caller::admin(&outsider).send_all(&reads).await {
+    for (call, response) in ProbeClient::admin(&outsider).send_all(&reads).await {
         check_names_nothing(&call, &response, &secret);
     }
 }
 
 /// One query of each kind about the private data, as if it were in `cache`.
-fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<PeerQuery> {
+fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuery> {
     let hash = secret.path;
     let nar = secret.nar.nar;
     let hashes = || vec![hash];
@@ -524,9 +524,9 @@ fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_query_is_answered_the_same_with_and_without_private_data() {
-    let founder = Member::start().await;
-    let outsider = Member::start().await;
+async fn every_query_gets_the_same_reply_with_and_without_private_data() {
+    let founder = TestMember::start().await;
+    let outsider = TestMember::start().await;
     founder.admit(&outsider, "main", &["main"]).await;
     let main = founder.cache_id("main");
     let may_read = || {
@@ -536,21 +536,21 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
             .may_read(outsider.cluster().context.me, main)
     };
     until("the outsider may read the public cache", may_read).await;
-    let secret = Secret::new().await;
-    let answers = async |vault| {
-        let mut answers = Vec::new();
+    let secret = PrivateFixture::new().await;
+    let replies = async |vault| {
+        let mut replies = Vec::new();
         for cache in [main, vault] {
             for query in queries(cache, &secret, outsider.node.token()) {
-                let reply = outsider.try_ask(&founder, &query).await;
+                let reply = outsider.try_send_query(&founder, &query).await;
                 let reply = reply.and_then(|bytes| PeerReply::decode(&bytes));
-                answers.push((query, reply));
+                replies.push((query, reply));
             }
         }
-        answers
+        replies
     };
 
-    let before = answers(CacheId::from_bytes([9; 16])).await;
-    let after = answers(secret.add_to(&founder).await).await;
+    let before = replies(CacheId::from_bytes([9; 16])).await;
+    let after = replies(secret.add_to(&founder).await).await;
     for ((query, before), (_, after)) in before.iter().zip(&after) {
         assert_eq!(before, after, "{query:?}");
     }
@@ -570,32 +570,32 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_private_base_is_answered_the_same_as_one_that_is_absent() {
-    let founder = Member::start().await;
-    let outsider = Member::start().await;
+async fn a_private_base_gets_the_same_reply_as_an_absent_one() {
+    let founder = TestMember::start().await;
+    let outsider = TestMember::start().await;
     founder.admit(&outsider, "main", &["main"]).await;
-    let secret = Secret::new().await;
-    let mut guess = Secret::contents();
+    let secret = PrivateFixture::new().await;
+    let mut guess = PrivateFixture::contents();
     guess[1000] ^= 1;
     let (hash, guess) = founder.publish("main", 2, guess).await;
     outsider.until_known(guess.cache, &hash).await;
     let peer = founder.cluster().context.me;
     secret.add_to(&founder).await;
-    let answer = |base| first_chunk(&outsider, peer, &guess, base);
+    let reply = |base| first_chunk(&outsider, peer, &guess, base);
 
     let absent = DeltaBaseId {
         path: StorePathHash::from_bytes([9; 20]),
         nar: NarHash::of(b"absent"),
     };
-    assert!(answer(secret.as_base()).await == answer(absent).await);
+    assert!(reply(secret.as_base()).await == reply(absent).await);
     let through_a_public_path = DeltaBaseId {
         path: hash,
         ..secret.as_base()
     };
-    assert!(answer(through_a_public_path).await == answer(absent).await);
+    assert!(reply(through_a_public_path).await == reply(absent).await);
     let public = DeltaBaseId {
         path: hash,
         nar: guess.nar,
     };
-    assert!(answer(public).await != answer(absent).await);
+    assert!(reply(public).await != reply(absent).await);
 }

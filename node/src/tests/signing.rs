@@ -23,19 +23,19 @@ use crate::service::caches::manage::{destroy_cache, replace_key};
 use crate::service::push::sign_for_peer::sign_for;
 use crate::service::push::signing::{PublishProgress, WRONG_TOKEN};
 use crate::tests::long_paths::references;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 /// A member with the key of `main`, a read-only member, and a caller allowed to push to the latter.
-async fn cluster() -> (Member, Member, Caller) {
-    cluster_with(Member::start().await).await
+async fn cluster() -> (TestMember, TestMember, Caller) {
+    cluster_with(TestMember::start().await).await
 }
 
-async fn cluster_with(reader: Member) -> (Member, Member, Caller) {
-    cluster_of(Member::start().await, reader).await
+async fn cluster_with(reader: TestMember) -> (TestMember, TestMember, Caller) {
+    cluster_of(TestMember::start().await, reader).await
 }
 
-async fn cluster_of(signer: Member, reader: Member) -> (Member, Member, Caller) {
+async fn cluster_of(signer: TestMember, reader: TestMember) -> (TestMember, TestMember, Caller) {
     signer.admit(&reader, "*", &[]).await;
     let rights = json!({"main": {"r": 1, "w": 1}});
     let create = json!({"subject": "ci", "validity_seconds": 600, "caches": rights});
@@ -50,13 +50,13 @@ async fn cluster_of(signer: Member, reader: Member) -> (Member, Member, Caller) 
 }
 
 /// Pushes a file to `main`.
-async fn push(to: &Member, caller: &Caller) -> (StorePathHash, PublishProgress) {
+async fn push(to: &TestMember, caller: &Caller) -> (StorePathHash, PublishProgress) {
     push_referring(to, caller, 0).await
 }
 
 /// Pushes a file with `count` references to `main`.
 async fn push_referring(
-    to: &Member,
+    to: &TestMember,
     caller: &Caller,
     count: u32,
 ) -> (StorePathHash, PublishProgress) {
@@ -76,7 +76,7 @@ async fn push_referring(
 /// Replies used to wait for the limit until the network dropped them, so the signer never got a NAR.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_ends_although_its_nars_queue_behind_the_upload_limit() {
-    let limited = Member::with(&[("mesh.upload-rate-max", "64 KiB")]).await;
+    let limited = TestMember::with(&[("mesh.upload-rate-max", "64 KiB")]).await;
     let (signer, reader, caller) = cluster_with(limited).await;
     let mut publications = Vec::new();
     for number in 1..=3 {
@@ -95,14 +95,14 @@ async fn a_push_ends_although_its_nars_queue_behind_the_upload_limit() {
         assert!(publication.results().await.iter().all(Result::is_ok));
         assert!(signer.row("main", &hash).is_some());
     }
-    let sent = reader.cluster().exchange.traffic().all().sent;
+    let sent = reader.cluster().exchange.traffic().total().sent;
     assert!(sent < 4 * 350_000, "{sent} bytes: replies were sent twice");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it() {
-    let laptop = Member::with(&[("mesh.copies", "own")]).await;
-    let (laptop, reader, caller) = cluster_of(laptop, Member::start().await).await;
+    let laptop = TestMember::with(&[("mesh.copies", "own")]).await;
+    let (laptop, reader, caller) = cluster_of(laptop, TestMember::start().await).await;
     let (own, _) = laptop.publish("main", 2, noise("own", 100)).await;
     let (signed, publication) = push(&reader, &caller).await;
     publication.results().await.remove(0).unwrap();
@@ -112,7 +112,7 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     })
     .await;
 
-    let server = Member::start().await;
+    let server = TestMember::start().await;
     laptop.admit(&server, "*", &["main"]).await;
     until("the handover", || laptop.row("main", &signed).is_none()).await;
     let row = server.row("main", &signed).unwrap();
@@ -134,7 +134,7 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     let (_, publication) = push(&reader, &caller).await;
     publication.results().await.remove(0).unwrap();
     assert!(laptop.row("main", &signed).is_some());
-    let _server = Member::boot(server).await;
+    let _server = TestMember::boot(server).await;
     until("the second handover", || {
         laptop.row("main", &signed).is_none()
     })
@@ -147,7 +147,7 @@ async fn a_member_that_takes_no_copies_is_the_last_choice_as_a_signer() {
     let id = server.cache_id("main");
     let mut laptops = Vec::new();
     for _ in 0..3 {
-        let laptop = Member::with(&[("mesh.copies", "own")]).await;
+        let laptop = TestMember::with(&[("mesh.copies", "own")]).await;
         server.admit(&laptop, "*", &["main"]).await;
         laptop.until_signer(id).await;
         let context = &reader.cluster().context;
@@ -228,29 +228,29 @@ async fn a_push_without_a_reachable_signer_gets_busy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_original_signer_may_be_offline_after_rotation() {
     let (signer, reader, _) = cluster().await;
-    let (hash, wanted) = signer.publish("main", 1, noise("c11", 50_000)).await;
-    reader.until_known(wanted.cache, &hash).await;
+    let (hash, announced) = signer.publish("main", 1, noise("c11", 50_000)).await;
+    reader.until_known(announced.cache, &hash).await;
     // The record without re-signing.
-    let old = reader.cluster().view.path(wanted.cache, &hash).unwrap();
+    let old = reader.cluster().view.path(announced.cache, &hash).unwrap();
     assert_eq!(old.info.signatures.len(), 1);
     let services = Arc::clone(&signer.services);
     let main: CacheName = "main".parse().unwrap();
     let rotated = spawn_blocking(move || replace_key(&services, &main, None, None)).await;
     let newest = rotated.unwrap().unwrap().public_key();
-    let local = |member: &Member| member.shared(&wanted.cache).unwrap();
+    let local = |member: &TestMember| member.shared(&announced.cache).unwrap();
     until("both know the next key", || {
         local(&reader).public_key() == newest
     })
     .await;
     for member in [&signer, &reader] {
         let shown = with_newest_signature(&member.cluster().context, &local(member), &old).await;
-        let signers: Vec<String> = shown
+        let key_names: Vec<String> = shown
             .signatures
             .iter()
             .map(|signature| signature.key_name().to_owned())
             .collect();
-        assert_eq!(signers.len(), 2, "{signers:?}");
-        assert!(signers.contains(&newest.as_ref().unwrap().name().to_owned()));
+        assert_eq!(key_names.len(), 2, "{key_names:?}");
+        assert!(key_names.contains(&newest.as_ref().unwrap().name().to_owned()));
     }
     assert!(local(&reader).secret.is_none(), "it may only read");
 }
@@ -258,7 +258,7 @@ async fn the_original_signer_may_be_offline_after_rotation() {
 /// Clients that trust the old key alone get new paths, too, as long as it is in force.
 #[tokio::test(flavor = "multi_thread")]
 async fn pushes_after_rotation_get_both_signatures() {
-    let member = Member::start().await;
+    let member = TestMember::start().await;
     let services = Arc::clone(&member.services);
     let main: CacheName = "main".parse().unwrap();
     let rotated = spawn_blocking(move || replace_key(&services, &main, None, Some(3600))).await;
@@ -266,14 +266,14 @@ async fn pushes_after_rotation_get_both_signatures() {
     assert_eq!(keys.len(), 2);
     let (hash, _) = member.publish("main", 1, noise("both", 1000)).await;
     let info = member.row("main", &hash).unwrap().info;
-    let signers: Vec<_> = info
+    let key_names: Vec<_> = info
         .signatures
         .iter()
         .map(|signature| signature.key_name())
         .collect();
     assert!(
-        keys.iter().all(|key| signers.contains(&key.name())),
-        "{signers:?}"
+        keys.iter().all(|key| key_names.contains(&key.name())),
+        "{key_names:?}"
     );
 }
 
@@ -281,9 +281,9 @@ async fn pushes_after_rotation_get_both_signatures() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
     let (signer, _reader, _) = cluster().await;
-    let (hash, wanted) = signer.publish("main", 1, noise("c11", 1000)).await;
-    signer.until_known(wanted.cache, &hash).await;
-    let scan = signer.work(move |services| {
+    let (hash, announced) = signer.publish("main", 1, noise("c11", 1000)).await;
+    signer.until_known(announced.cache, &hash).await;
+    let scan = signer.run_blocking(move |services| {
         let parts = services.jobs.cluster.get().unwrap();
         let caches = &services.local.caches;
         let main = "main".parse().unwrap();
@@ -307,18 +307,18 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
         })
     });
     let info = scan.await.info;
-    let signers: Vec<_> = info
+    let key_names: Vec<_> = info
         .signatures
         .iter()
         .map(|signature| signature.key_name())
         .collect();
-    assert_eq!(signers[1..], ["newest"], "{signers:?}");
+    assert_eq!(key_names[1..], ["newest"], "{key_names:?}");
 }
 
 /// Regression: a push and the update of a replica signed with the keys that the cache had when they began.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_is_retired_during_a_push_does_not_sign() {
-    let member = Member::start().await;
+    let member = TestMember::start().await;
     let push = member.publish_by("main", 1, noise("c11", 1000), |services, at_start, info| {
         let local = &services.local;
         let hash = *info.path.hash();
@@ -330,13 +330,13 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
         local.caches.retire_keys(&at_start.name, 0).unwrap();
         let assert_newest_alone = |after: &str| {
             let row = local.store.path(&at_start.name, &hash).unwrap().unwrap();
-            let signers: Vec<_> = row
+            let key_names: Vec<_> = row
                 .info
                 .signatures
                 .iter()
                 .map(|signature| signature.key_name())
                 .collect();
-            assert_eq!(signers, ["newest"], "after {after}");
+            assert_eq!(key_names, ["newest"], "after {after}");
         };
         let mut outcomes = local
             .publisher
@@ -351,8 +351,8 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
-    let founder = Member::start().await;
-    let member = Member::start().await;
+    let founder = TestMember::start().await;
+    let member = TestMember::start().await;
     founder.admit(&member, "*", &["*"]).await;
     let id = founder.cache_id("main");
     member.until_signer(id).await;
@@ -362,7 +362,7 @@ async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
     let retire = json!({ "key": ended.to_string() });
     founder.post("/caches/main/key/retire", retire).await;
     let second = founder.cache("main").public_key().unwrap();
-    let has_only_second = |member: &Member| {
+    let has_only_second = |member: &TestMember| {
         let view = member.cache("main").view();
         view.public_key == second.to_string() && view.old_public_keys.is_empty()
     };
@@ -376,7 +376,7 @@ async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
         let rotate = |config: &mut CacheConfig| config.rotate_key(first.public(), None);
         applier.change_cache(id, Some(&first), rotate).unwrap();
     };
-    founder.work(import).await;
+    founder.run_blocking(import).await;
     for node in [&founder, &member] {
         until("the key is out of the logs", || {
             let config = node.cluster().view.cache(id).unwrap();
@@ -389,8 +389,8 @@ async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_joins_later_refuses_an_ended_key_for_any_cache() {
-    let founder = Member::start().await;
-    let late = Member::start().await;
+    let founder = TestMember::start().await;
+    let late = TestMember::start().await;
     founder.post("/cluster/init", json!({})).await;
     let (open, _) = founder.publish("main", 1, noise("open", 100)).await;
     founder.until_known(founder.cache_id("main"), &open).await;
@@ -401,7 +401,7 @@ async fn a_member_that_joins_later_refuses_an_ended_key_for_any_cache() {
     let retire = json!({ "key": first.public().to_string() });
     founder.post("/caches/gone/key/retire", retire).await;
     let destroy = |services: &Services| destroy_cache(services, &"gone".parse().unwrap());
-    founder.work(destroy).await.unwrap();
+    founder.run_blocking(destroy).await.unwrap();
 
     founder.admit(&late, "*", &["*"]).await;
     until("the logs have arrived", || late.cluster().view.is_gone(id)).await;

@@ -3,13 +3,13 @@
 use futures::future::{join, join_all};
 
 use crate::exchange::BanCause;
-use crate::tests::world::{Peer, Serving, noise, until};
-use crate::tests::{adversaries, holders};
+use crate::tests::world::{ServingMode, TestPeer, noise, until};
+use crate::tests::{adversaries, client_and_holders};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_nars_need_no_other_request() {
-    let serving = vec![Serving::By(adversaries::sends_only_whole)];
-    let (client, holders, _) = holders(b"", serving).await;
+    let serving = vec![ServingMode::By(adversaries::send_only_small_nars)];
+    let (client, holders, _) = client_and_holders(b"", serving).await;
     let nars: Vec<_> = (0..30)
         .map(|number| holders[0].import(&noise("small", number * 1000)))
         .collect();
@@ -27,14 +27,18 @@ async fn small_nars_need_no_other_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sender_of_a_wrong_small_nar_is_banned_and_replaced() {
     let contents = noise("flipped", 1000);
-    let (client, _liars, wanted) = holders(&contents, vec![Serving::By(adversaries::flips)]).await;
-    let honest = Peer::start(9, Serving::Honestly).await;
+    let (client, _liars, announced) =
+        client_and_holders(&contents, vec![ServingMode::By(adversaries::flip_bits)]).await;
+    let honest = TestPeer::start(9, ServingMode::Honestly).await;
     honest.import(&contents);
     client.connect(&honest).await;
     let late = async {
-        until("the ban", || client.exchange.bans(BanCause::WrongBytes) > 0).await;
-        client.holders.add(&wanted, &honest);
+        until("the ban", || {
+            client.exchange.ban_count(BanCause::WrongBytes) > 0
+        })
+        .await;
+        client.holders.add(&announced, &honest);
     };
-    let (fetched, ()) = join(client.fetch(&wanted), late).await;
-    assert!(fetched.unwrap() == honest.frames(&wanted));
+    let (fetched, ()) = join(client.fetch(&announced), late).await;
+    assert!(fetched.unwrap() == honest.frames(&announced));
 }

@@ -7,15 +7,15 @@ use hyper::StatusCode;
 use tokio::time::timeout;
 
 use crate::cluster::slot::ClusterSlot;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 /// Regression: cluster paths were 404 for up to 500 ms after startup while `/readyz` returned 200.
 /// Nix caches a 404 for an hour.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
-    let one = Member::start().await;
-    let two = Member::start().await;
+    let one = TestMember::start().await;
+    let two = TestMember::start().await;
     one.admit(&two, "*", &[]).await;
     let (hash, _) = one.publish("main", 1, noise("start", 50_000)).await;
     until("it remembers where the other one is", || {
@@ -54,7 +54,7 @@ async fn requests_wait_for_the_startup_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_start_holds_requests_up_for_seconds_in_all() {
+async fn a_slow_start_delays_requests_by_seconds_in_total() {
     let current = ClusterSlot::<()>::default();
     current.set_starting();
     let requests = async {

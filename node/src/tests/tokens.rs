@@ -14,10 +14,10 @@ use crate::http::request::authenticate;
 use crate::http::state::HttpServer;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
-use crate::tests::member::{Member, parted};
+use crate::tests::member::{TestMember, founder_reader_outsider};
 use crate::tests::world::{numbered_hash, path_info, until};
 
-impl Member {
+impl TestMember {
     /// A token for all caches, to do anything.
     async fn issue(&self, subject: &str) -> String {
         let all = json!({"r": 1, "w": 1, "d": 1, "cc": 1, "cr": 1, "cq": 1, "cd": 1, "pin": 1});
@@ -37,28 +37,28 @@ impl Member {
                 .announce_revoked_tokens(&services.tokens)
                 .detach();
         };
-        self.work(revoke).await;
+        self.run_blocking(revoke).await;
     }
 }
 
 /// Authenticates `token` on a node.
-fn holder(at: &Member, token: &str) -> Caller {
+fn holder(at: &TestMember, token: &str) -> Caller {
     let bearer = format!("Bearer {token}").parse().unwrap();
     let headers = HeaderMap::from_iter([(AUTHORIZATION, bearer)]);
     authenticate(&HttpServer::new(&at.services), &headers)
 }
 
-fn rights(at: &Member, token: &str, cache: &str) -> Rights {
+fn rights(at: &TestMember, token: &str, cache: &str) -> Rights {
     at.services.rights(&holder(at, token), cache)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
-    let owner = Member::start().await;
-    let writer = Member::start().await;
-    let reader = Member::start().await;
-    owner.admit(&writer, "*", &["main"]).await;
-    owner.admit(&reader, "*", &[]).await;
+    let issuer = TestMember::start().await;
+    let writer = TestMember::start().await;
+    let reader = TestMember::start().await;
+    issuer.admit(&writer, "*", &["main"]).await;
+    issuer.admit(&reader, "*", &[]).await;
     let of_writer = writer.issue("ci").await;
     let of_reader = reader.issue("laptop").await;
     assert_eq!(rights(&writer, &of_writer, "main"), Rights::ALL, "at home");
@@ -74,33 +74,33 @@ async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
         ..reads
     };
     until("the issuers are known", || {
-        rights(&owner, &of_writer, "main") == writes
-            && rights(&owner, &of_reader, "main") == reads
+        rights(&issuer, &of_writer, "main") == writes
+            && rights(&issuer, &of_reader, "main") == reads
             && rights(&reader, &of_writer, "main") == writes
     })
     .await;
-    assert!(!rights(&owner, &of_writer, "absent").has_any());
+    assert!(!rights(&issuer, &of_writer, "absent").has_any());
     assert_eq!(rights(&reader, &of_reader, "absent"), Rights::ALL);
 
     // A reader cannot revoke other nodes' write tokens cluster-wide.
     reader.revoke("ci").await;
-    owner.revoke("laptop").await;
+    issuer.revoke("laptop").await;
     until("the revocation arrives", || {
         !rights(&writer, &of_reader, "main").has_any()
             && !rights(&reader, &of_reader, "absent").has_any()
     })
     .await;
-    assert_eq!(rights(&owner, &of_writer, "main"), writes);
+    assert_eq!(rights(&issuer, &of_writer, "main"), writes);
     assert!(
         !rights(&reader, &of_writer, "main").has_any(),
         "there it counts"
     );
     writer.revoke("ci").await;
     until("its issuer's word counts", || {
-        !rights(&owner, &of_writer, "main").has_any()
+        !rights(&issuer, &of_writer, "main").has_any()
     })
     .await;
-    let report = owner
+    let report = issuer
         .post("/tokens/inspect", json!({ "token": of_writer }))
         .await;
     assert_eq!(
@@ -112,17 +112,17 @@ async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
 /// Tokens are valid on other nodes only while their issuer is a member.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_of_a_node_that_left_count_no_more() {
-    let owner = Member::start().await;
-    let leaver = Member::start().await;
-    owner.admit(&leaver, "*", &["main"]).await;
+    let issuer = TestMember::start().await;
+    let leaver = TestMember::start().await;
+    issuer.admit(&leaver, "*", &["main"]).await;
     let token = leaver.issue("ci").await;
     until("the issuer is known", || {
-        rights(&owner, &token, "main").push
+        rights(&issuer, &token, "main").push
     })
     .await;
     leaver.post("/cluster/leave", json!({})).await;
-    until("it has left", || !rights(&owner, &token, "main").has_any()).await;
-    let stranger = holder(&owner, &token);
+    until("it has left", || !rights(&issuer, &token, "main").has_any()).await;
+    let stranger = holder(&issuer, &token);
     assert!(matches!(stranger, Caller::Invalid(_)), "{stranger:?}");
     assert_eq!(rights(&leaver, &token, "main"), Rights::ALL, "at home");
 }
@@ -130,7 +130,7 @@ async fn tokens_of_a_node_that_left_count_no_more() {
 /// Regression: a member without read access was listed as not responding.
 #[tokio::test(flavor = "multi_thread")]
 async fn pushed_by_queries_the_readers_of_a_cache() {
-    let ([founder, reader, _outsider], _) = parted().await;
+    let ([founder, reader, _outsider], _) = founder_reader_outsider().await;
     let token = founder.issue("ci").await;
     // More than fit in one reply.
     let count: u32 = 40_000;

@@ -13,16 +13,16 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::tests::frames::store_odd_frame;
 use crate::tests::lifetimes::pair;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, path_info, until};
 
-async fn record(member: &Member, hash: StorePathHash) -> PathRecord {
+async fn record(member: &TestMember, hash: StorePathHash) -> PathRecord {
     let id = member.cache_id("main");
     member.until_known(id, &hash).await;
     member.cluster().view.path(id, &hash).unwrap()
 }
 
-fn is_vouched_for(member: &Member, record: &PathRecord) -> bool {
+fn is_vouched_for(member: &TestMember, record: &PathRecord) -> bool {
     member.cluster().paths().provenance.is_vouched_for(record)
 }
 
@@ -35,7 +35,7 @@ async fn a_writers_wrong_manifest_reaches_the_client_and_not_the_store() {
     let hash = StorePathHash::from_bytes([1; 20]);
     let info = path_info(hash, nar, right.len() as u64);
     let cache = writer.cache("main");
-    let published = writer.work(move |services| {
+    let published = writer.run_blocking(move |services| {
         let push = services.own_push(&Caller::Admin);
         let publisher = &services.local.publisher;
         publisher.publish_with_pusher(&cache, vec![info], Arrival::Put, Some(&push))

@@ -37,10 +37,10 @@ use crate::download::reader::DownloadReader;
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
 use crate::download::table::DownloadStats;
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::uploads::Uploads;
-use crate::local::base::{Base, NoBase};
+use crate::exchange::uploads::UploadLimiter;
+use crate::local::delta_base::{BaseError, DeltaBase};
 use crate::metrics::Origin;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
 use crate::provider::deltas::DeltaEncoder;
@@ -52,14 +52,14 @@ use crate::source::deltas::DeltaDecoder;
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
 /// A node that fetches and provides chunks.
-pub(super) struct Peer {
+pub(super) struct TestPeer {
     pub(super) node: NodeId,
     pub(super) network: Network,
     pub(super) store: Store,
-    pub(super) exchange: Exchange,
-    pub(super) fetcher: Fetcher,
+    pub(super) exchange: ChunkExchange,
+    pub(super) fetcher: TestFetcher,
     pub(super) holders: Arc<ListedHolders>,
-    pub(super) access: Arc<Switch>,
+    pub(super) access: Arc<AccessSwitch>,
     provider: ChunkProvider,
     _server: ClusterTasks,
     _tasks: JoinSet<()>,
@@ -67,18 +67,18 @@ pub(super) struct Peer {
 }
 
 /// How a peer handles incoming streams.
-pub(super) enum Serving {
+pub(super) enum ServingMode {
     Honestly,
     /// Rate limit in bytes per second.
     Slowly(u64),
     /// A custom handler.
-    By(Handler),
+    By(StreamHandlerFn),
 }
 
-type Handler = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
+type StreamHandlerFn = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
 
-impl Peer {
-    pub(super) async fn start(seed: u8, serving: Serving) -> Peer {
+impl TestPeer {
+    pub(super) async fn start(seed: u8, serving: ServingMode) -> TestPeer {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
         let identity = Identity::from_seed([seed; 32]);
@@ -88,24 +88,28 @@ impl Peer {
             seed: seed.into(),
             ..NetworkOptions::default()
         };
-        let (network, inbox) = Network::start(options, Arc::new(AllIn), identity).unwrap();
+        let (network, inbox) = Network::start(options, Arc::new(AdmitAllGate), identity).unwrap();
         let rate = match serving {
-            Serving::Slowly(rate) => NonZeroU64::new(rate),
-            Serving::Honestly | Serving::By(_) => None,
+            ServingMode::Slowly(rate) => NonZeroU64::new(rate),
+            ServingMode::Honestly | ServingMode::By(_) => None,
         };
-        let exchange = Exchange::new(network.clone(), node, CLUSTER, Uploads::new(rate), |_| {
-            false
-        });
+        let exchange = ChunkExchange::new(
+            network.clone(),
+            node,
+            CLUSTER,
+            UploadLimiter::new(rate),
+            |_| false,
+        );
         let holders = Arc::new(ListedHolders::default());
-        let access = Arc::new(Switch::default());
-        let (fetcher, gained) = Fetcher::new(&store, dir.path(), &exchange, holders.clone());
+        let access = Arc::new(AccessSwitch::default());
+        let (fetcher, gained) = TestFetcher::new(&store, dir.path(), &exchange, holders.clone());
         let mut tasks = JoinSet::new();
         let streams = match serving {
-            Serving::By(handler) => {
+            ServingMode::By(handler) => {
                 tasks.spawn(serve_by(handler, inbox.streams, store.clone()));
                 mpsc::channel(1).1
             }
-            Serving::Honestly | Serving::Slowly(_) => inbox.streams,
+            ServingMode::Honestly | ServingMode::Slowly(_) => inbox.streams,
         };
         let server = ClusterTasks::default();
         let provider = ChunkProvider::start(
@@ -122,7 +126,7 @@ impl Peer {
                 streams,
             },
         );
-        Peer {
+        TestPeer {
             node,
             network,
             store,
@@ -138,7 +142,7 @@ impl Peer {
     }
 
     /// Connects to another peer.
-    pub(super) async fn connect(&self, other: &Peer) {
+    pub(super) async fn connect(&self, other: &TestPeer) {
         let addresses = || other.network.listen_addresses();
         until("the peer listens", || !addresses().is_empty()).await;
         self.network.dial(addresses().remove(0)).await.unwrap();
@@ -151,8 +155,8 @@ impl Peer {
     }
 
     /// The `.nar.zst` of a NAR in its store.
-    pub(super) fn frames(&self, wanted: &AnnouncedNar) -> Vec<u8> {
-        let nar = self.store.open_nar(&wanted.nar).unwrap().unwrap();
+    pub(super) fn frames(&self, announced: &AnnouncedNar) -> Vec<u8> {
+        let nar = self.store.open_nar(&announced.nar).unwrap().unwrap();
         let mut blocks = nar.frames(0..u64::MAX);
         let mut out = Vec::new();
         while let Some(block) = blocks.next_block().unwrap() {
@@ -161,8 +165,8 @@ impl Peer {
         out
     }
 
-    pub(super) fn download(&self, wanted: &AnnouncedNar) -> DownloadHandle {
-        self.fetcher.download(wanted, Purpose::Client)
+    pub(super) fn download(&self, announced: &AnnouncedNar) -> DownloadHandle {
+        self.fetcher.download(announced, Purpose::Client)
     }
 
     pub(super) fn stats(&self) -> DownloadStats {
@@ -170,13 +174,14 @@ impl Peer {
     }
 
     /// Reads a whole NAR through a download.
-    pub(super) async fn fetch(&self, wanted: &AnnouncedNar) -> Result<Vec<u8>, DownloadError> {
-        let reader = DownloadReader::new(self.download(wanted), NarEncoding::Frames, 0..u64::MAX);
+    pub(super) async fn fetch(&self, announced: &AnnouncedNar) -> Result<Vec<u8>, DownloadError> {
+        let reader =
+            DownloadReader::new(self.download(announced), NarEncoding::Frames, 0..u64::MAX);
         read(reader).await.1
     }
 
     pub(super) fn received(&self) -> u64 {
-        self.exchange.traffic().all().received
+        self.exchange.traffic().total().received
     }
 
     /// Bytes of chunks it sent.
@@ -186,44 +191,47 @@ impl Peer {
 }
 
 /// Downloads announced NARs into a store, and publishes nothing.
-pub(super) struct Fetcher {
+pub(super) struct TestFetcher {
     pub(super) downloads: Arc<Downloads>,
     pub(super) chunks: Arc<ChunkFetcher>,
 }
 
-impl Fetcher {
+impl TestFetcher {
     pub(super) fn new(
         store: &Store,
         spool_dir: &Path,
-        exchange: &Exchange,
+        exchange: &ChunkExchange,
         holders: Arc<dyn HolderLookup>,
-    ) -> (Fetcher, mpsc::Receiver<attic_p2p::provider::ProviderEvent>) {
+    ) -> (
+        TestFetcher,
+        mpsc::Receiver<attic_p2p::provider::ProviderEvent>,
+    ) {
         let (chunks, progress) = ChunkFetcher::new(exchange.clone(), None, holders);
         let downloads = Downloads::new(store.clone(), spool_dir.to_owned());
-        (Fetcher { downloads, chunks }, progress)
+        (TestFetcher { downloads, chunks }, progress)
     }
 
-    pub(super) fn of(cluster: &Cluster) -> Fetcher {
-        Fetcher {
+    pub(super) fn of(cluster: &Cluster) -> TestFetcher {
+        TestFetcher {
             downloads: Arc::clone(&cluster.paths().downloads),
             chunks: Arc::clone(&cluster.paths().chunks),
         }
     }
 
-    pub(super) fn nar(&self, wanted: &AnnouncedNar) -> Arc<dyn RemoteNar> {
-        Arc::new(Unpublished(Arc::clone(&self.chunks), wanted.clone()))
+    pub(super) fn nar(&self, announced: &AnnouncedNar) -> Arc<dyn RemoteNar> {
+        Arc::new(UnpublishedNar(Arc::clone(&self.chunks), announced.clone()))
     }
 
-    pub(super) fn download(&self, wanted: &AnnouncedNar, purpose: Purpose) -> DownloadHandle {
+    pub(super) fn download(&self, announced: &AnnouncedNar, purpose: Purpose) -> DownloadHandle {
         self.downloads
-            .start_spooled(self.nar(wanted), purpose)
+            .start_spooled(self.nar(announced), purpose)
             .unwrap()
     }
 }
 
-struct Unpublished(Arc<ChunkFetcher>, AnnouncedNar);
+struct UnpublishedNar(Arc<ChunkFetcher>, AnnouncedNar);
 
-impl RemoteNar for Unpublished {
+impl RemoteNar for UnpublishedNar {
     fn spec(&self) -> DownloadSpec {
         ChunkFetcher::spec(&self.1, (0, numbered_hash(0)))
     }
@@ -234,7 +242,7 @@ impl RemoteNar for Unpublished {
 }
 
 /// Waits until every chunk of a download has a source.
-pub(super) async fn available(
+pub(super) async fn wait_for_sources(
     handle: &DownloadHandle,
     deadline: Instant,
 ) -> Result<(), DownloadError> {
@@ -289,7 +297,7 @@ pub(super) async fn read(mut reader: DownloadReader) -> (Vec<u8>, Result<Vec<u8>
 }
 
 /// A generous deadline.
-pub(super) fn soon() -> Instant {
+pub(super) fn generous_deadline() -> Instant {
     Instant::now() + Duration::from_secs(30)
 }
 
@@ -304,7 +312,7 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     assert!(waited.is_ok(), "{what}");
 }
 
-async fn serve_by(handler: Handler, mut streams: mpsc::Receiver<BulkStream>, store: Store) {
+async fn serve_by(handler: StreamHandlerFn, mut streams: mpsc::Receiver<BulkStream>, store: Store) {
     let mut handlers = JoinSet::new();
     while let Some(stream) = streams.recv().await {
         handlers.spawn(handler(stream, store.clone()));
@@ -312,9 +320,9 @@ async fn serve_by(handler: Handler, mut streams: mpsc::Receiver<BulkStream>, sto
 }
 
 /// A gate that lets everybody in.
-struct AllIn;
+struct AdmitAllGate;
 
-impl AdmissionGate for AllIn {
+impl AdmissionGate for AdmitAllGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         Vec::new()
     }
@@ -343,9 +351,9 @@ pub(super) struct ListedHolders {
 }
 
 impl ListedHolders {
-    pub(super) fn add(&self, wanted: &AnnouncedNar, peer: &Peer) {
+    pub(super) fn add(&self, announced: &AnnouncedNar, peer: &TestPeer) {
         let mut nodes = self.nodes.lock();
-        let of = nodes.entry(wanted.nar).or_default();
+        let of = nodes.entry(announced.nar).or_default();
         of.push((peer.node, Tier::Lan));
         drop(nodes);
         self.events.send(ClusterEvent::HoldersChanged);
@@ -358,9 +366,9 @@ impl HolderLookup for ListedHolders {
         near.contains(node).then_some(Tier::Lan)
     }
 
-    fn holders_of(&self, wanted: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+    fn holders_of(&self, announced: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         let nodes = self.nodes.lock();
-        nodes.get(&wanted.nar).cloned().unwrap_or_default()
+        nodes.get(&announced.nar).cloned().unwrap_or_default()
     }
 
     fn may_reuse(&self, _: &AnnouncedNar) -> bool {
@@ -383,15 +391,15 @@ impl HolderLookup for ListedHolders {
 
 /// Every stored NAR is a base for everybody.
 impl DeltaBaseSource for Store {
-    fn open(&self, _: NodeId, _: CacheId, name: DeltaBaseId) -> Result<Base, NoBase> {
-        let row = self.nar(&name.nar).unwrap().ok_or(NoBase::Unusable)?;
-        Base::in_store(self, &path_info(name.path, name.nar, row.nar_size))
+    fn open(&self, _: NodeId, _: CacheId, name: DeltaBaseId) -> Result<DeltaBase, BaseError> {
+        let row = self.nar(&name.nar).unwrap().ok_or(BaseError::Unusable)?;
+        DeltaBase::in_store(self, &path_info(name.path, name.nar, row.nar_size))
     }
 }
 
 /// Has a node take the link to a peer for slow, as if it had measured that.
-pub(super) fn slow_down(exchange: &Exchange, peer: NodeId) {
-    let answer = TransferSample {
+pub(super) fn slow_down(exchange: &ChunkExchange, peer: NodeId) {
+    let sample = TransferSample {
         len: 1 << 20,
         is_delta: false,
         requested_at: std::time::Instant::now() - Duration::from_secs(10),
@@ -399,17 +407,17 @@ pub(super) fn slow_down(exchange: &Exchange, peer: NodeId) {
     let link = exchange.links().link_to(peer);
     // As for a new connection, this forgets the earlier samples.
     link.speed(std::time::Instant::now(), Duration::ZERO);
-    link.measure(answer);
+    link.measure(sample);
     assert!(exchange.is_slow(&peer));
 }
 
 /// Permission for all, or for none.
 #[derive(Default)]
-pub(super) struct Switch {
+pub(super) struct AccessSwitch {
     pub(super) closed: AtomicBool,
 }
 
-impl PeerAccessControl for Switch {
+impl PeerAccessControl for AccessSwitch {
     fn access(&self, _: NodeId, _: &NarObject) -> ObjectAccess {
         if self.closed.load(Ordering::Relaxed) {
             ObjectAccess::Denied

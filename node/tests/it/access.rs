@@ -37,10 +37,10 @@ async fn denials_are_identical() {
     ] {
         for object in &objects {
             let ask = |cache: &str| node.request(method.clone(), &format!("/{cache}/{object}"));
-            let wanted = ask("absent").send().await.expect(status).undated();
+            let wanted = ask("absent").send().await.expect(status).without_date();
             let stranger = |cache| ask(cache).token("wrong");
             for call in [ask("private"), stranger("private"), stranger("absent")] {
-                assert_eq!(call.send().await.undated(), wanted, "{object}");
+                assert_eq!(call.send().await.without_date(), wanted, "{object}");
             }
         }
     }
@@ -169,15 +169,19 @@ async fn writes_are_refused_alike_for_present_and_absent() {
         "/nonsense".to_owned(),
     ];
     let put = |target: &str| node.request(Method::PUT, target).body("x");
-    let anonymous = put("/x/y").send().await.expect(401).undated();
+    let anonymous = put("/x/y").send().await.expect(401).without_date();
     let stranger = put("/x/y").token("wrong").send().await;
-    let stranger = stranger.expect(403).undated();
+    let stranger = stranger.expect(403).without_date();
     let challenge = anonymous.header("www-authenticate");
     assert_eq!(challenge, "Basic realm=\"attic-node\"");
     for target in targets {
-        assert_eq!(put(&target).send().await.undated(), anonymous, "{target}");
+        assert_eq!(
+            put(&target).send().await.without_date(),
+            anonymous,
+            "{target}"
+        );
         let reply = put(&target).token("wrong").send().await;
-        assert_eq!(reply.undated(), stranger, "{target}");
+        assert_eq!(reply.without_date(), stranger, "{target}");
     }
 
     let target = sample.nar_target("");

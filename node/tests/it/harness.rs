@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::{CacheView, RemoveReply};
-use attic_node_core::testing::{InProcessNode, Reply};
+use attic_node_core::testing::{InProcessNode, TestResponse};
 use attic_store::nar::NarWriter;
 use attic_store::narinfo::{Compression, PathInfo};
 pub(crate) use attic_store::seed::noise;
@@ -62,21 +62,21 @@ impl TestNode {
         format!("Bearer {}", self.token())
     }
 
-    pub(crate) async fn get(&self, target: &str) -> Reply {
+    pub(crate) async fn get(&self, target: &str) -> TestResponse {
         self.request(Method::GET, target).send().await
     }
 
-    pub(crate) async fn get_with(&self, target: &str, header: &str, value: &str) -> Reply {
+    pub(crate) async fn get_with(&self, target: &str, header: &str, value: &str) -> TestResponse {
         let call = self.request(Method::GET, target);
         call.header(header, value).send().await
     }
 
-    pub(crate) async fn head(&self, target: &str) -> Reply {
+    pub(crate) async fn head(&self, target: &str) -> TestResponse {
         self.request(Method::HEAD, target).send().await
     }
 
     /// A `PUT` with the token.
-    pub(crate) async fn put(&self, target: &str, body: impl Into<Bytes>) -> Reply {
+    pub(crate) async fn put(&self, target: &str, body: impl Into<Bytes>) -> TestResponse {
         let call = self.request(Method::PUT, target).admin();
         call.body(body).send().await
     }
@@ -105,16 +105,16 @@ impl TestNode {
         self.put(&target, sample.narinfo()).await.expect(201);
     }
 
-    pub(crate) async fn put_nar(&self, sample: &Sample) -> Reply {
+    pub(crate) async fn put_nar(&self, sample: &Sample) -> TestResponse {
         self.put(&sample.nar_target(""), sample.nar.clone()).await
     }
 
-    pub(crate) async fn put_narinfo(&self, sample: &Sample) -> Reply {
+    pub(crate) async fn put_narinfo(&self, sample: &Sample) -> TestResponse {
         self.put(&sample.narinfo_target(), sample.narinfo()).await
     }
 
     /// Uploads the narinfo of any file to `main`.
-    pub(crate) async fn put_printed(&self, narinfo: &NarInfo) -> Reply {
+    pub(crate) async fn put_printed(&self, narinfo: &NarInfo) -> TestResponse {
         let target = format!("/main/{}.narinfo", narinfo.info.path.hash());
         self.put(&target, narinfo.print(&StoreDir::default())).await
     }

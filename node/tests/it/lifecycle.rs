@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use attic_node_core::node::{Node, StartError};
-use attic_node_core::offline::Offline;
+use attic_node_core::offline::OfflineStore;
 use attic_node_core::sys::file::FileError;
 use attic_node_core::testing::send_over;
 use bytes::Bytes;
@@ -56,7 +56,7 @@ async fn a_second_node_in_the_same_directory_is_refused() {
         "{error}"
     );
     assert!(matches!(
-        Offline::open(&node.config()),
+        OfflineStore::open(&node.config()),
         Err(StartError::File(FileError::Locked(_)))
     ));
     node.get("/healthz").await.expect(200);
@@ -201,7 +201,7 @@ async fn the_store_can_be_worked_on_while_no_node_runs() {
     node.stop().await;
     let config = node.config();
     let report = tokio::task::spawn_blocking(move || {
-        let offline = Offline::rebuild_index(&config).unwrap();
+        let offline = OfflineStore::rebuild_index(&config).unwrap();
         offline.gc(true, true).unwrap();
         let report = offline.verify(false, &mut |_| {}).unwrap();
         offline.close().unwrap();

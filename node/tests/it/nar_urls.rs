@@ -3,8 +3,8 @@
 use std::io::Read;
 
 use attic_node_core::api::AtticNarKinds;
-use attic_node_core::sys::decode::{Decoder, Encoding};
-use attic_node_core::testing::Reply;
+use attic_node_core::sys::decode::{CompressionFormat, Decoder};
+use attic_node_core::testing::TestResponse;
 use attic_store::narinfo::Compression;
 use attic_store::{NarInfo, StoreDir};
 use hyper::Method;
@@ -13,11 +13,11 @@ use crate::harness::{Sample, TestNode};
 use crate::upload::suffix;
 use crate::upstream::server::compress;
 
-fn plain(reply: &Reply, compression: Compression) -> Vec<u8> {
+fn plain(reply: &TestResponse, compression: Compression) -> Vec<u8> {
     assert_eq!(reply.status, 200, "{compression}");
     assert!(reply.complete, "{compression}");
     let mut plain = Vec::new();
-    let decoder = Decoder::new(Encoding::from(compression), &reply.body[..]);
+    let decoder = Decoder::new(CompressionFormat::from(compression), &reply.body[..]);
     decoder.unwrap().read_to_end(&mut plain).unwrap();
     plain
 }

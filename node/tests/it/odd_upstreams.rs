@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::NodeStatus;
 use attic_node_core::sys::tls::client_config;
-use attic_node_core::sys::web::Web;
+use attic_node_core::sys::web::WebClient;
 use attic_store::StoreDir;
 use attic_store::narinfo::Compression;
 use hyper::Method;
@@ -151,7 +151,7 @@ async fn an_import_undoes_content_encodings_and_outlasts_refusals() {
         Behaviour::Serve,
     ];
     server.behaviour("file", &behaviour);
-    let web = Web::new(client_config(Vec::new()), Default::default());
+    let web = WebClient::new(client_config(Vec::new()), Default::default());
     let file = web.open(&(server.url() + "file").parse().unwrap());
     let read = spawn_blocking(move || {
         let mut file = file;

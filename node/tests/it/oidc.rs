@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use attic_node_core::api::token::{TokenCreateReply, TokenView};
-use attic_node_core::testing::Reply;
+use attic_node_core::testing::TestResponse;
 use hyper::{Method, StatusCode};
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode, get_current_timestamp};
@@ -108,7 +108,7 @@ async fn answer(mut client: TcpStream, url: &str, keys: &Mutex<Vec<Jwk>>) {
     writer.write_all(answer.as_bytes()).await.unwrap();
 }
 
-async fn exchange(node: &TestNode, token: &str) -> Reply {
+async fn exchange(node: &TestNode, token: &str) -> TestResponse {
     let call = node.request(Method::POST, "/_node/v1/tokens/exchange");
     call.json(&json!({ "token": token })).send().await
 }

@@ -7,7 +7,7 @@ use attic_node_core::api::{
     ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest, GcReply, PLAN_PATHS_MAX,
     PlanPath, PushPlan, PushPlanReply, SessionGrant,
 };
-use attic_node_core::testing::Reply;
+use attic_node_core::testing::TestResponse;
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
 use attic_store::{ChunkId, FileHash, NarHash, StorePathHash};
@@ -79,7 +79,7 @@ impl<'a> Push<'a> {
         Push { node, grant }
     }
 
-    async fn call(&self, method: Method, route: &str, body: impl Into<Bytes>) -> Reply {
+    async fn call(&self, method: Method, route: &str, body: impl Into<Bytes>) -> TestResponse {
         let route = format!("push/{}{route}", self.grant.id);
         self.node.api(method, &route).body(body).send().await
     }
@@ -89,7 +89,7 @@ impl<'a> Push<'a> {
         parse_bitmap(&reply.await.expect(200).body, chunks.len()).unwrap()
     }
 
-    async fn send(&self, chunks: &[Vec<u8>]) -> Reply {
+    async fn send(&self, chunks: &[Vec<u8>]) -> TestResponse {
         self.call(Method::PUT, "/chunks", records(chunks)).await
     }
 

@@ -1,7 +1,7 @@
 //! Cache quotas are enforced, and a refused upload evicts nothing.
 
 use attic_node_core::api::{CacheView, UsageReply};
-use attic_node_core::testing::Reply;
+use attic_node_core::testing::TestResponse;
 use attic_store::narinfo::Compression;
 use hyper::Method;
 use serde_json::json;
@@ -24,7 +24,7 @@ async fn uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
     node.publish("main", &held).await;
 
     let refusal = format!("no space below the quota of cache main on this node, {quota} bytes\n");
-    let refused = |reply: Reply| {
+    let refused = |reply: TestResponse| {
         let answer = (reply.status.as_u16(), reply.text());
         assert_eq!(answer, (507, refusal.clone()));
     };

@@ -3,7 +3,7 @@
 use attic_node_core::api::PushPlanReply;
 use attic_node_core::api::token::{TokenCreateReply, TokenView};
 use attic_node_core::api::wire::{ChunkProof, encode_proofs, parse_bitmap};
-use attic_node_core::testing::Reply;
+use attic_node_core::testing::TestResponse;
 use attic_store::ChunkId;
 use data_encoding::HEXLOWER;
 use hyper::{Method, StatusCode};
@@ -20,12 +20,12 @@ impl TestNode {
         self.post("tokens", &create).await
     }
 
-    async fn with_token(&self, method: Method, target: &str, token: &str) -> Reply {
+    async fn with_token(&self, method: Method, target: &str, token: &str) -> TestResponse {
         self.request(method, target).token(token).send().await
     }
 
     /// Sends a push plan for one path.
-    async fn plan(&self, bearer: &str, cache: &str, sample: &Sample) -> Reply {
+    async fn plan(&self, bearer: &str, cache: &str, sample: &Sample) -> TestResponse {
         let plan = plan_of(cache, &[sample]);
         let call = self.request(Method::POST, "/_node/v1/push");
         let call = call.header("authorization", bearer).json(&plan);
@@ -251,7 +251,7 @@ async fn attics_api_hides_private_caches() {
                     "" => node.request(method.clone(), &target).send().await,
                     token => node.with_token(method.clone(), &target, token).await,
                 };
-                reply.undated()
+                reply.without_date()
             };
             let wanted = ask("absent").await.expect(401);
             assert_eq!(ask("private").await, wanted);

@@ -1,7 +1,7 @@
 //! Valid and invalid uploads in the style of `nix copy --to http://…`.
 
 use attic_node_core::api::{CacheView, PathPage, PinView};
-use attic_node_core::testing::Reply;
+use attic_node_core::testing::TestResponse;
 use attic_store::SecretKey;
 use attic_store::narinfo::Compression;
 use bytes::Bytes;
@@ -13,13 +13,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::harness::{Sample, TestNode, closed, signed, store_path, upload_url};
 use crate::upstream::server::compress;
 
-async fn put_encoded(node: &TestNode, target: &str, coding: &str, body: impl Into<Bytes>) -> Reply {
+async fn put_encoded(
+    node: &TestNode,
+    target: &str,
+    coding: &str,
+    body: impl Into<Bytes>,
+) -> TestResponse {
     let put = node.request(Method::PUT, target).admin().body(body);
     put.header("content-encoding", coding).send().await
 }
 
 /// Uploads the narinfo of a plain NAR, with a signature.
-async fn put_signed(node: &TestNode, sample: &Sample, key: &SecretKey) -> Reply {
+async fn put_signed(node: &TestNode, sample: &Sample, key: &SecretKey) -> TestResponse {
     let narinfo = sample.narinfo_for(&sample.nar, "", Compression::None);
     node.put_printed(&signed(narinfo, key)).await
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use attic_node_core::config::{Config, Sources};
+use attic_node_core::config::{Config, ConfigSources};
 use attic_node_core::node::Node;
 use tokio::task::spawn_blocking;
 
@@ -31,9 +31,9 @@ pub(super) async fn serve(name: String) -> Result<()> {
     // Without an explicit file, the configuration in /etc would be read.
     let file = PathBuf::from(format!("{name}.toml"));
     fs::write(&file, "").map_err(CliError::file("write", &file))?;
-    let sources = Sources {
+    let sources = ConfigSources {
         file: Some(file),
-        ..Sources::only(settings.map(|(key, value)| (key, value.to_owned())).into())
+        ..ConfigSources::from_flags(settings.map(|(key, value)| (key, value.to_owned())).into())
     };
     let _node = Node::start(Config::load(&sources)?).await?;
     let _ = spawn_blocking(|| io::copy(&mut io::stdin(), &mut io::sink())).await;

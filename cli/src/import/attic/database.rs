@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
-use attic_node_core::sys::sqlite::{self, OpenError};
+use attic_node_core::sys::sqlite::{self, SqliteOpenError};
 use attic_store::hash::NarHash;
 use attic_store::store_path::StorePathHash;
 use attic_store::topological::references_first;
@@ -61,9 +61,9 @@ impl Database {
     /// Opens a file without changing it.
     pub(super) fn open(path: &Path) -> Result<Database> {
         let connection = sqlite::open(path).map_err(|error| match error {
-            OpenError::File(source) => ImportError::File(path.to_owned(), source),
-            OpenError::NotSqlite => ImportError::NotSqlite(path.to_owned()),
-            OpenError::Open { has_log, source } => ImportError::Open {
+            SqliteOpenError::File(source) => ImportError::File(path.to_owned(), source),
+            SqliteOpenError::NotSqlite => ImportError::NotSqlite(path.to_owned()),
+            SqliteOpenError::Open { has_log, source } => ImportError::Open {
                 path: path.to_owned(),
                 has_log,
                 source,

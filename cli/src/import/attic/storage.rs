@@ -10,7 +10,7 @@ use std::io::{BufReader, Read};
 use std::path::{Component, Path, PathBuf};
 
 use attic_node_core::objects::ReadOnlyBucket;
-use attic_node_core::sys::decode::Encoding;
+use attic_node_core::sys::decode::CompressionFormat;
 use attic_store::narinfo::Compression;
 use serde::Deserialize;
 
@@ -27,7 +27,7 @@ pub(crate) enum Storage {
 pub(super) struct StoredChunk {
     /// The file, as attic calls it.
     pub(super) name: String,
-    pub(super) encoding: Encoding,
+    pub(super) encoding: CompressionFormat,
     /// Only used with directory storage.
     path: PathBuf,
 }

@@ -7,7 +7,7 @@ use std::mem::replace;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use attic_node_core::sys::stamp::Stamp;
+use attic_node_core::sys::stamp::FileStamp;
 use tokio::time::{Instant, sleep_until};
 
 use crate::ui::unix_now;
@@ -23,7 +23,7 @@ pub(crate) struct PollingWatch {
 /// The state of the directory at the last poll.
 #[derive(Debug)]
 enum Seen {
-    Files { stamps: Vec<Stamp>, at: u64 },
+    Files { stamps: Vec<FileStamp>, at: u64 },
     Store(Listing),
 }
 
@@ -73,9 +73,9 @@ impl PollingWatch {
     }
 }
 
-fn stamps_in(dir: &Path) -> io::Result<Vec<Stamp>> {
+fn stamps_in(dir: &Path) -> io::Result<Vec<FileStamp>> {
     dir.read_dir()?
-        .map(|entry| Ok(Stamp::of(&entry?.path())))
+        .map(|entry| Ok(FileStamp::of(&entry?.path())))
         .collect()
 }
 

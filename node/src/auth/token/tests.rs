@@ -105,7 +105,7 @@ fn only_configured_keys_are_accepted() {
     assert!(keys.verify(&by(&first)).is_ok());
     let token = keys.verify(&by(&second)).unwrap();
     assert_eq!(token.subject.as_deref(), Some("ci"));
-    assert!(matches!(token.issuer, Issuer::Configured(_)));
+    assert!(matches!(token.issuer, TokenIssuer::Configured(_)));
     assert!(token.caches.for_cache(&"a".parse().unwrap()).pull);
     assert_eq!(keys.verify(&by(&third)), Err(UnknownKey));
     let longer = signed(Algorithm::HS512, &first, &claims(json!({})));
@@ -151,14 +151,14 @@ fn a_node_token_needs_its_issuers_signature() {
     let until = 4_000_000_000;
     let token = issue(&one, "ci", &caches, (5, until)).unwrap();
     let read = keys(&[]).verify(&token).unwrap();
-    let wanted = Token {
+    let wanted = AuthToken {
         id: TokenId::of(&token),
         text: token.as_str().into(),
         subject: Some("ci".to_owned()),
         issued_at: Some(5),
         expires_at: Some(until),
         caches: caches.clone(),
-        issuer: Issuer::Node(one.node_id()),
+        issuer: TokenIssuer::Node(one.node_id()),
         parent: None,
     };
     assert_eq!(read, wanted);
@@ -190,12 +190,12 @@ fn leeway_applies_to_nbf_but_not_exp() {
 #[test]
 fn invalid_keys_are_refused() {
     let rows = [
-        ("not base64!", KeyError::Base64),
-        ("c2hvcnQ=", KeyError::Short),
-        ("", KeyError::Short),
+        ("not base64!", TokenKeyError::Base64),
+        ("c2hvcnQ=", TokenKeyError::Short),
+        ("", TokenKeyError::Short),
         (
             "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
-            KeyError::Rsa,
+            TokenKeyError::Rsa,
         ),
     ];
     for (text, wanted) in rows {

@@ -17,7 +17,7 @@ use crate::cluster::membership::members::Members;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::{Local, period};
+use crate::local::{Local, retention_period};
 
 mod adopt;
 mod keys;
@@ -91,7 +91,7 @@ impl DirectoryApplier {
         // Without the lock, a period that is in the log but not yet saved locally would be mistaken for the default.
         let _editing = self.configs.editing.lock();
         for cache in self.local.caches.shared() {
-            let period = period(&self.local, &cache).map(|period| period.as_secs());
+            let period = retention_period(&self.local, &cache).map(|period| period.as_secs());
             let logged = self.view.cache(cache.id);
             if logged.is_some_and(|config| config.retention != period)
                 && cache.settings.left.is_none()

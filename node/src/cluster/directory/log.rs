@@ -26,7 +26,7 @@ use bytes::Bytes;
 
 use crate::cluster::directory::log::file::{COPY_EXTENSION, LogFile};
 use crate::cluster::directory::log::reserve::DiskReserve;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 
 mod file;
 pub(crate) mod reserve;
@@ -56,7 +56,7 @@ pub(crate) struct LogFiles {
     is_sync_requested: bool,
     staged: Option<StagedWrite>,
     /// Caches decoded segments. Each step of a download reads the path's record, which would hash its segment again.
-    decoded: RefCell<Recent<(NodeId, u64), Segment>>,
+    decoded: RefCell<ExpiringMap<(NodeId, u64), Segment>>,
 }
 
 /// This node's next segment, which waits for [`LogFiles::sync_due`] to write and sync it.
@@ -107,7 +107,7 @@ impl LogFiles {
             files_to_delete: Vec::new(),
             is_sync_requested: false,
             staged: None,
-            decoded: RefCell::new(Recent::new(DECODED_CACHE_BOUNDS)),
+            decoded: RefCell::new(ExpiringMap::new(DECODED_CACHE_BOUNDS)),
             logs,
         })
     }
@@ -213,7 +213,7 @@ impl LogStore for LogFiles {
         seq: u64,
         bytes: Bytes,
     ) -> Result<(), LogError> {
-        self.decoded.get_mut().forget(&(node, seq));
+        self.decoded.get_mut().remove(&(node, seq));
         let was_staged = self.is_written_ahead(&bytes);
         let reserve = self.reserve.clone();
         reserve
@@ -282,7 +282,7 @@ impl LogStore for LogFiles {
 
     /// Overwrites in place if the length matches, otherwise rewrites the file.
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        self.decoded.get_mut().forget(&(node, seq));
+        self.decoded.get_mut().remove(&(node, seq));
         self.repair_segment(node, seq, &bytes)
             .map_err(at(node, seq))
     }
@@ -346,7 +346,7 @@ impl LogStore for LogFiles {
 }
 
 /// Decoded segments are cached only briefly, so that corruption on disk is still detected.
-const DECODED_CACHE_BOUNDS: Bounds = Bounds {
+const DECODED_CACHE_BOUNDS: MapLimits = MapLimits {
     ttl: Duration::from_millis(250),
     len_max: 64,
     weight_max: 1 << 20,

@@ -32,7 +32,7 @@ use crate::caches::Cache;
 use crate::cluster::directory::view::DirectoryView;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
 pub(crate) trait PeerAccessControl: Send + Sync + 'static {
@@ -57,12 +57,12 @@ pub(crate) struct NarProvenance {
     local: Arc<Local>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
-    supplied: Mutex<Recent<NarObject, ()>>,
+    supplied: Mutex<ExpiringMap<NarObject, ()>>,
 }
 
 impl NarProvenance {
     pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> NarProvenance {
-        let supplied = Mutex::new(recent(SUPPLIED_TTL, SUPPLIED_MAX));
+        let supplied = Mutex::new(expiring_map(SUPPLIED_TTL, SUPPLIED_MAX));
         NarProvenance {
             local,
             view,

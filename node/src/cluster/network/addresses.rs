@@ -16,7 +16,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::agent_string;
 use crate::cluster::network::query::with_peer_id;
 use crate::config::ClusterConfig;
-use crate::sys::interfaces::{self, Rank};
+use crate::sys::interfaces::{self, AddressRank};
 
 /// The address at which each peer was last reached, for up to [`ADDRESSES_MAX`] peers. The reactor fills it, and a job
 /// saves it to `cluster/peers`, so that the peers can be dialed after a restart.
@@ -95,12 +95,12 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     // The network's list includes the announced addresses.
     let mut others = context.network.listen_addresses();
     others.retain(|address| !announced.contains(address));
-    let ranks = interfaces::ranks();
+    let ranks = interfaces::rank_addresses();
     let rank = |address: &Multiaddr| ip_of(address).and_then(|ip| ranks.get(&ip).copied());
     // An address that belongs to no interface is on a relay, or was confirmed by peers.
     others.sort_by_cached_key(|address| {
         (
-            rank(address).unwrap_or(Rank::ELSEWHERE),
+            rank(address).unwrap_or(AddressRank::EXTERNAL),
             is_circuit(address),
         )
     });
@@ -269,7 +269,7 @@ pub(crate) fn outside_address(
         let has_family = listen.is_ipv6() || ip.is_ipv4();
         *ip == listen.ip() || (listen.ip().is_unspecified() && has_family)
     };
-    let (ip, _) = interfaces::ranks()
+    let (ip, _) = interfaces::rank_addresses()
         .into_iter()
         .filter(|(ip, _)| is_bound(ip) && is_public(&Multiaddr::from(*ip)))
         .min_by_key(|(_, rank)| *rank)?;

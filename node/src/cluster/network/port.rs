@@ -43,7 +43,7 @@ pub(crate) fn replaced_default(local: &Local) -> Option<u16> {
 /// Returns the default listen address, unless the operator or a service manager relies on its port.
 fn replaceable_address(local: &Local) -> Option<SocketAddr> {
     let config = &local.config.cluster;
-    if config.is_listen_set || !config.announce.is_empty() || local.config.is_of_service() {
+    if config.is_listen_set || !config.announce.is_empty() || local.config.is_system_service() {
         return None;
     }
     config.listen

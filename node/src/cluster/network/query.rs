@@ -22,7 +22,7 @@ use crate::bucket::damage::PACKS_MAX;
 use crate::caches::audience::PrivateCache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_version::PathVersion;
-use crate::exchange::crowd::CrowdPlace;
+use crate::exchange::speed_test_queue::SpeedTestPosition;
 
 /// A request from one member to another, as it is sent. Callers use the typed wrappers in `request.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,7 +186,7 @@ pub(crate) enum PeerReply {
     /// Whether the peer has recently received a push.
     WatchPushes(bool),
     Pushing,
-    EnterCrowd(CrowdPlace),
+    EnterCrowd(SpeedTestPosition),
 }
 
 /// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
@@ -661,7 +661,7 @@ mod tests {
             (PeerReply::WatchPushes(true), "1801"),
             (PeerReply::Pushing, "19"),
             (
-                PeerReply::EnterCrowd(CrowdPlace {
+                PeerReply::EnterCrowd(SpeedTestPosition {
                     others: 9,
                     ahead: 2,
                 }),

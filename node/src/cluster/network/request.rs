@@ -18,7 +18,7 @@ use crate::cluster::network::query::{
     AttachmentRequest, BucketServeRequest, KeepRequest, PeerAddresses, PeerQuery, PeerReply,
     PrivateMatches, PullReply, PullRequest, PushedByQuery, SecretText, SignReply, SignRequest,
 };
-use crate::exchange::crowd::CrowdPlace;
+use crate::exchange::speed_test_queue::SpeedTestPosition;
 
 /// A typed request, which converts itself to a [`PeerQuery`] and extracts its response from a [`PeerReply`].
 pub(crate) trait PeerRequest {
@@ -381,7 +381,7 @@ request! {
 #[derive(Clone)]
 pub(crate) struct EnterCrowd;
 request! {
-    EnterCrowd => CrowdPlace, CONNECTED_ONLY;
+    EnterCrowd => SpeedTestPosition, CONNECTED_ONLY;
     send EnterCrowd => PeerQuery::EnterCrowd;
     receive PeerReply::EnterCrowd(position) => position;
 }

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::cluster::directory::view::PathKey;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// A bounded set of paths whose record should arrive soon. `download/publish.rs` adds to it, and the planner reads it.
-pub(crate) struct ExpectedRecords(Mutex<Recent<PathKey, ()>>);
+pub(crate) struct ExpectedRecords(Mutex<ExpiringMap<PathKey, ()>>);
 
 impl Default for ExpectedRecords {
     fn default() -> ExpectedRecords {
-        ExpectedRecords(Mutex::new(recent(EXPECTED_TTL, EXPECTED_MAX)))
+        ExpectedRecords(Mutex::new(expiring_map(EXPECTED_TTL, EXPECTED_MAX)))
     }
 }
 
@@ -29,11 +29,11 @@ impl ExpectedRecords {
     }
 
     pub(crate) fn remove(&self, path: PathKey) {
-        self.0.lock().forget(&path);
+        self.0.lock().remove(&path);
     }
 
     pub(crate) fn clear(&self) {
-        *self.0.lock() = recent(EXPECTED_TTL, EXPECTED_MAX);
+        *self.0.lock() = expiring_map(EXPECTED_TTL, EXPECTED_MAX);
     }
 }
 

@@ -28,7 +28,7 @@ use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::retention::{Retention, RetentionReason};
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::rows::each_page;
+use crate::local::rows::for_each_page;
 use crate::sys::log::chain;
 
 /// Brings this node's stored paths into line with the cluster's directory. It is called when records change
@@ -111,7 +111,7 @@ impl PathPlanner {
         }
         for cache in local.caches.shared() {
             let members = self.promises.copy_counter(cache.id).members;
-            each_page(local, &cache, |rows| {
+            for_each_page(local, &cache, |rows| {
                 let mut found = Vec::new();
                 for row in rows {
                     let push = (&row.info, UnixTime(row.pushed_at));
@@ -133,7 +133,7 @@ impl PathPlanner {
     pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), ShareError> {
         let local = &self.context.local;
         let mut remaining = Remaining::new();
-        each_page(local, cache, |rows| {
+        for_each_page(local, cache, |rows| {
             let inspector = self.inspector(cache, PlanTrigger::Rejoin);
             let mut actions = Remaining::new();
             for row in rows {

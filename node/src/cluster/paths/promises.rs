@@ -35,7 +35,7 @@ use crate::cluster::paths::promises::shortage::ShortageStats;
 use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{CommitError, HasLogWriter, LogWriter, PendingCommit};
-use crate::local::rows::each_row;
+use crate::local::rows::for_each_row;
 use crate::sys::task::spawn;
 
 pub(crate) mod bucket_copies;
@@ -364,7 +364,7 @@ impl Promises {
                 continue;
             }
             let mut intact = Vec::new();
-            each_row(local, &cache, |row| {
+            for_each_row(local, &cache, |row| {
                 if !local.store.is_damaged(&row.info.nar_hash) {
                     intact.push(PathVersion::of(&row.info).tag());
                 }

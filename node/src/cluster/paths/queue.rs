@@ -40,7 +40,7 @@ impl PathQueue {
             Cause::Pushed => PUSHED_MAX,
             Cause::Repeated => REPEATED_MAX,
         };
-        if self.paths.untried() >= len_max {
+        if self.paths.untried_count() >= len_max {
             self.request_sweep(SweepDepth::Copies);
             return;
         }

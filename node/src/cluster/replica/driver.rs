@@ -27,7 +27,7 @@ use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::SyncLogs;
-use crate::exchange::{BanCause, Exchange};
+use crate::exchange::{BanCause, ChunkExchange};
 
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};
@@ -81,7 +81,7 @@ pub(crate) struct BucketSegments {
 /// append records.
 pub(crate) struct ReplicaDriver {
     context: ClusterContext,
-    exchange: Exchange,
+    exchange: ChunkExchange,
     topic: GossipTopic,
     pending: PendingEvents,
     reads: mpsc::Sender<ReactorEvent>,
@@ -142,7 +142,7 @@ pub(crate) struct ReplicationCounters {
 impl ReplicaDriver {
     pub(crate) fn new(
         context: &ClusterContext,
-        exchange: Exchange,
+        exchange: ChunkExchange,
         topic: GossipTopic,
         counters: watch::Sender<ReplicationCounters>,
         reads: mpsc::Sender<ReactorEvent>,

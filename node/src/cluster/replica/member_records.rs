@@ -106,7 +106,7 @@ impl MemberRecords {
             revokers.any(|(node, since)| node == self.view.me && since.0 >= at)
         };
         let unannounced = tokens
-            .revoked()
+            .revocations()
             .into_iter()
             .filter(|(mark, at)| !is_announced(mark, *at))
             .map(|(mark, at)| RevokedToken {

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::cluster::clock::ProtocolClock;
 use crate::cluster::network::context::ClusterContext;
-use crate::sys::task::{Tasks, blocking};
+use crate::sys::task::{TaskSet, blocking};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// Connects the [`ClaimTable`] state machine to the network and the clock. The code in `builds` calls it. Only writers
@@ -112,14 +112,14 @@ impl BuildClaimExchange {
 /// The worker that sends the reports that are due. It sleeps while this node builds nothing.
 pub(crate) struct BuildClaimSender {
     exchange: Arc<BuildClaimExchange>,
-    requests: Tasks,
+    requests: TaskSet,
 }
 
 impl BuildClaimSender {
     pub(crate) fn new(exchange: &Arc<BuildClaimExchange>) -> BuildClaimSender {
         BuildClaimSender {
             exchange: Arc::clone(exchange),
-            requests: Tasks::default(),
+            requests: TaskSet::default(),
         }
     }
 }

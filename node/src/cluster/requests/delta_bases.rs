@@ -18,30 +18,37 @@ use tokio::time::sleep;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{paths_offered_to, store_audience};
 use crate::local::Local;
-use crate::local::base::{Base, NoBase};
+use crate::local::delta_base::{BaseError, DeltaBase};
 use crate::sys::task::blocking;
 
 /// Opens the base that a member names in a delta request, if the member may read it. `provider/deltas.rs` calls it.
 pub(crate) trait DeltaBaseSource: Send + Sync + 'static {
     /// This call blocks.
-    fn open(&self, member: NodeId, cache: CacheId, name: DeltaBaseId) -> Result<Base, NoBase>;
+    fn open(
+        &self,
+        member: NodeId,
+        cache: CacheId,
+        name: DeltaBaseId,
+    ) -> Result<DeltaBase, BaseError>;
 }
 
 impl DeltaBaseSource for ClusterContext {
-    fn open(&self, member: NodeId, id: CacheId, name: DeltaBaseId) -> Result<Base, NoBase> {
+    fn open(&self, member: NodeId, id: CacheId, name: DeltaBaseId) -> Result<DeltaBase, BaseError> {
         let local = &self.local;
-        let cache = local.caches.find_shared(&id).ok_or(NoBase::Unusable)?;
+        let cache = local.caches.find_shared(&id).ok_or(BaseError::Unusable)?;
         if !self.view.may_read(member, id) {
-            return Err(NoBase::Unusable);
+            return Err(BaseError::Unusable);
         }
         if let Ok(Some(row)) = local.store.path(&cache.name, &name.path)
             && row.info.nar_hash == name.nar
         {
-            return Base::in_store(&local.store, &row.info);
+            return DeltaBase::in_store(&local.store, &row.info);
         }
         match paths_offered_to(self, member, id, vec![name.path]).pop() {
-            Some(info) if info.nar_hash == name.nar => Base::in_nix_store(&local.nix_store, &info),
-            Some(_) | None => Err(NoBase::Unusable),
+            Some(info) if info.nar_hash == name.nar => {
+                DeltaBase::in_nix_store(&local.nix_store, &info)
+            }
+            Some(_) | None => Err(BaseError::Unusable),
         }
     }
 }
@@ -57,23 +64,23 @@ pub(crate) struct BaseCandidate {
 
 impl BaseCandidate {
     /// Opens the base. It retries briefly while the store is busy, because a closure has many paths hashed at once.
-    pub(crate) async fn open(&self, local: &Arc<Local>) -> Option<Base> {
+    pub(crate) async fn open(&self, local: &Arc<Local>) -> Option<DeltaBase> {
         let started = Instant::now();
         loop {
             let local = Arc::clone(local);
             let candidate = self.clone();
             match blocking(move || candidate.try_open(&local)).await {
-                Err(NoBase::Later) if started.elapsed() < WAIT_MAX => sleep(RETRY_AFTER).await,
+                Err(BaseError::Busy) if started.elapsed() < WAIT_MAX => sleep(RETRY_AFTER).await,
                 opened => return opened.ok(),
             }
         }
     }
 
-    fn try_open(&self, local: &Local) -> Result<Base, NoBase> {
+    fn try_open(&self, local: &Local) -> Result<DeltaBase, BaseError> {
         if self.is_in_nix_store {
-            Base::in_nix_store(&local.nix_store, &self.info)
+            DeltaBase::in_nix_store(&local.nix_store, &self.info)
         } else {
-            Base::in_store(&local.store, &self.info)
+            DeltaBase::in_store(&local.store, &self.info)
         }
     }
 }

@@ -30,7 +30,7 @@ use crate::cluster::network::request::LookUpPaths;
 use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::clock::unix_now;
-use crate::sys::log::TRACED;
+use crate::sys::log::REQUEST_SPAN_TARGET;
 use crate::sys::task::{blocking, spawn};
 
 /// Looks up paths and their holders for the download sources in `source/`. It returns a peer's record only if a key of
@@ -75,7 +75,7 @@ impl PathFinder {
     ///
     /// Returns within the deadline, except just after startup, when it also waits for the first
     /// peer connections. Dropping the future does not stop the lookup.
-    #[instrument(target = TRACED, level = "debug", name = "cluster lookup", skip_all)]
+    #[instrument(target = REQUEST_SPAN_TARGET, level = "debug", name = "cluster lookup", skip_all)]
     pub(crate) async fn find_path(
         &self,
         cache: CacheId,

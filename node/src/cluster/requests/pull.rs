@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PullReply, PullRequest};
-use crate::exchange::Exchange;
-use crate::sys::pipe::Piece;
+use crate::exchange::ChunkExchange;
+use crate::sys::pipe::PipeMessage;
 
 /// The parameters for reading one NAR from one peer.
 pub(crate) struct NarPull<'a> {
@@ -28,7 +28,7 @@ pub(crate) struct NarPull<'a> {
     pub(crate) pull: PullRequest,
     pub(crate) nar_size: u64,
     /// This channel receives the compressed frames.
-    pub(crate) frames: &'a Sender<Piece>,
+    pub(crate) frames: &'a Sender<PipeMessage>,
     /// This counts the bytes of the frames received.
     pub(crate) received: &'a AtomicU64,
     pub(crate) time_limit: Option<TimeLimit>,
@@ -46,7 +46,7 @@ pub(crate) struct TimeLimit {
 /// Streams NARs from peers by sending a series of [`PullRequest`] requests.
 pub(crate) struct PullClient {
     pub(crate) context: ClusterContext,
-    pub(crate) exchange: Exchange,
+    pub(crate) exchange: ChunkExchange,
 }
 
 impl PullClient {
@@ -77,7 +77,7 @@ impl PullClient {
                 }
                 let len = chunk.frame.len() as u64;
                 nar.received.fetch_add(len, Ordering::Relaxed);
-                let part = Piece::Data(chunk.frame);
+                let part = PipeMessage::Data(chunk.frame);
                 if nar.frames.send(part).await.is_err() {
                     return Ok(());
                 }
@@ -90,7 +90,7 @@ impl PullClient {
                 sleep(PAUSE).await;
             }
         }
-        let _ = nar.frames.send(Piece::End).await;
+        let _ = nar.frames.send(PipeMessage::End).await;
         Ok(())
     }
 }

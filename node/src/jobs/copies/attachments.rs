@@ -25,7 +25,7 @@ use crate::cluster::replica::change_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Transfers attachments for the queue worker, for leaving, and on a member's request. It stores only bytes that
 /// match an announced record.
@@ -42,7 +42,7 @@ pub(crate) struct AttachmentCopier {
     working: Mutex<BTreeSet<(PathKey, String)>>,
     /// The attachments whose fetch has failed. They are declined for a while, so that the requester tries another
     /// member.
-    failed: Mutex<Recent<(PathKey, String), ()>>,
+    failed: Mutex<ExpiringMap<(PathKey, String), ()>>,
 }
 
 /// An attachment that no member has taken over.
@@ -66,7 +66,7 @@ impl AttachmentCopier {
             planned: Mutex::default(),
             planned_fetches: Semaphore::new(FETCHES_MAX),
             working: Mutex::default(),
-            failed: Mutex::new(recent(FAILED_TTL, WORKING_MAX)),
+            failed: Mutex::new(expiring_map(FAILED_TTL, WORKING_MAX)),
         }
     }
 

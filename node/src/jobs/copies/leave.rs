@@ -20,11 +20,11 @@ use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
-use crate::local::rows::each_row;
+use crate::local::rows::for_each_row;
 
 /// How many paths a leaving node has handed over, and how many it could not.
 #[derive(Default)]
@@ -51,7 +51,7 @@ type CacheTransfers = BTreeMap<CacheId, Vec<PathToTransfer>>;
 pub(crate) async fn hand_over_all(
     responder: &Arc<PromiseResponder>,
     announcer: &Arc<PathAnnouncer>,
-    exchange: &Exchange,
+    exchange: &ChunkExchange,
 ) -> Result<LeaveReport, StoreError> {
     let promises = &responder.promises;
     let mut progress = ProgressTimeout::new(exchange);
@@ -123,7 +123,7 @@ pub(crate) async fn hand_over_all(
 pub(crate) async fn hand_over_attachments(
     copier: &Arc<AttachmentCopier>,
     mut paths: Vec<PathKey>,
-    exchange: &Exchange,
+    exchange: &ChunkExchange,
 ) -> Result<BTreeSet<String>, ShareError> {
     let mut progress = ProgressTimeout::new(exchange);
     let mut refused = BTreeSet::new();
@@ -215,7 +215,7 @@ fn list_transfers(
     for cache in context.local.caches.shared() {
         let counter = promises.copy_counter(cache.id);
         let members = &counter.members;
-        each_row(&context.local, &cache, |row| {
+        for_each_row(&context.local, &cache, |row| {
             let mut version = PathVersion::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
                 || announcer.is_unannounceable(cache.id, &version.hash)
@@ -255,7 +255,7 @@ fn list_transfers(
 /// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA_BYTES`) was sent, and
 /// no link was congested.
 struct ProgressTimeout<'a> {
-    exchange: &'a Exchange,
+    exchange: &'a ChunkExchange,
     started_at: Instant,
     advanced_at: Instant,
     sent: u64,
@@ -264,12 +264,12 @@ struct ProgressTimeout<'a> {
 }
 
 impl ProgressTimeout<'_> {
-    fn new(exchange: &Exchange) -> ProgressTimeout<'_> {
+    fn new(exchange: &ChunkExchange) -> ProgressTimeout<'_> {
         ProgressTimeout {
             exchange,
             started_at: Instant::now(),
             advanced_at: Instant::now(),
-            sent: exchange.traffic().all().sent,
+            sent: exchange.traffic().total().sent,
             has_timed_out: false,
         }
     }
@@ -287,7 +287,7 @@ impl ProgressTimeout<'_> {
     }
 
     fn has_time_left(&mut self) -> bool {
-        let sent = self.exchange.traffic().all().sent;
+        let sent = self.exchange.traffic().total().sent;
         if sent >= self.sent + QUOTA_BYTES || self.exchange.links().is_congested() {
             self.sent = sent;
             self.record_progress();

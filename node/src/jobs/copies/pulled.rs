@@ -11,7 +11,7 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::local::rows::each_row;
+use crate::local::rows::for_each_row;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// The worker that evicts those paths and then collects garbage. It runs only on the node of a CI job.
@@ -52,7 +52,7 @@ impl Worker for PulledPathEvictor {
             let freed_bytes = collection.await?.freed_bytes;
             self.garbage.bytes = self.garbage.bytes.saturating_sub(freed_bytes);
         }
-        Ok(PAUSE_MIN.max(CpuShare::Awaited.rest(started_at.elapsed())))
+        Ok(PAUSE_MIN.max(CpuShare::Awaited.pause_after(started_at.elapsed())))
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
     for cache in &caches {
         let counter = planner.promises.copy_counter(cache.id);
         let mut spare = Vec::new();
-        each_row(&context.local, cache, |row| {
+        for_each_row(&context.local, cache, |row| {
             let version = PathVersion::of(&row.info);
             let is_spare = context.view.with_directory(|directory| {
                 let is_pulled = caches

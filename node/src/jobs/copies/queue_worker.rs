@@ -74,7 +74,7 @@ impl Worker for PathQueueWorker {
             if failures.values().any(|count| *count > 0) {
                 let batches = 1 + queue.paths.len() / HASHES_MAX;
                 let round = started_at.elapsed() * batches as u32;
-                self.pause_min = CpuShare::Awaited.rest(round).min(SOON.max);
+                self.pause_min = CpuShare::Awaited.pause_after(round).min(SOON.max);
             }
             for (hash, backoff) in self.execute_actions(id, remaining).await {
                 let pause = backoff

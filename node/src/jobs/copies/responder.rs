@@ -33,7 +33,7 @@ use crate::cluster::start::LogComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::spec::Purpose;
 use crate::source::cluster_path::PathFetcher;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the
 /// promise is in the log, and runs at most one fetch or check for each version.
@@ -49,8 +49,8 @@ struct ResponderState {
     /// The paths that are being fetched or checked.
     working: BTreeSet<(CacheId, PathVersion)>,
     /// The versions whose fetch has failed. They are refused for a while, so that the requester tries another member.
-    failed: Recent<(CacheId, PathVersion), FailedFetch>,
-    checked: Recent<NarHash, ()>,
+    failed: ExpiringMap<(CacheId, PathVersion), FailedFetch>,
+    checked: ExpiringMap<NarHash, ()>,
 }
 
 #[derive(Clone)]
@@ -98,8 +98,8 @@ impl PromiseResponder {
     ) -> PromiseResponder {
         let state = ResponderState {
             working: BTreeSet::new(),
-            failed: recent(FAILED_TTL, REMEMBERED_MAX),
-            checked: recent(CHECKED_TTL, REMEMBERED_MAX),
+            failed: expiring_map(FAILED_TTL, REMEMBERED_MAX),
+            checked: expiring_map(CHECKED_TTL, REMEMBERED_MAX),
         };
         PromiseResponder {
             context: paths.context.clone(),

@@ -84,7 +84,7 @@ impl RepairSchedule {
         let rest = if now < self.hurried_until {
             took
         } else {
-            share.rest(took)
+            share.pause_after(took)
         };
         self.rested_at = self.rested_at.max(now + rest);
     }
@@ -166,7 +166,10 @@ mod tests {
         schedule.after_count(took);
         schedule.set_members(members(1));
         schedule.after_change();
-        assert_eq!(schedule.until_count(), CpuShare::Unhurried.rest(took));
+        assert_eq!(
+            schedule.until_count(),
+            CpuShare::Unhurried.pause_after(took)
+        );
 
         schedule.set_members(members(2));
         assert_eq!(schedule.until_count(), SETTLE_DELAY);

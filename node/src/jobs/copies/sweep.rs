@@ -113,7 +113,7 @@ impl LastSweep {
         let rest = if depth == SweepDepth::Records {
             self.took
         } else {
-            CpuShare::Unhurried.rest(self.took)
+            CpuShare::Unhurried.pause_after(self.took)
         };
         self.ended_at.elapsed() >= rest
     }
@@ -133,7 +133,7 @@ mod tests {
         advance(took).await;
         assert!(last.has_rested_for(SweepDepth::Records));
         assert!(!last.has_rested_for(SweepDepth::Store));
-        advance(CpuShare::Unhurried.rest(took)).await;
+        advance(CpuShare::Unhurried.pause_after(took)).await;
         assert!(last.has_rested_for(SweepDepth::Store));
     }
 }

@@ -172,7 +172,7 @@ impl Worker for StoreCollector {
             let mut pause = self.jobs.local.config.gc.interval;
             // After a cap was lowered, paths become evictable only as members and the bucket confirm their copies.
             if self.jobs.local.store.bytes_above(CapThreshold::Full) > 0 {
-                let rest = CpuShare::Unhurried.rest(begun.elapsed());
+                let rest = CpuShare::Unhurried.pause_after(begun.elapsed());
                 pause = pause.min(ABOVE_CAP_BACKOFF.pause(self.runs_above_cap).max(rest));
                 self.runs_above_cap = self.runs_above_cap.saturating_add(1);
             } else {

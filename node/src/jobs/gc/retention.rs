@@ -31,7 +31,7 @@ use crate::cluster::deletion::{self, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
 use crate::jobs::state::{JobContext, JobsCluster};
-use crate::local::{Local, period};
+use crate::local::{Local, retention_period};
 use crate::sys::clock::unix_now;
 
 /// Expires the unused paths of all caches. `ahead` is how far this machine's clock is ahead of others, if known.
@@ -46,7 +46,7 @@ pub(crate) fn expire(
     let store = &jobs.local.store;
     let mut expired = ExpiryReport::default();
     for cache in jobs.local.caches.snapshot().values() {
-        let Some(period) = period(&jobs.local, cache) else {
+        let Some(period) = retention_period(&jobs.local, cache) else {
             continue;
         };
         let outcome = match (SharedCache::from_cache(cache), jobs.cluster.get()) {
@@ -171,7 +171,7 @@ pub(crate) fn needs_clock_check(local: &Local) -> bool {
     let snapshot = local.caches.snapshot();
     snapshot
         .values()
-        .any(|cache| cache.settings.shared_as.is_some() && period(local, cache).is_some())
+        .any(|cache| cache.settings.shared_as.is_some() && retention_period(local, cache).is_some())
 }
 
 /// The result of expiry for one cache: its unused paths, and the reason if none may expire now.
@@ -217,7 +217,7 @@ impl UseAnnounceSchedule {
         let mut pause = HOUR;
         let mut next = BTreeMap::new();
         for cache in local.caches.shared() {
-            if let Some(period) = period(local, &cache) {
+            if let Some(period) = retention_period(local, &cache) {
                 let at = announced_at(&cache, period).unwrap_or_else(Instant::now);
                 pause = pause.min(announce_every(period).saturating_sub(at.elapsed()));
                 next.insert(cache.name.clone(), (period, at));

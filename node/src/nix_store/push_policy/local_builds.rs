@@ -15,7 +15,7 @@ use crate::nix_store::push_policy::gather::{InputReader, PathLookup};
 use crate::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
 use crate::nix_store::push_policy::rules::{PushAction, PushDecision};
 use crate::nix_store::reader::{NixStoreReader, ValidPath};
-use crate::push_queue::TARGET;
+use crate::push_queue::TARGET_FILE;
 use crate::push_queue::reservations::ExecReservations;
 
 /// How a build would reach the readers of a cache: by a push from the queue, or from this machine's shared Nix store.
@@ -109,7 +109,7 @@ pub(crate) fn evaluate_kind<S: NixStoreReader>(
 
 /// The cache and the options of the last worker of a queue. `None` until one has run.
 pub fn queue_target(queue: &Path) -> Option<QueuePushTarget> {
-    serde_json::from_slice(&fs::read(queue.join(TARGET)).ok()?).ok()
+    serde_json::from_slice(&fs::read(queue.join(TARGET_FILE)).ok()?).ok()
 }
 
 /// Whether the last worker of a queue had `--packages-only`.

@@ -5,7 +5,7 @@ use crate::api::quarantine::Quarantine;
 use crate::nix_store::push_policy::attributes::QuarantineMatch;
 use crate::nix_store::reader::ValidPath;
 use crate::push_queue::QueueEntry;
-use crate::push_queue::hold::HoldCause;
+use crate::push_queue::hold_back::HoldBackCause;
 
 impl QuarantineMatch {
     /// Compares this machine's copy with a quarantine. `entry` is the path's entry in the push queue, if it has one.
@@ -44,7 +44,7 @@ fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quar
         _ => entry.is_some_and(|entry| {
             entry
                 .hold
-                .is_none_or(|hold| hold.cause != HoldCause::Quarantined)
+                .is_none_or(|hold| hold.cause != HoldBackCause::Quarantined)
         }),
     }
 }
@@ -55,7 +55,7 @@ mod tests {
 
     use super::*;
     use crate::nix_store::reader::PathRegistration;
-    use crate::push_queue::hold::Hold;
+    use crate::push_queue::hold_back::HoldBackStatus;
 
     #[test]
     fn only_a_build_from_after_the_quarantine_is_new() {
@@ -75,8 +75,8 @@ mod tests {
             ..QueueEntry::new(0)
         };
         let held = QueueEntry {
-            hold: Some(Hold {
-                cause: HoldCause::Quarantined,
+            hold: Some(HoldBackStatus {
+                cause: HoldBackCause::Quarantined,
                 is_own: true,
             }),
             ..built.clone()

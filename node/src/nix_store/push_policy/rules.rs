@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::nix_store::push_policy::attributes::{
     NoPackageReason, PathAttributes, PathKind, PathPrivacy, PushOptions, PushTool, QuarantineMatch,
 };
-use crate::push_queue::hold::HoldCause;
+use crate::push_queue::hold_back::HoldBackCause;
 
 #[cfg(test)]
 mod tests;
@@ -38,7 +38,7 @@ pub enum PushAction {
     /// It stays in the queue, and counts as a failure.
     HoldBack {
         /// Why it is held back.
-        cause: HoldCause,
+        cause: HoldBackCause,
         /// The path that has this cause: itself, a reference, or an input.
         needed: usize,
         /// Whether that path was needed only to build.
@@ -180,9 +180,9 @@ impl DecisionGraph<'_> {
     fn hold_back(&mut self) {
         // Quarantine comes first: the hint for a private reference is to push the closure, which would lift it.
         for cause in [
-            HoldCause::Quarantined,
-            HoldCause::Private,
-            HoldCause::Unknown,
+            HoldBackCause::Quarantined,
+            HoldBackCause::Private,
+            HoldBackCause::Unknown,
         ] {
             let held_back = (0..self.paths.len())
                 .filter(|index| self.paths[*index].hold_back_cause(self.push) == Some(cause))
@@ -195,10 +195,10 @@ impl DecisionGraph<'_> {
 
     /// Fills in [`PushDecision::bad_inputs`], and returns the builds that are held back because of them.
     fn find_bad_inputs(&mut self) -> VecDeque<(usize, PushAction)> {
-        let mut bad: Vec<(usize, HoldCause)> = (0..self.paths.len())
+        let mut bad: Vec<(usize, HoldBackCause)> = (0..self.paths.len())
             .filter_map(|index| Some((index, self.cause_as_input(index)?)))
             .collect();
-        bad.sort_by_key(|(_, cause)| *cause != HoldCause::Quarantined);
+        bad.sort_by_key(|(_, cause)| *cause != HoldBackCause::Quarantined);
         let mut held_back = VecDeque::new();
         // How many bad inputs each path has passed on.
         let mut counts = vec![0; self.paths.len()];
@@ -213,7 +213,7 @@ impl DecisionGraph<'_> {
                 if bad_inputs.len() < BAD_INPUTS_MAX {
                     bad_inputs.push(input);
                 }
-                if cause == HoldCause::Quarantined || self.push.command != PushTool::Job {
+                if cause == HoldBackCause::Quarantined || self.push.command != PushTool::Job {
                     held_back.push_back((*build, hold_back_action(cause, input, true)));
                 }
             }
@@ -225,12 +225,12 @@ impl DecisionGraph<'_> {
     }
 
     /// Why a path that was built with this one must not be sent.
-    fn cause_as_input(&self, index: usize) -> Option<HoldCause> {
+    fn cause_as_input(&self, index: usize) -> Option<HoldBackCause> {
         let path = &self.paths[index];
         match path.hold_back_cause(self.push)? {
-            HoldCause::Quarantined => Some(HoldCause::Quarantined),
+            HoldBackCause::Quarantined => Some(HoldBackCause::Quarantined),
             _ if self.decisions[index].is_tooling => None,
-            HoldCause::Unknown if !path.has_blocked_build => None,
+            HoldBackCause::Unknown if !path.has_blocked_build => None,
             cause => Some(cause),
         }
     }
@@ -329,7 +329,7 @@ impl DecisionGraph<'_> {
         let prefers_local = path.kind == PathKind::OtherBuild(NoPackageReason::PrefersLocal);
         match self.decisions[index].action {
             PushAction::HoldBack {
-                cause: HoldCause::Private,
+                cause: HoldBackCause::Private,
                 needed,
                 is_input,
             } if needed != index && (prefers_local || (path.is_small_text && !is_input)) => {
@@ -370,13 +370,13 @@ impl PathAttributes {
     }
 
     /// Why the path itself must not be sent.
-    fn hold_back_cause(&self, push: PushOptions) -> Option<HoldCause> {
+    fn hold_back_cause(&self, push: PushOptions) -> Option<HoldBackCause> {
         if self.is_quarantine_effective() {
-            Some(HoldCause::Quarantined)
+            Some(HoldBackCause::Quarantined)
         } else if self.is_private(push) {
-            Some(HoldCause::Private)
+            Some(HoldBackCause::Private)
         } else if self.privacy == PathPrivacy::Unknown && !self.is_source_of_upstream {
-            Some(HoldCause::Unknown)
+            Some(HoldBackCause::Unknown)
         } else {
             None
         }
@@ -411,7 +411,7 @@ impl PathAttributes {
     }
 }
 
-fn hold_back_action(cause: HoldCause, needed: usize, is_input: bool) -> PushAction {
+fn hold_back_action(cause: HoldBackCause, needed: usize, is_input: bool) -> PushAction {
     PushAction::HoldBack {
         cause,
         needed,

@@ -24,29 +24,29 @@ use crate::sys::task::blocking;
 /// A NAR opened for peers.
 #[derive(Clone)]
 pub(super) struct OpenNar {
-    pub(super) holding: LocalCopy,
-    place: NarPlace,
+    pub(super) local_copy: LocalCopy,
+    location: NarLocation,
 }
 
 #[derive(Clone)]
-enum NarPlace {
+enum NarLocation {
     Store(Arc<NarReader>),
     Download(Arc<Download>),
     Bucket(Arc<BucketChunks>),
 }
 
 /// The result of a lookup, a read or a delta encoding that the chunk server has spawned.
-pub(super) enum Done {
+pub(super) enum ServerTaskResult {
     LookUp(ProviderTaskId, NarObject, Option<OpenNar>),
     /// The peer may not read the object.
     Refused(ProviderTaskId),
-    Run(Run),
+    Run(ChunkRun),
     /// An attempt to encode a delta has ended, with the delta or else with the chunk's frame.
     Encoded(ProviderEvent),
 }
 
 /// Decompresses a frame of this node. All such frames state their uncompressed length.
-pub(super) fn plain_chunk(frame: &[u8]) -> Option<Bytes> {
+pub(super) fn decompress_chunk(frame: &[u8]) -> Option<Bytes> {
     let len = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
     let len = len.min(CHUNK_LEN_MAX as u64) as u32;
     Some(decode_frame(frame, len).ok()?.into())
@@ -58,25 +58,28 @@ pub(super) fn look_up(
     object: &NarObject,
     known: Option<OpenNar>,
 ) -> Option<OpenNar> {
-    if let Some(known) = known.filter(|known| matches!(known.place, NarPlace::Store(_))) {
+    if let Some(known) = known.filter(|known| matches!(known.location, NarLocation::Store(_))) {
         return Some(known);
     }
     let reader = store.open_nar(&object.nar).unwrap_or_else(|error| {
         tracing::error!(nar = %object.nar, cause = chain(&error), "look up NAR for a peer");
         None
     })?;
-    let holding = LocalCopy {
+    let local_copy = LocalCopy {
         is_remote: false,
         layout: Arc::new(NarLayout::from_manifest(reader.manifest()).ok()?),
         have: Have::Complete,
         manifest: reader.manifest().encode().into(),
     };
-    let place = NarPlace::Store(Arc::new(reader));
-    (ManifestId::of(&holding.manifest) == object.manifest).then_some(OpenNar { holding, place })
+    let location = NarLocation::Store(Arc::new(reader));
+    (ManifestId::of(&local_copy.manifest) == object.manifest).then_some(OpenNar {
+        local_copy,
+        location,
+    })
 }
 
 /// Runs `work` on a blocking thread, once a permit of `threads` is free.
-pub(super) async fn on_thread<T: Send + 'static>(
+pub(super) async fn run_on_thread<T: Send + 'static>(
     threads: &Semaphore,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
@@ -87,65 +90,73 @@ pub(super) async fn on_thread<T: Send + 'static>(
 
 impl OpenNar {
     /// Opens a NAR in the bucket. Returns `None` if the manifest is missing there, or the request fails.
-    pub(super) async fn in_bucket(
+    pub(super) async fn from_bucket(
         bucket: Arc<BucketChunks>,
         object: NarObject,
         known: Option<OpenNar>,
     ) -> Option<OpenNar> {
         if let Some(known) = known
-            && matches!(known.place, NarPlace::Bucket(_))
-            && known.holding.have == Have::Complete
+            && matches!(known.location, NarLocation::Bucket(_))
+            && known.local_copy.have == Have::Complete
         {
             return Some(known);
         }
-        let holding = bucket.describe_copy(object).await?;
-        let place = NarPlace::Bucket(bucket);
-        Some(OpenNar { holding, place })
+        let local_copy = bucket.describe_copy(object).await?;
+        let location = NarLocation::Bucket(bucket);
+        Some(OpenNar {
+            local_copy,
+            location,
+        })
     }
 
     /// Opens a NAR that is being downloaded. Returns `None` until its manifest is known.
-    pub(super) fn downloading(download: Arc<Download>) -> Option<OpenNar> {
+    pub(super) fn from_download(download: Arc<Download>) -> Option<OpenNar> {
         let map = download.chunk_map()?;
-        let holding = LocalCopy {
+        let local_copy = LocalCopy {
             is_remote: false,
             layout: Arc::clone(&map.layout),
             manifest: map.encoded.clone(),
             have: download.available_sections(),
         };
-        let place = NarPlace::Download(download);
-        Some(OpenNar { holding, place })
+        let location = NarLocation::Download(download);
+        Some(OpenNar {
+            local_copy,
+            location,
+        })
     }
 
     /// Returns the run that begins at `first`: up to `BLOCK_LEN` bytes of a complete NAR, or one chunk of a download.
-    fn chunks_from(&self, first: u32) -> Range<u32> {
-        let layout = &self.holding.layout;
-        let limit = match self.place {
-            NarPlace::Store(_) | NarPlace::Bucket(_) => layout.offset(first) + BLOCK_LEN as u64,
-            NarPlace::Download(_) => return first..first + 1,
+    fn run_starting_at(&self, first: u32) -> Range<u32> {
+        let layout = &self.local_copy.layout;
+        let limit = match self.location {
+            NarLocation::Store(_) | NarLocation::Bucket(_) => {
+                layout.offset(first) + BLOCK_LEN as u64
+            }
+            NarLocation::Download(_) => return first..first + 1,
         };
         let end = (first + 1..layout.chunk_count()).find(|chunk| layout.offset(chunk + 1) > limit);
         first..end.unwrap_or(layout.chunk_count())
     }
 
     /// Reads a run. A read error is logged and truncates the run.
-    pub(super) async fn read(self, mut run: Run, threads: &Semaphore) -> Run {
-        match self.place {
-            NarPlace::Store(reader) => {
-                let layout = self.holding.layout;
-                on_thread(threads, move || {
+    pub(super) async fn read(self, mut run: ChunkRun, threads: &Semaphore) -> ChunkRun {
+        match self.location {
+            NarLocation::Store(reader) => {
+                let layout = self.local_copy.layout;
+                run_on_thread(threads, move || {
                     run.filled(|run| run.read(&reader, &layout))
                 })
                 .await
             }
-            NarPlace::Download(download) => {
-                let read = move |run: &mut Run| {
+            NarLocation::Download(download) => {
+                let read = move |run: &mut ChunkRun| {
                     download
                         .frame(run.chunks.start)
                         .map(|frame| run.frames.extend(frame))
                 };
-                on_thread(threads, move || run.filled(read)).await
+                run_on_thread(threads, move || run.filled(read)).await
             }
-            NarPlace::Bucket(bucket) => {
+            NarLocation::Bucket(bucket) => {
                 run.frames = bucket.frames(run.object, run.chunks.clone()).await;
                 run
             }
@@ -155,15 +166,18 @@ impl OpenNar {
 
 /// Consecutive chunks that are read together.
 #[derive(Clone)]
-pub(super) struct Run {
+pub(super) struct ChunkRun {
     object: NarObject,
     chunks: Range<u32>,
     /// The frames that were read, up to the first unreadable chunk.
     frames: Vec<Bytes>,
 }
 
-impl Run {
-    fn filled<E: Error + 'static>(mut self, read: impl FnOnce(&mut Run) -> Result<(), E>) -> Run {
+impl ChunkRun {
+    fn filled<E: Error + 'static>(
+        mut self,
+        read: impl FnOnce(&mut ChunkRun) -> Result<(), E>,
+    ) -> ChunkRun {
         if let Err(error) = read(&mut self) {
             tracing::error!(nar = %self.object.nar, cause = chain(&error), "read NAR for a peer");
         }
@@ -196,16 +210,16 @@ impl Run {
 
 /// Caches the runs that were read lately, and lets concurrent requests share the runs that are being read.
 #[derive(Default)]
-pub(super) struct ReadAhead {
+pub(super) struct ReadAheadCache {
     /// The runs that are being read, each with the tasks that wait for one of its chunks.
-    reading: Vec<(Run, Vec<(ProviderTaskId, u32)>)>,
+    reading: Vec<(ChunkRun, Vec<(ProviderTaskId, u32)>)>,
     /// The runs that were read, from oldest to newest.
-    read: VecDeque<(Run, Instant)>,
+    read: VecDeque<(ChunkRun, Instant)>,
 }
 
-impl ReadAhead {
+impl ReadAheadCache {
     /// Returns the frame of a chunk if it was read already.
-    pub(super) fn take(&self, object: &NarObject, chunk: u32) -> Option<Bytes> {
+    pub(super) fn find(&self, object: &NarObject, chunk: u32) -> Option<Bytes> {
         let (run, _) = self.read.iter().rfind(|(run, _)| run.has(object, chunk))?;
         run.frame(chunk)
     }
@@ -217,15 +231,15 @@ impl ReadAhead {
         object: NarObject,
         chunk: u32,
         nar: &OpenNar,
-    ) -> Option<Run> {
+    ) -> Option<ChunkRun> {
         let mut reading = self.reading.iter_mut();
         if let Some((_, waiting)) = reading.find(|(run, _)| run.has(&object, chunk)) {
             waiting.push((task, chunk));
             return None;
         }
-        let run = Run {
+        let run = ChunkRun {
             object,
-            chunks: nar.chunks_from(chunk),
+            chunks: nar.run_starting_at(chunk),
             frames: Vec::new(),
         };
         self.reading.push((run.clone(), vec![(task, chunk)]));
@@ -233,11 +247,11 @@ impl ReadAhead {
     }
 
     /// Caches a run that was read, and returns the frame for each task that waits for it.
-    pub(super) fn finish(&mut self, run: Run) -> Vec<(ProviderTaskId, Option<Bytes>)> {
-        let answers: Vec<_> = self
+    pub(super) fn finish(&mut self, run: ChunkRun) -> Vec<(ProviderTaskId, Option<Bytes>)> {
+        let replies: Vec<_> = self
             .reading
-            .extract_if(.., |(of, _)| {
-                of.object == run.object && of.chunks == run.chunks
+            .extract_if(.., |(pending, _)| {
+                pending.object == run.object && pending.chunks == run.chunks
             })
             .flat_map(|(_, tasks)| tasks)
             .map(|(task, chunk)| (task, run.frame(chunk)))
@@ -248,14 +262,15 @@ impl ReadAhead {
         if self.read.len() > RUNS_MAX {
             self.read.pop_front();
         }
-        answers
+        replies
     }
 
     pub(super) fn forget_old(&mut self) {
-        self.read.retain(|(_, read)| read.elapsed() < AHEAD_FOR);
+        self.read
+            .retain(|(_, read_at)| read_at.elapsed() < RUN_KEPT_FOR);
     }
 }
 
 /// The cache keeps this many runs. Each is about `BLOCK_LEN` long, which makes 64 MiB.
 const RUNS_MAX: usize = 64;
-const AHEAD_FOR: Duration = Duration::from_secs(2);
+const RUN_KEPT_FOR: Duration = Duration::from_secs(2);

@@ -8,15 +8,15 @@ use attic_p2p::provider::ProviderEvent;
 use attic_p2p::wire::{EncodedFrame, Frame};
 use tokio::sync::mpsc::{Receiver, Sender};
 
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, greeting, send};
 
 /// A message from a stream to the server task.
-pub(super) enum Incoming {
+pub(super) enum StreamMessage {
     /// A frame was received or sent.
     Event(StreamId, ProviderEvent),
     /// The stream ended.
-    Over(StreamId),
+    Ended(StreamId),
 }
 
 /// Distinguishes successive streams of a peer.
@@ -27,15 +27,15 @@ pub(super) struct StreamId {
 }
 
 /// The task that reads and writes one peer's stream.
-pub(super) struct StreamParts {
+pub(super) struct StreamTask {
     pub(super) id: StreamId,
     pub(super) cluster: ClusterId,
-    pub(super) exchange: Exchange,
+    pub(super) exchange: ChunkExchange,
 
-    pub(super) inbox: Sender<Incoming>,
+    pub(super) inbox: Sender<StreamMessage>,
 }
 
-impl StreamParts {
+impl StreamTask {
     /// Serves a stream until it ends, then notifies the server task.
     pub(super) async fn serve(self, stream: BulkStream, frames: Receiver<Frame>) {
         let (sender, receiver) = stream.split();
@@ -43,8 +43,8 @@ impl StreamParts {
             outcome = self.write(sender, frames) => outcome,
             outcome = self.read(receiver) => outcome,
         };
-        self.exchange.stream_ended(self.id.peer, outcome);
-        let _ = self.inbox.send(Incoming::Over(self.id)).await;
+        self.exchange.on_stream_ended(self.id.peer, outcome);
+        let _ = self.inbox.send(StreamMessage::Ended(self.id)).await;
     }
 
     async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
@@ -57,21 +57,25 @@ impl StreamParts {
     }
 
     /// Sends the provider's frames until the channel closes.
-    async fn write(&self, mut to: BulkSender, mut queue: Receiver<Frame>) -> Result<(), LinkError> {
-        send(&mut to, greeting(self.cluster).encode()).await?;
+    async fn write(
+        &self,
+        mut sender: BulkSender,
+        mut queue: Receiver<Frame>,
+    ) -> Result<(), LinkError> {
+        send(&mut sender, greeting(self.cluster).encode()).await?;
         let peer = self.id.peer;
         let mut batch = Vec::new();
         let mut bytes = 0;
         while let Some(frame) = queue.recv().await {
             let frame = frame.encode();
             bytes += frame.body.len() as u64;
-            self.add(&mut to, &mut batch, frame).await?;
+            self.add_to_batch(&mut sender, &mut batch, frame).await?;
             if !batch.is_empty() && (queue.is_empty() || batch.len() >= BATCH_LEN_MAX) {
-                to.send(&take(&mut batch), &[]).await?;
+                sender.send(&take(&mut batch), &[]).await?;
             }
             if batch.is_empty() && bytes > 0 {
                 let bytes = take(&mut bytes);
-                self.exchange.traffic().sent(peer, bytes);
+                self.exchange.traffic().add_sent(peer, bytes);
                 self.report(ProviderEvent::Sent { peer, bytes }).await;
             }
         }
@@ -79,9 +83,9 @@ impl StreamParts {
     }
 
     /// Adds a short frame to the batch. A long or rate-limited body is sent at once, after the batch.
-    async fn add(
+    async fn add_to_batch(
         &self,
-        to: &mut BulkSender,
+        sender: &mut BulkSender,
         batch: &mut Vec<u8>,
         frame: EncodedFrame,
     ) -> Result<(), LinkError> {
@@ -93,9 +97,9 @@ impl StreamParts {
         }
         let mut rest = &frame.body[..];
         while !rest.is_empty() {
-            let room = rest.len().min(FRAME_LEN_MAX - batch.len());
-            let slice = uploads.admit_slice(&rest[..room]).await;
-            to.send(&take(batch), slice).await?;
+            let len_max = rest.len().min(FRAME_LEN_MAX - batch.len());
+            let slice = uploads.admit_slice(&rest[..len_max]).await;
+            sender.send(&take(batch), slice).await?;
             rest = &rest[slice.len()..];
         }
         Ok(())
@@ -103,6 +107,6 @@ impl StreamParts {
 
     async fn report(&self, event: ProviderEvent) {
         // The server task aborts its streams when it ends.
-        let _ = self.inbox.send(Incoming::Event(self.id, event)).await;
+        let _ = self.inbox.send(StreamMessage::Event(self.id, event)).await;
     }
 }

@@ -15,8 +15,8 @@ pub(super) struct LevelTuner {
     /// An index into [`LEVELS`].
     step: usize,
     /// The start of the current sample of the load. `busy_time` and `pieces` count from then.
-    since: Instant,
-    busy: Duration,
+    sample_started_at: Instant,
+    busy_time: Duration,
     pieces: u32,
     prepared_at: Instant,
 }
@@ -34,8 +34,8 @@ impl LevelTuner {
     fn at_step(step: usize, now: Instant) -> LevelTuner {
         LevelTuner {
             step,
-            since: now,
-            busy: Duration::ZERO,
+            sample_started_at: now,
+            busy_time: Duration::ZERO,
             pieces: 0,
             prepared_at: now,
         }
@@ -46,17 +46,17 @@ impl LevelTuner {
     }
 
     /// Records that a piece is ready to be sent, and adjusts the level at the end of a sample.
-    pub(super) fn prepared(&mut self, asked_at: Instant, now: Instant) {
-        if asked_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
-            *self = LevelTuner::at_step(self.step, asked_at);
+    pub(super) fn record_piece(&mut self, requested_at: Instant, now: Instant) {
+        if requested_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
+            *self = LevelTuner::at_step(self.step, requested_at);
         }
         // Requests come in bursts, and the time in which they overlap counts once.
-        self.busy += now.saturating_duration_since(asked_at.max(self.prepared_at));
+        self.busy_time += now.saturating_duration_since(requested_at.max(self.prepared_at));
         self.prepared_at = now;
         self.pieces += 1;
-        let elapsed = now.saturating_duration_since(self.since);
+        let elapsed = now.saturating_duration_since(self.sample_started_at);
         if self.pieces >= SAMPLE_PIECES && elapsed >= SAMPLE_TIME {
-            let load = self.busy.as_secs_f64() / elapsed.as_secs_f64();
+            let load = self.busy_time.as_secs_f64() / elapsed.as_secs_f64();
             *self = LevelTuner::at_step(self.step_for(load), now);
         }
     }
@@ -98,52 +98,52 @@ mod tests {
     use super::*;
 
     /// Returns the level after 200 pieces. Each takes the link `link_ms`, and at level 1 the processor `work_ms`.
-    fn level_after(pace: &mut LevelTuner, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
+    fn level_after(tuner: &mut LevelTuner, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
         for _ in 0..200 {
-            let work = Duration::from_secs_f64(work_ms * LEVELS[pace.step].1 / 1e3);
-            pace.prepared(*now, *now + work);
+            let work = Duration::from_secs_f64(work_ms * LEVELS[tuner.step].1 / 1e3);
+            tuner.record_piece(*now, *now + work);
             *now += work.max(Duration::from_secs_f64(link_ms / 1e3));
         }
-        pace.level()
+        tuner.level()
     }
 
     #[test]
     fn a_slow_link_gets_a_high_level_and_a_fast_one_a_low_level() {
         let mut now = Instant::now();
-        let mut pace = LevelTuner::new(now);
-        assert_eq!(level_after(&mut pace, &mut now, 70.0, 2.6), 6);
-        assert_eq!(level_after(&mut pace, &mut now, 10.0, 2.6), 3);
-        assert_eq!(level_after(&mut pace, &mut now, 1.0, 2.6), 1);
+        let mut tuner = LevelTuner::new(now);
+        assert_eq!(level_after(&mut tuner, &mut now, 70.0, 2.6), 6);
+        assert_eq!(level_after(&mut tuner, &mut now, 10.0, 2.6), 3);
+        assert_eq!(level_after(&mut tuner, &mut now, 1.0, 2.6), 1);
     }
 
     #[test]
-    fn a_busy_owner_does_not_compress_harder() {
+    fn a_busy_sharer_does_not_compress_harder() {
         let mut now = Instant::now();
-        let mut pace = LevelTuner::new(now);
-        assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), 1);
+        let mut tuner = LevelTuner::new(now);
+        assert_eq!(level_after(&mut tuner, &mut now, 1.5, 60.0), 1);
     }
 
     #[test]
     fn bursts_with_time_between_them_do_not_lower_the_level() {
         let mut now = Instant::now();
-        let mut pace = LevelTuner::at_step(1, now);
+        let mut tuner = LevelTuner::at_step(1, now);
         for _ in 0..20 {
-            for place in 1..=16 {
-                pace.prepared(now, now + Duration::from_millis(3) * place);
+            for position in 1..=16 {
+                tuner.record_piece(now, now + Duration::from_millis(3) * position);
             }
             now += Duration::from_millis(100);
         }
-        assert_eq!(pace.level(), 3);
+        assert_eq!(tuner.level(), 3);
     }
 
     #[test]
     fn a_pause_does_not_count_as_a_slow_link() {
         let mut now = Instant::now();
-        let mut pace = LevelTuner::at_step(0, now);
+        let mut tuner = LevelTuner::at_step(0, now);
         for _ in 0..50 {
-            pace.prepared(now, now + Duration::from_millis(2));
+            tuner.record_piece(now, now + Duration::from_millis(2));
             now += Duration::from_secs(60);
         }
-        assert_eq!(pace.level(), 1);
+        assert_eq!(tuner.level(), 1);
     }
 }

@@ -13,21 +13,21 @@ use parking_lot::Mutex;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreReply, encode_paths, path_weight};
 use crate::cluster::requests::nix_store_access::paths_offered_to;
-use crate::sys::recent::{Bounds, Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits, expiring_map};
 use crate::sys::task::blocking;
 
 /// Replies to the narinfo queries for the `NixStoreProvider`. It returns only paths that are offered to the member.
-pub(super) struct Narinfos {
+pub(super) struct NarinfoResponder {
     context: ClusterContext,
     /// Caches the paths that members were allowed to read, which saves a query and a signature check for each piece.
-    grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
+    grants: Mutex<ExpiringMap<PathAccessKey, Arc<PathInfo>>>,
     /// The narinfos that were sent lately. They are not sent again unless they are requested explicitly.
-    sent: Mutex<Recent<Grant, ()>>,
+    sent: Mutex<ExpiringMap<PathAccessKey, ()>>,
     /// The replies that are being prepared.
-    pending: Mutex<Recent<PathsRequest, Shared<BoxFuture<'static, StoreReply>>>>,
+    pending: Mutex<ExpiringMap<PathsRequest, Shared<BoxFuture<'static, StoreReply>>>>,
 }
 
-pub(super) type Grant = (NodeId, CacheId, StorePathHash);
+pub(super) type PathAccessKey = (NodeId, CacheId, StorePathHash);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct PathsRequest {
@@ -36,19 +36,22 @@ pub(super) struct PathsRequest {
     pub(super) hashes: Vec<StorePathHash>,
 }
 
-impl Narinfos {
-    pub(super) fn new(context: ClusterContext) -> Narinfos {
-        Narinfos {
+impl NarinfoResponder {
+    pub(super) fn new(context: ClusterContext) -> NarinfoResponder {
+        NarinfoResponder {
             context,
-            grants: Mutex::new(Recent::new(GRANTS)),
-            sent: Mutex::new(recent(SENT_FOR, GRANTS.len_max)),
-            pending: Mutex::new(recent(PENDING_FOR, PENDING_MAX)),
+            grants: Mutex::new(ExpiringMap::new(GRANTS)),
+            sent: Mutex::new(expiring_map(SENT_FOR, GRANTS.len_max)),
+            pending: Mutex::new(expiring_map(PENDING_FOR, PENDING_MAX)),
         }
     }
 
     /// Returns the path's narinfo if the member may have it. This blocks the thread.
-    pub(super) fn granted(&self, (member, cache, hash): Grant) -> Option<Arc<PathInfo>> {
-        self.all_granted(member, cache, &[hash]).pop()
+    pub(super) fn find_allowed(
+        &self,
+        (member, cache, hash): PathAccessKey,
+    ) -> Option<Arc<PathInfo>> {
+        self.find_all_allowed(member, cache, &[hash]).pop()
     }
 
     /// Replies with the narinfos. If the future is dropped, the work continues and a repeated request joins it.
@@ -59,19 +62,19 @@ impl Narinfos {
             blocking(move || narinfos.read(&request)).boxed().shared()
         };
         let now = Instant::now();
-        let begun = self.pending.lock().find(&request, now).cloned();
-        let work = begun.unwrap_or_else(start);
+        let running = self.pending.lock().find(&request, now).cloned();
+        let work = running.unwrap_or_else(start);
         self.pending
             .lock()
             .keep(request.clone(), work.clone(), 1, now);
         let reply = work.await;
-        self.pending.lock().forget(&request);
+        self.pending.lock().remove(&request);
         reply
     }
 
     /// Reads and encodes the requested narinfos, and some of their references. This blocks the thread.
     fn read(&self, request: &PathsRequest) -> StoreReply {
-        let mut paths = self.all_granted(request.member, request.cache, &request.hashes);
+        let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
         self.add_references(request, &mut paths);
         let now = Instant::now();
         for info in &paths {
@@ -89,7 +92,7 @@ impl Narinfos {
         let now = Instant::now();
         let was_sent = |hash| self.sent.lock().find(&(member, cache, hash), now).is_some();
         let mut seen: HashSet<_> = request.hashes.iter().copied().collect();
-        let mut room = REFERENCES_WEIGHT_MAX;
+        let mut weight_left = REFERENCES_WEIGHT_MAX;
         let mut reads_left = REFERENCES_MAX;
         let mut level_start = 0;
         for _ in 0..DEPTH_MAX {
@@ -102,18 +105,18 @@ impl Narinfos {
                 .collect();
             reads_left -= next.len();
             level_start = paths.len();
-            for info in self.all_granted(member, cache, &next) {
-                let Some(left) = room.checked_sub(path_weight(&info)) else {
+            for info in self.find_all_allowed(member, cache, &next) {
+                let Some(left) = weight_left.checked_sub(path_weight(&info)) else {
                     return;
                 };
-                room = left;
+                weight_left = left;
                 paths.push(info);
             }
         }
     }
 
     /// Returns the narinfos of those paths that the member may have. This blocks the thread.
-    fn all_granted(
+    fn find_all_allowed(
         &self,
         member: NodeId,
         cache: CacheId,
@@ -143,7 +146,7 @@ impl Narinfos {
     }
 }
 
-const GRANTS: Bounds = Bounds {
+const GRANTS: MapLimits = MapLimits {
     ttl: Duration::from_secs(1),
     len_max: 2048,
     weight_max: 2 << 20,

@@ -18,7 +18,7 @@ use crate::api::inspect::{LifetimeSummary, Lifetimes, PathExpiry, PathLifetime};
 use crate::auth::Caller;
 use crate::caches::{Cache, SharedCache};
 use crate::jobs::gc::retention::expires_at;
-use crate::local::period;
+use crate::local::retention_period;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
@@ -28,7 +28,7 @@ pub(super) fn path_lifetime(
     cache: &Cache,
     path: &StorePath,
 ) -> Result<PathLifetime, Failure> {
-    let period = period(&services.local, cache);
+    let period = retention_period(&services.local, cache);
     let inherits_uses = period.is_some() && cache.settings.reach() == GcScope::Closure;
     let mut pins = services.pins(cache, None)?;
     let mut search = ReferrerSearch::new(services, cache, path);
@@ -80,7 +80,7 @@ pub(crate) fn all_lifetimes(
     caller: &Caller,
     cache: &Cache,
 ) -> Result<Lifetimes, Failure> {
-    let period = period(&services.local, cache);
+    let period = retention_period(&services.local, cache);
     let pins = services.pins(cache, None)?;
     let pinned = pins.iter().map(|pin| *pin.path.hash());
     let mut lifetimes = Lifetimes::new();

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::PushedByReply;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
-use crate::auth::pushers::Pushed;
+use crate::auth::pushers::PushedPaths;
 use crate::caches::Cache;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::network::context::ClusterContext;
@@ -55,12 +55,12 @@ impl Services {
             return Ok(());
         }
         let by = token.subject.as_deref().unwrap_or_default();
-        let recorded = self.push_log.note(by, &cache.name, new);
+        let recorded = self.push_log.record(by, &cache.name, new);
         recorded.map_err(|error| PublishError::Pushers(Arc::new(error)))
     }
 
     /// The paths a subject pushed to a cache on this node.
-    pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> Result<Pushed, StoreError> {
+    pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> Result<PushedPaths, StoreError> {
         let pushed = self.push_log.pushed_by(by, cache);
         pushed.map_err(|source| StoreError::Io {
             action: "read",
@@ -102,7 +102,7 @@ pub(crate) async fn find_pushed_paths(
         match pushed {
             Some(pushed) => {
                 paths.extend(pushed.paths);
-                if pushed.is_cut {
+                if pushed.is_truncated {
                     reply.cut.push(node);
                 }
             }
@@ -120,7 +120,7 @@ async fn query_member(
     node: NodeId,
     cache: CacheId,
     subject: &str,
-) -> Option<Pushed> {
+) -> Option<PushedPaths> {
     let context = &cluster.context;
     let pages = fetch_all_pages(context, node, cache, subject);
     if context.is_open(&node) || !context.network.is_dialing_on_demand() {
@@ -136,8 +136,8 @@ async fn fetch_all_pages(
     node: NodeId,
     cache: CacheId,
     subject: &str,
-) -> Option<Pushed> {
-    let mut pushed = Pushed::default();
+) -> Option<PushedPaths> {
+    let mut pushed = PushedPaths::default();
     let mut after = None;
     for _ in 0..PAGES_MAX {
         let request = PushedByQuery {
@@ -146,7 +146,7 @@ async fn fetch_all_pages(
             after,
         };
         let page = context.call(node, request).await.ok()?;
-        pushed.is_cut |= page.is_truncated;
+        pushed.is_truncated |= page.is_truncated;
         let last = page.paths.iter().max().copied();
         pushed.paths.extend(page.paths);
         // Each page begins after the one before, or it is the last.
@@ -191,7 +191,7 @@ pub(crate) async fn reply_to_pushed_by(
     let later = (after.map_or(Unbounded, Excluded), Unbounded);
     let page: Vec<StorePathHash> = pushed.paths.range(later).take(PAGE_LEN).copied().collect();
     let is_last = page.is_empty();
-    let is_truncated = pushed.is_cut;
+    let is_truncated = pushed.is_truncated;
     if !is_last {
         *last = Some((subject, cache.name.clone(), pushed));
     }

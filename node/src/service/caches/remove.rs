@@ -105,7 +105,7 @@ fn remember(
     rows: &[PathRow],
     request: &RemoveRequest,
 ) -> io::Result<()> {
-    local.write_with_ballast(|| {
+    local.write_with_reserve(|| {
         if request.quarantine {
             let now = unix_now();
             let quarantines = hashes.iter().map(|hash| (*hash, now)).collect();

@@ -154,7 +154,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             Some(PeerReply::Pushing)
         }
         PeerQuery::EnterCrowd => {
-            let position = cluster.exchange.crowd().enter(from, Instant::now());
+            let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
         }
         PeerQuery::Clock => Some(PeerReply::Clock(unix_now())),

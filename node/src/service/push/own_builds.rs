@@ -21,7 +21,7 @@ use crate::cluster::paths::sole_copies::{SAMPLE_LEN, SoleCopyFinder};
 use crate::nix_conf::installed::{RECORD, is_push_off};
 use crate::nix_conf::system_conf_dir;
 use crate::nix_store::push_policy::local_builds;
-use crate::push_queue::{QueueEntry, QueueHealth, roots, stayed};
+use crate::push_queue::{QueueEntry, QueueHealth, kept_local, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
@@ -161,7 +161,7 @@ pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
     let dir = services.local.data.queue();
     let queue = services.probes.queue_health(&dir);
     let is_left_over = !queue.entries.is_empty()
-        && services.local.config.is_of_service()
+        && services.local.config.is_system_service()
         && !roots::has_worker(&dir)
         && is_push_off(RECORD.as_ref(), &system_conf_dir().join("nix.conf"), &dir);
     if is_left_over { Arc::default() } else { queue }
@@ -170,7 +170,7 @@ pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
 /// Counts the recent builds that `--packages-only` has left out, and that no push has sent since.
 pub(crate) fn count_stayed(services: &Services) -> u64 {
     let local = &services.local;
-    let mut builds = stayed::read(&local.data.queue(), unix_now());
+    let mut builds = kept_local::read(&local.data.queue(), unix_now());
     for cache in local.caches.snapshot().values() {
         builds.retain(|build| !matches!(local.store.path(&cache.name, build), Ok(Some(_))));
     }

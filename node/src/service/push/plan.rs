@@ -22,7 +22,7 @@ use crate::caches::Cache;
 use crate::caches::push::PushAttribution;
 use crate::cluster::requests::nix_store_access::is_removed;
 use crate::local::Local;
-use crate::local::removals::Quarantines;
+use crate::local::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
@@ -170,7 +170,7 @@ fn partition_paths<'a>(
     store: &Store,
     job: Option<&CiJobCluster>,
     plan: &'a PushPlan,
-    quarantines: &Quarantines,
+    quarantines: &QuarantineTimes,
     recheck: bool,
 ) -> Result<SplitPlan<'a>, StoreError> {
     let mut paths = SplitPlan::default();

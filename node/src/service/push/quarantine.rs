@@ -11,7 +11,7 @@ use crate::api::PlanPath;
 use crate::api::failure::Failure;
 use crate::api::quarantine::has_quarantined_contents;
 use crate::caches::{Cache, SharedCache};
-use crate::local::removals::Quarantines;
+use crate::local::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
@@ -20,7 +20,7 @@ pub(super) struct QuarantineCheck<'a> {
     services: &'a Services,
     cache: &'a Cache,
     /// The quarantines from a time when the cache had no cluster.
-    unshared: Quarantines,
+    unshared: QuarantineTimes,
     shared: Option<(SharedCache, Arc<Cluster>)>,
 }
 
@@ -35,8 +35,8 @@ impl<'a> QuarantineCheck<'a> {
         })
     }
 
-    pub(super) fn find_among(&self, paths: &[PlanPath]) -> Result<Quarantines, StoreError> {
-        let mut found = Quarantines::new();
+    pub(super) fn find_among(&self, paths: &[PlanPath]) -> Result<QuarantineTimes, StoreError> {
+        let mut found = QuarantineTimes::new();
         for path in paths {
             if let Some(at) = self.quarantined_at(path.hash, &path.nar_hash)? {
                 found.insert(path.hash, at);
@@ -50,14 +50,14 @@ impl<'a> QuarantineCheck<'a> {
     pub(super) fn compare_contents(
         &self,
         paths: &[PlanPath],
-        quarantines: &Quarantines,
+        quarantines: &QuarantineTimes,
     ) -> Result<BTreeMap<StorePathHash, bool>, Failure> {
         let mut contents = BTreeMap::new();
         if quarantines.is_empty() {
             return Ok(contents);
         }
         let removals = &self.services.local.removals;
-        let unshared = removals.quarantined_builds(&self.cache.name);
+        let unshared = removals.quarantined_versions(&self.cache.name);
         let mut unshared = unshared.map_err(Failure::internal)?;
         for path in paths {
             let Some(latest) = quarantines.get(&path.hash) else {

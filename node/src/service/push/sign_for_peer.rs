@@ -30,7 +30,7 @@ use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
 use crate::service::push::signing::{CONCURRENT_PATHS_MAX, TOO_LONG, WRONG_TOKEN};
-use crate::sys::decode::{Decoder, Encoding};
+use crate::sys::decode::{CompressionFormat, Decoder};
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::spawn;
 
@@ -251,7 +251,7 @@ fn import_nar(
             tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
         }
     });
-    let plain = Decoder::new(Encoding::Zstd, body).map_err(Failure::internal)?;
+    let plain = Decoder::new(CompressionFormat::Zstd, body).map_err(Failure::internal)?;
     // One extra byte is enough for the length check below.
     let mut plain = std::io::Read::take(plain, nar_size.saturating_add(1));
     let imported = local.store.import(lease, &mut plain);

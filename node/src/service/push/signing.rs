@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::rights::{CacheRights, Rights};
 use crate::auth::Caller;
-use crate::auth::token::{Issuer, Token};
+use crate::auth::token::{AuthToken, TokenIssuer};
 use crate::caches::publish::{Arrival, PathTimes};
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
@@ -138,7 +138,7 @@ impl Services {
             _ => {
                 let publisher = &self.local.publisher;
                 let results = publisher.publish_with_pusher(cache, infos, arrival, Some(&push));
-                self.local.unattached.path_added();
+                self.local.unattached_uploads.on_path_added();
                 PublishProgress::Done(results)
             }
         }
@@ -165,7 +165,11 @@ fn needs_signer(
 }
 
 /// Returns the token to forward. Signers must not see a wider one, so a keyless writer then uses its own right.
-fn token_to_show(caller: &Caller, cache: &SharedCache, cluster: &Cluster) -> Option<Box<Token>> {
+fn token_to_show(
+    caller: &Caller,
+    cache: &SharedCache,
+    cluster: &Cluster,
+) -> Option<Box<AuthToken>> {
     let Caller::Token(token) = caller else {
         return None;
     };
@@ -182,7 +186,7 @@ pub(crate) struct RemoteSigningJob {
     cluster: Arc<Cluster>,
     cache: SharedCache,
     /// `None` if this node requests the signatures by its own right.
-    token: Option<Box<Token>>,
+    token: Option<Box<AuthToken>>,
     replaces: bool,
     push: PushAttribution,
     /// Protects the NARs from collection.
@@ -275,7 +279,7 @@ impl RemoteSigningJob {
                 // Version 0.1.0 signs only for a token. Only this text distinguishes its refusal from others.
                 Some(SignReply::Refused(why)) if issuer.is_none() && why == WRONG_TOKEN => {}
                 // A refusal by the token's issuer is final.
-                Some(SignReply::Refused(why)) if issuer == Some(Issuer::Node(signer)) => {
+                Some(SignReply::Refused(why)) if issuer == Some(TokenIssuer::Node(signer)) => {
                     return Err(PublishError::NotSigned(why));
                 }
                 Some(SignReply::Refused(why)) => refusal = refusal.or(Some(why)),
@@ -411,7 +415,7 @@ impl RemoteSigningJob {
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
                 cluster.owners.announcer.announce_nar(&cache, &nar);
             }
-            cluster.context.local.unattached.path_added();
+            cluster.context.local.unattached_uploads.on_path_added();
             Ok(())
         };
         blocking(keep).await
@@ -472,8 +476,8 @@ fn split_off_ready(left: Vec<IndexedPath>) -> (Vec<IndexedPath>, Vec<IndexedPath
 }
 
 /// The writers that may see the token. Its issuer already knows it and comes first.
-fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<NodeId> {
-    let is_issuer = |node: &NodeId| token.issuer == Issuer::Node(*node);
+fn shown_to(token: &AuthToken, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<NodeId> {
+    let is_issuer = |node: &NodeId| token.issuer == TokenIssuer::Node(*node);
     if grants_only_writing(&token.caches, cache) {
         writers.sort_by_key(|node| !is_issuer(node))
     } else {

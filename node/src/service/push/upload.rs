@@ -16,7 +16,7 @@ use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
 use crate::local::Local;
 use crate::service::Services;
-use crate::sys::decode::{Decoder, Encoding, MAGIC_LEN};
+use crate::sys::decode::{CompressionFormat, Decoder, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;
 
 impl Services {
@@ -116,8 +116,8 @@ pub(crate) fn store_nar(
 }
 
 /// Detects a body's compression by its first bytes, since Nix names gzip files like plain ones.
-fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
-    if let Some(encoding) = Encoding::sniff(start) {
+fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<CompressionFormat, Failure> {
+    if let Some(encoding) = CompressionFormat::sniff(start) {
         return Ok(encoding);
     }
     if start.starts_with(b"LZIP") || start.starts_with(b"\x04\x22\x4d\x18") {
@@ -127,8 +127,8 @@ fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure>
         ));
     }
     match suffix {
-        NarSuffix::Br => Ok(Encoding::Br),
-        NarSuffix::Plain => Ok(Encoding::Identity),
+        NarSuffix::Br => Ok(CompressionFormat::Br),
+        NarSuffix::Plain => Ok(CompressionFormat::Identity),
         NarSuffix::Zstd | NarSuffix::Xz | NarSuffix::Bzip2 => Err(Failure::bad_request(
             "the file's compression does not match its name",
         )),

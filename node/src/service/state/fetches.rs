@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use attic_store::{NarHash, StorePathHash};
 use parking_lot::Mutex;
 
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// The client's address; `None` for a unix socket.
 pub(crate) type ClientIp = Option<IpAddr>;
@@ -17,17 +17,17 @@ pub(crate) type ClientIp = Option<IpAddr>;
 /// The fetches of the last ten minutes, by client. `service/savings.rs` checks them to count nothing twice.
 pub(crate) struct RecentFetches {
     /// The NARs whose first byte a client has requested.
-    begun: Mutex<Recent<(ClientIp, NarHash), ()>>,
+    begun: Mutex<ExpiringMap<(ClientIp, NarHash), ()>>,
     /// The paths that were counted.
-    counted: Mutex<Recent<(ClientIp, StorePathHash), ()>>,
+    counted: Mutex<ExpiringMap<(ClientIp, StorePathHash), ()>>,
     pub(crate) builds: Mutex<SavedBuilds>,
 }
 
 impl RecentFetches {
     pub(crate) fn new() -> RecentFetches {
         RecentFetches {
-            begun: Mutex::new(recent(TTL, LEN_MAX)),
-            counted: Mutex::new(recent(TTL, LEN_MAX)),
+            begun: Mutex::new(expiring_map(TTL, LEN_MAX)),
+            counted: Mutex::new(expiring_map(TTL, LEN_MAX)),
             builds: Mutex::default(),
         }
     }

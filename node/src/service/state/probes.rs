@@ -76,7 +76,7 @@ impl HealthProbes {
         {
             return Arc::clone(health);
         }
-        let health = Arc::new(QueueHealth::of(dir, unix_now()));
+        let health = Arc::new(QueueHealth::read(dir, unix_now()));
         *last = Some((start + 10 * start.elapsed(), Arc::clone(&health)));
         health
     }

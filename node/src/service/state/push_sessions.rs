@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use crate::api::LISTED_MAX;
 use crate::auth::Caller;
-use crate::auth::token::Issuer;
+use crate::auth::token::TokenIssuer;
 use crate::service::state::push_sessions::commits::{CommittedPath, SessionCommits};
 use crate::service::state::push_sessions::planned::PlanSummary;
 use crate::sys::random::random;
@@ -45,7 +45,7 @@ struct OpenSessions {
 }
 
 /// A token's issuer and subject; `None` for the admin.
-type ClientIdentity = Option<(Issuer, Option<String>)>;
+type ClientIdentity = Option<(TokenIssuer, Option<String>)>;
 
 /// Usage of one client's sessions.
 struct ClientUsage {

@@ -9,19 +9,19 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
-use crate::resolve::{RemotePath, Resolver};
+use crate::resolve::{PathResolver, RemotePath};
 use crate::sys::task::spawn;
 
 /// A bounded queue of these background downloads.
 pub(crate) struct UpstreamPathDownloads {
-    resolver: Arc<Resolver>,
+    resolver: Arc<PathResolver>,
     /// Running and queued downloads, by cache and path.
     pending: Mutex<BTreeSet<(u32, StorePathHash)>>,
     permits: Semaphore,
 }
 
 impl UpstreamPathDownloads {
-    pub(crate) fn new(resolver: Arc<Resolver>) -> UpstreamPathDownloads {
+    pub(crate) fn new(resolver: Arc<PathResolver>) -> UpstreamPathDownloads {
         UpstreamPathDownloads {
             resolver,
             pending: Mutex::default(),

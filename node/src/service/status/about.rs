@@ -9,7 +9,7 @@ use crate::api::failure::Failure;
 use crate::api::inspect::{NodeSummary, ReadableCache};
 use crate::auth::Caller;
 use crate::cluster::network::names::{NodeLabel, agent_string};
-use crate::local::period;
+use crate::local::retention_period;
 use crate::service::Services;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
@@ -28,7 +28,7 @@ pub(crate) async fn describe_node(
     let local = &services.local;
     let admin = *caller == Caller::Admin;
     let mut problems = overview::node_status(services, freshness).await.problems;
-    let service = local.config.is_of_service();
+    let service = local.config.is_system_service();
     if !admin {
         for problem in &mut problems {
             problem.detail.clear();
@@ -40,7 +40,7 @@ pub(crate) async fn describe_node(
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {
         view: local.caches.view_with_ended_keys(cache),
-        retention_seconds: period(local, cache).map(|period| period.as_secs()),
+        retention_seconds: retention_period(local, cache).map(|period| period.as_secs()),
         rights: services.rights(caller, cache.name.as_str()),
     });
     let readable = caches.filter(|cache| cache.view.public || cache.rights.pull);

@@ -17,8 +17,8 @@ use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::metrics::Origin;
 use crate::nix_store::push_policy::local_builds::is_packages_only;
-use crate::push_queue::stayed;
-use crate::resolve::OwnPaths;
+use crate::push_queue::kept_local;
+use crate::resolve::OwnPathPolicy;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
@@ -34,7 +34,7 @@ pub(crate) async fn diagnose(
     caller: &Caller,
     cache: Arc<Cache>,
     hash: StorePathHash,
-    own: OwnPaths,
+    own: OwnPathPolicy,
 ) -> Result<PathDiagnosis, Failure> {
     let local = Arc::clone(&services.local);
     let here = Arc::clone(&cache);
@@ -113,7 +113,7 @@ pub(crate) async fn diagnose(
         let is_admin = *caller == Caller::Admin;
         diagnosis.packages_only = blocking(move || {
             is_packages_only(&queue)
-                || (is_admin && stayed::read(&queue, unix_now()).contains(&hash))
+                || (is_admin && kept_local::read(&queue, unix_now()).contains(&hash))
         })
         .await;
     }
@@ -273,9 +273,9 @@ async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,
     hash: StorePathHash,
-    own: OwnPaths,
+    own: OwnPathPolicy,
 ) -> Option<(ServedPath, Origin)> {
-    let path = services.resolver.path(cache, hash, own).await?;
+    let path = services.resolver.resolve_path(cache, hash, own).await?;
     let sides = services.resolver.sides(cache, &path, own).await;
     let config = &services.local.config;
     let is_public = |signature: &Signature| {

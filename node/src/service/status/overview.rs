@@ -109,7 +109,7 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
     status
         .problems
         .extend(unmet.await.into_iter().map(|unmet| unmet.problem));
-    let exclude_fault = services.local.config.exclude_fault.as_ref();
+    let exclude_fault = services.local.config.exclude_error.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
     for (key, pattern) in &services.local.config.regex_like {
         status.problems.push(health::regex_like(key, pattern));

@@ -93,7 +93,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at:
         last_seen,
     } = cluster.label_of(node);
     let lag = cluster.view.lag(node);
-    let traffic = cluster.exchange.traffic().of(&node);
+    let traffic = cluster.exchange.traffic().for_peer(&node);
     // The node may have presented a newer certificate than its log has.
     let end = presented
         .map(|certificate| certificate.not_after)

@@ -11,9 +11,9 @@ use attic_store::{StorePath, StorePathHash};
 use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::{Notice, Warning};
 use crate::metrics::Metrics;
-use crate::nix_conf::installed::{Lost, RECORD};
+use crate::nix_conf::installed::{LostSettings, RECORD};
 use crate::nix_conf::system_conf_dir;
-use crate::push_queue::dropped::Dropped;
+use crate::push_queue::dropped::DroppedCounts;
 use crate::push_queue::{QueueHealth, QueueStall, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -37,9 +37,9 @@ pub(crate) struct StalledWork {
     is_alone: bool,
     logs: Vec<Problem>,
     /// The lines that `install` wrote to nix.conf, and that are gone.
-    lost: Lost,
+    lost: LostSettings,
     pub(crate) own_builds: Option<CopyFindings>,
-    pub(crate) dropped: Dropped,
+    pub(crate) dropped: DroppedCounts,
 }
 
 impl StalledWork {
@@ -53,7 +53,7 @@ impl StalledWork {
                     |hash: &StorePathHash| !privacy.unsigned_inputs(hash).stored_in.is_empty();
                 StalledWork {
                     own_builds: own_builds::find_all(services, &queue.entries),
-                    dropped: Dropped::of(&dir, unix_now(), is_private),
+                    dropped: DroppedCounts::read(&dir, unix_now(), is_private),
                     held_back: held_back_problem(services, &queue),
                     is_cut_off: services
                         .cluster
@@ -67,7 +67,11 @@ impl StalledWork {
                         .values()
                         .find_map(|cache| PushBlocker::find(services, cache)),
                     logs: stalled_logs(services),
-                    lost: Lost::find(RECORD.as_ref(), &system_conf_dir().join("nix.conf"), &dir),
+                    lost: LostSettings::find(
+                        RECORD.as_ref(),
+                        &system_conf_dir().join("nix.conf"),
+                        &dir,
+                    ),
                     queue,
                 }
             })
@@ -99,7 +103,7 @@ impl StalledWork {
     }
 }
 
-fn lost_settings_problems(lost: Lost) -> Vec<Problem> {
+fn lost_settings_problems(lost: LostSettings) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !lost.settings.is_empty() {
         problems.push(Warning.of(
@@ -124,7 +128,7 @@ fn lost_settings_problems(lost: Lost) -> Vec<Problem> {
 }
 
 /// Reports builds that were dropped from the queue. It is only a notice, since no action would clear it.
-fn dropped(dropped: Dropped) -> Option<Problem> {
+fn dropped(dropped: DroppedCounts) -> Option<Problem> {
     let causes = [
         (
             dropped.collected,

@@ -9,14 +9,14 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::bucket::chunks::{BUCKET, BucketChunks};
-use crate::exchange::Exchange;
-use crate::exchange::link::{Call, Listener, Request};
+use crate::exchange::ChunkExchange;
+use crate::exchange::link::{DataRequest, PendingCall, ReplySender};
 use crate::source::chunks::crowd::CrowdedHolders;
 use crate::source::chunks::holders::HolderLookup;
 
 /// The `ChunkFetcher` creates this once, and every transfer sends its requests through it.
 pub(super) struct ChunkTransferContext {
-    pub(super) exchange: Exchange,
+    pub(super) exchange: ChunkExchange,
     pub(super) bucket: Option<Arc<BucketChunks>>,
     /// Tells which peers have a NAR.
     pub(super) holders: Arc<dyn HolderLookup>,
@@ -41,7 +41,12 @@ pub(crate) struct ChunkTotals {
 
 impl ChunkTransferContext {
     /// Sends a request to a peer or the bucket without blocking. Returns `None` if the node cannot take requests now.
-    pub(super) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
+    pub(super) fn send(
+        &self,
+        node: NodeId,
+        request: DataRequest,
+        to: &ReplySender,
+    ) -> Option<PendingCall> {
         if node == BUCKET {
             return Some(self.bucket.as_ref()?.send(request, to));
         }

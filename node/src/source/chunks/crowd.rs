@@ -12,14 +12,14 @@ use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
 
 use crate::exchange::announced::AnnouncedNar;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// The holders that have lately had a crowd, for any NAR.
-pub(super) struct CrowdedHolders(Mutex<Recent<NodeId, ()>>);
+pub(super) struct CrowdedHolders(Mutex<ExpiringMap<NodeId, ()>>);
 
 impl CrowdedHolders {
     pub(super) fn new() -> CrowdedHolders {
-        CrowdedHolders(Mutex::new(recent(CROWDED_FOR, CROWDED_MAX)))
+        CrowdedHolders(Mutex::new(expiring_map(CROWDED_FOR, CROWDED_MAX)))
     }
 
     pub(super) fn add(&self, holder: NodeId) {

@@ -18,7 +18,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::cluster::requests::finder::PathFinder;
 use crate::download::chunk_map::ChunkMap;
-use crate::exchange::Exchange;
+use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
 use crate::source::deltas::DeltaDecoder;
@@ -73,7 +73,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<Local>,
     pub(crate) context: ClusterContext,
-    pub(crate) exchange: Exchange,
+    pub(crate) exchange: ChunkExchange,
     pub(crate) finder: Arc<PathFinder>,
     pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,

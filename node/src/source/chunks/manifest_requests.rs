@@ -9,7 +9,7 @@ use attic_p2p::link::LinkTable;
 use attic_p2p::progress::RATE_SPAN;
 use tokio::time::Instant;
 
-use crate::exchange::link::{Call, Response, ResponseBody};
+use crate::exchange::link::{ExchangeReply, PendingCall, ReplyBody};
 use crate::source::chunks::manifest::ManifestAssembler;
 
 /// Tracks the open and refused requests for one manifest. The transfer sends the requests, at most one to each peer.
@@ -29,7 +29,7 @@ pub(super) struct ManifestRequests {
 }
 
 struct OpenRequest {
-    request: Call,
+    request: PendingCall,
     parts: ManifestAssembler,
     /// The time of the request or of the last part.
     active_at: Instant,
@@ -97,7 +97,7 @@ impl ManifestRequests {
         Some(node)
     }
 
-    pub(super) fn add(&mut self, node: NodeId, request: Call) {
+    pub(super) fn add(&mut self, node: NodeId, request: PendingCall) {
         let now = Instant::now();
         let open = OpenRequest {
             request,
@@ -109,13 +109,13 @@ impl ManifestRequests {
     }
 
     /// Records a reply, and returns the assembler that it belongs to, or `None` if it is for another request.
-    pub(super) fn parts_for(&mut self, response: &Response) -> Option<&mut ManifestAssembler> {
+    pub(super) fn parts_for(&mut self, response: &ExchangeReply) -> Option<&mut ManifestAssembler> {
         let open = self
             .open
             .get_mut(&response.node)
             .filter(|open| open.request.id == response.call)?;
         open.active_at = Instant::now();
-        if matches!(response.body, ResponseBody::Busy(_))
+        if matches!(response.body, ReplyBody::Busy(_))
             && !self.best_progress.contains_key(&response.node)
         {
             self.deferred_at = open.active_at;
@@ -142,7 +142,7 @@ impl ManifestRequests {
     }
 
     /// Cancels all requests but the one to `node`.
-    pub(super) fn into_call(mut self, node: NodeId) -> Option<Call> {
+    pub(super) fn into_call(mut self, node: NodeId) -> Option<PendingCall> {
         Some(self.open.remove(&node)?.request)
     }
 

@@ -15,7 +15,7 @@ use attic_p2p::link::PeerLink;
 use attic_p2p::wire::{Have, SectionSet};
 use tokio::time::Instant;
 
-use crate::exchange::link::Call;
+use crate::exchange::link::PendingCall;
 
 pub(super) struct TransferPeer {
     /// The peer's distance, where less is nearer. [`Tier::Origin`] is the bucket.
@@ -24,7 +24,7 @@ pub(super) struct TransferPeer {
     pub(super) is_holder: bool,
     /// Whether the peer is known to download the NAR.
     is_downloader: bool,
-    pub(super) query: Call,
+    pub(super) query: PendingCall,
     /// Whether any reply to `query` has arrived, if only the names of other downloaders.
     pub(super) has_replied: bool,
     /// The sections that the peer has, or `None` until it reports them.
@@ -46,7 +46,7 @@ enum SchedulerSyncState {
 }
 
 impl TransferPeer {
-    pub(super) fn new(tier: Tier, query: Call, link: PeerLink) -> TransferPeer {
+    pub(super) fn new(tier: Tier, query: PendingCall, link: PeerLink) -> TransferPeer {
         TransferPeer {
             tier,
             is_holder: false,

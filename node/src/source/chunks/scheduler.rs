@@ -15,7 +15,9 @@ use crate::download::active::Download;
 use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::BanCause;
-use crate::exchange::link::{Call, CallId, Listener, Request, Response, ResponseBody};
+use crate::exchange::link::{
+    CallId, DataRequest, ExchangeReply, PendingCall, ReplyBody, ReplySender,
+};
 use crate::source::chunks::arrival::UncheckedFrame;
 use crate::source::chunks::base::ChunkDeltaBase;
 use crate::source::chunks::context::ChunkTransferContext;
@@ -28,10 +30,10 @@ pub(super) struct ChunkScheduler {
     pub(super) map: Arc<ChunkMap>,
     pub(super) base: Option<Arc<ChunkDeltaBase>>,
     context: Arc<ChunkTransferContext>,
-    listener: Listener,
+    listener: ReplySender,
     pub(super) fetch: FetchScheduler,
     /// The open requests, each with the number of chunks that are still to come.
-    requests: BTreeMap<RequestId, (Call, u32)>,
+    requests: BTreeMap<RequestId, (PendingCall, u32)>,
     /// Maps the link's call ids to requests. An entry outlives a cancelled request, so that late replies count.
     calls: BTreeMap<CallId, RequestId>,
     /// The frames that wait to be verified. The memory budget that all links share bounds them.
@@ -53,7 +55,7 @@ impl ChunkScheduler {
         object: NarObject,
         map: Arc<ChunkMap>,
         context: Arc<ChunkTransferContext>,
-        listener: Listener,
+        listener: ReplySender,
     ) -> ChunkScheduler {
         let options = FetchOptions {
             me: context.exchange.me(),
@@ -132,12 +134,12 @@ impl ChunkScheduler {
     }
 
     /// Handles a reply to a chunk request, and ignores other replies.
-    pub(super) fn on_reply(&mut self, Response { node, call, body }: Response) {
+    pub(super) fn on_reply(&mut self, ExchangeReply { node, call, body }: ExchangeReply) {
         let Some(&request) = self.calls.get(&call) else {
             return;
         };
         match body {
-            ResponseBody::Chunk { chunk, bytes } => {
+            ReplyBody::Chunk { chunk, bytes } => {
                 self.count_reply(request);
                 self.arrivals.push_back(UncheckedFrame {
                     node,
@@ -146,7 +148,7 @@ impl ChunkScheduler {
                     frame: bytes,
                 });
             }
-            ResponseBody::Busy(retry) => {
+            ReplyBody::Busy(retry) => {
                 self.end_request(request);
                 self.step(FetchEvent::Busy {
                     node,
@@ -154,7 +156,7 @@ impl ChunkScheduler {
                     retry,
                 });
             }
-            ResponseBody::NotFound(chunk) => {
+            ReplyBody::NotFound(chunk) => {
                 match chunk {
                     Some(_) => self.count_reply(request),
                     None => self.end_request(request),
@@ -165,17 +167,17 @@ impl ChunkScheduler {
                     chunk,
                 });
             }
-            ResponseBody::Error => {
+            ReplyBody::Error => {
                 self.end_request(request);
                 self.step(FetchEvent::Error { node, request });
             }
             // The source's `Have` query reports the disconnect too.
-            ResponseBody::Gone => self.end_request(request),
-            ResponseBody::Have(_)
-            | ResponseBody::Gained(_)
-            | ResponseBody::Intent(_)
-            | ResponseBody::Others(_)
-            | ResponseBody::Manifest { .. } => {}
+            ReplyBody::Gone => self.end_request(request),
+            ReplyBody::Have(_)
+            | ReplyBody::Gained(_)
+            | ReplyBody::Intent(_)
+            | ReplyBody::Downloaders(_)
+            | ReplyBody::Manifest { .. } => {}
         }
     }
 
@@ -245,7 +247,7 @@ impl ChunkScheduler {
                     .base
                     .as_ref()
                     .filter(|_| self.context.exchange.is_slow(&node));
-                let chunks = Request::Chunks {
+                let chunks = DataRequest::Chunks {
                     object: self.object,
                     base: base.and_then(|base| base.regions_for(&node, &ranges)),
                     ranges,

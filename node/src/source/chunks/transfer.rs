@@ -23,7 +23,9 @@ use crate::download::error::DownloadError;
 use crate::download::remote::NarTransfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
+use crate::exchange::link::{
+    DataRequest, ExchangeReply, PendingCall, ReplyBody, ReplySender, matches_entry,
+};
 use crate::source::chunks::arrival::verify_frames;
 use crate::source::chunks::base::ChunkDeltaBase;
 use crate::source::chunks::context::ChunkTransferContext;
@@ -82,8 +84,8 @@ struct RunningChunkTransfer {
     context: Arc<ChunkTransferContext>,
     nar: AnnouncedNar,
     download: Arc<Download>,
-    listener: Listener,
-    inbox: mpsc::Receiver<Response>,
+    listener: ReplySender,
+    inbox: mpsc::Receiver<ExchangeReply>,
     holders_changed: EventSubscription,
     download_changed: DownloadChanges,
     peers: BTreeMap<NodeId, TransferPeer>,
@@ -141,7 +143,9 @@ impl RunningChunkTransfer {
 
     /// Requests the manifest from one peer, and from more peers while those are slow. Also returns the request that
     /// brought the manifest, if the chunks follow on that same request.
-    async fn find_manifest(&mut self) -> Result<(ChunkMap, Option<(NodeId, Call)>), DownloadError> {
+    async fn find_manifest(
+        &mut self,
+    ) -> Result<(ChunkMap, Option<(NodeId, PendingCall)>), DownloadError> {
         let mut requests = ManifestRequests::new(self.context.exchange.links().clone());
         let small_nar_call = self.request_small_nar(&mut requests);
         loop {
@@ -201,7 +205,7 @@ impl RunningChunkTransfer {
                 !is_queued || (peer.has_replied && is_idle(*node) && !self.is_blocked(peer))
             })
             .map(|(node, peer)| (*node, peer.manifest_rank()));
-        let request = Request::Manifest(self.nar.object());
+        let request = DataRequest::Manifest(self.nar.object());
         if let Some(node) = requests.choose(ranked)
             && let Some(call) = self.context.send(node, request, &self.listener)
         {
@@ -214,10 +218,10 @@ impl RunningChunkTransfer {
     fn part(
         &self,
         parts: &mut ManifestAssembler,
-        response: Response,
+        response: ExchangeReply,
     ) -> Result<Option<Bytes>, Duration> {
         match response.body {
-            ResponseBody::Manifest {
+            ReplyBody::Manifest {
                 offset,
                 total,
                 bytes,
@@ -231,7 +235,7 @@ impl RunningChunkTransfer {
                     Err(RETRY_AFTER_FAILURE)
                 }
             },
-            ResponseBody::Busy(retry) => Err(retry),
+            ReplyBody::Busy(retry) => Err(retry),
             _ => Err(RETRY_AFTER_FAILURE),
         }
     }
@@ -484,13 +488,13 @@ impl RunningChunkTransfer {
     }
 
     /// Handles a peer's reply and passes it to the scheduler, if that has started.
-    fn on_reply(&mut self, response: Response, scheduler: Option<&mut ChunkScheduler>) {
+    fn on_reply(&mut self, response: ExchangeReply, scheduler: Option<&mut ChunkScheduler>) {
         let node = response.node;
         let mut known = self.peers.get_mut(&node);
         if let Some(peer) = &mut known
             && scheduler.is_some()
         {
-            peer.has_lost_chunk |= matches!(response.body, ResponseBody::NotFound(_));
+            peer.has_lost_chunk |= matches!(response.body, ReplyBody::NotFound(_));
         }
         let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
             if let Some(scheduler) = scheduler {
@@ -499,7 +503,7 @@ impl RunningChunkTransfer {
             return;
         };
         peer.has_replied = true;
-        if peer.is_holder && matches!(response.body, ResponseBody::Gone) {
+        if peer.is_holder && matches!(response.body, ReplyBody::Gone) {
             self.stream_broke_at
                 .entry(node)
                 .or_insert_with(Instant::now);
@@ -508,15 +512,15 @@ impl RunningChunkTransfer {
         }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would mistake a repeated reply for progress.
-            (ResponseBody::Have(have), Some(known)) if have == *known => return,
-            (ResponseBody::Have(have), _) => return peer.set_have(have),
-            (ResponseBody::Intent(sections), _) => return peer.set_intent(sections),
-            (ResponseBody::Gained(sections), Some(Have::Partial(have))) => {
+            (ReplyBody::Have(have), Some(known)) if have == *known => return,
+            (ReplyBody::Have(have), _) => return peer.set_have(have),
+            (ReplyBody::Intent(sections), _) => return peer.set_intent(sections),
+            (ReplyBody::Gained(sections), Some(Have::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 FetchEvent::SectionsGained { node, sections }
             }
             // The peer has started fetching.
-            (ResponseBody::Gained(sections), Some(Have::Nothing)) => {
+            (ReplyBody::Gained(sections), Some(Have::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
                     // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
@@ -526,24 +530,18 @@ impl RunningChunkTransfer {
                 insert_all(&mut have, sections);
                 return peer.set_have(Have::Partial(have));
             }
-            (ResponseBody::Others(nodes), _) => return self.add_downloaders(nodes),
+            (ReplyBody::Downloaders(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.
             (
-                ResponseBody::Gone
-                | ResponseBody::NotFound(_)
-                | ResponseBody::Error
-                | ResponseBody::Busy(_),
+                ReplyBody::Gone | ReplyBody::NotFound(_) | ReplyBody::Error | ReplyBody::Busy(_),
                 _,
             ) => {
                 self.peers.remove(&node);
                 FetchEvent::SourceGone { node }
             }
-            (
-                ResponseBody::Gained(_)
-                | ResponseBody::Chunk { .. }
-                | ResponseBody::Manifest { .. },
-                _,
-            ) => return,
+            (ReplyBody::Gained(_) | ReplyBody::Chunk { .. } | ReplyBody::Manifest { .. }, _) => {
+                return;
+            }
         };
         if let Some(scheduler) = scheduler {
             scheduler.step(event);

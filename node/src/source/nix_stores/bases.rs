@@ -15,21 +15,21 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::member::MemberStore;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 
 /// Remembers which member has sent which path, and chooses the base for each piece transfer.
 pub(super) struct DeltaBaseFinder {
     context: ClusterContext,
     /// The fetched paths by cache and *family* (all versions of one output of a package), from new to old.
-    fetched: Mutex<Recent<(CacheId, u64), Vec<BaseCandidate>>>,
+    fetched: Mutex<ExpiringMap<(CacheId, u64), Vec<BaseCandidate>>>,
 }
 
 impl DeltaBaseFinder {
     pub(super) fn new(context: ClusterContext) -> DeltaBaseFinder {
         DeltaBaseFinder {
             context,
-            fetched: Mutex::new(recent(REMEMBERED_FOR, FAMILIES_MAX)),
+            fetched: Mutex::new(expiring_map(REMEMBERED_FOR, FAMILIES_MAX)),
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::exchange::{BanCause, Exchange};
+use crate::exchange::{BanCause, ChunkExchange};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::source::nix_stores::retry::{self, RequestPostponed};
 use crate::source::nix_stores::window::{PIECES_MAX, PiecePermit, PieceWindow, QueuedPiece};
@@ -27,7 +27,7 @@ pub(super) struct MemberStoreLink {
     pub(super) node: NodeId,
     pub(super) window: Arc<PieceWindow>,
     context: ClusterContext,
-    exchange: Exchange,
+    exchange: ChunkExchange,
     link: PeerLink,
     /// Counts the pieces, of all members, that have been in flight for longer than [`LATE_AFTER`].
     late_pieces: Arc<AtomicUsize>,
@@ -37,7 +37,7 @@ impl MemberStoreLink {
     pub(super) fn new(
         node: NodeId,
         context: ClusterContext,
-        exchange: Exchange,
+        exchange: ChunkExchange,
         late_pieces: Arc<AtomicUsize>,
     ) -> MemberStoreLink {
         MemberStoreLink {

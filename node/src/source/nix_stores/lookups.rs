@@ -19,7 +19,7 @@ use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_pa
 use crate::cluster::network::query::HASHES_MAX;
 use crate::source::nix_stores::link::MemberStoreLink;
 use crate::source::nix_stores::retry::RequestPostponed;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 use crate::sys::task::spawn;
 
 /// Queues and sends the lookups for one `MemberStore`. At most one task runs `send_queue` at a time.
@@ -27,7 +27,7 @@ pub(super) struct NarinfoBatcher {
     link: Arc<MemberStoreLink>,
     queue: Mutex<LookupQueue>,
     requests: Arc<Semaphore>,
-    narinfos: Mutex<Recent<PathKey, Arc<PathInfo>>>,
+    narinfos: Mutex<ExpiringMap<PathKey, Arc<PathInfo>>>,
     /// The time at which the member was last found awake, but unable to read its store.
     unreadable_at: Mutex<Option<Instant>>,
 }
@@ -53,7 +53,7 @@ impl NarinfoBatcher {
             link,
             queue: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            narinfos: Mutex::new(Recent::new(NARINFO_BOUNDS)),
+            narinfos: Mutex::new(ExpiringMap::new(NARINFO_BOUNDS)),
             unreadable_at: Mutex::default(),
         })
     }
@@ -192,7 +192,7 @@ impl NarinfoBatcher {
 }
 
 /// If the member pauses or collects garbage, this node does not notice that for up to `ttl`.
-const NARINFO_BOUNDS: Bounds = Bounds {
+const NARINFO_BOUNDS: MapLimits = MapLimits {
     ttl: Duration::from_secs(2),
     len_max: 2048,
     weight_max: 2 << 20,

@@ -13,7 +13,7 @@
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
 
-use crate::exchange::crowd::CrowdPlace;
+use crate::exchange::speed_test_queue::SpeedTestPosition;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RaceSide {
@@ -207,7 +207,7 @@ impl SpeedMeter {
         begins
     }
 
-    pub(super) fn set_queue_position(&mut self, position: CrowdPlace) {
+    pub(super) fn set_queue_position(&mut self, position: SpeedTestPosition) {
         self.queue_query_at = Some(self.sampled_at + QUEUE_QUERY_EVERY);
         self.queue_len = position.others.saturating_add(1).min(QUEUE_LEN_MAX);
         self.nodes_ahead = position.ahead.min(self.queue_len - 1);

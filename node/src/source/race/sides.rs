@@ -11,7 +11,7 @@ use crate::caches::Cache;
 use crate::cluster::network::request::EnterCrowd;
 use crate::cluster::requests::finder::PathFinder;
 use crate::download::remote::RemoteNar;
-use crate::exchange::crowd::CrowdPlace;
+use crate::exchange::speed_test_queue::SpeedTestPosition;
 use crate::source::RemotePath;
 use crate::source::race::choice::{
     ChoiceInputs, ProgressSample, RaceSide, SpeedMeter, should_fetch,
@@ -89,7 +89,7 @@ impl RaceSources {
                 .map(|(node, _)| *node)
                 .collect();
             let mut replies = finder.context.call_each(&queried, EnterCrowd);
-            let mut position = CrowdPlace::default();
+            let mut position = SpeedTestPosition::default();
             while position.others == 0
                 && let Some((_, reply)) = replies.next().await
             {

@@ -28,8 +28,8 @@ use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::pull::{NarPull, PullClient, TimeLimit};
 use crate::download::publish::{PathPublication, PublicationKind};
 use crate::sys::clock::unix_now;
-use crate::sys::pipe::Piece;
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::pipe::PipeMessage;
 
 /// Chooses the delegates for each upstream transfer. It exists only while the node is in a cluster.
 pub(crate) struct DelegateFinder {
@@ -38,7 +38,7 @@ pub(crate) struct DelegateFinder {
     planner: Arc<PathPlanner>,
     finder: Arc<PathFinder>,
     /// The peers that are skipped for a cache, because they have no upstream for it or failed to deliver.
-    skipped: Mutex<Recent<(NodeId, CacheId), ()>>,
+    skipped: Mutex<ExpiringMap<(NodeId, CacheId), ()>>,
 }
 
 /// A peer to try before the upstreams.
@@ -62,7 +62,7 @@ impl DelegateFinder {
             pulls,
             planner,
             finder,
-            skipped: Mutex::new(recent(SKIPPED_FOR, SKIPPED_MAX)),
+            skipped: Mutex::new(expiring_map(SKIPPED_FOR, SKIPPED_MAX)),
         }
     }
 
@@ -152,7 +152,7 @@ impl DownloadDelegate {
     pub(super) async fn pull(
         &self,
         info: &PathInfo,
-        parts: &Sender<Piece>,
+        parts: &Sender<PipeMessage>,
         received: &AtomicU64,
     ) -> Result<(), &'static str> {
         let pull = PullRequest {

@@ -24,10 +24,10 @@ use crate::source::upstream::delegate::DownloadDelegate;
 
 use crate::source::upstream::lookup::NarinfoLookups;
 use crate::source::upstream::narinfo::RawNarinfo;
-use crate::sys::decode::{Decoder, Encoding};
-use crate::sys::http_client::{FetchError, Resume, Retries};
+use crate::sys::decode::{CompressionFormat, Decoder};
+use crate::sys::http_client::{FetchError, ResumeState, RetryState};
 use crate::sys::log::chain;
-use crate::sys::pipe::{BodyReader, Piece};
+use crate::sys::pipe::{BodyReader, PipeMessage};
 use crate::sys::task::spawn;
 
 /// Reads a NAR for an upstream transfer, and returns each byte once. It must be used on a blocking thread.
@@ -276,7 +276,7 @@ impl FailoverReader {
         let content_encoding = Arc::new(OnceLock::new());
         let (narinfo, encoding) = match &supplier {
             NarSupplier::Upstream(narinfo) => (narinfo, narinfo.compression.into()),
-            NarSupplier::Peer(_) => (&self.first, Encoding::Zstd),
+            NarSupplier::Peer(_) => (&self.first, CompressionFormat::Zstd),
         };
         let forwarder = BodyForwarder {
             lookups: Arc::clone(&self.lookups),
@@ -293,7 +293,7 @@ impl FailoverReader {
         // This waits for the response. The first read returns any error again.
         let _ = body.fill_buf();
         let input: Box<dyn BufRead + Send> = match content_encoding.get() {
-            None | Some(Encoding::Identity) => Box::new(body),
+            None | Some(CompressionFormat::Identity) => Box::new(body),
             Some(outer) => Box::new(BufReader::new(Decoder::new(*outer, body)?)),
         };
         let file = HashingReader {
@@ -347,11 +347,11 @@ impl Read for FailoverReader {
 struct BodyForwarder {
     lookups: Arc<NarinfoLookups>,
     narinfo: Arc<RawNarinfo>,
-    parts: Sender<Piece>,
+    parts: Sender<PipeMessage>,
     control: Arc<TransferControl>,
     interruption: Arc<OnceLock<InterruptionCause>>,
     /// The HTTP content encoding, which is set before the first part. Nix decodes it before the narinfo's compression.
-    content_encoding: Arc<OnceLock<Encoding>>,
+    content_encoding: Arc<OnceLock<CompressionFormat>>,
 }
 
 impl BodyForwarder {
@@ -394,17 +394,17 @@ impl BodyForwarder {
     async fn all(&self) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let was_failing = upstream.health().is_failing();
-        let mut resume = Resume::default();
-        let mut retries = Retries::within(RETRY_TIME_MAX);
+        let mut resume = ResumeState::default();
+        let mut retries = RetryState::within(RETRY_TIME_MAX);
         loop {
-            let before = resume.at;
+            let before = resume.offset;
             let Err(error) = self.download_rest(&mut resume).await else {
                 return Ok(());
             };
-            if resume.at - before >= PROGRESS_MIN {
-                retries = Retries::within(RETRY_TIME_MAX);
+            if resume.offset - before >= PROGRESS_MIN {
+                retries = RetryState::within(RETRY_TIME_MAX);
             }
-            let seems_dead = resume.at == 0 && (was_failing || !error.is_overload());
+            let seems_dead = resume.offset == 0 && (was_failing || !error.is_overload());
             let pause = match retries.pause_after(&error) {
                 Some(pause) if !seems_dead => pause,
                 _ => return Err(error),
@@ -414,8 +414,8 @@ impl BodyForwarder {
         }
     }
 
-    /// Downloads from [`Resume::at`] onward. A dropped reader is not an error.
-    async fn download_rest(&self, resume: &mut Resume) -> Result<(), FetchError> {
+    /// Downloads from [`ResumeState::offset`] onward. A dropped reader is not an error.
+    async fn download_rest(&self, resume: &mut ResumeState) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let client = &upstream.client;
         let opened = client.open(&self.narinfo.url, resume).await?;
@@ -423,23 +423,23 @@ impl BodyForwarder {
         // A compressed NAR is hardly longer than a plain one.
         let len_max = self.narinfo.info.nar_size.saturating_mul(2) + LEN_SLACK;
         let mut body = opened.body;
-        while let Some(mut part) = client.next_piece(&mut body).await? {
+        while let Some(mut part) = client.next_part(&mut body).await? {
             let len = part.len() as u64;
             self.control.wire_bytes.fetch_add(len, Ordering::Relaxed);
             let skipped = skip.min(len);
             skip -= skipped;
             let part = part.split_off(skipped as usize);
             upstream.metrics.bytes.inc_by(part.len() as u64);
-            resume.at += part.len() as u64;
-            if resume.at > len_max {
+            resume.offset += part.len() as u64;
+            if resume.offset > len_max {
                 return Err(FetchError::TooLong(len_max));
             }
             self.content_encoding.get_or_init(|| resume.encoding);
-            if !part.is_empty() && self.parts.send(Piece::Data(part)).await.is_err() {
+            if !part.is_empty() && self.parts.send(PipeMessage::Data(part)).await.is_err() {
                 return Ok(());
             }
         }
-        let _ = self.parts.send(Piece::End).await;
+        let _ = self.parts.send(PipeMessage::End).await;
         Ok(())
     }
 }

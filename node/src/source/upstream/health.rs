@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::breaker::{BreakerPolicy, CircuitBreaker};
 
-use crate::sys::http_client::FailureKind;
+use crate::sys::http_client::FetchFailureKind;
 
 /// The breaker and the statistics of one upstream. Lookups and downloads consult it, and record their results in it.
 #[derive(Clone, Debug)]
@@ -134,14 +134,14 @@ impl UpstreamHealth {
         self.is_refused = false;
     }
 
-    pub(crate) fn record_failure(&mut self, now: Instant, kind: FailureKind, error: String) {
+    pub(crate) fn record_failure(&mut self, now: Instant, kind: FetchFailureKind, error: String) {
         self.is_slow = false;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
         self.is_refused = false;
         match kind {
-            FailureKind::Timeout => self.breaker.trip(now),
-            FailureKind::Immediate => self.breaker.record_failure(now),
+            FetchFailureKind::Timeout => self.breaker.trip(now),
+            FetchFailureKind::Immediate => self.breaker.record_failure(now),
         }
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const TIMEOUT: Duration = Duration::from_secs(2);
 
-    fn fails(health: &mut UpstreamHealth, now: Instant, kind: FailureKind) {
+    fn fails(health: &mut UpstreamHealth, now: Instant, kind: FetchFailureKind) {
         health.record_failure(now, kind, "x".to_owned());
     }
 
@@ -181,14 +181,14 @@ mod tests {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
         assert!(health.try_admit(start) && health.try_admit(start));
-        fails(&mut health, start, FailureKind::Timeout);
+        fails(&mut health, start, FetchFailureKind::Timeout);
         let mut admitted = Vec::new();
         for second in 0..600 {
             let now = start + SECOND * second;
             for _ in 0..3 {
                 if health.try_admit(now) {
                     admitted.push(second);
-                    fails(&mut health, now + TIMEOUT, FailureKind::Timeout);
+                    fails(&mut health, now + TIMEOUT, FetchFailureKind::Timeout);
                 }
             }
         }
@@ -200,7 +200,7 @@ mod tests {
     fn an_unfinished_probe_still_counts() {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
-        fails(&mut health, start, FailureKind::Timeout);
+        fails(&mut health, start, FetchFailureKind::Timeout);
         assert!(health.try_admit(start + PAUSE_MAX));
         assert!(!health.try_admit(start + PAUSE_MAX * 2 - SECOND));
         assert!(health.try_admit(start + PAUSE_MAX * 2));
@@ -210,11 +210,11 @@ mod tests {
     fn a_timely_response_closes_the_breaker_and_a_late_one_does_not() {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
-        fails(&mut health, start, FailureKind::Timeout);
+        fails(&mut health, start, FetchFailureKind::Timeout);
         health.record_response(TIMEOUT + SECOND, TIMEOUT);
         assert!(health.is_breaker_open() && !health.try_admit(start + SECOND));
         assert!(!health.is_dead() && health.failing_since.is_some());
-        fails(&mut health, start, FailureKind::Immediate);
+        fails(&mut health, start, FetchFailureKind::Immediate);
         assert!(health.is_dead(), "it was slow, and failed then");
         health.record_response(SECOND, TIMEOUT);
         assert!(!health.is_breaker_open() && health.try_admit(start + SECOND));
@@ -227,13 +227,13 @@ mod tests {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
         for _ in 0..10 {
-            fails(&mut health, start, FailureKind::Immediate);
-            fails(&mut health, start, FailureKind::Immediate);
+            fails(&mut health, start, FetchFailureKind::Immediate);
+            fails(&mut health, start, FetchFailureKind::Immediate);
             assert!(health.try_admit(start));
             health.record_response(SECOND, TIMEOUT);
         }
         let pauses = (0..12).map(|_| {
-            fails(&mut health, start, FailureKind::Immediate);
+            fails(&mut health, start, FetchFailureKind::Immediate);
             let seconds = 0..=60;
             let opens = |second: &u32| health.clone().try_admit(start + SECOND * *second);
             seconds.into_iter().find(opens).unwrap()

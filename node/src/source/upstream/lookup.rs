@@ -22,9 +22,9 @@ use crate::config::{Config, UpstreamConfig};
 use crate::metrics::UpstreamMetrics;
 use crate::source::upstream::narinfo::{NarinfoQuery, RawNarinfo};
 use crate::source::upstream::server::UpstreamServer;
-use crate::sys::http_client::{Client, FailureKind};
-use crate::sys::log::{TRACED, chain};
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::expiring_map::{ExpiringMap, MapLimits};
+use crate::sys::http_client::{DownloadClient, FetchFailureKind};
+use crate::sys::log::{REQUEST_SPAN_TARGET, chain};
 use crate::sys::task::spawn;
 use crate::sys::tls::client_config;
 
@@ -49,13 +49,13 @@ type LookupKey = (u32, StorePathHash);
 struct LookupState {
     /// The lookups in flight.
     lookups: BTreeMap<LookupKey, RunningLookup>,
-    hits: Recent<LookupKey, Arc<RawNarinfo>>,
+    hits: ExpiringMap<LookupKey, Arc<RawNarinfo>>,
     /// The hits by cache and NAR, which are retained longer because clients cache narinfos. After that, the path in the
     /// NAR's URL is looked up again.
-    nars: Recent<(u32, NarHash), Arc<RawNarinfo>>,
-    misses: Recent<LookupKey, ()>,
+    nars: ExpiringMap<(u32, NarHash), Arc<RawNarinfo>>,
+    misses: ExpiringMap<LookupKey, ()>,
     /// The NARs that an upstream advertised but did not deliver correctly, by the upstream's index.
-    skipped: Recent<(usize, NarHash), ()>,
+    skipped: ExpiringMap<(usize, NarHash), ()>,
 }
 
 /// A lookup in flight.
@@ -82,7 +82,7 @@ impl NarinfoLookups {
         let tls = client_config(Vec::new());
         let proxies = &config.pull_through.proxies;
         let upstreams = upstreams.into_iter().map(|(config, metrics)| {
-            let client = Client::new(
+            let client = DownloadClient::new(
                 tls.clone(),
                 proxies.clone(),
                 config.connect_timeout,
@@ -106,7 +106,7 @@ impl NarinfoLookups {
     /// Concurrent callers share one lookup and its deadline, so an overdue lookup is not waited
     /// for. A retry renews the deadline. Dropping the future does not stop the lookup, and its
     /// result is cached.
-    #[instrument(target = TRACED, level = "debug", name = "upstream lookup", skip_all)]
+    #[instrument(target = REQUEST_SPAN_TARGET, level = "debug", name = "upstream lookup", skip_all)]
     pub(super) async fn find_path(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -391,7 +391,7 @@ impl NarinfoLookups {
         let url = &upstream.config.url;
         let path = &found.info.path;
         tracing::warn!(%url, %path, fault, "upstream sent a wrong NAR");
-        upstream.record_failure(FailureKind::Immediate, fault.to_owned());
+        upstream.record_failure(FetchFailureKind::Immediate, fault.to_owned());
         self.skip_nar(found);
     }
 
@@ -405,8 +405,8 @@ impl NarinfoLookups {
     /// remaining trusted upstreams.
     pub(super) fn forget(&self, cache: &Cache, info: &PathInfo) {
         let mut state = self.state();
-        state.hits.forget(&(cache.serial, *info.path.hash()));
-        state.nars.forget(&(cache.serial, info.nar_hash));
+        state.hits.remove(&(cache.serial, *info.path.hash()));
+        state.nars.remove(&(cache.serial, info.nar_hash));
     }
 
     fn state(&self) -> MutexGuard<'_, LookupState> {
@@ -416,17 +416,17 @@ impl NarinfoLookups {
 
 impl LookupState {
     fn new(negative_ttl: Duration) -> LookupState {
-        let bounds = |ttl, len_max| Bounds {
+        let bounds = |ttl, len_max| MapLimits {
             ttl,
             len_max,
             weight_max: KNOWN_BYTES,
         };
         LookupState {
             lookups: BTreeMap::new(),
-            hits: Recent::new(bounds(KNOWN_FOR, KNOWN_MAX)),
-            nars: Recent::new(bounds(NARS_KNOWN_FOR, KNOWN_MAX)),
-            misses: Recent::new(bounds(negative_ttl, ABSENT_MAX)),
-            skipped: Recent::new(bounds(negative_ttl.min(SKIPPED_FOR_MAX), SKIPPED_MAX)),
+            hits: ExpiringMap::new(bounds(KNOWN_FOR, KNOWN_MAX)),
+            nars: ExpiringMap::new(bounds(NARS_KNOWN_FOR, KNOWN_MAX)),
+            misses: ExpiringMap::new(bounds(negative_ttl, ABSENT_MAX)),
+            skipped: ExpiringMap::new(bounds(negative_ttl.min(SKIPPED_FOR_MAX), SKIPPED_MAX)),
         }
     }
 

@@ -13,12 +13,12 @@ use url::Url;
 use crate::api::UpstreamStatus;
 use crate::caches::CacheRegistry;
 use crate::config::UpstreamConfig;
-use crate::config::value::priority_in;
+use crate::config::value::url_priority;
 use crate::metrics::UpstreamMetrics;
 use crate::source::upstream::health::UpstreamHealth;
 use crate::source::upstream::narinfo::NarinfoQuery;
 use crate::sys::clock::unix_now;
-use crate::sys::http_client::{Client, FailureKind, FetchError, Retries};
+use crate::sys::http_client::{DownloadClient, FetchError, FetchFailureKind, RetryState};
 use crate::sys::log::chain;
 
 /// Sends the requests to one upstream, and records their results in its health, its metrics and the log.
@@ -27,7 +27,7 @@ pub(super) struct UpstreamServer {
     /// The HTTP URL below which the upstream's files are.
     pub(super) root: Url,
     pub(super) keys: TrustedKeys,
-    pub(super) client: Client,
+    pub(super) client: DownloadClient,
     /// The priority as configured, or else as the upstream advertises it. Lower values are queried first.
     pub(super) priority: AtomicI32,
     pub(super) health: Mutex<UpstreamHealth>,
@@ -41,10 +41,10 @@ pub(super) struct UpstreamServer {
 impl UpstreamServer {
     pub(super) fn new(
         mut config: UpstreamConfig,
-        client: Client,
+        client: DownloadClient,
         metrics: UpstreamMetrics,
     ) -> UpstreamServer {
-        config.priority = config.priority.or_else(|| priority_in(&config.url));
+        config.priority = config.priority.or_else(|| url_priority(&config.url));
         let (root, login) = config.root_and_login();
         UpstreamServer {
             client: client.with_login(login),
@@ -101,9 +101,9 @@ impl UpstreamServer {
         self.health().is_refused = error.is_refusal();
     }
 
-    pub(super) fn record_failure(&self, mut kind: FailureKind, cause: String) {
+    pub(super) fn record_failure(&self, mut kind: FetchFailureKind, cause: String) {
         if !self.delays_lookups {
-            kind = FailureKind::Immediate;
+            kind = FetchFailureKind::Immediate;
         }
         self.metrics.errors.inc();
         let mut health = self.health();
@@ -201,7 +201,7 @@ impl UpstreamServer {
         time_limit: Duration,
     ) -> Option<(Option<Bytes>, Duration)> {
         let was_failing = self.health().is_failing();
-        let mut retries = Retries::within(RETRY_TIME_MAX);
+        let mut retries = RetryState::within(RETRY_TIME_MAX);
         loop {
             let begun = Instant::now();
             let text = self.fetch_once(url, time_limit).await;
@@ -234,7 +234,7 @@ impl UpstreamServer {
 
     /// Sends one request. After `time_limit` it records a timeout, but still waits for the response.
     async fn fetch_once(&self, url: &Url, time_limit: Duration) -> Result<Bytes, FetchError> {
-        let mut reply = pin!(self.client.required(url, NarInfo::LEN_MAX));
+        let mut reply = pin!(self.client.fetch_required(url, NarInfo::LEN_MAX));
         if let Ok(text) = timeout(time_limit, &mut reply).await {
             return text;
         }
@@ -285,7 +285,9 @@ impl UpstreamServer {
             .root
             .join("nix-cache-info")
             .expect("a name can be joined to an http URL");
-        self.client.required(&url, NixCacheInfo::LEN_MAX).await
+        self.client
+            .fetch_required(&url, NixCacheInfo::LEN_MAX)
+            .await
     }
 
     async fn fetch_priority(&self) -> Option<i32> {

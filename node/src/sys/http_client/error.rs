@@ -21,10 +21,10 @@ pub(crate) enum FetchError {
     Send(#[from] HttpError),
     #[error("the answer broke off")]
     Broken(#[source] hyper::Error),
-    #[error("answered {status}{}", elsewhere.as_ref().map(Elsewhere::to_string).unwrap_or_default())]
+    #[error("answered {status}{}", elsewhere.as_ref().map(RedirectedOrigin::to_string).unwrap_or_default())]
     Status {
         status: StatusCode,
-        elsewhere: Option<Elsewhere>,
+        elsewhere: Option<RedirectedOrigin>,
         retry_after: Option<Duration>,
     },
     #[error("the answer is longer than {0} bytes")]
@@ -46,9 +46,9 @@ pub(crate) enum FetchError {
 
 /// Another origin that a request was redirected to, and that therefore did not get the credentials.
 #[derive(Clone, Debug)]
-pub(crate) struct Elsewhere(pub(super) String);
+pub(crate) struct RedirectedOrigin(pub(super) String);
 
-impl fmt::Display for Elsewhere {
+impl fmt::Display for RedirectedOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let origin = &self.0;
         write!(
@@ -60,18 +60,18 @@ impl fmt::Display for Elsewhere {
 
 impl FetchError {
     /// Classifies the error for the circuit breaker.
-    pub(crate) fn kind(&self) -> FailureKind {
+    pub(crate) fn kind(&self) -> FetchFailureKind {
         match self {
             FetchError::Timeout(_)
             | FetchError::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
-                FailureKind::Timeout
+                FetchFailureKind::Timeout
             }
-            _ => FailureKind::Immediate,
+            _ => FetchFailureKind::Immediate,
         }
     }
 
     /// The error for a response that does not carry the file.
-    pub(super) fn of(response: &Response<Incoming>) -> FetchError {
+    pub(super) fn from_response(response: &Response<Incoming>) -> FetchError {
         let header = response.headers().get(RETRY_AFTER);
         FetchError::Status {
             status: response.status(),
@@ -114,7 +114,7 @@ impl FetchError {
 
 /// How a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FailureKind {
+pub(crate) enum FetchFailureKind {
     /// The request timed out.
     Timeout,
     /// The request failed immediately.

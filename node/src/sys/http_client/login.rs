@@ -16,15 +16,15 @@ use crate::sys::file::read_secret;
 use crate::sys::http_client::error::FetchError;
 use crate::sys::log::chain;
 use crate::sys::netrc;
-use crate::sys::stamp::Stamp;
+use crate::sys::stamp::FileStamp;
 
 /// The credentials for one scheme, host and port. They are sent nowhere else.
 #[derive(Debug)]
-pub(crate) struct Login {
+pub(crate) struct ServerLogin {
     server: Url,
     source: LoginSource,
     /// The credentials, and the stamps of the files that they were read from.
-    read: Mutex<Option<(Vec<Stamp>, Secret)>>,
+    cached: Mutex<Option<(Vec<FileStamp>, LoadedCredentials)>>,
 }
 
 #[derive(Debug)]
@@ -39,18 +39,18 @@ pub(crate) enum LoginSource {
 }
 
 #[derive(Clone, Debug)]
-enum Secret {
+enum LoadedCredentials {
     /// Marked as sensitive, so `Debug` omits it.
     Header(HeaderValue),
     S3(Arc<S3RequestSigner>),
 }
 
-impl Login {
-    pub(crate) fn new(server: Url, source: LoginSource) -> Login {
-        Login {
+impl ServerLogin {
+    pub(crate) fn new(server: Url, source: LoginSource) -> ServerLogin {
+        ServerLogin {
             server,
             source,
-            read: Mutex::default(),
+            cached: Mutex::default(),
         }
     }
 
@@ -64,8 +64,10 @@ impl Login {
             return Ok(());
         }
         match self.secret().map_err(FetchError::Login)? {
-            Secret::Header(value) => drop(request.headers_mut().insert(AUTHORIZATION, value)),
-            Secret::S3(signer) => signer
+            LoadedCredentials::Header(value) => {
+                drop(request.headers_mut().insert(AUTHORIZATION, value))
+            }
+            LoadedCredentials::S3(signer) => signer
                 .sign(request)
                 .await
                 .map_err(|error| FetchError::Login(chain(&*error)))?,
@@ -76,8 +78,8 @@ impl Login {
     /// Looks for a new S3 access key after a refusal. Returns whether the key has changed since the request `began`.
     pub(super) async fn renew(&self, began: Instant) -> bool {
         match self.secret() {
-            Ok(Secret::S3(signer)) => signer.renew(began).await,
-            Ok(Secret::Header(_)) | Err(_) => false,
+            Ok(LoadedCredentials::S3(signer)) => signer.renew(began).await,
+            Ok(LoadedCredentials::Header(_)) | Err(_) => false,
         }
     }
 
@@ -103,18 +105,18 @@ impl Login {
         self.read_files().map(drop)
     }
 
-    fn secret(&self) -> Result<Secret, String> {
-        let stamps: Vec<Stamp> = self.files().into_iter().map(Stamp::of).collect();
-        let mut read = self.read.lock();
-        let secret = match read.take() {
+    fn secret(&self) -> Result<LoadedCredentials, String> {
+        let stamps: Vec<FileStamp> = self.files().into_iter().map(FileStamp::of).collect();
+        let mut cached = self.cached.lock();
+        let secret = match cached.take() {
             Some((known, secret)) if known == stamps => secret,
             _ => self.read_files()?,
         };
-        *read = Some((stamps, secret.clone()));
+        *cached = Some((stamps, secret.clone()));
         Ok(secret)
     }
 
-    fn read_files(&self) -> Result<Secret, String> {
+    fn read_files(&self) -> Result<LoadedCredentials, String> {
         let read = |file: &Path| read_secret(file).map_err(|error| chain(&error));
         match &self.source {
             LoginSource::Netrc(file) => {
@@ -126,13 +128,14 @@ impl Login {
                 let entry = netrc::credentials(read(file)?.as_bytes(), host).ok_or_else(|| {
                     format!("{} has no password for machine {host}", file.display())
                 })?;
-                header(file, &format!("Basic {}", BASE64.encode(entry.as_bytes())))
+                authorization_header(file, &format!("Basic {}", BASE64.encode(entry.as_bytes())))
             }
             LoginSource::Token(file) => {
                 match read(file)?.split_whitespace().collect::<Vec<_>>()[..] {
-                    [token] | ["Bearer", token] => {
-                        header(file, &format!("Bearer {}", token.trim_matches(['"', '\''])))
-                    }
+                    [token] | ["Bearer", token] => authorization_header(
+                        file,
+                        &format!("Bearer {}", token.trim_matches(['"', '\''])),
+                    ),
                     _ => Err(format!(
                         "{} must hold one token and nothing else",
                         file.display()
@@ -148,7 +151,7 @@ impl Login {
                     }
                     None => access_key::from_aws_settings(region),
                 };
-                Ok(Secret::S3(Arc::new(S3RequestSigner::new(
+                Ok(LoadedCredentials::S3(Arc::new(S3RequestSigner::new(
                     key,
                     region.clone(),
                 ))))
@@ -157,9 +160,9 @@ impl Login {
     }
 }
 
-fn header(file: &Path, text: &str) -> Result<Secret, String> {
+fn authorization_header(file: &Path, text: &str) -> Result<LoadedCredentials, String> {
     let mut value = HeaderValue::from_str(text)
         .map_err(|_| format!("{} has characters that no token has", file.display()))?;
     value.set_sensitive(true);
-    Ok(Secret::Header(value))
+    Ok(LoadedCredentials::Header(value))
 }

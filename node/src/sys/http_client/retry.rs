@@ -8,17 +8,17 @@ use crate::sys::http_client::error::FetchError;
 use crate::sys::random::random;
 
 /// The retries of one request: as many as Nix makes by default, after the same pauses.
-pub(crate) struct Retries {
-    made: u32,
+pub(crate) struct RetryState {
+    count: u32,
     /// No retry begins later than this after the first failure.
     time_max: Duration,
     first_failure: Option<Instant>,
 }
 
-impl Retries {
-    pub(crate) fn within(time_max: Duration) -> Retries {
-        Retries {
-            made: 0,
+impl RetryState {
+    pub(crate) fn within(time_max: Duration) -> RetryState {
+        RetryState {
+            count: 0,
             time_max,
             first_failure: None,
         }
@@ -33,11 +33,11 @@ impl Retries {
     fn pause(&mut self, error: &FetchError, now: Instant, share: f64) -> Option<Duration> {
         let spent = now - *self.first_failure.get_or_insert(now);
         let left = self.time_max.saturating_sub(spent);
-        if self.made == RETRIES_MAX || left.is_zero() || !error.is_transient() {
+        if self.count == RETRIES_MAX || left.is_zero() || !error.is_transient() {
             return None;
         }
-        let backoff = BACKOFF.pause(self.made);
-        self.made += 1;
+        let backoff = BACKOFF.pause(self.count);
+        self.count += 1;
         let retry_after = match error {
             FetchError::Status { retry_after, .. } => retry_after.unwrap_or_default(),
             _ => Duration::ZERO,
@@ -68,7 +68,7 @@ mod tests {
             status: status.try_into().unwrap(),
             retry_after: retry_after.map(Duration::from_secs),
         };
-        let mut retries = Retries::within(Duration::from_secs(5));
+        let mut retries = RetryState::within(Duration::from_secs(5));
         let mut now = Instant::now();
         let pauses = from_fn(|| {
             retries

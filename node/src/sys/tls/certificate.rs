@@ -9,7 +9,7 @@ use der::{Decode, Encode, Reader, SliceReader, Tag, TagNumber, Tagged};
 use rustls::CertificateError;
 use rustls::pki_types::{ServerName, SubjectPublicKeyInfoDer, UnixTime};
 
-pub(crate) struct Certificate {
+pub(crate) struct X509Certificate {
     pub(crate) public_key: SubjectPublicKeyInfoDer<'static>,
     pub(super) is_self_issued: bool,
     not_before: UnixTime,
@@ -18,11 +18,11 @@ pub(crate) struct Certificate {
     hosts: Vec<String>,
 }
 
-impl Certificate {
+impl X509Certificate {
     /// Parses DER; `None` if it is not a certificate. Does not check its signature.
-    pub(crate) fn parse(der: &[u8]) -> Option<Certificate> {
+    pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate> {
         let fields = items(*items(AnyRef::from_der(der).ok()?)?.first()?)?;
-        let has_version = number(*fields.first()?) == Some(VERSION);
+        let has_version = context_tag(*fields.first()?) == Some(VERSION);
         let fields = &fields[usize::from(has_version)..];
         let [_serial, _algorithm, issuer, validity, subject, key, ..] = *fields else {
             return None;
@@ -32,7 +32,7 @@ impl Certificate {
         };
         let mut hosts = match fields
             .iter()
-            .find(|field| number(**field) == Some(EXTENSIONS))
+            .find(|field| context_tag(**field) == Some(EXTENSIONS))
         {
             Some(extensions) => alternative_names(*extensions)?,
             None => Vec::new(),
@@ -40,7 +40,7 @@ impl Certificate {
         if hosts.is_empty() {
             hosts.extend(common_name(subject));
         }
-        Some(Certificate {
+        Some(X509Certificate {
             public_key: key.to_der().ok()?.into(),
             is_self_issued: issuer == subject,
             not_before: time(not_before)?,
@@ -90,7 +90,7 @@ fn alternative_names(extensions: AnyRef<'_>) -> Option<Vec<String>> {
         return Some(Vec::new());
     };
     let names = items(AnyRef::from_der(names.value()).ok()?)?;
-    let host = |name: AnyRef<'_>| match number(name)? {
+    let host = |name: AnyRef<'_>| match context_tag(name)? {
         DNS_NAME => Some(text(name)),
         IP_ADDRESS => {
             let v4 = <[u8; 4]>::try_from(name.value()).map(IpAddr::from);
@@ -132,7 +132,7 @@ fn items(outer: AnyRef<'_>) -> Option<Vec<AnyRef<'_>>> {
 }
 
 /// The number of a context-specific tag.
-fn number(item: AnyRef<'_>) -> Option<TagNumber> {
+fn context_tag(item: AnyRef<'_>) -> Option<TagNumber> {
     match item.tag() {
         Tag::ContextSpecific { number, .. } => Some(number),
         _ => None,
@@ -179,7 +179,7 @@ mod tests {
             .as_secs()
             .saturating_add_signed(in_days * 86_400);
         let time = UnixTime::since_unix_epoch(Duration::from_secs(time));
-        let certificate = Certificate::parse(der).unwrap();
+        let certificate = X509Certificate::parse(der).unwrap();
         certificate.check(&server.try_into().unwrap(), time).is_ok()
     }
 
@@ -203,6 +203,6 @@ mod tests {
     #[test]
     fn a_part_of_a_certificate_is_none() {
         let der = self_signed("-subj /CN=a");
-        assert!((0..der.len()).all(|len| Certificate::parse(&der[..len]).is_none()));
+        assert!((0..der.len()).all(|len| X509Certificate::parse(&der[..len]).is_none()));
     }
 }

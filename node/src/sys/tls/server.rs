@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use thiserror::Error;
 
 use crate::sys::file::FileError;
-use crate::sys::tls::{Certificate, read_certificates, read_private_key};
+use crate::sys::tls::{X509Certificate, read_certificates, read_private_key};
 
 /// The reason why a certificate cannot be served.
 #[derive(Debug, Error)]
@@ -29,7 +29,7 @@ pub(crate) fn read_certified_key(certificate: &Path, key: &Path) -> Result<Certi
     let key = read(key, read_private_key)?;
     let key = default_provider().key_provider.load_private_key(key)?;
     // The keys are compared here, because rustls's own check refuses any certificate of version 1.
-    let certified = Certificate::parse(&chain[0]).map(|certificate| certificate.public_key);
+    let certified = X509Certificate::parse(&chain[0]).map(|certificate| certificate.public_key);
     if key.public_key().is_some_and(|own| Some(own) != certified) {
         return Err(TlsError::Key(InconsistentKeys::KeyMismatch.into()));
     }

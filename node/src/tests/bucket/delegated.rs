@@ -8,25 +8,25 @@ use hyper::StatusCode;
 use crate::cluster::network::query::{BucketServeRequest, PeerQuery};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::status::overview::current;
-use crate::tests::bucket::{Keeper, fetch, find};
-use crate::tests::member::Member;
+use crate::tests::bucket::{TestKeeper, fetch, find};
+use crate::tests::member::TestMember;
 use crate::tests::world::{numbered_hash, until};
 
 /// A keeper, and a path that only its bucket has.
-async fn only_in_bucket() -> (Keeper, StorePathHash, AnnouncedNar) {
-    let (first, path, nar) = Keeper::with_path(5_000_000).await;
-    let (keeper, _) = first.lose().rebuild().await;
+async fn only_in_bucket() -> (TestKeeper, StorePathHash, AnnouncedNar) {
+    let (first, path, nar) = TestKeeper::with_path(5_000_000).await;
+    let (keeper, _) = first.lose_all_nodes().rebuild().await;
     assert!(find(&keeper.member, path).await.is_some());
     (keeper, path, nar)
 }
 
-async fn admit(keeper: &Keeper, member: &Member, path: StorePathHash) {
+async fn admit(keeper: &TestKeeper, member: &TestMember, path: StorePathHash) {
     keeper.member.admit(member, "*", &[]).await;
     member.until_known(keeper.cache(), &path).await;
     until_reader_is_known(member, keeper).await;
 }
 
-async fn until_reader_is_known(member: &Member, reader: &Keeper) {
+async fn until_reader_is_known(member: &TestMember, reader: &TestKeeper) {
     let context = &member.cluster().context;
     let id = reader.member.id();
     until("the reader is known", || {
@@ -35,13 +35,13 @@ async fn until_reader_is_known(member: &Member, reader: &Keeper) {
     .await;
 }
 
-async fn is_offered(keeper: &Keeper, to: &Member, wanted: &AnnouncedNar) -> bool {
+async fn is_offered(keeper: &TestKeeper, to: &TestMember, announced: &AnnouncedNar) -> bool {
     let AnnouncedNar {
         cache,
         nar,
         manifest,
         ..
-    } = *wanted;
+    } = *announced;
     let request = BucketServeRequest {
         cache,
         nar,
@@ -58,7 +58,7 @@ async fn is_offered(keeper: &Keeper, to: &Member, wanted: &AnnouncedNar) -> bool
 async fn a_member_without_a_bucket_serves_a_path_that_the_keeper_does_not_store() {
     let (keeper, path, nar) = only_in_bucket().await;
     // Otherwise it would ask the keeper to take a second copy.
-    let member = Member::with(&[("mesh.replicas", "1")]).await;
+    let member = TestMember::with(&[("mesh.replicas", "1")]).await;
     admit(&keeper, &member, path).await;
     // Nix may remember the narinfo, so the NAR goes first.
     let body = member.get_nar("main", &nar).await.into_body();
@@ -81,7 +81,7 @@ async fn a_member_without_a_bucket_serves_a_path_that_the_keeper_does_not_store(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
     let (keeper, path, nar) = only_in_bucket().await;
-    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
+    let reader = TestKeeper::start(keeper.bucket.new_shared_client()).await;
     admit(&keeper, &reader.member, path).await;
     for node in [&keeper, &reader] {
         node.bucket.set_down(true);
@@ -104,8 +104,8 @@ async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_member_steps_in_for_a_keeper_that_has_lost_the_bucket() {
     let (keeper, path, nar) = only_in_bucket().await;
-    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
-    let member = Member::start().await;
+    let reader = TestKeeper::start(keeper.bucket.new_shared_client()).await;
+    let member = TestMember::start().await;
     admit(&keeper, &reader.member, path).await;
     admit(&keeper, &member, path).await;
     until_reader_is_known(&member, &reader).await;
@@ -116,7 +116,7 @@ async fn another_member_steps_in_for_a_keeper_that_has_lost_the_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_survives_a_failed_read_of_the_bucket() {
     let (keeper, path, nar) = only_in_bucket().await;
-    let member = Member::start().await;
+    let member = TestMember::start().await;
     admit(&keeper, &member, path).await;
     // The first request reads the manifest.
     keeper
@@ -128,7 +128,7 @@ async fn a_transfer_survives_a_failed_read_of_the_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_delegate_is_sought_for_a_plain_miss() {
     let (keeper, path, _) = only_in_bucket().await;
-    let member = Member::start().await;
+    let member = TestMember::start().await;
     admit(&keeper, &member, path).await;
     assert!(find(&member, numbered_hash(7)).await.is_none());
     let queries = keeper.member.cluster().queries.lock().clone();
@@ -142,7 +142,7 @@ async fn no_delegate_is_sought_for_a_plain_miss() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_path_is_not_offered() {
     let (keeper, path, nar) = only_in_bucket().await;
-    let member = Member::start().await;
+    let member = TestMember::start().await;
     admit(&keeper, &member, path).await;
     assert!(is_offered(&keeper, &member, &nar).await);
     keeper.remove(&path).await;
@@ -151,27 +151,27 @@ async fn a_removed_path_is_not_offered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_nar_is_read_only_for_the_readers_of_its_cache() {
-    let first = Keeper::founding(MemoryBucket::new()).await;
-    let secret = first.make_vault().await;
+    let first = TestKeeper::start_founder(MemoryBucket::new()).await;
+    let secret = first.create_private_cache().await;
     first
         .until_durable_in("vault", StorePathHash::from_bytes([9; 20]))
         .await;
-    let (keeper, _) = first.lose().rebuild().await;
-    let reader = Member::start().await;
-    let outsider = Member::start().await;
+    let (keeper, _) = first.lose_all_nodes().rebuild().await;
+    let reader = TestMember::start().await;
+    let outsider = TestMember::start().await;
     keeper.member.admit(&reader, "*", &[]).await;
     keeper.member.admit(&outsider, "main", &["den"]).await;
-    let den = outsider.make("den", &[&keeper.member]).await;
+    let den = outsider.create_public_cache("den", &[&keeper.member]).await;
     let forged = outsider.forge("den", 7, &secret).await;
     keeper.member.until_known(den, &forged).await;
 
     assert!(is_offered(&keeper, &reader, &secret).await);
     for cache in [secret.cache, keeper.cache(), den] {
-        let wanted = AnnouncedNar {
+        let announced = AnnouncedNar {
             cache,
             ..secret.clone()
         };
-        assert!(!is_offered(&keeper, &outsider, &wanted).await);
-        assert!(outsider.is_refused(&keeper.member, &wanted).await);
+        assert!(!is_offered(&keeper, &outsider, &announced).await);
+        assert!(outsider.is_refused(&keeper.member, &announced).await);
     }
 }

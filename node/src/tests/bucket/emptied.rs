@@ -2,7 +2,7 @@
 
 use attic_store::bucket::memory::MemoryBucket;
 
-use super::{Keeper, fetch};
+use super::{TestKeeper, fetch};
 use crate::tests::world::{noise, until};
 
 fn empty(bucket: &MemoryBucket) {
@@ -13,9 +13,9 @@ fn empty(bucket: &MemoryBucket) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keeper_fills_an_emptied_bucket_with_paths_references_and_logs() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let contents = noise("twice", 300_000);
-    let (first, wanted) = keeper.push_durable(1, contents.clone()).await;
+    let (first, announced) = keeper.push_durable(1, contents.clone()).await;
     let (same_nar, _) = keeper.push_durable(2, contents).await;
     let cluster = keeper.member.cluster();
     let bucket = cluster.bucket().unwrap();
@@ -30,13 +30,13 @@ async fn a_keeper_fills_an_emptied_bucket_with_paths_references_and_logs() {
     .await;
     keeper.check_nothing_lost_or_leaked(&[first, same_nar]);
 
-    let (rebuilt, _) = keeper.lose().rebuild().await;
-    fetch(&rebuilt.member, &wanted).await.unwrap();
+    let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
+    fetch(&rebuilt.member, &announced).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_is_not_durable_while_the_bucket_lacks_it() {
-    let (keeper, path, _) = Keeper::with_path(300_000).await;
+async fn a_path_is_not_durable_while_it_is_missing_from_the_bucket() {
+    let (keeper, path, _) = TestKeeper::with_path(300_000).await;
     let cluster = keeper.member.cluster();
     let bucket = cluster.bucket().unwrap();
     // The keeper must not write it again.

@@ -7,14 +7,14 @@ use attic_store::bucket::{Bucket, BucketOp};
 use attic_store::{PackId, StorePathHash};
 use serde_json::json;
 
-use super::{Keeper, fetch};
+use super::{TestKeeper, fetch};
 use crate::cluster::paths::promises::bucket_copies::find_in_bucket;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 const SMALL: [(&str, &str); 2] = [("store.size-cap", "16 MiB"), ("store.pack-size", "1 MiB")];
 
-impl Keeper {
+impl TestKeeper {
     fn lose_packs(&self, packs: &BTreeSet<PackId>) {
         for pack in packs {
             self.bucket.remove_object(&self.object_of(pack));
@@ -39,7 +39,7 @@ impl Keeper {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keeper_writes_a_path_again_that_has_lost_its_pack() {
-    let (keeper, _, wanted) = Keeper::with_path(300_000).await;
+    let (keeper, _, announced) = TestKeeper::with_path(300_000).await;
     let lost = keeper.packs();
     keeper.push_durable(2, noise("two", 300_000)).await;
     keeper.lose_packs(&lost);
@@ -47,21 +47,23 @@ async fn a_keeper_writes_a_path_again_that_has_lost_its_pack() {
     let cluster = keeper.member.cluster();
     let bucket = cluster.bucket().unwrap();
     until("the loss is noticed and mended", || {
-        bucket.losses.sign_count() > 0 && !bucket.losses.has_loss() && bucket.has(&wanted.manifest)
+        bucket.losses.sign_count() > 0
+            && !bucket.losses.has_loss()
+            && bucket.has(&announced.manifest)
     })
     .await;
-    let (rebuilt, _) = keeper.lose().rebuild().await;
-    fetch(&rebuilt.member, &wanted).await.unwrap();
+    let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
+    fetch(&rebuilt.member, &announced).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keeper_writes_the_lost_chunks_of_a_path_whose_manifest_is_still_there() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let shared = noise("shared", 1_000_000);
     let (first, _) = keeper.push_durable(1, shared.clone()).await;
     let lost = keeper.packs();
     let longer = [shared, noise("more", 300_000)].concat();
-    let (second, wanted) = keeper.push_durable(2, longer).await;
+    let (second, announced) = keeper.push_durable(2, longer).await;
     keeper.remove(&first).await;
     keeper.lose_packs(&lost);
     let left = keeper.packs();
@@ -72,13 +74,13 @@ async fn a_keeper_writes_the_lost_chunks_of_a_path_whose_manifest_is_still_there
         packs != left && keeper.references()[&keeper.dots(&second)[0]].is_subset(&packs)
     })
     .await;
-    let (rebuilt, _) = keeper.lose().rebuild().await;
-    fetch(&rebuilt.member, &wanted).await.unwrap();
+    let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
+    fetch(&rebuilt.member, &announced).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_collection_of_another_keeper_is_no_loss() {
-    let (collector, path, _) = Keeper::with_path(300_000).await;
+    let (collector, path, _) = TestKeeper::with_path(300_000).await;
     let pack = *collector.packs().first().unwrap();
     let other = collector.admit_keeper().await;
     collector.push_durable(2, noise("two", 300_000)).await;
@@ -108,8 +110,8 @@ async fn the_collection_of_another_keeper_is_no_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn eviction_passes_over_a_durable_path_that_the_bucket_has_lost() {
-    let keeper = Keeper::with(MemoryBucket::new(), &SMALL).await;
+async fn eviction_skips_a_durable_path_that_the_bucket_has_lost() {
+    let keeper = TestKeeper::with(MemoryBucket::new(), &SMALL).await;
     keeper.member.post("/cluster/init", json!({})).await;
     let (oldest, _) = keeper.push_durable(1, noise("oldest", 4 << 20)).await;
     let lost = keeper.packs();
@@ -122,7 +124,7 @@ async fn eviction_passes_over_a_durable_path_that_the_bucket_has_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_packs_are_merged_although_their_paths_exceed_the_size_cap() {
-    let keeper = Keeper::with(MemoryBucket::new(), &SMALL).await;
+    let keeper = TestKeeper::with(MemoryBucket::new(), &SMALL).await;
     keeper.member.post("/cluster/init", json!({})).await;
     let mut pushed = Vec::new();
     for number in 1..=12 {
@@ -142,7 +144,7 @@ async fn small_packs_are_merged_although_their_paths_exceed_the_size_cap() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pack_that_is_listed_but_not_delivered_confirms_nothing() {
-    let (keeper, cold, _) = Keeper::with_path(300_000).await;
+    let (keeper, cold, _) = TestKeeper::with_path(300_000).await;
     let pack = *keeper.packs().first().unwrap();
     let (warm, _) = keeper.push_durable(2, noise("warm", 300_000)).await;
     keeper.bucket.archive(&keeper.object_of(&pack));
@@ -150,14 +152,14 @@ async fn a_pack_that_is_listed_but_not_delivered_confirms_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_keeper_leaves_no_path_behind_in_silence() {
-    let keeper = Keeper::with(MemoryBucket::new(), &SMALL).await;
+async fn the_last_keeper_leaves_no_path_behind_unreported() {
+    let keeper = TestKeeper::with(MemoryBucket::new(), &SMALL).await;
     keeper.member.post("/cluster/init", json!({})).await;
     let (evicted, _) = keeper.push_durable(1, noise("oldest", 4 << 20)).await;
     keeper.push_durable(2, noise("newer", 7 << 20)).await;
     keeper.push_durable(3, noise("newest", 6 << 20)).await;
     assert!(keeper.member.row("main", &evicted).is_none());
-    let other = Member::with(&[("mesh.copies", "own")]).await;
+    let other = TestMember::with(&[("mesh.copies", "own")]).await;
     keeper.member.admit(&other, "*", &[]).await;
     let leave = json!({ "delete_cluster_key": true });
     let reply = keeper.member.post("/cluster/leave", leave).await;
@@ -166,7 +168,7 @@ async fn the_last_keeper_leaves_no_path_behind_in_silence() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paths_are_confirmed_with_two_requests_for_each_pack() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     keeper.bucket.set_down(true);
     let mut paths = Vec::new();
     for number in 1..=100 {
@@ -201,8 +203,8 @@ async fn paths_are_confirmed_with_two_requests_for_each_pack() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_laptop_without_a_bucket_evicts_only_what_a_keeper_finds_there() {
     // Like one with a full disk, this keeper promises nothing.
-    let keeper = Keeper::with(MemoryBucket::new(), &[("mesh.copies", "own")]).await;
-    let laptop = Member::with(&SMALL).await;
+    let keeper = TestKeeper::with(MemoryBucket::new(), &[("mesh.copies", "own")]).await;
+    let laptop = TestMember::with(&SMALL).await;
     keeper.member.admit(&laptop, "*", &["*"]).await;
     laptop.until_signer(keeper.cache()).await;
     let (oldest, _) = laptop.publish("main", 1, noise("oldest", 3 << 20)).await;

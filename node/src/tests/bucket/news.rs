@@ -3,11 +3,11 @@
 use attic_p2p::copies::LogSyncState;
 use attic_store::bucket::memory::MemoryBucket;
 
-use super::{Keeper, fetch};
+use super::{TestKeeper, fetch};
 use crate::tests::world::{noise, until};
 
 /// Reads the journals now, and not within a minute.
-fn refresh(keeper: &Keeper) {
+fn refresh(keeper: &TestKeeper) {
     keeper
         .member
         .cluster()
@@ -19,11 +19,11 @@ fn refresh(keeper: &Keeper) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_has_skipped_entries_gets_their_pushes_and_removals() {
-    let server = Keeper::founding(MemoryBucket::new()).await;
+    let server = TestKeeper::start_founder(MemoryBucket::new()).await;
     let laptop = server.admit_keeper().await;
     let (removed, _) = server.push_durable(100, noise("removed", 1000)).await;
     laptop.member.until_known(server.cache(), &removed).await;
-    server.part_from(&laptop).await;
+    server.partition_from(&laptop).await;
 
     server.remove(&removed).await;
     let mut pushed = Vec::new();
@@ -57,7 +57,7 @@ async fn a_member_that_has_skipped_entries_gets_their_pushes_and_removals() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_keepers_that_reach_each_other_get_the_skipped_entries_of_a_third() {
-    let server = Keeper::founding(MemoryBucket::new()).await;
+    let server = TestKeeper::start_founder(MemoryBucket::new()).await;
     let desktop = server.admit_keeper().await;
     let remote = server.admit_keeper().await;
     until("the desktop knows the third keeper", || {
@@ -65,8 +65,8 @@ async fn two_keepers_that_reach_each_other_get_the_skipped_entries_of_a_third() 
     })
     .await;
     remote.member.until_signer(server.cache()).await;
-    remote.part_from(&server).await;
-    remote.part_from(&desktop).await;
+    remote.partition_from(&server).await;
+    remote.partition_from(&desktop).await;
 
     let mut pushed = Vec::new();
     for number in 0..40 {

@@ -9,17 +9,17 @@ use tokio::time::{sleep, timeout};
 use crate::api::bucket::BucketView;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview::{self, current};
-use crate::tests::bucket::Keeper;
+use crate::tests::bucket::TestKeeper;
 use crate::tests::world::noise;
 
-async fn view(node: &Keeper) -> BucketView {
+async fn view(node: &TestKeeper) -> BucketView {
     current(&node.member.services)
         .await
         .expect("it has a bucket")
 }
 
 /// Waits until the bucket views of both nodes satisfy `is_so`.
-async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
+async fn until_both(nodes: [&TestKeeper; 2], is_so: impl Fn(&BucketView) -> bool) {
     let waiting = async {
         for node in nodes {
             while !is_so(&view(node).await) {
@@ -35,8 +35,8 @@ async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
 /// keeper reported trouble long afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_report_the_current_bucket_state() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let reader = Keeper::start(keeper.bucket.new_shared_client()).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
+    let reader = TestKeeper::start(keeper.bucket.new_shared_client()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;
     until_both([&keeper, &reader], |view| view.reachable).await;
     for node in [&keeper, &reader] {
@@ -57,8 +57,8 @@ async fn all_nodes_report_the_current_bucket_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_display_that_keeps_asking_costs_no_requests_to_the_bucket() {
-    let (keeper, ..) = Keeper::with_path(1000).await;
+async fn polling_the_status_sends_no_requests_to_the_bucket() {
+    let (keeper, ..) = TestKeeper::with_path(1000).await;
     let heads = async |freshness| {
         let before = keeper.bucket.counters().head.requests;
         for _ in 0..20 {

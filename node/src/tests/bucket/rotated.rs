@@ -6,12 +6,12 @@ use attic_store::StorePathHash;
 use attic_store::bucket::memory::MemoryBucket;
 use serde_json::{Value, json};
 
-use crate::tests::bucket::Keeper;
+use crate::tests::bucket::TestKeeper;
 use crate::tests::world::{noise, until};
 
 /// A keeper with enough small packs to trigger merging.
-async fn with_small_packs() -> (Keeper, Vec<StorePathHash>) {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
+async fn with_small_packs() -> (TestKeeper, Vec<StorePathHash>) {
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
     let mut paths = Vec::new();
     for number in 1..=8 {
         let (path, _) = keeper
@@ -24,7 +24,7 @@ async fn with_small_packs() -> (Keeper, Vec<StorePathHash>) {
 }
 
 /// Writes new records, as for an older member when a key ends. Returns the previous ones.
-async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId>> {
+async fn renew(keeper: &TestKeeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId>> {
     let before = paths.iter().map(|path| keeper.dots(path)).collect();
     let view = keeper.member.cluster().view.clone();
     let mut records = Vec::new();
@@ -39,7 +39,11 @@ async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId>> {
 }
 
 /// Waits until durable new records have replaced `before`.
-async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[Vec<RecordId>]) {
+async fn until_signed_again(
+    keeper: &TestKeeper,
+    paths: &[StorePathHash],
+    before: &[Vec<RecordId>],
+) {
     let cluster = keeper.member.cluster();
     let cache = keeper.cache();
     until("all are signed again, and durable", || {
@@ -51,7 +55,7 @@ async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[
 }
 
 /// Collects like an automatic run, with the deletion limit in force.
-async fn collect(keeper: &Keeper) -> Value {
+async fn collect(keeper: &TestKeeper) -> Value {
     let collected = keeper.collect_as(json!({})).await;
     assert_eq!(collected["stops"], json!([]), "{collected}");
     collected
@@ -135,11 +139,11 @@ async fn paths_that_only_the_bucket_has_outlast_their_key() {
     let view = &keeper.member.cluster().view;
     for (path, before) in paths.iter().zip(before) {
         let signatures = view.path(keeper.cache(), path).unwrap().info.signatures;
-        let signers: Vec<&str> = signatures
+        let key_names: Vec<&str> = signatures
             .iter()
             .map(|signature| signature.key_name())
             .collect();
-        assert_eq!(signers, [new.name()]);
+        assert_eq!(key_names, [new.name()]);
         assert_eq!(keeper.dots(path), before);
     }
     keeper.check_nothing_lost_or_leaked(&paths);

@@ -3,8 +3,8 @@
 use attic_store::bucket::memory::MemoryBucket;
 
 use crate::metrics::Origin;
-use crate::tests::bucket::Keeper;
-use crate::tests::member::Member;
+use crate::tests::bucket::TestKeeper;
+use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 /// Regression: a failed upload had to resend a whole 16 MiB pack.
@@ -12,7 +12,7 @@ use crate::tests::world::{noise, until};
 async fn pack_size_follows_uplink_speed() {
     let mut packs = Vec::new();
     for speed in [None, Some(100_000), Some(10_000_000)] {
-        let keeper = Keeper::founding(MemoryBucket::new()).await;
+        let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
         keeper.bucket.set_upload_speed(speed);
         keeper.push_durable(1, noise("one", 10_000_000)).await;
         packs.push(keeper.packs().len());
@@ -22,8 +22,8 @@ async fn pack_size_follows_uplink_speed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fetches_from_a_slow_member_delay_no_other_path() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let slow = Member::with(&[("mesh.upload-rate-max", "256 KiB")]).await;
+    let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
+    let slow = TestMember::with(&[("mesh.upload-rate-max", "256 KiB")]).await;
     keeper.member.admit(&slow, "*", &["*"]).await;
     slow.until_signer(keeper.cache()).await;
     let (large, _) = slow.publish("main", 1, noise("large", 32 << 20)).await;

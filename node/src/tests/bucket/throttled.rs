@@ -10,7 +10,7 @@ use attic_store::bucket::{Bucket, BucketCounters, BucketFuture, BucketHealth, Bu
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::tests::bucket::{Keeper, member_with};
+use crate::tests::bucket::{TestKeeper, member_with};
 use crate::tests::world::noise;
 
 /// Regression: the pause doubled with each refusal, so that these six took more than a minute.
@@ -19,25 +19,25 @@ async fn the_pause_does_not_grow_while_packs_get_through() {
     let bucket = Arc::new(MemoryBucket::new());
     // Small packs, one at a time.
     bucket.set_upload_speed(None);
-    let throttling = Throttling {
+    let throttling = ThrottlingBucket {
         bucket: Arc::clone(&bucket),
         packs: AtomicU32::new(0),
     };
     let member = member_with(Arc::new(throttling)).await;
     member.post("/cluster/init", json!({})).await;
-    let keeper = Keeper { member, bucket };
+    let keeper = TestKeeper { member, bucket };
     let (path, _) = keeper.push(1, noise("one", 28 << 20)).await;
     assert!(keeper.is_durable("main", path, 50).await.unwrap());
     assert!(keeper.bucket.counters().put.throttled >= 6);
 }
 
 /// Refuses every second pack.
-struct Throttling {
+struct ThrottlingBucket {
     bucket: Arc<MemoryBucket>,
     packs: AtomicU32,
 }
 
-impl Bucket for Throttling {
+impl Bucket for ThrottlingBucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         if key.contains(PACKS) && self.packs.fetch_add(1, Ordering::Relaxed) % 2 == 1 {
             self.bucket

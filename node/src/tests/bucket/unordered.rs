@@ -15,7 +15,7 @@ use crate::tests::world::{noise, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_becomes_durable_on_a_server_that_lists_out_of_order() {
     let bucket = MemoryBucket::new();
-    let member = member_with(Arc::new(Reversed(bucket.new_shared_client()))).await;
+    let member = member_with(Arc::new(ReverseListingBucket(bucket.new_shared_client()))).await;
     member.post("/cluster/init", json!({})).await;
     let (path, _) = member.publish("main", 1, noise("one", 1000)).await;
     let cluster = member.cluster();
@@ -31,9 +31,9 @@ async fn nothing_becomes_durable_on_a_server_that_lists_out_of_order() {
     assert!(bucket.objects().keys().all(|key| key.starts_with("check/")));
 }
 
-struct Reversed(MemoryBucket);
+struct ReverseListingBucket(MemoryBucket);
 
-impl Bucket for Reversed {
+impl Bucket for ReverseListingBucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         self.0.put(key, body)
     }
@@ -63,7 +63,7 @@ impl Bucket for Reversed {
     }
 
     fn new_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
-        Some(Arc::new(Reversed(self.0.new_shared_client())))
+        Some(Arc::new(ReverseListingBucket(self.0.new_shared_client())))
     }
 
     fn counters(&self) -> BucketCounters {

@@ -9,16 +9,16 @@ use tempfile::TempDir;
 use tokio::time::{interval, timeout_at};
 
 use crate::caches::samples::nar_of_file;
-use crate::tests::member::Member;
-use crate::tests::world::{path_info, soon};
+use crate::tests::member::TestMember;
+use crate::tests::world::{generous_deadline, path_info};
 
-pub(super) struct Builder {
+pub(super) struct FakeNixStore {
     root: TempDir,
     database: Connection,
 }
 
-impl Builder {
-    pub(super) fn new() -> Builder {
+impl FakeNixStore {
+    pub(super) fn new() -> FakeNixStore {
         let root = tempfile::tempdir().unwrap();
         for dir in ["nix/store", "nix/var/nix/db"] {
             fs::create_dir_all(root.path().join(dir)).unwrap();
@@ -27,18 +27,18 @@ impl Builder {
         let tables = "CREATE TABLE Refs (referrer, reference); CREATE TABLE ValidPaths \
             (id INTEGER PRIMARY KEY, path, hash, narSize, ultimate, deriver, sigs, ca, registrationTime DEFAULT 1)";
         database.execute_batch(tables).unwrap();
-        Builder { root, database }
+        FakeNixStore { root, database }
     }
 
     /// Starts a node that shares the builds of this store.
-    pub(super) async fn start(&self) -> Member {
+    pub(super) async fn start(&self) -> TestMember {
         let flags = [
             ("nix-store.root", self.root.path().to_str().unwrap()),
             ("nix-store.share", "true"),
             ("nix-store.share-local-builds", "true"),
-            PATIENT,
+            LONG_DEADLINE,
         ];
-        Member::with(&flags).await
+        TestMember::with(&flags).await
     }
 
     pub(super) fn build(&self, hash: StorePathHash, contents: &[u8]) -> PathInfo {
@@ -96,7 +96,7 @@ impl Builder {
     }
 
     /// Builds a public path. Once `other` serves that, it knows of all earlier builds.
-    pub(super) async fn await_offer_at(&self, other: &Member, number: u8) {
+    pub(super) async fn await_offer_at(&self, other: &TestMember, number: u8) {
         let hash = StorePathHash::from_bytes([number; 20]);
         self.build(hash, b"open");
         let mut ticks = interval(Duration::from_millis(20));
@@ -105,9 +105,11 @@ impl Builder {
                 ticks.tick().await;
             }
         };
-        timeout_at(soon(), served).await.expect("the offer");
+        timeout_at(generous_deadline(), served)
+            .await
+            .expect("the offer");
     }
 }
 
 /// On a busy machine a member must not be taken for asleep.
-pub(super) const PATIENT: (&str, &str) = ("mesh.deadline", "20s");
+pub(super) const LONG_DEADLINE: (&str, &str) = ("mesh.deadline", "20s");

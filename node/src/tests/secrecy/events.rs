@@ -13,19 +13,19 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::VAULT;
-use super::builder::{Builder, PATIENT};
-use super::outsider::{Group, Outsider};
+use super::builder::{FakeNixStore, LONG_DEADLINE};
+use super::outsider::{PathGroup, UnauthorisedMember};
 use crate::api::PrivatePathsReport;
 use crate::auth::Caller;
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::service::Services;
 use crate::testing::InProcessNode;
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::{import, until};
 
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum LifecycleEvent {
     AdminOff,
     Removal,
     Expiry,
@@ -41,39 +41,39 @@ enum Event {
     Rebuild,
 }
 
-struct Office {
+struct PrivateClusterFixture {
     /// The error is the stopped node.
-    admin: Result<Member, InProcessNode>,
-    server: Member,
-    laptop: Member,
-    outsider: Outsider,
-    laptop_store: Builder,
-    server_store: Builder,
+    admin: Result<TestMember, InProcessNode>,
+    server: TestMember,
+    laptop: TestMember,
+    outsider: UnauthorisedMember,
+    laptop_store: FakeNixStore,
+    server_store: FakeNixStore,
     /// For jobs. It reads all caches, and writes `main`.
     ticket: Value,
-    kept: Group,
-    removed: Group,
-    expired: Group,
+    kept: PathGroup,
+    removed: PathGroup,
+    expired: PathGroup,
     /// Signed by the private cache, and never pushed.
-    signed: Group,
+    signed: PathGroup,
     /// In the server's own cache. Only the server's store has them.
-    local: Group,
+    local: PathGroup,
     builds: u8,
 }
 
-impl Office {
-    async fn new(seed: &mut TestRng) -> Office {
-        Office::after_events(&[], seed).await
+impl PrivateClusterFixture {
+    async fn new(seed: &mut TestRng) -> PrivateClusterFixture {
+        PrivateClusterFixture::after_events(&[], seed).await
     }
 
     /// The events happen before the paths become private.
-    async fn after_events(events: &[Event], seed: &mut TestRng) -> Office {
-        let admin = Member::with(&[PATIENT]).await;
-        let server_store = Builder::new();
-        let laptop_store = Builder::new();
+    async fn after_events(events: &[LifecycleEvent], seed: &mut TestRng) -> PrivateClusterFixture {
+        let admin = TestMember::with(&[LONG_DEADLINE]).await;
+        let server_store = FakeNixStore::new();
+        let laptop_store = FakeNixStore::new();
         let server = server_store.start().await;
         let laptop = laptop_store.start().await;
-        let outsider = Outsider(Member::with(&[PATIENT]).await);
+        let outsider = UnauthorisedMember(TestMember::with(&[LONG_DEADLINE]).await);
         admin.admit(&server, "*", &["main"]).await;
         admin.admit(&laptop, "*", &["main"]).await;
         admin.admit(&outsider.0, "main", &[]).await;
@@ -83,7 +83,7 @@ impl Office {
         let own = json!({ "name": "own", "settings": { "public": false, "shared": false } });
         server.post("/caches", own).await;
 
-        let mut group = |stores: &[&Builder]| -> Group {
+        let mut group = |stores: &[&FakeNixStore]| -> PathGroup {
             std::array::from_fn(|_| {
                 let hash = StorePathHash::from_bytes(seed.bytes(20).try_into().unwrap());
                 let mut info = None;
@@ -94,7 +94,7 @@ impl Office {
             })
         };
         let both = [&laptop_store, &server_store];
-        let mut office = Office {
+        let mut office = PrivateClusterFixture {
             kept: group(&both),
             removed: group(&both),
             expired: group(&both),
@@ -149,7 +149,7 @@ impl Office {
         self.ticket = admin.post("/cluster/invites", terms).await;
     }
 
-    fn insiders(&self) -> Vec<&Member> {
+    fn insiders(&self) -> Vec<&TestMember> {
         [&self.server, &self.laptop]
             .into_iter()
             .chain(self.admin.as_ref())
@@ -161,7 +161,7 @@ impl Office {
         for member in &members {
             let is_ready = || {
                 let cluster = member.cluster();
-                let is_met = |other: &&Member| {
+                let is_met = |other: &&TestMember| {
                     other.id() == member.id() || cluster.context.is_connected(&other.id())
                 };
                 members.iter().all(is_met) && cluster.view.is_writable()
@@ -171,9 +171,9 @@ impl Office {
     }
 
     /// Waits until the other members have all that the administrator has written.
-    async fn until_spread(&self, admin: &Member) {
+    async fn until_spread(&self, admin: &TestMember) {
         admin
-            .work(|services| {
+            .run_blocking(|services| {
                 services
                     .cluster
                     .get()
@@ -194,28 +194,28 @@ impl Office {
         }
     }
 
-    async fn with_admin_on(mut self) -> Office {
+    async fn with_admin_on(mut self) -> PrivateClusterFixture {
         if let Err(stopped) = self.admin {
-            self.admin = Ok(Member::boot(stopped).await);
+            self.admin = Ok(TestMember::boot(stopped).await);
             self.renew_ticket().await;
         }
         self
     }
 
-    async fn after(self, event: Event) -> Office {
+    async fn after(self, event: LifecycleEvent) -> PrivateClusterFixture {
         let mut office = self.with_admin_on().await;
         match event {
-            Event::AdminOff => {
+            LifecycleEvent::AdminOff => {
                 let admin = office.admin.ok().unwrap();
                 office.admin = Err(admin.stop().await);
             }
-            Event::Restart => {
+            LifecycleEvent::Restart => {
                 office.server = office.server.restart().await;
                 office.until_connected().await;
                 office.laptop = office.laptop.restart().await;
                 office.renew_ticket().await;
             }
-            Event::LocalCacheEnds => {
+            LifecycleEvent::LocalCacheEnds => {
                 let removal = json!({ "paths": hashes(&office.local) });
                 office.server.post("/caches/own/remove", removal).await;
                 office
@@ -226,7 +226,7 @@ impl Office {
                     .await
                     .expect(200);
             }
-            Event::DisksFill => {
+            LifecycleEvent::DisksFill => {
                 office.server.set_disk_full(true);
                 office.laptop.set_disk_full(true);
             }
@@ -235,11 +235,11 @@ impl Office {
         office
     }
 
-    async fn administer(&self, event: Event) {
+    async fn administer(&self, event: LifecycleEvent) {
         let admin = self.admin.as_ref().ok().unwrap();
         let vault = admin.services.local.caches.find(VAULT);
         match (event, vault) {
-            (Event::RightLost, _) => {
+            (LifecycleEvent::RightLost, _) => {
                 let route = format!("peers/{}/rights", self.laptop.id());
                 let rights = json!({ "read": ["main"] });
                 admin
@@ -248,13 +248,13 @@ impl Office {
                     .await
                     .expect(200);
             }
-            (Event::Removal, Some(_)) => {
+            (LifecycleEvent::Removal, Some(_)) => {
                 let removal = json!({ "paths": hashes(&self.removed) });
                 admin
                     .post(&format!("/caches/{VAULT}/remove"), removal)
                     .await;
             }
-            (Event::Rebuild, Some(_)) => {
+            (LifecycleEvent::Rebuild, Some(_)) => {
                 let removal = json!({ "paths": hashes(&self.kept), "quarantine": true });
                 admin
                     .post(&format!("/caches/{VAULT}/remove"), removal)
@@ -263,7 +263,7 @@ impl Office {
                     push(admin, VAULT, info).await.unwrap();
                 }
             }
-            (Event::Expiry, Some(_)) => {
+            (LifecycleEvent::Expiry, Some(_)) => {
                 let cluster = admin.cluster();
                 let id = admin.cache_id(VAULT);
                 let records = hashes(&self.expired).map(|hash| cluster.view.dots(id, &hash));
@@ -273,9 +273,9 @@ impl Office {
                         .remove_records(&records.concat(), RemovalReason::Expired)
                         .detach()
                 };
-                admin.work(expire).await;
+                admin.run_blocking(expire).await;
             }
-            (Event::KeyEnds, Some(_)) => {
+            (LifecycleEvent::KeyEnds, Some(_)) => {
                 admin
                     .post(&format!("/caches/{VAULT}/key/rotate"), json!({}))
                     .await;
@@ -284,7 +284,7 @@ impl Office {
                     .post(&format!("/caches/{VAULT}/key/retire"), retire)
                     .await;
             }
-            (Event::CacheDestroyed, Some(_)) => {
+            (LifecycleEvent::CacheDestroyed, Some(_)) => {
                 let route = format!("caches/{VAULT}");
                 admin
                     .node
@@ -300,7 +300,7 @@ impl Office {
     }
 
     /// The groups that are private in the whole cluster, and that Nix may know by their hash alone.
-    fn pushed(&self) -> [&Group; 3] {
+    fn pushed(&self) -> [&PathGroup; 3] {
         [&self.kept, &self.removed, &self.expired]
     }
 
@@ -309,12 +309,15 @@ impl Office {
         for member in self.insiders() {
             look_up(member, &self.pushed()).await;
             for group in self.pushed().into_iter().chain([&self.signed]) {
-                assert_eq!(ask_private(member, group).await.private, hashes(group));
+                assert_eq!(
+                    query_private_paths(member, group).await.private,
+                    hashes(group)
+                );
             }
         }
         look_up(&self.server, &[&self.local]).await;
         assert_eq!(
-            ask_private(&self.server, &self.local).await.private,
+            query_private_paths(&self.server, &self.local).await.private,
             hashes(&self.local)
         );
         self.check_job().await;
@@ -333,11 +336,11 @@ impl Office {
         groups.retain(|_| are_private);
         for member in [&self.server, &self.laptop] {
             self.outsider.check_filters(member, &newest, &groups).await;
-            self.outsider.check_answers(member, &groups).await;
+            self.outsider.check_replies(member, &groups).await;
         }
     }
 
-    fn build_public(&mut self) -> Group {
+    fn build_public(&mut self) -> PathGroup {
         std::array::from_fn(|_| {
             self.builds += 1;
             let hash = StorePathHash::from_bytes([self.builds; 20]);
@@ -348,10 +351,10 @@ impl Office {
 
     /// A CI job joins, on a machine whose Nix store has the private paths.
     async fn check_job(&self) {
-        let job = Member::with(&[PATIENT]).await;
+        let job = TestMember::with(&[LONG_DEADLINE]).await;
         let join = json!({ "ticket": self.ticket["ticket"], "temporary": true, "cache": "main" });
         job.post("/cluster/join", join).await;
-        let is_met = |member: &Member| {
+        let is_met = |member: &TestMember| {
             job.cluster().context.is_connected(&member.id())
                 && member.cluster().view.is_temporary(job.id())
         };
@@ -362,14 +365,17 @@ impl Office {
         .await;
 
         for group in self.pushed().into_iter().chain([&self.signed]) {
-            assert_eq!(ask_private(&job, group).await.private, hashes(group));
+            assert_eq!(
+                query_private_paths(&job, group).await.private,
+                hashes(group)
+            );
         }
         let mut fresh = self.kept.clone();
         for info in &mut fresh {
             info.path = format!("{}-fresh", "1".repeat(32)).parse().unwrap();
         }
         assert_eq!(
-            ask_private(&job, &fresh).await,
+            query_private_paths(&job, &fresh).await,
             PrivatePathsReport::default()
         );
         if self.admin.is_err() {
@@ -387,15 +393,15 @@ fn contents(hash: &StorePathHash) -> Vec<u8> {
     blake3::hash(hash.as_bytes()).as_bytes().to_vec()
 }
 
-fn hashes(group: &Group) -> [StorePathHash; 4] {
+fn hashes(group: &PathGroup) -> [StorePathHash; 4] {
     group.each_ref().map(|info| *info.path.hash())
 }
 
-async fn push(to: &Member, cache: &str, info: &PathInfo) -> Result<(), PublishError> {
+async fn push(to: &TestMember, cache: &str, info: &PathInfo) -> Result<(), PublishError> {
     let services = Arc::clone(&to.services);
     let cache = to.cache(cache);
     let info = info.clone();
-    let publishing = to.work(move |_| {
+    let publishing = to.run_blocking(move |_| {
         let lease = services.local.store.lease();
         import(&services.local.store, &lease, &contents(info.path.hash()));
         services.publish(&Caller::Admin, &cache, vec![info], Arrival::Pushed)
@@ -404,7 +410,7 @@ async fn push(to: &Member, cache: &str, info: &PathInfo) -> Result<(), PublishEr
 }
 
 /// Nix and `doctor` ask the public cache for private paths.
-async fn look_up(member: &Member, groups: &[&Group]) {
+async fn look_up(member: &TestMember, groups: &[&PathGroup]) {
     for [info, ..] in groups {
         let hash = *info.path.hash();
         assert_eq!(member.get_narinfo(hash).await.status(), 404);
@@ -419,13 +425,13 @@ async fn look_up(member: &Member, groups: &[&Group]) {
 }
 
 /// As an unattended push to `main` does.
-async fn ask_private(member: &Member, group: &Group) -> PrivatePathsReport {
+async fn query_private_paths(member: &TestMember, group: &PathGroup) -> PrivatePathsReport {
     let query = json!({ "cache": "main", "paths": group, "report_unknown": true });
     member.node.post("push/private", &query).await
 }
 
-async fn nothing_leaks(events: &[Event], seed: &mut TestRng) {
-    let mut office = Office::new(seed).await;
+async fn assert_nothing_leaks(events: &[LifecycleEvent], seed: &mut TestRng) {
+    let mut office = PrivateClusterFixture::new(seed).await;
     office.check().await;
     for event in events {
         println!("{event:?}");
@@ -437,43 +443,45 @@ async fn nothing_leaks(events: &[Event], seed: &mut TestRng) {
 #[tokio::test(flavor = "multi_thread")]
 async fn private_paths_stay_private_when_all_that_named_them_has_ended() {
     let events = [
-        Event::Removal,
-        Event::Expiry,
-        Event::KeyEnds,
-        Event::LocalCacheEnds,
-        Event::RightLost,
-        Event::CacheDestroyed,
-        Event::Restart,
-        Event::AdminOff,
+        LifecycleEvent::Removal,
+        LifecycleEvent::Expiry,
+        LifecycleEvent::KeyEnds,
+        LifecycleEvent::LocalCacheEnds,
+        LifecycleEvent::RightLost,
+        LifecycleEvent::CacheDestroyed,
+        LifecycleEvent::Restart,
+        LifecycleEvent::AdminOff,
     ];
-    nothing_leaks(&events, &mut TestRng::new(1)).await;
+    assert_nothing_leaks(&events, &mut TestRng::new(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_paths_stay_private_in_any_order_of_events() {
     let mut seed = TestRng::for_test("secrecy");
     let mut events = vec![
-        Event::AdminOff,
-        Event::AdminOff,
-        Event::Removal,
-        Event::Expiry,
-        Event::KeyEnds,
-        Event::CacheDestroyed,
-        Event::RightLost,
-        Event::Restart,
-        Event::LocalCacheEnds,
-        Event::DisksFill,
-        Event::Rebuild,
+        LifecycleEvent::AdminOff,
+        LifecycleEvent::AdminOff,
+        LifecycleEvent::Removal,
+        LifecycleEvent::Expiry,
+        LifecycleEvent::KeyEnds,
+        LifecycleEvent::CacheDestroyed,
+        LifecycleEvent::RightLost,
+        LifecycleEvent::Restart,
+        LifecycleEvent::LocalCacheEnds,
+        LifecycleEvent::DisksFill,
+        LifecycleEvent::Rebuild,
     ];
     events.sort_by_cached_key(|_| seed.bits());
-    nothing_leaks(&events, &mut seed).await;
+    assert_nothing_leaks(&events, &mut seed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paths_become_private_on_members_whose_disks_are_full() {
-    let mut office = Office::after_events(&[Event::DisksFill], &mut TestRng::new(4)).await;
+    let mut office =
+        PrivateClusterFixture::after_events(&[LifecycleEvent::DisksFill], &mut TestRng::new(4))
+            .await;
     office.check().await;
-    for event in [Event::Rebuild, Event::Restart] {
+    for event in [LifecycleEvent::Rebuild, LifecycleEvent::Restart] {
         office = office.after(event).await;
         office.check().await;
     }
@@ -481,42 +489,45 @@ async fn paths_become_private_on_members_whose_disks_are_full() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_cannot_tell_while_only_members_without_the_right_are_on() {
-    let mut office = Office::new(&mut TestRng::new(2)).await;
-    office = office.after(Event::AdminOff).await;
-    let job = Member::with(&[PATIENT]).await;
+    let mut office = PrivateClusterFixture::new(&mut TestRng::new(2)).await;
+    office = office.after(LifecycleEvent::AdminOff).await;
+    let job = TestMember::with(&[LONG_DEADLINE]).await;
     let join = json!({ "ticket": office.ticket["ticket"], "temporary": true, "cache": "main" });
     job.post("/cluster/join", join).await;
     office.server.stop().await;
     office.laptop.stop().await;
-    let report = ask_private(&job, &office.kept).await;
+    let report = query_private_paths(&job, &office.kept).await;
     assert_eq!(report.unknown, hashes(&office.kept));
     office.outsider.check_received(&[&office.kept]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_joins_after_a_cache_is_destroyed_keeps_its_paths_private() {
-    let mut office = Office::new(&mut TestRng::new(3)).await;
-    office = office.after(Event::Removal).await;
-    office = office.after(Event::CacheDestroyed).await;
-    let newcomer = Member::with(&[PATIENT]).await;
+    let mut office = PrivateClusterFixture::new(&mut TestRng::new(3)).await;
+    office = office.after(LifecycleEvent::Removal).await;
+    office = office.after(LifecycleEvent::CacheDestroyed).await;
+    let newcomer = TestMember::with(&[LONG_DEADLINE]).await;
     let admin = office.admin.as_ref().ok().unwrap();
     admin.admit(&newcomer, "*", &["main"]).await;
     let has_keys = || !newcomer.services.local.privacy.now().keys.is_empty();
     until("the newcomer has read the cache's records", has_keys).await;
     for group in [&office.kept, &office.removed, &office.signed] {
-        assert_eq!(ask_private(&newcomer, group).await.private, hashes(group));
+        assert_eq!(
+            query_private_paths(&newcomer, group).await.private,
+            hashes(group)
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_signature_counts_as_soon_as_the_caches_records_are_unsealed() {
-    let mut office = Office::new(&mut TestRng::new(5)).await;
-    office = office.after(Event::CacheDestroyed).await;
+    let mut office = PrivateClusterFixture::new(&mut TestRng::new(5)).await;
+    office = office.after(LifecycleEvent::CacheDestroyed).await;
     let keyring = Arc::clone(&office.server.cluster().owners.writer.keys.keyring.read());
     // Without a grant, no step follows that would write the history.
     let reader = &office.outsider.0;
     reader.cluster().view.replica().set_keys(keyring).unwrap();
-    let report = ask_private(reader, &office.signed).await;
+    let report = query_private_paths(reader, &office.signed).await;
     assert_eq!(report.private, hashes(&office.signed));
 }
 

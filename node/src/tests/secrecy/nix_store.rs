@@ -5,23 +5,27 @@ use std::collections::BTreeMap;
 use attic_store::StorePathHash;
 use serde_json::json;
 
-use super::builder::{Builder, PATIENT};
-use super::{Caller, Secret, VAULT, calls, check_names_nothing, comparable, queries};
+use super::builder::{FakeNixStore, LONG_DEADLINE};
+use super::{PrivateFixture, ProbeClient, VAULT, calls, check_names_nothing, comparable, queries};
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
-use crate::tests::member::Member;
+use crate::tests::member::TestMember;
 use crate::tests::world::until;
 
 /// All that the readers of `main` are told when they name the secret.
-async fn answers(builder: &Member, reader: &Member, secret: &Secret) -> BTreeMap<String, String> {
-    let mut answers = BTreeMap::new();
+async fn collect_responses(
+    builder: &TestMember,
+    reader: &TestMember,
+    secret: &PrivateFixture,
+) -> BTreeMap<String, String> {
+    let mut responses = BTreeMap::new();
     for (name, member) in [("builder", builder), ("reader", reader)] {
         let mut calls = calls(member, secret, "none");
         calls.retain(|call| call.method == "GET" && call.target.contains("/main/"));
-        let caller = Caller::with_rights_on_main(member, json!({ "r": 1 })).await;
+        let caller = ProbeClient::with_rights_on_main(member, json!({ "r": 1 })).await;
         for (call, response) in caller.send_all(&calls).await {
             check_names_nothing(&call, &response, secret);
-            answers.insert(
+            responses.insert(
                 format!("{name}: {}", call.target),
                 comparable(&call, &response),
             );
@@ -30,30 +34,30 @@ async fn answers(builder: &Member, reader: &Member, secret: &Secret) -> BTreeMap
     for query in queries(builder.cache_id("main"), secret, "") {
         // The offer changes with every public build. `events` checks its filters.
         if matches!(&query, PeerQuery::Store(query) if !matches!(query, StoreQuery::Offer)) {
-            answers.insert(
+            responses.insert(
                 format!("{query:?}"),
-                format!("{:?}", reader.ask(builder, query).await),
+                format!("{:?}", reader.send_query(builder, query).await),
             );
         }
     }
-    answers
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_public_cache_answers_the_same_with_and_without_a_private_build() {
-    let builder = Builder::new();
+async fn a_public_cache_responds_the_same_with_and_without_a_private_build() {
+    let builder = FakeNixStore::new();
     let founder = &builder.start().await;
-    let reader = Member::with(&[PATIENT]).await;
+    let reader = TestMember::with(&[LONG_DEADLINE]).await;
     founder.admit(&reader, "*", &[]).await;
-    let secret = Secret::new().await;
+    let secret = PrivateFixture::new().await;
     builder.await_offer_at(&reader, 2).await;
-    let before = answers(founder, &reader, &secret).await;
+    let before = collect_responses(founder, &reader, &secret).await;
 
-    builder.build(secret.path, &Secret::contents());
+    builder.build(secret.path, &PrivateFixture::contents());
     let vault = secret.add_to(founder).await;
     reader.until_known(vault, &secret.path).await;
     builder.await_offer_at(&reader, 3).await;
-    assert_eq!(answers(founder, &reader, &secret).await, before);
+    assert_eq!(collect_responses(founder, &reader, &secret).await, before);
 
     let removal = json!({ "paths": [secret.path], "force": true });
     founder
@@ -61,38 +65,38 @@ async fn a_public_cache_answers_the_same_with_and_without_a_private_build() {
         .await;
     let is_gone = || !reader.cluster().view.is_announced(vault, &secret.path);
     until("the removal is known", is_gone).await;
-    assert_eq!(answers(founder, &reader, &secret).await, before);
+    assert_eq!(collect_responses(founder, &reader, &secret).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_public_cache_answers_the_same_with_and_without_builds_that_copy_a_private_input() {
-    let builder = Builder::new();
+async fn a_public_cache_responds_the_same_with_and_without_builds_that_copy_a_private_input() {
+    let builder = FakeNixStore::new();
     let founder = &builder.start().await;
-    let reader = Member::with(&[PATIENT]).await;
+    let reader = TestMember::with(&[LONG_DEADLINE]).await;
     founder.admit(&reader, "*", &[]).await;
-    let secret = Secret::new().await;
+    let secret = PrivateFixture::new().await;
     let [linked, image, open_library, open_app] =
         [11, 12, 13, 14].map(|number| StorePathHash::from_bytes([number; 20]));
     let mut copies = Vec::new();
     for path in [linked, image] {
-        copies.push(Secret {
+        copies.push(PrivateFixture {
             path,
-            ..Secret::new().await
+            ..PrivateFixture::new().await
         });
     }
-    let all_answers = async || {
+    let all_responses = async || {
         let mut all = Vec::new();
         for copy in &copies {
-            all.push(answers(founder, &reader, copy).await);
+            all.push(collect_responses(founder, &reader, copy).await);
         }
         all
     };
     builder.await_offer_at(&reader, 2).await;
-    let before = all_answers().await;
+    let before = all_responses().await;
 
     secret.add_to(founder).await;
     for path in [secret.path, linked, image] {
-        builder.build(path, &Secret::contents());
+        builder.build(path, &PrivateFixture::contents());
     }
     builder.derive(linked, secret.path);
     builder.derive(image, linked);
@@ -101,18 +105,18 @@ async fn a_public_cache_answers_the_same_with_and_without_builds_that_copy_a_pri
     }
     builder.derive(open_app, open_library);
     builder.await_offer_at(&reader, 3).await;
-    assert_eq!(all_answers().await, before);
+    assert_eq!(all_responses().await, before);
     assert_eq!(reader.get_narinfo(open_app).await.status(), 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_path_is_not_taken_from_a_builder_that_does_not_know_the_cache() {
-    let founder = Member::with(&[PATIENT]).await;
-    let builder = Builder::new();
+    let founder = TestMember::with(&[LONG_DEADLINE]).await;
+    let builder = FakeNixStore::new();
     let member = builder.start().await;
     founder.admit(&member, "main", &["main"]).await;
-    let secret = Secret::new().await;
-    builder.build(secret.path, &Secret::contents());
+    let secret = PrivateFixture::new().await;
+    builder.build(secret.path, &PrivateFixture::contents());
     secret.add_to(&founder).await;
     builder.await_offer_at(&founder, 2).await;
     assert_eq!(founder.get_narinfo(secret.path).await.status(), 404);
@@ -125,18 +129,18 @@ async fn a_private_path_is_not_taken_from_a_builder_that_does_not_know_the_cache
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference() {
-    let builder = Builder::new();
+async fn a_reply_has_the_closure_of_a_path_but_nothing_of_a_private_reference() {
+    let builder = FakeNixStore::new();
     let founder = &builder.start().await;
-    let reader = Member::with(&[PATIENT]).await;
+    let reader = TestMember::with(&[LONG_DEADLINE]).await;
     founder.admit(&reader, "*", &[]).await;
-    let secret = Secret::new().await;
+    let secret = PrivateFixture::new().await;
     let [root, library, libc, behind_secret] =
         [11, 12, 13, 14].map(|number| StorePathHash::from_bytes([number; 20]));
     for hash in [root, library, libc, behind_secret] {
         builder.build(hash, b"open");
     }
-    builder.build(secret.path, &Secret::contents());
+    builder.build(secret.path, &PrivateFixture::contents());
     builder.refer(root, root);
     builder.refer(root, library);
     builder.refer(library, libc);
@@ -150,7 +154,7 @@ async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference(
         hashes: vec![root],
     });
     let paths = loop {
-        match PeerReply::decode(&reader.ask(founder, query.clone()).await) {
+        match PeerReply::decode(&reader.send_query(founder, query.clone()).await) {
             Some(PeerReply::Store(StoreReply::RetryLater)) => {}
             Some(PeerReply::Store(StoreReply::Bytes(frame))) => {
                 break decode_paths(&frame).unwrap();
@@ -164,9 +168,9 @@ async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shared_build_is_no_longer_offered_once_its_input_is_quarantined() {
-    let builder = Builder::new();
+    let builder = FakeNixStore::new();
     let founder = &builder.start().await;
-    let reader = Member::with(&[PATIENT]).await;
+    let reader = TestMember::with(&[LONG_DEADLINE]).await;
     founder.admit(&reader, "*", &[]).await;
     let [other, compiler, app] = [11, 12, 13].map(|number| StorePathHash::from_bytes([number; 20]));
     for path in [compiler, app] {

@@ -14,17 +14,17 @@ use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::nix_store::filter::{FilterSummary, PathFilterSet};
-use crate::tests::member::Member;
-use crate::tests::world::soon;
+use crate::tests::member::TestMember;
+use crate::tests::world::generous_deadline;
 
 /// Paths to which the same happens. A filter matches one of them by chance, but not all.
-pub(super) type Group = [PathInfo; 4];
+pub(super) type PathGroup = [PathInfo; 4];
 
-pub(super) struct Outsider(pub(super) Member);
+pub(super) struct UnauthorisedMember(pub(super) TestMember);
 
-impl Outsider {
+impl UnauthorisedMember {
     /// Fails if a query that it got, or one of its logs or other files, names something private.
-    pub(super) fn check_received(&self, groups: &[&Group]) {
+    pub(super) fn check_received(&self, groups: &[&PathGroup]) {
         let mut received = vec![(
             "a query".to_owned(),
             self.0.cluster().queries.lock().concat(),
@@ -38,12 +38,12 @@ impl Outsider {
             secrets.push(format!("{:016x}", short_hash(hash)).into_bytes());
             secrets.push(info.nar_hash.as_bytes()[..8].to_vec());
         }
-        for (place, bytes) in received {
+        for (source, bytes) in received {
             let text = latin1(&bytes);
             for secret in &secrets {
                 assert!(
                     !text.contains(&latin1(secret)),
-                    "{place} names a private path"
+                    "{source} names a private path"
                 );
             }
         }
@@ -51,7 +51,12 @@ impl Outsider {
 
     /// Fails if a filter of `member` has a group, or names a private path among its changes. Waits
     /// until the filters have `newest`.
-    pub(super) async fn check_filters(&self, member: &Member, newest: &Group, groups: &[&Group]) {
+    pub(super) async fn check_filters(
+        &self,
+        member: &TestMember,
+        newest: &PathGroup,
+        groups: &[&PathGroup],
+    ) {
         let mut ticks = interval(Duration::from_millis(50));
         let newest = newest.each_ref().map(|info| *info.path.hash());
         let is_current =
@@ -65,7 +70,10 @@ impl Outsider {
                 }
             }
         };
-        for set in timeout_at(soon(), current).await.expect("the offer") {
+        for set in timeout_at(generous_deadline(), current)
+            .await
+            .expect("the offer")
+        {
             let mut summary = json!(set.summary());
             let mut changes = Vec::new();
             for list in ["added", "removed"] {
@@ -85,17 +93,18 @@ impl Outsider {
         }
     }
 
-    async fn is_offered(&self, member: &Member, hash: StorePathHash) -> bool {
+    async fn is_offered(&self, member: &TestMember, hash: StorePathHash) -> bool {
         let cache = self.0.cache_id("main");
         let reply = self
-            .ask_store(member, StoreQuery::Path { cache, hash })
+            .query_store(member, StoreQuery::Path { cache, hash })
             .await;
         matches!(reply, Some(StoreReply::Bytes(_)))
     }
 
     /// `None` if the offer has changed meanwhile.
-    async fn filters(&self, member: &Member) -> Option<Vec<PathFilterSet>> {
-        let StoreReply::Offer(summaries) = self.ask_store(member, StoreQuery::Offer).await? else {
+    async fn filters(&self, member: &TestMember) -> Option<Vec<PathFilterSet>> {
+        let StoreReply::Offer(summaries) = self.query_store(member, StoreQuery::Offer).await?
+        else {
             return None;
         };
         let mut sets = Vec::new();
@@ -106,10 +115,10 @@ impl Outsider {
         Some(sets)
     }
 
-    async fn filter(&self, member: &Member, summary: &FilterSummary) -> Option<Bytes> {
+    async fn filter(&self, member: &TestMember, summary: &FilterSummary) -> Option<Bytes> {
         let name = summary.filter;
         match self
-            .ask_store(member, StoreQuery::Filter { name, piece: 0 })
+            .query_store(member, StoreQuery::Filter { name, piece: 0 })
             .await?
         {
             StoreReply::Bytes(filter) => Some(filter),
@@ -117,20 +126,20 @@ impl Outsider {
         }
     }
 
-    async fn ask_store(&self, member: &Member, query: StoreQuery) -> Option<StoreReply> {
+    async fn query_store(&self, member: &TestMember, query: StoreQuery) -> Option<StoreReply> {
         match self.send(member, PeerQuery::Store(query)).await? {
             PeerReply::Store(reply) => Some(reply),
             _ => None,
         }
     }
 
-    async fn send(&self, member: &Member, query: PeerQuery) -> Option<PeerReply> {
-        PeerReply::decode(&self.0.try_ask(member, &query).await?)
+    async fn send(&self, member: &TestMember, query: PeerQuery) -> Option<PeerReply> {
+        PeerReply::decode(&self.0.try_send_query(member, &query).await?)
     }
 
     /// Fails if `member` answers a question about a private path otherwise than one about a path
     /// that nobody has.
-    pub(super) async fn check_answers(&self, member: &Member, groups: &[&Group]) {
+    pub(super) async fn check_replies(&self, member: &TestMember, groups: &[&PathGroup]) {
         let cache = self.0.cache_id("main");
         let queries = |hash| {
             let hashes = vec![hash];
@@ -147,8 +156,8 @@ impl Outsider {
         }
         for [info, ..] in groups {
             for (query, expected) in queries(*info.path.hash()).into_iter().zip(&expected) {
-                let answer = self.send(member, query.clone()).await;
-                assert_eq!(answer.as_ref(), Some(expected), "{query:?}");
+                let reply = self.send(member, query.clone()).await;
+                assert_eq!(reply.as_ref(), Some(expected), "{query:?}");
             }
         }
     }

@@ -11,16 +11,16 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::VAULT;
-use super::builder::{Builder, PATIENT};
+use super::builder::{FakeNixStore, LONG_DEADLINE};
 use crate::api::{CacheView, PrivatePathsReport};
 use crate::caches::publish::Arrival;
 use crate::sys::random::random;
-use crate::testing::Reply;
-use crate::tests::member::Member;
+use crate::testing::TestResponse;
+use crate::tests::member::TestMember;
 use crate::tests::world::{import, path_info, until};
 
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum TenantAction {
     /// She pushes the team's paths, or other contents under their names.
     Push {
         is_forged: bool,
@@ -35,11 +35,11 @@ enum Event {
     OlderChange,
 }
 
-struct Team {
-    server: Member,
-    laptop: Member,
-    reader: Member,
-    stores: [Builder; 2],
+struct TeamFixture {
+    server: TestMember,
+    laptop: TestMember,
+    reader: TestMember,
+    stores: [FakeNixStore; 2],
     /// Shared builds, which the builder's own key has signed.
     open: PathInfo,
     /// The same, and in the team's private cache.
@@ -48,12 +48,12 @@ struct Team {
     builds: u8,
 }
 
-impl Team {
-    async fn new() -> Team {
-        let stores = [Builder::new(), Builder::new()];
+impl TeamFixture {
+    async fn new() -> TeamFixture {
+        let stores = [FakeNixStore::new(), FakeNixStore::new()];
         let server = stores[0].start().await;
         let laptop = stores[1].start().await;
-        let reader = Member::with(&[PATIENT]).await;
+        let reader = TestMember::with(&[LONG_DEADLINE]).await;
         server.admit(&laptop, "*", &["main"]).await;
         server.admit(&reader, "*", &[]).await;
         let build = |number| {
@@ -67,7 +67,7 @@ impl Team {
         };
         let rights =
             json!({ "r": 1, "w": 1, "d": 1, "pin": 1, "cc": 1, "cd": 1, "cr": 1, "cq": 1 });
-        let team = Team {
+        let team = TeamFixture {
             open: build(201),
             secret: build(202),
             token: token(&server, "alice", json!({ "alice-*": rights })).await,
@@ -85,7 +85,7 @@ impl Team {
         team
     }
 
-    async fn as_tenant(&self, method: Method, target: &str, body: Value) -> Reply {
+    async fn as_tenant(&self, method: Method, target: &str, body: Value) -> TestResponse {
         let call = self.server.node.request(method, target);
         call.token(&self.token).json(&body).send().await
     }
@@ -103,7 +103,7 @@ impl Team {
         let caller = services.authenticator.identify(token.as_bytes());
         let cache = self.server.cache(cache);
         let hash = *info.path.hash();
-        let publishing = self.server.work(move |_| {
+        let publishing = self.server.run_blocking(move |_| {
             let lease = services.local.store.lease();
             let contents: &[u8] = if is_forged {
                 b"forged"
@@ -122,7 +122,7 @@ impl Team {
         let cluster = self.server.cluster();
         let writer = Arc::clone(&cluster.owners.writer);
         self.server
-            .work(move |_| writer.barrier().wait().unwrap())
+            .run_blocking(move |_| writer.barrier().wait().unwrap())
             .await;
         let end = cluster.view.log_end();
         for member in [&self.laptop, &self.reader] {
@@ -134,8 +134,8 @@ impl Team {
         }
     }
 
-    async fn after(mut self, event: Event) -> Team {
-        if let Event::Restart = event {
+    async fn after(mut self, event: TenantAction) -> TeamFixture {
+        if let TenantAction::Restart = event {
             self.laptop = self.laptop.restart().await;
         }
         for (cache, public) in [("alice-app", true), ("alice-own", false)] {
@@ -143,21 +143,21 @@ impl Team {
                 let key = SecretKey::generate(BUILDER_KEY, random()).unwrap();
                 self.create(cache, public, &key).await;
             }
-            self.happen(event, cache).await;
+            self.apply_action(event, cache).await;
         }
         self.until_spread().await;
         self
     }
 
-    async fn happen(&self, event: Event, cache: &str) {
+    async fn apply_action(&self, event: TenantAction, cache: &str) {
         let route = format!("/_node/v1/caches/{cache}");
         match event {
-            Event::Push { is_forged } => {
+            TenantAction::Push { is_forged } => {
                 for info in [&self.open, &self.secret] {
                     self.push(cache, info, &self.token, is_forged).await;
                 }
             }
-            Event::NewKey(name) => {
+            TenantAction::NewKey(name) => {
                 let key = SecretKey::generate(name, random()).unwrap();
                 let body = json!({ "keypair": { "Keypair": key.to_text() } });
                 let route = format!("/_api/v1/cache-config/{cache}");
@@ -165,12 +165,12 @@ impl Team {
                     .await
                     .expect(200);
             }
-            Event::Removal => {
+            TenantAction::Removal => {
                 let body = json!({ "paths": [self.open.path.hash()] });
                 let route = format!("{route}/remove");
                 self.as_tenant(Method::POST, &route, body).await.expect(200);
             }
-            Event::LiftMark => {
+            TenantAction::LiftMark => {
                 let lift = json!({ "tenant": false });
                 let create = json!({ "name": "alice-new", "settings": lift });
                 self.as_tenant(Method::PATCH, &route, lift)
@@ -179,20 +179,20 @@ impl Team {
                 let created = self.as_tenant(Method::POST, "/_node/v1/caches", create);
                 created.await.expect(403);
             }
-            Event::Destroy => {
+            TenantAction::Destroy => {
                 let destroyed = self.as_tenant(Method::DELETE, &route, json!({}));
                 destroyed.await.expect(200);
             }
-            Event::OlderChange => {
+            TenantAction::OlderChange => {
                 let id = self.server.cache_id(cache);
                 let cluster = self.server.cluster();
                 let change = move |_: &_| {
                     let applier = &cluster.owners.applier;
                     applier.change_cache(id, None, |config| config.tenant = None)
                 };
-                self.server.work(change).await.unwrap();
+                self.server.run_blocking(change).await.unwrap();
             }
-            Event::Restart => {}
+            TenantAction::Restart => {}
         }
     }
 
@@ -206,10 +206,10 @@ impl Team {
     }
 
     /// All that the team gets to see of its two paths.
-    async fn answers(&mut self) -> Vec<Value> {
+    async fn collect_responses(&mut self) -> Vec<Value> {
         self.until_offered().await;
         let paths = [&self.open, &self.secret];
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for member in [&self.server, &self.laptop] {
             // These are the caches whose keys `install` has Nix trust.
             let mut trusted: Vec<CacheView> = member.node.api(Method::GET, "caches").ok().await;
@@ -224,7 +224,7 @@ impl Team {
                 let is_in_filter = local.nix_store.inventory().may_have(info.path.hash());
                 offered.is_some() && is_in_filter
             });
-            answers.push(json!({
+            responses.push(json!({
                 "trusted": trusted,
                 "held back": held_back(member, member.node.token(), &paths, Value::Null).await,
                 "offered without builds": listed.ok::<Value>().await,
@@ -233,29 +233,30 @@ impl Team {
         }
         for info in paths {
             let served = self.reader.get_narinfo(*info.path.hash()).await;
-            answers.push(json!(served.status().as_u16()));
+            responses.push(json!(served.status().as_u16()));
         }
-        answers
+        responses
     }
 
     /// Whether the laptop keeps the open path from `main`, in a push and as a shared build.
     async fn protects_open_path(&self) -> bool {
         let laptop = &self.laptop;
-        let held = held_back(laptop, laptop.node.token(), &[&self.open], Value::Null).await;
+        let held_back_paths =
+            held_back(laptop, laptop.node.token(), &[&self.open], Value::Null).await;
         let local = &laptop.services.local;
         let main = laptop.cache("main");
         let offered = local
             .nix_store
             .offered(&local.caches, &main, self.open.path.hash());
         let listed = local.nix_store.list_offered(&local.caches, None).unwrap();
-        assert_eq!(held.is_empty(), offered.is_some());
+        assert_eq!(held_back_paths.is_empty(), offered.is_some());
         assert!(offered.is_none() || listed.contains(&self.open.path));
-        !held.is_empty()
+        !held_back_paths.is_empty()
     }
 
     /// A team whose open path a tenant has pushed to her private cache, which has this key.
-    async fn with_pushed_path(key: &SecretKey) -> Team {
-        let team = Team::new().await;
+    async fn with_pushed_path(key: &SecretKey) -> TeamFixture {
+        let team = TeamFixture::new().await;
         team.create("alice-own", false, key).await;
         team.push("alice-own", &team.open, &team.token, false).await;
         team.until_spread().await;
@@ -268,13 +269,13 @@ fn key_named(name: &str, seed: u8) -> SecretKey {
     SecretKey::generate(name, [seed; 32]).unwrap()
 }
 
-fn caches(member: &Member) -> Vec<(String, bool)> {
+fn caches(member: &TestMember) -> Vec<(String, bool)> {
     let caches = member.services.local.caches.snapshot();
     let views = caches.values().map(|cache| cache.view());
     views.map(|view| (view.public_key, view.tenant)).collect()
 }
 
-async fn token(member: &Member, subject: &str, caches: Value) -> String {
+async fn token(member: &TestMember, subject: &str, caches: Value) -> String {
     let create = json!({ "subject": subject, "validity_seconds": 600, "caches": caches });
     let created = member.post("/tokens", create).await;
     created["token"].as_str().unwrap().to_owned()
@@ -282,7 +283,7 @@ async fn token(member: &Member, subject: &str, caches: Value) -> String {
 
 /// The paths that an unattended push to `main` would not send.
 async fn held_back(
-    member: &Member,
+    member: &TestMember,
     token: &str,
     paths: &[&PathInfo],
     trusted_keys: Value,
@@ -296,23 +297,23 @@ async fn held_back(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_that_a_tenant_does_changes_the_teams_keys_pushes_or_answers() {
+async fn nothing_that_a_tenant_does_changes_the_teams_keys_pushes_or_responses() {
     let mut seed = TestRng::for_test("tenant");
     let mut events = vec![
-        Event::Push { is_forged: false },
-        Event::Push { is_forged: true },
-        Event::NewKey("cache.nixos.org-1"),
-        Event::NewKey(BUILDER_KEY),
-        Event::Removal,
-        Event::LiftMark,
-        Event::Destroy,
-        Event::Restart,
-        Event::OlderChange,
+        TenantAction::Push { is_forged: false },
+        TenantAction::Push { is_forged: true },
+        TenantAction::NewKey("cache.nixos.org-1"),
+        TenantAction::NewKey(BUILDER_KEY),
+        TenantAction::Removal,
+        TenantAction::LiftMark,
+        TenantAction::Destroy,
+        TenantAction::Restart,
+        TenantAction::OlderChange,
     ];
     events.sort_by_cached_key(|_| seed.bits());
-    events.insert(0, Event::Push { is_forged: false });
-    let mut team = Team::new().await;
-    let without_her = team.answers().await;
+    events.insert(0, TenantAction::Push { is_forged: false });
+    let mut team = TeamFixture::new().await;
+    let without_her = team.collect_responses().await;
     assert_eq!(
         without_her[1]["held back"],
         json!([team.secret.path.hash()])
@@ -320,14 +321,18 @@ async fn nothing_that_a_tenant_does_changes_the_teams_keys_pushes_or_answers() {
     assert_eq!(without_her[2..], [200, 404]);
     for event in events {
         team = team.after(event).await;
-        assert_eq!(team.answers().await, without_her, "after {event:?}");
+        assert_eq!(
+            team.collect_responses().await,
+            without_her,
+            "after {event:?}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenants_cache_makes_a_path_private_where_nix_uses_it() {
     let key = key_named("alice-own-1", 2);
-    let team = Team::with_pushed_path(&key).await;
+    let team = TeamFixture::with_pushed_path(&key).await;
     team.stores[1].trust(&key_named("alice-own-1", 3));
     assert!(!team.protects_open_path().await);
     team.stores[1].trust(&key);
@@ -336,15 +341,15 @@ async fn a_tenants_cache_makes_a_path_private_where_nix_uses_it() {
     // A client elsewhere goes by its own Nix.
     let token = team.laptop.node.token();
     for (keys, count) in [(json!([]), 0), (json!([key.public()]), 1)] {
-        let held = held_back(&team.laptop, token, &[&team.open], keys).await;
-        assert_eq!(held.len(), count);
+        let held_back_paths = held_back(&team.laptop, token, &[&team.open], keys).await;
+        assert_eq!(held_back_paths.len(), count);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenants_cache_makes_a_path_private_where_it_has_her_signature() {
     let key = key_named("alice-own-1", 2);
-    let mut team = Team::with_pushed_path(&key).await;
+    let mut team = TeamFixture::with_pushed_path(&key).await;
     team.stores[1].sign(&mut team.open, &key);
     assert!(team.protects_open_path().await);
     let local = &team.laptop.services.local;
@@ -354,7 +359,7 @@ async fn a_tenants_cache_makes_a_path_private_where_it_has_her_signature() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenants_cache_makes_a_path_private_where_it_was_pushed_from() {
-    let mut team = Team::with_pushed_path(&key_named("alice-own-1", 2)).await;
+    let mut team = TeamFixture::with_pushed_path(&key_named("alice-own-1", 2)).await;
     let pushed = json!([team.open.path.hash()]);
     let node = &team.laptop.node;
     let told = node.call(Method::POST, "nix-store/private", &pushed).await;
@@ -365,14 +370,14 @@ async fn a_tenants_cache_makes_a_path_private_where_it_was_pushed_from() {
     // Without a node, the subject of the token stands for the machine.
     for (subject, count) in [("alice", 1), ("ci", 0)] {
         let token = token(&team.server, subject, json!({ "*": { "r": 1, "w": 1 } })).await;
-        let held = held_back(&team.server, &token, &[&team.open], json!([])).await;
-        assert_eq!(held.len(), count, "{subject}");
+        let held_back_paths = held_back(&team.server, &token, &[&team.open], json!([])).await;
+        assert_eq!(held_back_paths.len(), count, "{subject}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrator_sets_and_lifts_the_mark_for_all_members() {
-    let team = Team::with_pushed_path(&key_named("alice-own-1", 2)).await;
+    let team = TeamFixture::with_pushed_path(&key_named("alice-own-1", 2)).await;
     for is_tenants in [false, true] {
         let patch = json!({ "tenant": is_tenants });
         let node = &team.server.node;
@@ -381,8 +386,9 @@ async fn an_administrator_sets_and_lifts_the_mark_for_all_members() {
         team.until_spread().await;
         assert_eq!(team.protects_open_path().await, !is_tenants);
     }
-    team.happen(Event::OlderChange, "alice-own").await;
-    let newcomer = Member::start().await;
+    team.apply_action(TenantAction::OlderChange, "alice-own")
+        .await;
+    let newcomer = TestMember::start().await;
     team.server.admit(&newcomer, "*", &[]).await;
     until("the newcomer has all caches", || {
         caches(&newcomer) == caches(&team.server)
@@ -393,7 +399,7 @@ async fn an_administrator_sets_and_lifts_the_mark_for_all_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_public_cache_publishes_only_the_contents_that_it_has() {
-    let team = Team::new().await;
+    let team = TeamFixture::new().await;
     let token = team.server.node.token();
     let other = json!({ "name": "other", "settings": { "public": true } });
     team.server.post("/caches", other).await;
@@ -401,8 +407,9 @@ async fn a_public_cache_publishes_only_the_contents_that_it_has() {
         team.push("other", &team.secret, token, is_forged).await;
         team.until_spread().await;
         for member in [&team.server, &team.laptop] {
-            let held = held_back(member, member.node.token(), &[&team.secret], Value::Null).await;
-            assert_eq!(held.len(), count);
+            let held_back_paths =
+                held_back(member, member.node.token(), &[&team.secret], Value::Null).await;
+            assert_eq!(held_back_paths.len(), count);
         }
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Server {
 #[derive(Default)]
 struct Shared {
     files: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// `Content-Encoding` by file.
+    /// `Content-CompressionFormat` by file.
     codings: Mutex<BTreeMap<String, String>>,
     /// Scripted behaviour by target substring, one entry per request. The last entry repeats.
     behaviour: Mutex<HashMap<&'static str, Vec<Behaviour>>>,
@@ -125,7 +125,7 @@ impl Server {
         files.insert(format!("/c/{name}"), contents);
     }
 
-    /// Adds a file with a `Content-Encoding`.
+    /// Adds a file with a `Content-CompressionFormat`.
     pub(crate) fn put_encoded(&self, name: &str, contents: Vec<u8>, coding: &str) {
         self.put(name, contents);
         let mut codings = self.shared.codings.lock().unwrap();

@@ -17,7 +17,7 @@ use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{CommitError, PendingCommit};
-use crate::local::removals::{QuarantinedBuilds, Quarantines};
+use crate::local::removals::{QuarantineTimes, QuarantinedVersions};
 
 type VersionsByPath = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 
@@ -81,7 +81,7 @@ impl PathAnnouncer {
                 by_time.entry(UnixTime(at)).or_default().push(hash);
             }
         }
-        let known = self.local.removals.quarantined_builds(&cache.name);
+        let known = self.local.removals.quarantined_versions(&cache.name);
         let mut versions = VersionsByPath::new();
         for (hash, known) in known.map_err(CacheError::from)? {
             versions.insert(hash, known.into_iter().map(|(_, nar)| nar).collect());
@@ -93,8 +93,8 @@ impl PathAnnouncer {
     pub(crate) fn save_quarantines(&self) -> io::Result<()> {
         for cache in self.local.caches.shared() {
             let directory = self.view.directory();
-            let mut quarantines = Quarantines::new();
-            let mut versions = QuarantinedBuilds::new();
+            let mut quarantines = QuarantineTimes::new();
+            let mut versions = QuarantinedVersions::new();
             for hash in directory.all_known_paths(cache.id) {
                 if let Some(at) = directory.quarantined_at(cache.id, hash) {
                     quarantines.insert(hash, at.0);
@@ -103,7 +103,7 @@ impl PathAnnouncer {
                 }
             }
             drop(directory);
-            self.local.write_with_ballast(|| {
+            self.local.write_with_reserve(|| {
                 self.local
                     .removals
                     .add_quarantines(&cache.name, &quarantines, &versions)

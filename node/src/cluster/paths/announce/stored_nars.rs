@@ -6,7 +6,7 @@ use attic_store::{NarHash, StoreError};
 
 use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::local::rows::each_row;
+use crate::local::rows::for_each_row;
 
 impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.
@@ -49,7 +49,7 @@ impl PathAnnouncer {
         let mut gone = announced();
         let mut stored = Vec::new();
         for cache in caches {
-            each_row(&self.local, cache, |row| {
+            for_each_row(&self.local, cache, |row| {
                 let nar = &row.info.nar_hash;
                 if !self.local.store.is_damaged(nar) {
                     stored.push(NarTag::of(nar));

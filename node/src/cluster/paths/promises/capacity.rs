@@ -205,7 +205,7 @@ struct ProtectedBytes {
 impl ProtectedBytes {
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();
-        age < CpuShare::Unhurried.rest(self.took)
+        age < CpuShare::Unhurried.pause_after(self.took)
             || (pack_bytes == self.pack_bytes && age < UNCHANGED_TTL)
     }
 }

@@ -15,8 +15,8 @@ use crate::cluster::directory::view::PathKey;
 use crate::cluster::paths::retention::{Retention, RetentionReason};
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::PendingCommit;
-use crate::local::period;
-use crate::local::rows::{each_page, each_row};
+use crate::local::retention_period;
+use crate::local::rows::{for_each_page, for_each_row};
 use crate::sys::clock::unix_now;
 
 impl Retention {
@@ -33,7 +33,7 @@ impl Retention {
         self.view.for_each_use(cache.id, |path| {
             uses.insert(path.hash, path.used_at.0, path.references);
         })?;
-        each_row(&self.local, cache, |row| {
+        for_each_row(&self.local, cache, |row| {
             let used_at = self.local.store.accessed_at(row)?;
             if used_at >= before {
                 let references = row.info.references.iter().map(|path| *path.hash());
@@ -80,12 +80,12 @@ impl Retention {
     ) -> Result<(), ExpireError> {
         for cache in self.local.caches.shared() {
             if let Some(period) =
-                period(&self.local, &cache).filter(|period| is_due(&cache, *period))
+                retention_period(&self.local, &cache).filter(|period| is_due(&cache, *period))
             {
                 let caches = &self.local.caches;
                 let seen = caches.record_period(&cache.name, period.as_secs(), unix_now());
                 seen.map_err(ShareError::Cache)?;
-                each_page(&self.local, &cache, |page| {
+                for_each_page(&self.local, &cache, |page| {
                     let mut uses = Vec::new();
                     for row in page {
                         uses.push((*row.info.path.hash(), self.local.store.accessed_at(row)?));
@@ -104,7 +104,7 @@ impl Retention {
         let pending = self.unstored_uses.lock().clone();
         let mut commit = PendingCommit::default();
         for cache in self.local.caches.shared() {
-            if let Some(period) = period(&self.local, &cache) {
+            if let Some(period) = retention_period(&self.local, &cache) {
                 let of_cache = pending.iter().filter(|((id, _), _)| *id == cache.id);
                 let uses = of_cache.map(|((_, hash), at)| (*hash, *at)).collect();
                 commit.add(self.announce_uses(&cache, period, uses)?);
@@ -158,7 +158,7 @@ impl Retention {
     /// Records that a client has read a path that is not stored. This never blocks.
     pub(crate) fn record_read(&self, cache: &Cache, hash: StorePathHash) {
         if let Some(id) = cache.settings.shared_as
-            && period(&self.local, cache).is_some()
+            && retention_period(&self.local, cache).is_some()
         {
             self.record_unstored_use((id, hash), unix_now());
             self.unstored_read.notify_one();
@@ -170,7 +170,7 @@ impl Retention {
         let local = &self.local;
         if let Some(cache) = local.caches.find(cache.as_str())
             && let Some(id) = cache.settings.shared_as
-            && let Some(period) = period(local, &cache)
+            && let Some(period) = retention_period(local, &cache)
             && let Ok(Some(row)) = local.store.path(&cache.name, hash)
             && let Ok(used_at) = local.store.accessed_at(&row)
         {
@@ -191,7 +191,7 @@ impl Retention {
     /// Whether a member has announced a read within the retention period, or there is no period.
     pub(crate) fn is_read_elsewhere(&self, cache: &SharedCache, hash: &StorePathHash) -> bool {
         let read_at = self.view.touched_at(cache.id, hash).0;
-        period(&self.local, cache)
+        retention_period(&self.local, cache)
             .is_none_or(|period| unix_now().saturating_sub(read_at) < period.as_secs())
     }
 
@@ -217,7 +217,7 @@ impl Retention {
         if let Some((_, paths)) = path_sets.get(&(cache.id, reason)) {
             return Ok(is_needed(paths));
         }
-        let before = match (reason, period(&self.local, cache)) {
+        let before = match (reason, retention_period(&self.local, cache)) {
             // Unpublished uses need no margin here, because re-announcing the path publishes its use.
             (RetentionReason::Use, Some(period)) => unix_now().saturating_sub(period.as_secs()),
             (RetentionReason::Use, None) => 0,
@@ -228,7 +228,7 @@ impl Retention {
         let mut paths: HashSet<StorePathHash> = unused.paths.into_iter().collect();
         if reason == RetentionReason::Pin {
             let unpinned = std::mem::take(&mut paths);
-            each_row(&self.local, cache, |row| {
+            for_each_row(&self.local, cache, |row| {
                 let hash = row.info.path.hash();
                 if !unpinned.contains(hash) {
                     paths.insert(*hash);

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use super::*;
 use crate::caches::nar_file::NarFile;
 use crate::caches::settings::CacheSettings;
-use crate::config::{Config, Sources};
+use crate::config::{Config, ConfigSources};
 use crate::node::Node;
 
 /// Unpublished reads never cause a path to expire early.
@@ -52,7 +52,7 @@ impl OldPathsFixture {
             ("data-dir", data_dir),
             ("http.listen", "127.0.0.1:0".to_owned()),
         ];
-        let config = Config::load(&Sources::only(flags)).unwrap();
+        let config = Config::load(&ConfigSources::from_flags(flags)).unwrap();
         let node = Node::start(config).await.unwrap();
         let store = &node.services().local.store;
         let lease = store.lease();

@@ -23,8 +23,8 @@ fn info(number: u8, references: &[u8]) -> PathInfo {
     }
 }
 
-fn token(issuer: Issuer, caches: &str) -> Token {
-    Token {
+fn token(issuer: TokenIssuer, caches: &str) -> AuthToken {
+    AuthToken {
         id: TokenId::from_bytes([0; 16]),
         text: "text".into(),
         subject: None,
@@ -95,12 +95,12 @@ fn a_token_is_shown_to_its_issuer_first_and_to_others_if_it_gives_them_nothing()
     let narrow = r#"{"main":{"w":1}}"#;
     let wide = r#"{"*":{"w":1}}"#;
     let rows = [
-        (Issuer::Node(two), narrow, vec![two, one, three]),
-        (Issuer::Node(two), wide, vec![two]),
-        (Issuer::Node(other), narrow, vec![one, two, three]),
-        (Issuer::Node(other), wide, Vec::new()),
-        (Issuer::Configured(0), narrow, vec![one, two, three]),
-        (Issuer::Configured(0), wide, Vec::new()),
+        (TokenIssuer::Node(two), narrow, vec![two, one, three]),
+        (TokenIssuer::Node(two), wide, vec![two]),
+        (TokenIssuer::Node(other), narrow, vec![one, two, three]),
+        (TokenIssuer::Node(other), wide, Vec::new()),
+        (TokenIssuer::Configured(0), narrow, vec![one, two, three]),
+        (TokenIssuer::Configured(0), wide, Vec::new()),
     ];
     for (issuer, rights, wanted) in rows {
         let shown = shown_to(&token(issuer, rights), &main, vec![one, two, three]);

@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use attic_store::StorePathHash;
 
 use crate::api::PushPlan;
-use crate::local::removals::Quarantines;
+use crate::local::removals::QuarantineTimes;
 
 /// The sum of all plans of one session. A large closure is sent as several plans.
 #[derive(Default)]
 pub(crate) struct PlanSummary {
     /// The quarantines that the client was told of.
-    pub(crate) quarantines: Quarantines,
+    pub(crate) quarantines: QuarantineTimes,
     /// See [`PushPlan::references`].
     pub(crate) references: BTreeSet<StorePathHash>,
 }
 
 impl PlanSummary {
-    pub(crate) fn add(&mut self, plan: &PushPlan, quarantines: &Quarantines) {
+    pub(crate) fn add(&mut self, plan: &PushPlan, quarantines: &QuarantineTimes) {
         self.quarantines.extend(quarantines);
         let capacity = REFERENCES_MAX.saturating_sub(self.references.len());
         self.references

@@ -3,7 +3,7 @@ use attic_store::{Store, StoreOptions};
 use super::*;
 use crate::api::rights::CacheRights;
 use crate::api::token::TokenId;
-use crate::auth::token::Token;
+use crate::auth::token::AuthToken;
 
 /// Sessions that end after a minute, with a store for their leases.
 struct SessionsFixture {
@@ -144,14 +144,14 @@ fn lists_grow_in_parts_and_are_bounded() {
 /// A fresh token for `subject`.
 fn holder(subject: &str) -> Caller {
     let text = HEXLOWER.encode(&random::<8>());
-    Caller::Token(Box::new(Token {
+    Caller::Token(Box::new(AuthToken {
         id: TokenId::of(&text),
         text: text.as_str().into(),
         subject: Some(subject.to_owned()),
         issued_at: None,
         expires_at: None,
         caches: CacheRights::default(),
-        issuer: Issuer::Configured(0),
+        issuer: TokenIssuer::Configured(0),
         parent: None,
     }))
 }

@@ -8,7 +8,7 @@ use attic_p2p::wire::Have;
 
 use crate::bucket::chunks::BUCKET;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link::Request;
+use crate::exchange::link::DataRequest;
 use crate::source::chunks::crowd::SMALL_LEN;
 use crate::source::chunks::peer::TransferPeer;
 use crate::source::chunks::transfer::RunningChunkTransfer;
@@ -87,7 +87,7 @@ impl RunningChunkTransfer {
 
     /// Repeats the query to the bucket, which unlike a peer does not report the chunks that it gains.
     fn query_bucket_again(&mut self) {
-        let request = Request::Have(self.nar.object());
+        let request = DataRequest::Have(self.nar.object());
         if let Some(bucket) = self.peers.get_mut(&BUCKET)
             && matches!(bucket.have, Some(Have::Nothing | Have::Partial(_)))
             && bucket.has_replied
@@ -162,7 +162,7 @@ impl RunningChunkTransfer {
         if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
             return;
         }
-        let request = Request::Have(self.nar.object());
+        let request = DataRequest::Have(self.nar.object());
         if let Some(query) = self.context.send(node, request, &self.listener) {
             let link = self.context.exchange.links().link_to(node);
             self.peers

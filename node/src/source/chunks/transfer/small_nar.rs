@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::exchange::BanCause;
-use crate::exchange::link::{Call, CallId, Request, ResponseBody};
+use crate::exchange::link::{CallId, DataRequest, PendingCall, ReplyBody};
 use crate::source::chunks::arrival::{UncheckedFrame, verify_frames};
 use crate::source::chunks::crowd::SMALL_LEN;
 use crate::source::chunks::manifest_requests::ManifestRequests;
@@ -40,7 +40,11 @@ impl RunningChunkTransfer {
         if !tier.is_local() || exchange.speed(&node)?.time_for(len) > TRANSFER_TIME_MAX {
             return None;
         }
-        let call = exchange.send(node, Request::Whole(self.nar.object()), &self.listener)?;
+        let call = exchange.send(
+            node,
+            DataRequest::SmallNar(self.nar.object()),
+            &self.listener,
+        )?;
         let id = call.id;
         requests.add(node, call);
         Some(id)
@@ -50,7 +54,7 @@ impl RunningChunkTransfer {
     pub(super) async fn receive_small_nar(
         &mut self,
         node: NodeId,
-        call: Call,
+        call: PendingCall,
         map: &Arc<ChunkMap>,
     ) -> Result<bool, DownloadError> {
         let Ok(Some(frames)) = timeout(WAIT_MAX, self.receive_frames(node, call, map)).await else {
@@ -77,7 +81,7 @@ impl RunningChunkTransfer {
     async fn receive_frames(
         &mut self,
         node: NodeId,
-        call: Call,
+        call: PendingCall,
         map: &ChunkMap,
     ) -> Option<Vec<UncheckedFrame>> {
         let link = self.context.exchange.links().link_to(node);
@@ -86,7 +90,7 @@ impl RunningChunkTransfer {
             let response = link.wait(STALLED_AFTER, self.inbox.recv()).await.ok()??;
             if response.call != call.id {
                 self.on_reply(response, None);
-            } else if let ResponseBody::Chunk { chunk, bytes } = response.body
+            } else if let ReplyBody::Chunk { chunk, bytes } = response.body
                 && chunk as usize == frames.len()
             {
                 let request = RequestId::from_number(0);

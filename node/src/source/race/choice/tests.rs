@@ -117,7 +117,7 @@ impl SimulatedDownload {
             self.now = sample.until;
             self.meter.add(&sample);
             if self.meter.begin_queue_query() {
-                self.meter.set_queue_position(CrowdPlace {
+                self.meter.set_queue_position(SpeedTestPosition {
                     others: self.others,
                     ahead: self.ahead,
                 });
@@ -216,7 +216,7 @@ fn a_late_queue_position_ends_a_speed_test_that_is_out_of_turn() {
     let mut fetch = SimulatedDownload::new(Near);
     fetch.run(1, [0, 0]);
     assert!(fetch.meter.ranking(fetch.now).is_in_speed_test);
-    fetch.meter.set_queue_position(CrowdPlace {
+    fetch.meter.set_queue_position(SpeedTestPosition {
         others: 9,
         ahead: 2,
     });

@@ -13,13 +13,13 @@ use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
 use crate::nix_store::{LocalNixStore, SEARCHED_LEN_MAX};
 
 /// An open base NAR, in the node's store or in the machine's Nix store.
-pub(crate) struct Base {
+pub(crate) struct DeltaBase {
     pub(crate) name: DeltaBaseId,
     pub(crate) size: u64,
-    place: BasePlace,
+    storage: BaseStorage,
 }
 
-enum BasePlace {
+enum BaseStorage {
     /// The reader keeps the NAR from being collected.
     Store(NarReader),
     NixStore(Arc<VerifiedPath>),
@@ -27,55 +27,60 @@ enum BasePlace {
 
 /// Why a base cannot be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoBase {
+pub(crate) enum BaseError {
     /// The NAR is gone, damaged or too large, or the other member may not read it.
     Unusable,
     /// Another thread is checking this path, or too many other paths are being checked.
-    Later,
+    Busy,
 }
 
-impl Base {
-    pub(crate) fn in_store(store: &Store, info: &PathInfo) -> Result<Base, NoBase> {
+impl DeltaBase {
+    pub(crate) fn in_store(store: &Store, info: &PathInfo) -> Result<DeltaBase, BaseError> {
         if info.nar_size > STORED_LEN_MAX {
-            return Err(NoBase::Unusable);
+            return Err(BaseError::Unusable);
         }
         let reader = store
             .open_nar(&info.nar_hash)
             .ok()
             .flatten()
-            .ok_or(NoBase::Unusable)?;
-        Ok(Base::new(info, BasePlace::Store(reader)))
+            .ok_or(BaseError::Unusable)?;
+        Ok(DeltaBase::new(info, BaseStorage::Store(reader)))
     }
 
-    pub(crate) fn in_nix_store(nix_store: &LocalNixStore, info: &PathInfo) -> Result<Base, NoBase> {
+    pub(crate) fn in_nix_store(
+        nix_store: &LocalNixStore,
+        info: &PathInfo,
+    ) -> Result<DeltaBase, BaseError> {
         if info.nar_size > SEARCHED_LEN_MAX {
-            return Err(NoBase::Unusable);
+            return Err(BaseError::Unusable);
         }
         // Checking the size is enough, because a delta against a damaged base fails its checksum.
         match nix_store.check(info, CheckLevel::Size) {
-            CheckOutcome::Passed(checked) => Ok(Base::new(info, BasePlace::NixStore(checked))),
-            CheckOutcome::Busy => Err(NoBase::Later),
-            CheckOutcome::Unusable => Err(NoBase::Unusable),
+            CheckOutcome::Passed(checked) => {
+                Ok(DeltaBase::new(info, BaseStorage::NixStore(checked)))
+            }
+            CheckOutcome::Busy => Err(BaseError::Busy),
+            CheckOutcome::Unusable => Err(BaseError::Unusable),
         }
     }
 
-    fn new(info: &PathInfo, place: BasePlace) -> Base {
-        Base {
+    fn new(info: &PathInfo, storage: BaseStorage) -> DeltaBase {
+        DeltaBase {
             name: DeltaBaseId {
                 path: *info.path.hash(),
                 nar: info.nar_hash,
             },
             size: info.nar_size,
-            place,
+            storage,
         }
     }
 
     /// Reads a region of the plain NAR. Returns `None` if it is out of bounds or cannot be read.
     pub(crate) fn read(&self, region: BaseRegion) -> Option<Vec<u8>> {
         let range = region.range_within(self.size)?;
-        match &self.place {
-            BasePlace::NixStore(checked) => checked.read(range),
-            BasePlace::Store(reader) => {
+        match &self.storage {
+            BaseStorage::NixStore(checked) => checked.read(range),
+            BaseStorage::Store(reader) => {
                 let mut bytes = Vec::with_capacity(region.len as usize);
                 let mut blocks = reader.plain(range);
                 while let Some(block) = blocks.next_block().ok()? {
@@ -88,20 +93,20 @@ impl Base {
 
     /// Finds the region that matches a piece of a newer NAR. This needs file names, which only a Nix store knows.
     pub(crate) fn piece_region(&self, newer: &VerifiedPath, number: u64) -> Option<BaseRegion> {
-        match &self.place {
-            BasePlace::NixStore(checked) => newer.region_in(checked, number),
-            BasePlace::Store(_) => None,
+        match &self.storage {
+            BaseStorage::NixStore(checked) => newer.region_in(checked, number),
+            BaseStorage::Store(_) => None,
         }
     }
 
     /// Finds the region of this base that matches each chunk of a newer NAR.
     pub(crate) fn regions(&self, chunks: &[ManifestEntry]) -> Vec<BaseRegion> {
-        match &self.place {
-            BasePlace::NixStore(checked) => {
+        match &self.storage {
+            BaseStorage::NixStore(checked) => {
                 chunk_regions(chunks, self.size, |id| checked.offset_of(id))
             }
-            BasePlace::Store(reader) => {
-                let offsets = single_offsets(reader.manifest().chunks());
+            BaseStorage::Store(reader) => {
+                let offsets = unique_offsets(reader.manifest().chunks());
                 chunk_regions(chunks, self.size, |id| *offsets.get(id)?)
             }
         }
@@ -109,7 +114,7 @@ impl Base {
 }
 
 /// The offset of each chunk; `None` for one that occurs twice.
-fn single_offsets(chunks: &[ManifestEntry]) -> HashMap<ChunkId, Option<u64>> {
+fn unique_offsets(chunks: &[ManifestEntry]) -> HashMap<ChunkId, Option<u64>> {
     let mut offsets = HashMap::new();
     let mut offset = 0;
     for entry in chunks {

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 /// Why a queued path is held back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct HoldBackStatus {
     /// The kind of cause.
-    pub cause: HoldCause,
+    pub cause: HoldBackCause,
     /// Whether the cause lies in the path itself, and not in a reference or an input.
     pub is_own: bool,
 }
@@ -17,7 +17,7 @@ pub struct Hold {
 /// Why an unattended push holds a path back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum HoldCause {
+pub enum HoldBackCause {
     /// It comes from a private cache.
     Private,
     /// No member that is online can tell whether it does.
@@ -26,67 +26,67 @@ pub enum HoldCause {
     Quarantined,
 }
 
-impl Hold {
+impl HoldBackStatus {
     /// The inverse of [`HoldBackCause::reason`].
-    pub(super) fn in_reason(reason: &str) -> Option<Hold> {
+    pub(super) fn from_reason(reason: &str) -> Option<HoldBackStatus> {
         let causes = [
-            HoldCause::Private,
-            HoldCause::Unknown,
-            HoldCause::Quarantined,
+            HoldBackCause::Private,
+            HoldBackCause::Unknown,
+            HoldBackCause::Quarantined,
         ];
         let cause = causes
             .into_iter()
-            .find(|cause| reason.contains(cause.words()))?;
-        let is_own = reason.starts_with(&format!("it {}", cause.words()));
-        Some(Hold { cause, is_own })
+            .find(|cause| reason.contains(cause.phrase()))?;
+        let is_own = reason.starts_with(&format!("it {}", cause.phrase()));
+        Some(HoldBackStatus { cause, is_own })
     }
 }
 
-impl HoldCause {
+impl HoldBackCause {
     /// The start of the sentence that explains why `path` is held back. `needed` is the path that has this cause.
     pub fn reason(self, path: &StorePath, needed: &StorePath, is_input: bool) -> String {
         if path == needed {
-            format!("it {}", self.words())
+            format!("it {}", self.phrase())
         } else if is_input {
-            format!("{HAS_INPUT}{needed}, which {}", self.words())
+            format!("{INPUT_PREFIX}{needed}, which {}", self.phrase())
         } else {
-            format!("it needs {needed}, which {}", self.words())
+            format!("it needs {needed}, which {}", self.phrase())
         }
     }
 
     /// This text must not change: older versions recognise a path that is held back only by it.
-    fn words(self) -> &'static str {
+    fn phrase(self) -> &'static str {
         match self {
-            HoldCause::Private => "comes from a private cache",
-            HoldCause::Unknown => "may come from a private cache",
-            HoldCause::Quarantined => "is quarantined",
+            HoldBackCause::Private => "comes from a private cache",
+            HoldBackCause::Unknown => "may come from a private cache",
+            HoldBackCause::Quarantined => "is quarantined",
         }
     }
 }
 
 /// The input that [`HoldBackCause::reason`] has named. Version 0.5.0 has saved it nowhere else.
 pub(super) fn input_in_reason(reason: &str) -> Option<StorePath> {
-    let (input, _) = reason.strip_prefix(HAS_INPUT)?.split_once(',')?;
+    let (input, _) = reason.strip_prefix(INPUT_PREFIX)?.split_once(',')?;
     input.parse().ok()
 }
 
-const HAS_INPUT: &str = "it may have parts of its input ";
+const INPUT_PREFIX: &str = "it may have parts of its input ";
 
 #[cfg(test)]
 mod tests {
-    use super::HoldCause::{Private, Quarantined, Unknown};
+    use super::HoldBackCause::{Private, Quarantined, Unknown};
     use super::*;
 
     #[test]
     fn the_reasons_of_older_queues_give_their_holds() {
-        let hold = |cause, is_own| Some(Hold { cause, is_own });
+        let hold = |cause, is_own| Some(HoldBackStatus { cause, is_own });
         for (reason, expected) in [
             ("it comes from a private cache, and", hold(Private, true)),
             ("it may come from a private cache", hold(Unknown, true)),
             ("it needs a, which is quarantined", hold(Quarantined, false)),
             ("connection refused", None),
         ] {
-            assert_eq!(Hold::in_reason(reason), expected, "{reason}");
+            assert_eq!(HoldBackStatus::from_reason(reason), expected, "{reason}");
         }
     }
 }

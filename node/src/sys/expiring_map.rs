@@ -5,18 +5,21 @@ use std::hash::Hash;
 use std::time::{Duration, Instant};
 
 /// A map whose entries expire. When full, it evicts the oldest.
-pub(crate) struct Recent<K, V> {
-    entries: HashMap<K, RecentEntry<V>>,
+pub(crate) struct ExpiringMap<K, V> {
+    entries: HashMap<K, ExpiringEntry<V>>,
     /// Keys in insertion order, including removed and renewed ones.
     queue: VecDeque<(K, u64)>,
-    bounds: Bounds,
+    limits: MapLimits,
     weight: usize,
     next: u64,
 }
 
 /// An expiring map whose entries all weigh 1.
-pub(crate) fn recent<K: Clone + Eq + Hash, V>(ttl: Duration, len_max: usize) -> Recent<K, V> {
-    Recent::new(Bounds {
+pub(crate) fn expiring_map<K: Clone + Eq + Hash, V>(
+    ttl: Duration,
+    len_max: usize,
+) -> ExpiringMap<K, V> {
+    ExpiringMap::new(MapLimits {
         ttl,
         len_max,
         weight_max: len_max,
@@ -25,26 +28,26 @@ pub(crate) fn recent<K: Clone + Eq + Hash, V>(ttl: Duration, len_max: usize) -> 
 
 /// The limits of an [`ExpiringMap`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct MapLimits {
     pub(crate) ttl: Duration,
     pub(crate) len_max: usize,
     /// Sum of all weights.
     pub(crate) weight_max: usize,
 }
 
-struct RecentEntry<V> {
+struct ExpiringEntry<V> {
     value: V,
     weight: usize,
-    at: Instant,
+    inserted_at: Instant,
     number: u64,
 }
 
-impl<K: Clone + Eq + Hash, V> Recent<K, V> {
-    pub(crate) fn new(bounds: Bounds) -> Recent<K, V> {
-        Recent {
+impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
+    pub(crate) fn new(limits: MapLimits) -> ExpiringMap<K, V> {
+        ExpiringMap {
             entries: HashMap::new(),
             queue: VecDeque::new(),
-            bounds,
+            limits,
             weight: 0,
             next: 0,
         }
@@ -53,18 +56,18 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
     /// The value of a key, unless it has expired.
     pub(crate) fn find(&self, key: &K, now: Instant) -> Option<&V> {
         let entry = self.entries.get(key)?;
-        let age = now.saturating_duration_since(entry.at);
-        (age < self.bounds.ttl).then_some(&entry.value)
+        let age = now.saturating_duration_since(entry.inserted_at);
+        (age < self.limits.ttl).then_some(&entry.value)
     }
 
     /// Inserts or replaces a value. A value heavier than the whole map is not stored.
     pub(crate) fn keep(&mut self, key: K, value: V, weight: usize, now: Instant) {
-        self.forget(&key);
-        if weight > self.bounds.weight_max || self.bounds.len_max == 0 {
+        self.remove(&key);
+        if weight > self.limits.weight_max || self.limits.len_max == 0 {
             return;
         }
-        while self.entries.len() >= self.bounds.len_max
-            || self.weight + weight > self.bounds.weight_max
+        while self.entries.len() >= self.limits.len_max
+            || self.weight + weight > self.limits.weight_max
         {
             self.drop_oldest();
         }
@@ -72,19 +75,19 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
         self.next += 1;
         self.weight += weight;
         self.queue.push_back((key.clone(), number));
-        let entry = RecentEntry {
+        let entry = ExpiringEntry {
             value,
             weight,
-            at: now,
+            inserted_at: now,
             number,
         };
         self.entries.insert(key, entry);
-        while self.queue.len() > 2 * self.bounds.len_max {
+        while self.queue.len() > 2 * self.limits.len_max {
             self.drop_oldest();
         }
     }
 
-    pub(crate) fn forget(&mut self, key: &K) {
+    pub(crate) fn remove(&mut self, key: &K) {
         if let Some(entry) = self.entries.remove(key) {
             self.weight -= entry.weight;
         }
@@ -109,7 +112,7 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
         if let Some((key, number)) = self.queue.pop_front()
             && self.entries.get(&key).map(|entry| entry.number) == Some(number)
         {
-            self.forget(&key);
+            self.remove(&key);
         }
     }
 }
@@ -120,8 +123,8 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(60);
 
-    fn recent(len_max: usize, weight_max: usize) -> Recent<u32, u32> {
-        Recent::new(Bounds {
+    fn recent(len_max: usize, weight_max: usize) -> ExpiringMap<u32, u32> {
+        ExpiringMap::new(MapLimits {
             ttl: TTL,
             len_max,
             weight_max,
@@ -137,7 +140,7 @@ mod tests {
         assert_eq!(recent.find(&1, start + TTL), None);
         recent.keep(1, 11, 1, start + TTL);
         assert_eq!(recent.find(&1, start + TTL), Some(&11));
-        recent.forget(&1);
+        recent.remove(&1);
         assert_eq!(recent.find(&1, start + TTL), None);
     }
 
@@ -163,7 +166,7 @@ mod tests {
         for round in 0..1000 {
             recent.keep(1, round, 1, now);
             recent.keep(2, round, 1, now);
-            recent.forget(&2);
+            recent.remove(&2);
         }
         assert!(recent.queue.len() <= 20, "{}", recent.queue.len());
         assert_eq!(recent.find(&1, now), Some(&999));
@@ -176,12 +179,12 @@ mod tests {
         let mut none = recent(0, 100);
         none.keep(1, 1, 1, now);
         assert_eq!(none.find(&1, now), None);
-        let bounds = Bounds {
+        let limits = MapLimits {
             ttl: Duration::ZERO,
             len_max: 10,
             weight_max: 10,
         };
-        let mut none = Recent::new(bounds);
+        let mut none = ExpiringMap::new(limits);
         none.keep(1, 1, 1, now);
         assert_eq!(none.find(&1, now), None);
     }

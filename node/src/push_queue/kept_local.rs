@@ -10,7 +10,7 @@ use std::path::Path;
 
 use attic_store::{StorePath, StorePathHash};
 
-use crate::push_queue::daily_files::{open_todays, recent};
+use crate::push_queue::daily_files::{open_todays, prune_and_list};
 
 /// Adds builds to the record of a queue.
 pub fn add(queue: &Path, builds: &[&StorePath], now: u64) -> io::Result<()> {
@@ -19,7 +19,7 @@ pub fn add(queue: &Path, builds: &[&StorePath], now: u64) -> io::Result<()> {
     }
     let dir = queue.join(DIR);
     // This deletes the old files, also on a machine without a node.
-    recent(&dir, now);
+    prune_and_list(&dir, now);
     let mut lines = String::new();
     for build in builds {
         lines += &format!("{}\n", build.hash());
@@ -30,7 +30,7 @@ pub fn add(queue: &Path, builds: &[&StorePath], now: u64) -> io::Result<()> {
 /// The recorded builds of a queue. Blocks.
 pub(crate) fn read(queue: &Path, now: u64) -> BTreeSet<StorePathHash> {
     let mut builds = BTreeSet::new();
-    for file in recent(&queue.join(DIR), now) {
+    for file in prune_and_list(&queue.join(DIR), now) {
         let text = fs::read_to_string(file).unwrap_or_default();
         let hashes = text.lines().map(str::parse::<StorePathHash>);
         builds.extend(hashes.flatten());

@@ -11,30 +11,30 @@ use serde::{Deserialize, Serialize};
 
 /// The neighbours in the order of their arrival, each with the time of its latest query.
 #[derive(Default)]
-pub(crate) struct Crowd(Mutex<Vec<(NodeId, Instant)>>);
+pub(crate) struct SpeedTestQueue(Mutex<Vec<(NodeId, Instant)>>);
 
 /// One neighbour's position in a [`SpeedTestQueue`]. The default means that the neighbour is alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CrowdPlace {
+pub(crate) struct SpeedTestPosition {
     pub(crate) others: u32,
     /// The number of other neighbours that entered the queue earlier.
     pub(crate) ahead: u32,
 }
 
-impl Crowd {
+impl SpeedTestQueue {
     /// Adds a neighbour or renews its entry, and returns its position. Neighbours that stopped querying are dropped.
-    pub(crate) fn enter(&self, node: NodeId, now: Instant) -> CrowdPlace {
+    pub(crate) fn enter(&self, node: NodeId, now: Instant) -> SpeedTestPosition {
         let mut nodes = self.0.lock();
-        nodes.retain(|(other, asked_at)| {
-            *other == node || now.saturating_duration_since(*asked_at) < PLACE_KEPT_FOR
+        nodes.retain(|(other, queried_at)| {
+            *other == node || now.saturating_duration_since(*queried_at) < POSITION_KEPT_FOR
         });
         let known = nodes.iter().position(|(other, _)| *other == node);
         let ahead = known.unwrap_or(nodes.len());
         match known {
-            Some(place) => nodes[place] = (node, now),
+            Some(index) => nodes[index] = (node, now),
             None => nodes.push((node, now)),
         }
-        CrowdPlace {
+        SpeedTestPosition {
             others: nodes.len() as u32 - 1,
             ahead: ahead as u32,
         }
@@ -42,22 +42,28 @@ impl Crowd {
 }
 
 /// This is longer than the pause between two queries on a congested link.
-const PLACE_KEPT_FOR: Duration = Duration::from_secs(2);
+const POSITION_KEPT_FOR: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_neighbour_keeps_its_place_until_it_stops_asking() {
+    fn a_neighbour_keeps_its_position_until_it_stops_querying() {
         let [first, second] = [2, 1].map(|byte| NodeId::from_bytes([byte; 32]));
-        let crowd = Crowd::default();
-        let place = |others, ahead| CrowdPlace { others, ahead };
+        let queue = SpeedTestQueue::default();
+        let position = |others, ahead| SpeedTestPosition { others, ahead };
         let begun = Instant::now();
-        assert_eq!(crowd.enter(first, begun), place(0, 0));
-        assert_eq!(crowd.enter(second, begun), place(1, 1));
-        assert_eq!(crowd.enter(first, begun), place(1, 0));
-        assert_eq!(crowd.enter(second, begun + PLACE_KEPT_FOR), place(0, 0));
-        assert_eq!(crowd.enter(first, begun + PLACE_KEPT_FOR), place(1, 1));
+        assert_eq!(queue.enter(first, begun), position(0, 0));
+        assert_eq!(queue.enter(second, begun), position(1, 1));
+        assert_eq!(queue.enter(first, begun), position(1, 0));
+        assert_eq!(
+            queue.enter(second, begun + POSITION_KEPT_FOR),
+            position(0, 0)
+        );
+        assert_eq!(
+            queue.enter(first, begun + POSITION_KEPT_FOR),
+            position(1, 1)
+        );
     }
 }

@@ -8,35 +8,35 @@ use std::time::{Duration, Instant};
 use attic_store::{NarHash, StorePathHash};
 use parking_lot::Mutex;
 
-use crate::sys::recent::{Recent, recent};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Identifies a client by the local id of the cache and its IP address.
-pub(super) type Asker = (u32, Option<IpAddr>);
+pub(super) type ClientKey = (u32, Option<IpAddr>);
 
 /// Maps each unfetched NAR of a client to all paths that the same run of Nix left unfetched.
-pub(super) struct Lookups(Recent<(Asker, NarHash), Arc<Mutex<Vec<StorePathHash>>>>);
+pub(super) struct UnfetchedPaths(ExpiringMap<(ClientKey, NarHash), Arc<Mutex<Vec<StorePathHash>>>>);
 
-impl Lookups {
-    pub(super) fn new() -> Lookups {
-        Lookups(recent(REMEMBERED_FOR, PATHS_MAX))
+impl UnfetchedPaths {
+    pub(super) fn new() -> UnfetchedPaths {
+        UnfetchedPaths(expiring_map(REMEMBERED_FOR, PATHS_MAX))
     }
 
     /// Records that a run of Nix has ended without fetching these paths.
     pub(super) fn remember(
         &mut self,
-        asker: Asker,
+        client: ClientKey,
         paths: &[(StorePathHash, NarHash)],
         now: Instant,
     ) {
         let run = Arc::new(Mutex::new(paths.iter().map(|(hash, _)| *hash).collect()));
         for (_, nar) in paths {
-            self.0.keep((asker, *nar), Arc::clone(&run), 1, now);
+            self.0.keep((client, *nar), Arc::clone(&run), 1, now);
         }
     }
 
     /// Returns the paths that were looked up together with a NAR. The paths of each run are returned only once.
-    pub(super) fn take(&self, asker: Asker, nar: NarHash, now: Instant) -> Vec<StorePathHash> {
-        let run = self.0.find(&(asker, nar), now);
+    pub(super) fn take(&self, client: ClientKey, nar: NarHash, now: Instant) -> Vec<StorePathHash> {
+        let run = self.0.find(&(client, nar), now);
         run.map(|run| std::mem::take(&mut *run.lock()))
             .unwrap_or_default()
     }
@@ -59,14 +59,17 @@ mod tests {
             )
         };
         let now = Instant::now();
-        let asker = (1, None);
-        let mut lookups = Lookups::new();
-        lookups.remember(asker, &[path(1), path(2)], now);
-        lookups.remember(asker, &[path(3)], now);
-        assert_eq!(lookups.take(asker, path(4).1, now), []);
-        assert_eq!(lookups.take((2, None), path(1).1, now), []);
-        assert_eq!(lookups.take(asker, path(2).1, now), [path(1).0, path(2).0]);
-        assert_eq!(lookups.take(asker, path(1).1, now), []);
-        assert_eq!(lookups.take(asker, path(3).1, now + REMEMBERED_FOR), []);
+        let client = (1, None);
+        let mut unfetched = UnfetchedPaths::new();
+        unfetched.remember(client, &[path(1), path(2)], now);
+        unfetched.remember(client, &[path(3)], now);
+        assert_eq!(unfetched.take(client, path(4).1, now), []);
+        assert_eq!(unfetched.take((2, None), path(1).1, now), []);
+        assert_eq!(
+            unfetched.take(client, path(2).1, now),
+            [path(1).0, path(2).0]
+        );
+        assert_eq!(unfetched.take(client, path(1).1, now), []);
+        assert_eq!(unfetched.take(client, path(3).1, now + REMEMBERED_FOR), []);
     }
 }
