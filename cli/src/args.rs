@@ -11,19 +11,21 @@ use attic_store::store_path::StoreDir;
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
-use self::admin::{AdminVerb, MemberVerb};
-use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Verb, TicketVerb};
-use self::file::file;
+use self::admin::{AdminCommand, MemberCommand};
+use self::cluster::{
+    ClusterCommand, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Command, TicketCommand,
+};
+use self::file::file_parser;
 use self::flags::{ConfirmArgs, JsonArgs, SendArgs};
-use self::import::ImportVerb;
-use self::login::{LoginArgs, cache_name, login_name};
+use self::import::ImportCommand;
+use self::login::{LoginArgs, parse_cache_name, parse_login_name};
 use self::setup::{DoctorArgs, FollowArgs, InstallArgs, UninstallArgs};
-use self::share::{ShareArgs, ShareVerb};
-use self::token::TokenVerb;
-use self::unattended::{CiVerb, ExecArgs, HookArgs, QueueVerb, WatchArgs};
+use self::share::{ShareArgs, ShareCommand};
+use self::token::TokenCommand;
+use self::unattended::{CiCommand, ExecArgs, HookArgs, QueueCommand, WatchArgs};
 use crate::logins::LoginName;
 
-pub(crate) use self::names::{Expiry, PathName, PinName};
+pub(crate) use self::names::{DurationArg, PinName, StorePathArg};
 
 pub(crate) mod admin;
 pub(crate) mod cluster;
@@ -47,7 +49,7 @@ pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalArgs,
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub(crate) verb: CliCommand,
 }
 
 #[derive(Args, Clone, Debug, Default)]
@@ -73,15 +75,15 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) endpoint: Option<String>,
     /// File with a token to use in place of the admin token [env: ATTIC_NODE_TOKEN, the token itself]
-    #[arg(long, global = true, value_name = "FILE", value_parser = file())]
+    #[arg(long, global = true, value_name = "FILE", value_parser = file_parser())]
     pub(crate) token_file: Option<PathBuf>,
     /// File with authorities or self-signed certificates to trust for https, beside the system's
-    #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE", hide_env_values = true, value_parser = file())]
+    #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE", hide_env_values = true, value_parser = file_parser())]
     pub(crate) ca_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CliCommand {
     /// Make this machine use the cache (run with sudo)
     ///
     /// Starts the node as a service, joins the cluster of the ticket, adds the public caches to the
@@ -131,7 +133,7 @@ pub(crate) enum Verb {
     Exec(ExecArgs),
     /// Have one CI job push all that it builds (run with sudo)
     #[command(subcommand)]
-    Ci(CiVerb),
+    Ci(CiCommand),
     /// Push new paths of the local Nix store as they become valid
     ///
     /// Runs until a signal stops it. Derivations and sources are skipped. Failed pushes are retried
@@ -147,10 +149,10 @@ pub(crate) enum Verb {
     Hook(HookArgs),
     /// Push every build from a post-build-hook, like `install --push`
     #[command(subcommand)]
-    Queue(QueueVerb),
+    Queue(QueueCommand),
     /// Import caches and paths from attic or a file-based binary cache
     #[command(subcommand)]
-    Import(ImportVerb),
+    Import(ImportCommand),
     /// Remember the address and token of somebody else's node
     ///
     /// Commands then take NAME:CACHE for its caches. The token is checked, and stored in
@@ -165,7 +167,7 @@ pub(crate) enum Verb {
     Unuse(UnuseArgs),
     /// Create, list, show, change and destroy caches
     #[command(subcommand)]
-    Cache(CacheVerb),
+    Cache(CacheCommand),
     /// List the paths in a cache
     ///
     /// Without --cluster, lists only the paths stored on this node. `doctor PATH` says why a path is
@@ -189,7 +191,7 @@ pub(crate) enum Verb {
     Quarantine(QuarantineArgs),
     /// Protect paths and their closures from eviction and removal
     #[command(subcommand)]
-    Pin(PinVerb),
+    Pin(PinCommand),
     /// Collect garbage now (also runs automatically every `gc.interval`)
     ///
     /// Expires paths that were neither pushed nor read within their cache's retention period, on
@@ -206,10 +208,10 @@ pub(crate) enum Verb {
     Status(StatusArgs),
     /// Create, show, back up and restore this node's cluster
     #[command(subcommand)]
-    Cluster(ClusterVerb),
+    Cluster(ClusterCommand),
     /// Check and garbage-collect the shared bucket
     #[command(subcommand)]
-    S3(S3Verb),
+    S3(S3Command),
     /// Print a ticket that lets another node join the cluster
     ///
     /// Creates a cluster first if the node is not in one. Anyone with the ticket can use it, so
@@ -226,10 +228,10 @@ pub(crate) enum Verb {
     Leave(LeaveArgs),
     /// Let members fetch from this machine's Nix store, without a push
     #[command(subcommand)]
-    Share(ShareVerb),
+    Share(ShareCommand),
     /// Let one machine build a derivation that several need at once
     #[command(subcommand)]
-    BuildOnce(setup::BuildOnceVerb),
+    BuildOnce(setup::BuildOnceCommand),
     /// List the other nodes of the cluster and their state
     ///
     /// A terminal gets the columns that fit it, and a pipe gets all.
@@ -245,22 +247,22 @@ pub(crate) enum Verb {
     Revoke(RevokeArgs),
     /// List and withdraw the tickets that `invite` has printed
     #[command(subcommand)]
-    Ticket(TicketVerb),
+    Ticket(TicketCommand),
     /// Change what a member may read and write
     #[command(subcommand)]
-    Member(MemberVerb),
+    Member(MemberCommand),
     /// Make and remove administrators, which control the cluster
     #[command(subcommand)]
-    Admin(AdminVerb),
+    Admin(AdminCommand),
     /// Show, import, rotate and retire the signing keys of caches
     #[command(subcommand)]
-    Key(KeyVerb),
+    Key(KeyCommand),
     /// Issue, inspect and revoke client access tokens
     #[command(subcommand)]
-    Token(TokenVerb),
+    Token(TokenCommand),
     /// Show and check the configuration
     #[command(subcommand)]
-    Config(ConfigVerb),
+    Config(ConfigCommand),
     /// Print a completion script for a shell
     Completions {
         /// Target shell
@@ -270,7 +272,7 @@ pub(crate) enum Verb {
     #[command(hide = true)]
     Man {
         /// The directory
-        #[arg(value_parser = file())]
+        #[arg(value_parser = file_parser())]
         dir: PathBuf,
     },
 }
@@ -292,7 +294,7 @@ pub(crate) struct UpArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum PushWait {
+pub(crate) enum PushWaitCondition {
     /// The paths are with the team, or on another member while the server is off or full
     Copied,
     /// The paths are in the cluster's bucket and survive the loss of every node
@@ -305,7 +307,7 @@ pub(crate) enum PushWait {
 #[command(group = ArgGroup::new("what").required(true).multiple(true).args(["paths", "stdin"]))]
 pub(crate) struct PushArgs {
     /// Cache to push to, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Store paths, files in them, links to them, or flake outputs and development shells as `nix
     /// build` takes them, which are built first
@@ -326,10 +328,10 @@ pub(crate) struct PushArgs {
     pub(crate) recheck: bool,
     /// Condition to wait for before the push counts as done
     #[arg(long, value_enum, value_name = "WHAT", conflicts_with = "dry_run")]
-    pub(crate) wait: Option<PushWait>,
+    pub(crate) wait: Option<PushWaitCondition>,
     /// Time limit for --wait
     #[arg(long, value_name = "TIME", default_value = "10m", requires = "wait")]
-    pub(crate) wait_timeout: Expiry,
+    pub(crate) wait_timeout: DurationArg,
     /// Show whether and why each path would be pushed, without pushing
     #[arg(long)]
     pub(crate) dry_run: bool,
@@ -341,7 +343,7 @@ pub(crate) struct PushArgs {
 #[derive(Args, Debug)]
 pub(crate) struct UseArgs {
     /// Cache to use, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Print the lines for a nix.conf and change nothing
     #[arg(long, conflicts_with = "nixos")]
@@ -360,7 +362,7 @@ pub(crate) struct UseArgs {
 #[derive(Args, Debug)]
 pub(crate) struct UnuseArgs {
     /// Cache to stop using, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Undo `use --system` (run with sudo)
     #[arg(long)]
@@ -378,7 +380,7 @@ pub(crate) struct StatusArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum CacheVerb {
+pub(crate) enum CacheCommand {
     /// Create a cache
     ///
     /// Through a login it is private unless --public is given. Otherwise it is public unless --private is.
@@ -390,7 +392,7 @@ pub(crate) enum CacheVerb {
     /// List the caches; with a token, those on which it has a right
     List {
         /// Ask the node of this login
-        #[arg(value_name = "NAME:", value_parser = login_name)]
+        #[arg(value_name = "NAME:", value_parser = parse_login_name)]
         login: Option<LoginName>,
         #[command(flatten)]
         json: JsonArgs,
@@ -408,7 +410,7 @@ pub(crate) enum CacheVerb {
     /// administrator. It is then removed from all members.
     Destroy {
         /// Cache name, or NAME:CACHE for that of a login
-        #[arg(value_parser = cache_name)]
+        #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -420,7 +422,7 @@ pub(crate) enum CacheVerb {
 #[derive(Args, Debug)]
 pub(crate) struct CacheArgs {
     /// Cache name, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Print JSON
     #[arg(long)]
@@ -430,12 +432,12 @@ pub(crate) struct CacheArgs {
 #[derive(Args, Debug)]
 pub(crate) struct CacheCreateArgs {
     /// Name of the new cache: letters, digits, `-`, `_` and `+`
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
-    pub(crate) settings: CacheSettings,
+    pub(crate) settings: CacheSettingsArgs,
     /// Sign with the key in this file instead of a new one
-    #[arg(long, value_name = "FILE", value_parser = file())]
+    #[arg(long, value_name = "FILE", value_parser = file_parser())]
     pub(crate) key_file: Option<PathBuf>,
     /// Do not share the cache with the cluster
     #[arg(long)]
@@ -447,10 +449,10 @@ pub(crate) struct CacheCreateArgs {
 #[derive(Args, Debug)]
 pub(crate) struct CacheConfigureArgs {
     /// Cache name, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
-    pub(crate) settings: CacheSettings,
+    pub(crate) settings: CacheSettingsArgs,
     /// Share the cache with the cluster (if private, only with members that may read it); cannot be
     /// undone
     #[arg(long)]
@@ -461,7 +463,7 @@ pub(crate) struct CacheConfigureArgs {
 
 /// Cache settings. Omitted settings are left unchanged. Each is the cluster's unless it says otherwise.
 #[derive(Args, Clone, Debug, Default)]
-pub(crate) struct CacheSettings {
+pub(crate) struct CacheSettingsArgs {
     /// Allow anyone who can reach the node to read
     #[arg(long, conflicts_with = "private")]
     pub(crate) public: bool,
@@ -476,7 +478,7 @@ pub(crate) struct CacheSettings {
     ///
     /// The keys replace the list, which at first has that of cache.nixos.org. An empty argument empties it.
     /// Each node of a cluster has its own list.
-    #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = key_or_empty)]
+    #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = parse_optional_key)]
     pub(crate) skip_signed_by: Vec<OptionalKey>,
     /// In pushes to this node, skip no path for its signatures [possible values: true, false]
     ///
@@ -488,7 +490,7 @@ pub(crate) struct CacheSettings {
     ///
     /// An empty argument empties the list. It holds for shared builds too, but not for paths that the
     /// cache has already, or that come from an upstream.
-    #[arg(long, value_name = "KEY", value_parser = key_or_empty)]
+    #[arg(long, value_name = "KEY", value_parser = parse_optional_key)]
     pub(crate) require_signed_by: Vec<OptionalKey>,
     /// Store directory of the cache's paths
     #[arg(long, value_name = "DIR")]
@@ -524,7 +526,7 @@ pub(crate) struct CacheSettings {
 }
 
 fn parse_period(text: &str) -> Result<Duration, String> {
-    let period = duration(text).map_err(|wanted| format!("wanted {wanted}"))?;
+    let period = duration(text).map_err(|expected| format!("wanted {expected}"))?;
     match period.subsec_nanos() {
         0 => Ok(period),
         _ => Err("wanted whole seconds".to_owned()),
@@ -543,10 +545,10 @@ fn parse_quota(text: &str) -> Result<u64, String> {
 #[derive(Args, Debug)]
 pub(crate) struct LsArgs {
     /// Cache name, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Only these paths: full path, base name, hash part, or a link like `./result` [default: all]
-    pub(crate) paths: Vec<PathName>,
+    pub(crate) paths: Vec<StorePathArg>,
     /// Include their closures
     #[arg(long, requires = "paths")]
     pub(crate) closure: bool,
@@ -564,7 +566,7 @@ pub(crate) struct LsArgs {
 #[derive(Args, Debug)]
 pub(crate) struct DuArgs {
     /// Only this cache
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: Option<CacheName>,
     /// Print JSON
     #[arg(long)]
@@ -574,11 +576,11 @@ pub(crate) struct DuArgs {
 #[derive(Args, Debug)]
 pub(crate) struct RmArgs {
     /// Cache name, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required = true)]
-    pub(crate) paths: Vec<PathName>,
+    pub(crate) paths: Vec<StorePathArg>,
     /// Also remove their closures, except paths needed by another path of the cache anywhere in the
     /// cluster
     #[arg(long)]
@@ -590,11 +592,11 @@ pub(crate) struct RmArgs {
 #[derive(Args, Debug)]
 pub(crate) struct QuarantineArgs {
     /// Cache name, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required_unless_present_any = ["by", "by_member"])]
-    pub(crate) paths: Vec<PathName>,
+    pub(crate) paths: Vec<StorePathArg>,
     /// Also remove all paths pushed with this subject's tokens
     #[arg(long, value_name = "SUB")]
     pub(crate) by: Option<String>,
@@ -605,7 +607,7 @@ pub(crate) struct QuarantineArgs {
     pub(crate) by_member: Option<String>,
     /// With --by-member, only its pushes since then: a time ago like `3d`, or in UTC like `2026-12-24` or `2026-12-24T18:00`
     #[arg(long, value_name = "WHEN", requires = "by_member")]
-    pub(crate) since: Option<names::Moment>,
+    pub(crate) since: Option<names::PastTime>,
     #[command(flatten)]
     pub(crate) how: RemoveArgs,
 }
@@ -624,16 +626,16 @@ pub(crate) struct RemoveArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum PinVerb {
+pub(crate) enum PinCommand {
     /// Pin a path; the newest revisions of a pin are kept
     Add {
         /// Cache name, or NAME:CACHE for that of a login
-        #[arg(value_parser = cache_name)]
+        #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
         /// Name of the pin
         name: PinName,
         /// Path to pin: full path, base name, or a link like `./result`; it must be in the cache
-        path: PathName,
+        path: StorePathArg,
         /// How many revisions of this pin to keep
         #[arg(long, value_name = "N", default_value = "1",
               value_parser = clap::value_parser!(u32).range(1..))]
@@ -650,7 +652,7 @@ pub(crate) enum PinVerb {
     /// The present revision is dropped. Exits with 1 if `pin add --keep` has kept no earlier one.
     Rollback {
         /// Cache name, or NAME:CACHE for that of a login
-        #[arg(value_parser = cache_name)]
+        #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
         /// Name of the pin
         name: PinName,
@@ -662,7 +664,7 @@ pub(crate) enum PinVerb {
     /// Remove a pin, with all its revisions
     Rm {
         /// Cache name, or NAME:CACHE for that of a login
-        #[arg(value_parser = cache_name)]
+        #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
         /// Name of the pin
         name: PinName,
@@ -675,7 +677,7 @@ pub(crate) enum PinVerb {
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct GcArgs {
     #[command(subcommand)]
-    pub(crate) verb: Option<GcVerb>,
+    pub(crate) verb: Option<GcCommand>,
     /// Show what would be deleted and freed, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
@@ -691,7 +693,7 @@ pub(crate) struct GcArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum GcVerb {
+pub(crate) enum GcCommand {
     /// Show the results of the last collections, any blockers, and the next scheduled runs
     Status(JsonArgs),
 }
@@ -711,7 +713,7 @@ pub(crate) struct VerifyArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum KeyVerb {
+pub(crate) enum KeyCommand {
     /// Print the public keys of a cache: the current key first, then previous keys
     Show(CacheArgs),
     /// Sign with the secret key in a file
@@ -721,14 +723,14 @@ pub(crate) enum KeyVerb {
     /// `name:base64`, as written by `nix-store --generate-binary-cache-key`.
     Import {
         /// Cache name, or NAME:CACHE for that of a login
-        #[arg(value_parser = cache_name)]
+        #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
         /// File of the secret key; `-` reads standard input
-        #[arg(value_parser = file())]
+        #[arg(value_parser = file_parser())]
         file: PathBuf,
         /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
-        keep_old: Option<Expiry>,
+        keep_old: Option<DurationArg>,
         #[command(flatten)]
         json: JsonArgs,
     },
@@ -738,11 +740,11 @@ pub(crate) enum KeyVerb {
     /// nodes with write access receive the key and sign with it.
     Rotate {
         /// Cache name, or NAME:CACHE for that of a login
-        #[arg(value_parser = cache_name)]
+        #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
         /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
-        keep_old: Option<Expiry>,
+        keep_old: Option<DurationArg>,
         #[command(flatten)]
         confirm: ConfirmArgs,
         #[command(flatten)]
@@ -753,7 +755,7 @@ pub(crate) enum KeyVerb {
     /// Paths that only this key has signed are signed again first.
     Retire {
         /// Cache name, or NAME:CACHE for that of a login
-        #[arg(value_parser = cache_name)]
+        #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
         /// The key or its name, as `key show` prints it
         key: String,
@@ -768,7 +770,7 @@ pub(crate) enum KeyVerb {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ConfigVerb {
+pub(crate) enum ConfigCommand {
     /// Print every key with its description, value and source
     Show {
         /// Print the defaults
@@ -782,7 +784,7 @@ pub(crate) enum ConfigVerb {
 /// A key, or the empty argument that empties a list of keys.
 pub(crate) type OptionalKey = Option<Box<PublicKey>>;
 
-fn key_or_empty(text: &str) -> Result<OptionalKey, PastedKeyError> {
+fn parse_optional_key(text: &str) -> Result<OptionalKey, PastedKeyError> {
     if text.is_empty() {
         return Ok(None);
     }

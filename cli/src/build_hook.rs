@@ -10,25 +10,25 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
-use crate::build_hook::adviser::{Adviser, Answer, Question};
-use crate::build_hook::line::Line;
-use crate::build_hook::protocol::{Input, Reply, Request, say};
-use crate::build_hook::relay::Relay;
-use crate::nix::effect::Settings;
+use crate::build_hook::adviser::{AdviceQuery, BuildAdviser, HookAdvice};
+use crate::build_hook::adviser_thread::AdviserThread;
+use crate::build_hook::protocol::{HookInput, HookReply, HookRequest, send_message};
+use crate::build_hook::relay::NixHookRelay;
+use crate::nix::settings::NixSettings;
 
 mod adviser;
+mod adviser_thread;
 mod fetch;
-mod line;
 pub(crate) mod protocol;
 mod relay;
 mod running;
 mod slots;
 
 /// Whether the first argument is `build-hook`. Only the wrapper script uses this subcommand, so it has no help.
-pub(crate) fn is_called() -> bool {
+pub(crate) fn is_invoked() -> bool {
     env::args_os()
         .nth(1)
-        .is_some_and(|verb| verb == "build-hook")
+        .is_some_and(|subcommand| subcommand == "build-hook")
 }
 
 pub(crate) fn main() -> ExitCode {
@@ -51,27 +51,28 @@ pub(crate) fn main() -> ExitCode {
 
 /// Replies to Nix's requests until a remote build begins or the input ends. Fails if Nix has exited.
 fn serve(id: u32, hook: &[OsString]) -> io::Result<ExitCode> {
-    let mut input = Input::new(io::stdin());
-    let settings = input.settings();
-    let mut relay = Relay::start(hook, &input.take());
+    let mut input = HookInput::new(io::stdin());
+    let settings = input.read_settings();
+    let mut relay = NixHookRelay::start(hook, &input.take_bytes());
     let Some(settings) = settings else {
         return relay.hand_over(input);
     };
-    let settings = Settings::of_pairs(&settings);
-    let mut hook = Hook {
-        line: Adviser::is_useful(&settings).then(|| Line::open(move || Adviser::new(id, settings))),
+    let settings = NixSettings::from_pairs(&settings);
+    let mut hook = HookSession {
+        adviser: BuildAdviser::is_useful(&settings)
+            .then(|| AdviserThread::spawn(move || BuildAdviser::new(id, settings))),
         postponed: HashMap::new(),
     };
-    while let Some(request) = input.request() {
-        let bytes = input.take();
+    while let Some(request) = input.read_request() {
+        let bytes = input.take_bytes();
         let reply = if request.system == CHECK_SYSTEM {
-            say(CHECK_PASSED)?;
-            Reply::Decline
+            send_message(CHECK_PASSED)?;
+            HookReply::Decline
         } else {
             hook.reply(&request, &bytes, &mut relay)?
         };
         reply.send()?;
-        if reply == Reply::Accept {
+        if reply == HookReply::Accept {
             break;
         }
     }
@@ -79,45 +80,50 @@ fn serve(id: u32, hook: &[OsString]) -> io::Result<ExitCode> {
     relay.hand_over(input)
 }
 
-struct Hook {
-    line: Option<Line>,
+struct HookSession {
+    adviser: Option<AdviserThread>,
     /// The time at which the adviser last had each derivation postponed.
     postponed: HashMap<String, Instant>,
 }
 
-impl Hook {
+impl HookSession {
     /// Decides the reply. A remote build is never claimed: its builder may be a member, which would await the claim.
-    fn reply(&mut self, request: &Request, bytes: &[u8], relay: &mut Relay) -> io::Result<Reply> {
+    fn reply(
+        &mut self,
+        request: &HookRequest,
+        bytes: &[u8],
+        relay: &mut NixHookRelay,
+    ) -> io::Result<HookReply> {
         if relay.may_accept() {
             if self.must_wait(request, false)? {
-                return Ok(Reply::Postpone);
+                return Ok(HookReply::Postpone);
             }
-            match relay.ask(bytes)? {
-                Reply::Decline => {}
+            match relay.forward_request(bytes)? {
+                HookReply::Decline => {}
                 reply => return Ok(reply),
             }
         }
         Ok(match self.must_wait(request, true)? {
-            true => Reply::Postpone,
-            false => Reply::Decline,
+            true => HookReply::Postpone,
+            false => HookReply::Decline,
         })
     }
 
-    fn must_wait(&mut self, request: &Request, is_local: bool) -> io::Result<bool> {
-        let before = self.postponed.remove(&request.derivation);
-        let question = Question {
+    fn must_wait(&mut self, request: &HookRequest, is_local: bool) -> io::Result<bool> {
+        let postponed_at = self.postponed.remove(&request.derivation);
+        let query = AdviceQuery {
             request: request.clone(),
-            was_postponed: before.is_some(),
+            was_postponed: postponed_at.is_some(),
             is_local,
         };
-        let since = match self.line.as_mut().and_then(|line| line.ask(question)) {
-            Some(Answer {
-                must_wait, note, ..
+        let since = match self.adviser.as_mut().and_then(|line| line.request(query)) {
+            Some(HookAdvice {
+                must_wait, message, ..
             }) => {
-                note.as_deref().map_or(Ok(()), say)?;
+                message.as_deref().map_or(Ok(()), send_message)?;
                 must_wait.then(Instant::now)
             }
-            None => before.filter(|at| at.elapsed() < UNADVISED_WAIT_MAX),
+            None => postponed_at.filter(|at| at.elapsed() < UNADVISED_WAIT_MAX),
         };
         self.postponed
             .extend(since.map(|at| (request.derivation.clone(), at)));

@@ -16,21 +16,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
-pub(crate) use self::activity::Written;
-use self::activity::{Activity, TrackedBody};
+pub(crate) use self::activity::BytesWritten;
+use self::activity::{ActivityClock, TrackedBody};
 pub(crate) use self::address::TokenError;
-pub use self::address::{Endpoint, Token};
+pub use self::address::{BearerToken, Endpoint};
 pub(crate) use self::error::ClientError;
-use self::error::{PLAIN, Result, error_body, is_web_page, root_cause};
-pub(crate) use self::owner::{Owner, reachable, serving_address};
+use self::error::{PLAIN_TEXT_ERROR, Result, error_body, is_web_page, root_cause};
+pub(crate) use self::local_node::{LocalNode, connectable_address, serving_address};
 pub(crate) use self::retry::RetryPolicy;
 pub(crate) use self::service_port::ServicePort;
-use self::tls::Authorities;
+use self::tls::ExtraCertificates;
 
 mod activity;
 mod address;
 mod error;
-mod owner;
+mod local_node;
 pub(crate) mod redirect;
 mod retry;
 mod routes;
@@ -43,31 +43,31 @@ pub(crate) mod tls;
 pub struct Client {
     http: reqwest::Client,
     endpoint: Endpoint,
-    token: Option<Token>,
+    token: Option<BearerToken>,
     /// The only node that may receive the token; `None` allows any listener at the endpoint.
-    owner: Option<Owner>,
+    local_node: Option<LocalNode>,
     /// Set if the endpoint is the port of the machine's service.
     service_port: Option<ServicePort>,
     /// A client without a token, which repeats the GET requests that the token is not allowed to make.
     guest: Option<Arc<Client>>,
-    is_of_login: bool,
+    is_from_login: bool,
     retries: RetryPolicy,
 }
 
 impl Client {
     /// A client of the node at `endpoint`. Does not connect yet.
-    pub fn new(endpoint: Endpoint, token: Option<Token>) -> Result<Client> {
-        Client::trusting(Authorities::default(), endpoint, token)
+    pub fn new(endpoint: Endpoint, token: Option<BearerToken>) -> Result<Client> {
+        Client::with_authorities(ExtraCertificates::default(), endpoint, token)
     }
 
     /// Like [`Client::new`], but also trusts `certificates`.
-    pub(crate) fn trusting(
-        authorities: Authorities,
+    pub(crate) fn with_authorities(
+        certificates: ExtraCertificates,
         endpoint: Endpoint,
-        token: Option<Token>,
+        token: Option<BearerToken>,
     ) -> Result<Client> {
         let mut builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(authorities.client_config())
+            .tls_backend_preconfigured(certificates.client_config())
             .redirect(redirect::within_origin())
             .connect_timeout(CONNECT_TIMEOUT);
         if endpoint.is_loopback() {
@@ -81,17 +81,17 @@ impl Client {
             http,
             endpoint,
             token,
-            owner: None,
+            local_node: None,
             service_port: None,
             guest: None,
-            is_of_login: false,
+            is_from_login: false,
             retries: RetryPolicy::INTERACTIVE,
         })
     }
 
     /// Makes the client check before each request that `local_node` is running, and send nothing otherwise.
-    pub(crate) fn only_to(mut self, owner: Owner) -> Client {
-        self.owner = Some(owner);
+    pub(crate) fn only_to_local_node(mut self, local_node: LocalNode) -> Client {
+        self.local_node = Some(local_node);
         self
     }
 
@@ -102,23 +102,23 @@ impl Client {
     }
 
     /// Makes the client repeat through `guest` any GET request that is forbidden to its token.
-    pub(crate) fn or_as_guest(mut self, guest: Client) -> Client {
+    pub(crate) fn with_guest_fallback(mut self, guest: Client) -> Client {
         self.guest = Some(Arc::new(guest));
         self
     }
 
-    pub(crate) fn of_login(mut self) -> Client {
-        self.is_of_login = true;
+    pub(crate) fn for_login(mut self) -> Client {
+        self.is_from_login = true;
         self
     }
 
-    pub(crate) fn is_of_login(&self) -> bool {
-        self.is_of_login
+    pub(crate) fn is_from_login(&self) -> bool {
+        self.is_from_login
     }
 
     /// Whether hints to the user may assume that the node is this machine's own.
-    pub(crate) fn is_of_machine(&self) -> bool {
-        self.endpoint.is_loopback() && !self.is_of_login
+    pub(crate) fn is_on_this_machine(&self) -> bool {
+        self.endpoint.is_loopback() && !self.is_from_login
     }
 
     pub(crate) fn with_retries(&self, retries: RetryPolicy) -> Client {
@@ -131,7 +131,7 @@ impl Client {
     /// Whether the node is known to run on this machine. A loopback address is not proof: it may be
     /// a tunnel.
     pub(crate) fn is_node_local(&self) -> bool {
-        self.owner.is_some()
+        self.local_node.is_some()
     }
 
     pub(crate) fn endpoint(&self) -> &Endpoint {
@@ -151,7 +151,7 @@ impl Client {
     /// Sends `call`, retrying as needed, and returns the successful response or the last error.
     ///
     /// Dropping the future abandons the request; the node may or may not have executed it.
-    fn call(&self, call: Call) -> Pending<'_> {
+    fn call(&self, call: ApiRequest) -> ResponseFuture<'_> {
         Box::pin(async move {
             let mut outcome = self.retry(&call).await;
             if let Some(guest) = &self.guest
@@ -166,7 +166,7 @@ impl Client {
                     .or(outcome);
             }
             let (body, response_lost) = outcome?;
-            Ok(Reply {
+            Ok(ApiResponse {
                 request: call.describe(),
                 body,
                 response_lost,
@@ -174,15 +174,15 @@ impl Client {
         })
     }
 
-    fn get(&self, path: &str) -> Pending<'_> {
-        self.call(Call::new(Method::GET, path))
+    fn get(&self, path: &str) -> ResponseFuture<'_> {
+        self.call(ApiRequest::new(Method::GET, path))
     }
 
-    fn post(&self, path: &str, body: &impl Serialize) -> Pending<'_> {
-        self.call(Call::post(path, body))
+    fn post(&self, path: &str, body: &impl Serialize) -> ResponseFuture<'_> {
+        self.call(ApiRequest::post(path, body))
     }
 
-    async fn retry(&self, call: &Call) -> Result<(Bytes, bool)> {
+    async fn retry(&self, call: &ApiRequest) -> Result<(Bytes, bool)> {
         let mut failed = 0;
         let mut response_lost = false;
         let deletes = call.method == Method::DELETE && call.repeatable;
@@ -198,7 +198,7 @@ impl Client {
             let error = match attempt.await {
                 Ok(body) => return Ok((body, response_lost)),
                 // An earlier delete succeeded, but its response was lost.
-                Err(error) if response_lost && deletes && error.is_unknown() => {
+                Err(error) if response_lost && deletes && error.is_not_found() => {
                     return Ok((Bytes::new(), true));
                 }
                 Err(error) => error,
@@ -206,23 +206,23 @@ impl Client {
             call.written.set(0);
             failed += 1;
             response_lost |= error.may_have_run();
-            if failed >= self.attempts(call, &error) {
+            if failed >= self.attempts_allowed(call, &error) {
                 return Err(error);
             }
-            sleep(retry::pause(failed, random(), error.retry_after())).await;
+            sleep(retry::retry_delay(failed, random(), error.retry_after())).await;
         }
     }
 
     /// Total attempts allowed, given the last error.
-    fn attempts(&self, call: &Call, error: &ClientError) -> u32 {
+    fn attempts_allowed(&self, call: &ApiRequest, error: &ClientError) -> u32 {
         let RetryPolicy {
             attempts_max,
             connects_max,
         } = self.retries;
         match error {
             ClientError::Unreachable { .. } | ClientError::NotRunning(_) => connects_max,
-            ClientError::NotServing(_) => connects_max.max(STARTING_MAX),
-            _ if error.is_put_off() => attempts_max,
+            ClientError::NotServing(_) => connects_max.max(STARTING_ATTEMPTS_MAX),
+            _ if error.is_retry_later() => attempts_max,
             _ if !call.repeatable || !error.may_have_run() => 1,
             ClientError::IdleTimeout { .. } if call.fails_fast => 1,
             ClientError::IdleTimeout { .. } => attempts_max.min(IDLE_TIMEOUTS_MAX),
@@ -231,11 +231,11 @@ impl Client {
         }
     }
 
-    async fn attempt(&self, call: &Call) -> Result<Bytes> {
-        if let Some(owner) = &self.owner {
-            owner.check()?;
+    async fn attempt(&self, call: &ApiRequest) -> Result<Bytes> {
+        if let Some(local_node) = &self.local_node {
+            local_node.check()?;
         }
-        let activity = Activity::new();
+        let activity = ActivityClock::new();
         let url = format!("{}{}{}", self.endpoint.base_url(), call.prefix, call.path);
         let mut request = self.http.request(call.method.clone(), url);
         if let Some(token) = &self.token {
@@ -259,23 +259,23 @@ impl Client {
                 .await
                 .map_err(|e| self.transport_error(call, e))?;
             let response = self.follow(call, response).await?;
-            self.read(call, response, &activity).await
+            self.read_body(call, response, &activity).await
         };
         match call.idle_timeout {
             None => exchange.await,
             Some(limit) => tokio::select! {
-                answer = exchange => answer,
-                () = activity.idle_for(limit) => Err(ClientError::IdleTimeout { request: call.describe(), limit }),
+                result = exchange => result,
+                () = activity.wait_until_idle(limit) => Err(ClientError::IdleTimeout { request: call.describe(), limit }),
             },
         }
     }
 
     /// Follows redirects to other origins, without the token. Only downloads are followed: any other request would get
     /// its response from an unknown server, or has a body that may be secret.
-    async fn follow(&self, call: &Call, mut response: Response) -> Result<Response> {
+    async fn follow(&self, call: &ApiRequest, mut response: Response) -> Result<Response> {
         let needs_no_token = self.token.is_none() || call.prefix != PREFIX;
         for _ in 0..redirect::HOPS_MAX {
-            let Some(target) = redirect::elsewhere(&response) else {
+            let Some(target) = redirect::cross_origin_target(&response) else {
                 break;
             };
             if call.method != Method::GET || !needs_no_token {
@@ -290,26 +290,26 @@ impl Client {
         Ok(response)
     }
 
-    async fn read(
+    async fn read_body(
         &self,
-        call: &Call,
+        call: &ApiRequest,
         mut response: Response,
-        activity: &Activity,
+        activity: &ActivityClock,
     ) -> Result<Bytes> {
         let status = response.status();
-        let retry_after = seconds(response.headers().get(RETRY_AFTER));
+        let retry_after = parse_seconds(response.headers().get(RETRY_AFTER));
         let mut body = BytesMut::new();
-        while let Some(piece) = response
+        while let Some(part) = response
             .chunk()
             .await
             .map_err(|e| self.transport_error(call, e))?
         {
             activity.record();
-            if body.len() + piece.len() > RESPONSE_LEN_MAX {
+            if body.len() + part.len() > RESPONSE_LEN_MAX {
                 return Err(ClientError::BadResponse(call.describe(), None));
             }
-            body.extend_from_slice(&piece);
-            if status.is_success() && call.enough_len.is_some_and(|len| body.len() >= len) {
+            body.extend_from_slice(&part);
+            if status.is_success() && call.read_limit.is_some_and(|len| body.len() >= len) {
                 break;
             }
         }
@@ -319,7 +319,7 @@ impl Client {
         let mut error = error_body(status, response.headers(), &call.describe(), &body);
         // If the endpoint is a cache's URL, the node mistakes the API request for a file of that cache.
         let is_misplaced = call.prefix == PREFIX && matches!(status.as_u16(), 404 | 405);
-        if is_misplaced && self.endpoint.has_path() && error.error == PLAIN {
+        if is_misplaced && self.endpoint.has_path() && error.error == PLAIN_TEXT_ERROR {
             error.message = format!("no node is at {}; leave out a cache's name", self.endpoint);
         }
         Err(ClientError::Refused {
@@ -329,7 +329,7 @@ impl Client {
         })
     }
 
-    fn transport_error(&self, call: &Call, error: reqwest::Error) -> ClientError {
+    fn transport_error(&self, call: &ApiRequest, error: reqwest::Error) -> ClientError {
         if error.is_connect() {
             ClientError::Unreachable(self.endpoint.clone(), root_cause(&error))
         } else {
@@ -339,87 +339,87 @@ impl Client {
 }
 
 /// Boxed, so that the retry loop is not part of the future of every route and command.
-type Pending<'a> = Pin<Box<dyn Future<Output = Result<Reply>> + Send + 'a>>;
+type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Result<ApiResponse>> + Send + 'a>>;
 
-struct Reply {
+struct ApiResponse {
     request: String,
     body: Bytes,
     /// Whether an earlier attempt may have been executed.
     response_lost: bool,
 }
 
-impl Reply {
+impl ApiResponse {
     fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).map_err(ClientError::bad_response(&self.request))
     }
 }
 
-struct Call {
+struct ApiRequest {
     method: Method,
     /// [`PREFIX`], or `/` for an object of a cache.
     prefix: &'static str,
     path: String,
     /// The content type, and the body in segments.
     body: Option<(&'static str, Vec<Bytes>)>,
-    written: Written,
+    written: BytesWritten,
     content_encoding: Option<&'static str>,
     /// Whether the request is idempotent.
     repeatable: bool,
     fails_fast: bool,
     idle_timeout: Option<Duration>,
     /// The rest of the response is dropped once this many bytes have arrived.
-    enough_len: Option<usize>,
+    read_limit: Option<usize>,
     /// A small request sent before each retry. The large one is not resent while this fails.
-    probe: Option<Box<Call>>,
+    probe: Option<Box<ApiRequest>>,
 }
 
-impl Call {
-    fn new(method: Method, path: &str) -> Call {
-        Call {
+impl ApiRequest {
+    fn new(method: Method, path: &str) -> ApiRequest {
+        ApiRequest {
             method,
             prefix: PREFIX,
             path: path.to_owned(),
             body: None,
-            written: Written::default(),
+            written: BytesWritten::default(),
             content_encoding: None,
             repeatable: true,
             fails_fast: false,
             idle_timeout: Some(IDLE_TIMEOUT),
-            enough_len: None,
+            read_limit: None,
             probe: None,
         }
     }
 
-    fn post(path: &str, body: &impl Serialize) -> Call {
-        Call::new(Method::POST, path).json(body)
+    fn post(path: &str, body: &impl Serialize) -> ApiRequest {
+        ApiRequest::new(Method::POST, path).json(body)
     }
 
-    fn json(mut self, body: &impl Serialize) -> Call {
+    fn json(mut self, body: &impl Serialize) -> ApiRequest {
         let text = serde_json::to_vec(body).expect("requests are plain data");
         self.body = Some(("application/json", vec![text.into()]));
         self
     }
 
-    fn binary(mut self, segments: Vec<Bytes>) -> Call {
+    fn binary(mut self, segments: Vec<Bytes>) -> ApiRequest {
         self.body = Some(("application/octet-stream", segments));
         self
     }
 
     /// Disables retries once the node may have received the request.
-    fn once(mut self) -> Call {
+    fn once(mut self) -> ApiRequest {
         self.repeatable = false;
         self
     }
 
     /// Gives up soon, for a command that must also work when the node hangs.
-    fn fail_fast(mut self) -> Call {
+    fn fail_fast(mut self) -> ApiRequest {
         self.idle_timeout = Some(SHORT_IDLE_TIMEOUT);
         self.fails_fast = true;
         self
     }
 
     /// Disables the idle timeout, for a node that responds only when long work is done.
-    fn without_timeout(mut self) -> Call {
+    fn without_timeout(mut self) -> ApiRequest {
         self.idle_timeout = None;
         self
     }
@@ -429,7 +429,7 @@ impl Call {
     }
 }
 
-fn seconds(header: Option<&HeaderValue>) -> Option<Duration> {
+fn parse_seconds(header: Option<&HeaderValue>) -> Option<Duration> {
     let text = header?.to_str().ok()?;
     text.trim().parse().ok().map(Duration::from_secs)
 }
@@ -446,6 +446,6 @@ const IDLE_TIMEOUTS_MAX: u32 = 3;
 /// Attempts for a request that fails fast: about three seconds, which is as long as Nix tries.
 const FAST_ATTEMPTS_MAX: u32 = 8;
 /// Attempts while a node starts: about three seconds.
-const STARTING_MAX: u32 = 8;
+const STARTING_ATTEMPTS_MAX: u32 = 8;
 /// A page of 4096 paths with a thousand references each fits.
 const RESPONSE_LEN_MAX: usize = 512 << 20;

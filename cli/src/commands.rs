@@ -1,13 +1,13 @@
 //! The subcommands, one per file. Each is a thin layer that calls the node, the store or a pure
 //! module and prints the result.
 
-use crate::args::Verb;
-use crate::args::unattended::{CiVerb, QueueVerb};
+use crate::args::CliCommand;
+use crate::args::unattended::{CiCommand, QueueCommand};
 use crate::context::Context;
 use crate::exit::Result;
 use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
-use crate::unattended::job::node::{Access, of_job};
+use crate::unattended::job::node::{RequiredAccess, of_job};
 
 mod admin;
 mod build_once;
@@ -51,80 +51,88 @@ mod use_cache;
 mod verify;
 mod watch_store;
 
-pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
-    for pattern in filter_of(&verb)
+pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> {
+    for pattern in filter_of(&subcommand)
         .iter()
         .flat_map(|filter| filter.regex_like())
     {
         context.ui.warn(format_args!("--exclude {pattern}"));
     }
-    match verb {
-        Verb::Install(args) => install::run(&context, &args).await,
-        Verb::Uninstall(args) => uninstall::run(&context, &args).await,
-        Verb::Doctor(args) => doctor::run(&of_job(context, Access::Caches).await, &args).await,
-        Verb::Man { dir } => completions::man(&dir),
-        Verb::Stopped => {
+    match subcommand {
+        CliCommand::Install(args) => install::run(&context, &args).await,
+        CliCommand::Uninstall(args) => uninstall::run(&context, &args).await,
+        CliCommand::Doctor(args) => {
+            doctor::run(&of_job(context, RequiredAccess::Caches).await, &args).await
+        }
+        CliCommand::Man { dir } => completions::write_man_pages(&dir),
+        CliCommand::Stopped => {
             stopped::run(&context);
             Ok(())
         }
-        Verb::Upgraded => upgraded::run(&context),
-        Verb::Follow(args) => follow::run(&context, &args).await,
-        Verb::Demo(args) => demo::run(&context.ui, args).await,
-        Verb::Up(args) => up::run(context, args).await,
-        Verb::Push(args) => {
-            let context = of_job(context, Access::Changes).await;
+        CliCommand::Upgraded => upgraded::run(&context),
+        CliCommand::Follow(args) => follow::run(&context, &args).await,
+        CliCommand::Demo(args) => demo::run(&context.ui, args).await,
+        CliCommand::Up(args) => up::run(context, args).await,
+        CliCommand::Push(args) => {
+            let context = of_job(context, RequiredAccess::Changes).await;
             interruptible(push::run(&context, args)).await
         }
-        Verb::Exec(args) => exec::run(&context, &args).await,
-        Verb::Ci(verb) => ci::run(&context, verb).await,
-        Verb::WatchStore(args) => watch_store::run(&context, &args).await,
+        CliCommand::Exec(args) => exec::run(&context, &args).await,
+        CliCommand::Ci(subcommand) => ci::run(&context, subcommand).await,
+        CliCommand::WatchStore(args) => watch_store::run(&context, &args).await,
         // Only reached when options precede the subcommand; otherwise `hook::main` runs.
-        Verb::Hook(args) => {
+        CliCommand::Hook(args) => {
             hook::run(&context, &args);
             Ok(())
         }
-        Verb::Queue(verb) => queue::run(&context, verb).await,
-        Verb::Import(verb) => import::run(&context, verb).await,
-        Verb::Login(args) => login::run(&context, &args).await,
-        Verb::Use(args) => use_cache::run(&context, &args).await,
-        Verb::Unuse(args) => unuse::run(&context, &args).await,
-        Verb::Cache(verb) => cache::run(&context, verb).await,
-        Verb::Ls(args) => ls::run(&context, &args).await,
-        Verb::Du(args) => du::run(&context, &args).await,
-        Verb::Rm(args) => rm::run(&context, &args).await,
-        Verb::Quarantine(args) => rm::quarantine(&context, &args).await,
-        Verb::Pin(verb) => pin::run(&of_job(context, Access::Changes).await, verb).await,
-        Verb::Gc(args) => gc::run(&context, &args).await,
-        Verb::Verify(args) => verify::run(&context, &args).await,
-        Verb::Status(args) => status::run(&of_job(context, Access::Status).await, args).await,
-        Verb::Cluster(verb) => cluster::run(&context, verb).await,
-        Verb::S3(verb) => s3::run(&context, verb).await,
-        Verb::Invite(args) => invite::run(&context, args).await,
-        Verb::Join(args) => join::run(context, &args).await,
-        Verb::Leave(args) => leave::run(&context, &args).await,
-        Verb::Share(verb) => share::run(&context, verb).await,
-        Verb::BuildOnce(verb) => build_once::run(&context, verb).await,
-        Verb::Peers(args) => peers::run(&of_job(context, Access::Status).await, args).await,
-        Verb::Revoke(args) => revoke::run(&context, &args).await,
-        Verb::Ticket(verb) => ticket::run(&context, verb).await,
-        Verb::Member(verb) => admin::member(&context, verb).await,
-        Verb::Admin(verb) => admin::run(&context, verb).await,
-        Verb::Key(verb) => key::run(&context, verb).await,
-        Verb::Token(verb) => token::run(&context, verb).await,
-        Verb::Config(verb) => config::run(&context, &verb),
-        Verb::Completions { shell } => completions::run(&context, shell),
+        CliCommand::Queue(subcommand) => queue::run(&context, subcommand).await,
+        CliCommand::Import(subcommand) => import::run(&context, subcommand).await,
+        CliCommand::Login(args) => login::run(&context, &args).await,
+        CliCommand::Use(args) => use_cache::run(&context, &args).await,
+        CliCommand::Unuse(args) => unuse::run(&context, &args).await,
+        CliCommand::Cache(subcommand) => cache::run(&context, subcommand).await,
+        CliCommand::Ls(args) => ls::run(&context, &args).await,
+        CliCommand::Du(args) => du::run(&context, &args).await,
+        CliCommand::Rm(args) => rm::run(&context, &args).await,
+        CliCommand::Quarantine(args) => rm::quarantine(&context, &args).await,
+        CliCommand::Pin(subcommand) => {
+            pin::run(&of_job(context, RequiredAccess::Changes).await, subcommand).await
+        }
+        CliCommand::Gc(args) => gc::run(&context, &args).await,
+        CliCommand::Verify(args) => verify::run(&context, &args).await,
+        CliCommand::Status(args) => {
+            status::run(&of_job(context, RequiredAccess::Status).await, args).await
+        }
+        CliCommand::Cluster(subcommand) => cluster::run(&context, subcommand).await,
+        CliCommand::S3(subcommand) => s3::run(&context, subcommand).await,
+        CliCommand::Invite(args) => invite::run(&context, args).await,
+        CliCommand::Join(args) => join::run(context, &args).await,
+        CliCommand::Leave(args) => leave::run(&context, &args).await,
+        CliCommand::Share(subcommand) => share::run(&context, subcommand).await,
+        CliCommand::BuildOnce(subcommand) => build_once::run(&context, subcommand).await,
+        CliCommand::Peers(args) => {
+            peers::run(&of_job(context, RequiredAccess::Status).await, args).await
+        }
+        CliCommand::Revoke(args) => revoke::run(&context, &args).await,
+        CliCommand::Ticket(subcommand) => ticket::run(&context, subcommand).await,
+        CliCommand::Member(subcommand) => admin::run_member(&context, subcommand).await,
+        CliCommand::Admin(subcommand) => admin::run(&context, subcommand).await,
+        CliCommand::Key(subcommand) => key::run(&context, subcommand).await,
+        CliCommand::Token(subcommand) => token::run(&context, subcommand).await,
+        CliCommand::Config(subcommand) => config::run(&context, &subcommand),
+        CliCommand::Completions { shell } => completions::run(&context, shell),
     }
 }
 
-fn filter_of(verb: &Verb) -> Option<&FilterArgs> {
-    Some(match verb {
-        Verb::Install(args) => &args.filter,
-        Verb::Push(args) => &args.send.filter,
-        Verb::Exec(args) => &args.send.filter,
-        Verb::WatchStore(args) => &args.send.filter,
-        Verb::Ci(CiVerb::Start(args)) => &args.filter,
-        Verb::Queue(QueueVerb::Run(args)) => &args.send.filter,
-        Verb::Queue(QueueVerb::Flush(args)) => &args.run.send.filter,
+fn filter_of(subcommand: &CliCommand) -> Option<&FilterArgs> {
+    Some(match subcommand {
+        CliCommand::Install(args) => &args.filter,
+        CliCommand::Push(args) => &args.send.filter,
+        CliCommand::Exec(args) => &args.send.filter,
+        CliCommand::WatchStore(args) => &args.send.filter,
+        CliCommand::Ci(CiCommand::Start(args)) => &args.filter,
+        CliCommand::Queue(QueueCommand::Run(args)) => &args.send.filter,
+        CliCommand::Queue(QueueCommand::Flush(args)) => &args.run.send.filter,
         _ => return None,
     })
 }

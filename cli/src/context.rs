@@ -11,10 +11,12 @@ use attic_node_core::sys::redact::redact_url;
 
 use crate::args::GlobalArgs;
 use crate::args::unattended::QueueDirArgs;
-use crate::client::tls::Authorities;
-use crate::client::{Client, Endpoint, Owner, RetryPolicy, ServicePort, Token, reachable};
+use crate::client::tls::ExtraCertificates;
+use crate::client::{
+    BearerToken, Client, Endpoint, LocalNode, RetryPolicy, ServicePort, connectable_address,
+};
 use crate::exit::{CliError, Result};
-use crate::logins::{Logins, StoredLogin};
+use crate::logins::{LoginLocation, LoginsFile};
 use crate::machine::{home, service};
 use crate::ui::Ui;
 
@@ -31,9 +33,9 @@ pub(crate) struct Context {
     reads_token_variable: bool,
     /// Whether the endpoint is that of a login, which never gets the admin token.
     is_login: bool,
-    login_token: Option<Token>,
+    login_token: Option<BearerToken>,
     /// The login is read again for each client, so that a long-running command picks up a renewed one.
-    stored_login: Option<StoredLogin>,
+    stored_login: Option<LoginLocation>,
     /// Whether these are the service's settings, even if it is not installed yet.
     is_service: bool,
 }
@@ -52,7 +54,7 @@ impl Context {
             env,
             flags,
         };
-        let existing = sources.config_dir().filter(|dir| Logins::exist_in(dir));
+        let existing = sources.config_dir().filter(|dir| LoginsFile::exist_in(dir));
         home::use_own_defaults(&mut sources);
         let logins_dir = existing.or_else(|| sources.config_dir());
         Context {
@@ -69,7 +71,7 @@ impl Context {
     }
 
     /// A context with the settings of the system's service, which sees neither this user's files nor variables.
-    pub(crate) fn of_service(&self) -> Result<Context> {
+    pub(crate) fn for_service(&self) -> Result<Context> {
         if self.sources.file.is_some() || !self.sources.flags.is_empty() {
             return Err(CliError::Usage(format!(
                 "the service takes its settings from {}: put them there",
@@ -115,7 +117,7 @@ impl Context {
     }
 
     /// Whether an endpoint was given, in which case the node may be remote.
-    pub(crate) fn names_endpoint(&self) -> bool {
+    pub(crate) fn has_named_endpoint(&self) -> bool {
         self.args.endpoint.is_some()
     }
 
@@ -126,7 +128,7 @@ impl Context {
 
     /// The endpoint of the data directory's node, or its configured endpoint if it is not running.
     pub(crate) fn own_endpoint(&self) -> Result<Endpoint> {
-        endpoint_at(Owner::of(&self.config()?).address())
+        endpoint_at(LocalNode::from_config(&self.config()?).address())
     }
 
     pub(crate) fn queue_dir(&self, args: &QueueDirArgs) -> Result<PathBuf> {
@@ -153,7 +155,7 @@ impl Context {
                     .validate()
                     .is_ok_and(|own| service::has_node(&own.data_dir))
             };
-            if service::has_node(&dir) || service::is_closed(&dir) || !has_own_data() {
+            if service::has_node(&dir) || service::is_unreadable(&dir) || !has_own_data() {
                 layers.replace_data_dir(&dir);
             }
         }
@@ -167,15 +169,17 @@ impl Context {
     pub(crate) fn client(&self) -> Result<Client> {
         if self.is_login {
             let current = self.with_current_login();
-            return Ok(current.client_with(current.named_token()?)?.of_login());
+            return Ok(current.client_with(current.named_token()?)?.for_login());
         }
-        if self.names_endpoint() && !self.layers()?.has_data_dir() {
+        if self.has_named_endpoint() && !self.layers()?.has_data_dir() {
             return self.client_with(self.named_token()?);
         }
         let data = DataDir::new(self.config()?.data_dir);
         match self.named_token()? {
-            Some(token) if self.names_endpoint() => self.client_with(Some(token)),
-            Some(token) => Ok(self.client_with(Some(token))?.or_as_guest(self.guest()?)),
+            Some(token) if self.has_named_endpoint() => self.client_with(Some(token)),
+            Some(token) => Ok(self
+                .client_with(Some(token))?
+                .with_guest_fallback(self.guest_client()?)),
             None if self.is_guest(&data)? => self.client_with(None),
             None => self.client_with(read_token(&data.admin_token())?),
         }
@@ -183,13 +187,13 @@ impl Context {
 
     /// With an explicit endpoint, the token is sent to any listener there, unless that is the port of
     /// the machine's service. Otherwise it is sent only to the node running on the data directory.
-    fn client_with(&self, token: Option<Token>) -> Result<Client> {
+    fn client_with(&self, token: Option<BearerToken>) -> Result<Client> {
         let mut named = self.named_endpoint()?;
         if let Some(endpoint) = &named
             && !self.layers()?.has_data_dir()
         {
-            return Ok(Client::trusting(
-                self.authorities()?,
+            return Ok(Client::with_authorities(
+                self.extra_certificates()?,
                 endpoint.clone(),
                 token,
             )?);
@@ -201,9 +205,9 @@ impl Context {
         }
         if let Some(endpoint) = named {
             let port = config.http.listen.port();
-            let is_service = !self.names_endpoint()
+            let is_service = !self.has_named_endpoint()
                 || (endpoint.local_port() == Some(port) && self.has_service_settings()?);
-            let client = Client::trusting(self.authorities()?, endpoint, token)?;
+            let client = Client::with_authorities(self.extra_certificates()?, endpoint, token)?;
             if !is_service {
                 return Ok(client);
             }
@@ -213,26 +217,26 @@ impl Context {
                 guest_socket: service::guest_socket(),
             }));
         }
-        let owner = Owner::of(&config);
-        let endpoint = match owner.socket() {
+        let local_node = LocalNode::from_config(&config);
+        let endpoint = match local_node.socket() {
             Some(socket) => endpoint_of_socket(socket)?,
-            None => endpoint_at(owner.address())?,
+            None => endpoint_at(local_node.address())?,
         };
-        Ok(Client::new(endpoint, token)?.only_to(owner))
+        Ok(Client::new(endpoint, token)?.only_to_local_node(local_node))
     }
 
     /// A client for read-only requests. An ordinary user without a token gets the service's socket for guests.
     pub(crate) fn viewer(&self) -> Result<Client> {
         let is_guest =
-            !self.names_endpoint() && self.is_guest(&DataDir::new(self.config()?.data_dir))?;
+            !self.has_named_endpoint() && self.is_guest(&DataDir::new(self.config()?.data_dir))?;
         if is_guest && self.named_token()?.is_none() {
-            return self.guest();
+            return self.guest_client();
         }
         self.client()
     }
 
     /// Like [`Context::viewer`], for this machine's node, whichever node the command talks to.
-    pub(crate) fn own_node(&self) -> Result<Client> {
+    pub(crate) fn own_node_client(&self) -> Result<Client> {
         let args = GlobalArgs {
             endpoint: None,
             token_file: None,
@@ -243,7 +247,7 @@ impl Context {
     }
 
     /// A client of this machine's node without a token, at its socket for guests if it has one.
-    fn guest(&self) -> Result<Client> {
+    fn guest_client(&self) -> Result<Client> {
         let socket = if self.is_for_service() {
             Some(service::guest_socket())
         } else {
@@ -257,7 +261,7 @@ impl Context {
 
     /// Whether commands go to the machine's service.
     pub(crate) fn is_for_service(&self) -> bool {
-        if self.names_endpoint() || !service::is_set_up() {
+        if self.has_named_endpoint() || !service::is_set_up() {
             return false;
         }
         let data_dir = |context: &Context| context.config().ok().map(|config| config.data_dir);
@@ -266,7 +270,7 @@ impl Context {
 
     /// Whether this user cannot enter the service's data directory, and so must reach it like a remote client.
     fn is_guest(&self, data: &DataDir) -> Result<bool> {
-        Ok(service::is_closed(data.root()) && self.has_service_settings()?)
+        Ok(service::is_unreadable(data.root()) && self.has_service_settings()?)
     }
 
     fn has_service_settings(&self) -> Result<bool> {
@@ -275,15 +279,15 @@ impl Context {
             .is_some_and(service::is_config))
     }
 
-    pub(crate) fn authorities(&self) -> Result<Authorities> {
+    pub(crate) fn extra_certificates(&self) -> Result<ExtraCertificates> {
         match &self.args.ca_file {
-            Some(file) => Authorities::read(file).map_err(CliError::file("read", file)),
-            None => Ok(Authorities::default()),
+            Some(file) => ExtraCertificates::read(file).map_err(CliError::file("read", file)),
+            None => Ok(ExtraCertificates::default()),
         }
     }
 
     /// The token from `--token-file`, or else from the login or the environment.
-    fn named_token(&self) -> Result<Option<Token>> {
+    fn named_token(&self) -> Result<Option<BearerToken>> {
         if let Some(file) = &self.args.token_file {
             let text = pasted::token(&pasted::read_private(file)?);
             return parse_token(&text, file).map(Some);
@@ -306,7 +310,7 @@ const TOKEN_VARIABLE: &str = "ATTIC_NODE_TOKEN";
 
 /// The endpoint of a server on this machine that is bound to `address`.
 pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint> {
-    parse_endpoint(&format!("http://{}", reachable(address)))
+    parse_endpoint(&format!("http://{}", connectable_address(address)))
 }
 
 fn endpoint_of_socket(socket: &Path) -> Result<Endpoint> {
@@ -319,7 +323,7 @@ pub(crate) fn user_nix_conf() -> Result<PathBuf> {
     home::nix_conf().ok_or_else(|| CliError::Usage(unknown.to_owned()))
 }
 
-pub(crate) fn read_token(path: &Path) -> Result<Option<Token>> {
+pub(crate) fn read_token(path: &Path) -> Result<Option<BearerToken>> {
     let text = match read_secret(path) {
         Err(error) if error.is_not_found() => return Ok(None),
         read => read?,
@@ -327,7 +331,7 @@ pub(crate) fn read_token(path: &Path) -> Result<Option<Token>> {
     parse_token(&text, path).map(Some)
 }
 
-fn parse_token(text: &str, from: &Path) -> Result<Token> {
+fn parse_token(text: &str, from: &Path) -> Result<BearerToken> {
     text.parse()
         .map_err(|error| CliError::Token(from.to_owned(), error))
 }

@@ -14,13 +14,13 @@ use attic_node_core::sys::service_manager::{restart_command, start_command};
 use attic_store::clock_offset::ClockOffset;
 
 use crate::client::{Client, ClientError};
-use crate::exit::{CliError, SERVICE};
+use crate::exit::{CliError, SERVICE_NAME};
 use crate::format::{chain, span};
 use crate::machine::caches::{in_use, store_dir, substituter, url_in_use};
 use crate::machine::conf::sudo_user;
 use crate::machine::{netrc_file, service};
-use crate::nix::effect::Settings;
-use crate::nix::program::RunError;
+use crate::nix::program::NixRunError;
+use crate::nix::settings::NixSettings;
 use crate::nix_conf::cache_name;
 use crate::ui::{Ui, unix_now};
 
@@ -29,13 +29,13 @@ mod history;
 pub(crate) mod in_use;
 mod machine;
 mod nix;
+mod nix_plan;
 mod overrides;
 pub(crate) mod path;
 mod priority;
 pub(crate) mod report;
 pub(crate) mod settings;
 mod shell;
-mod verdict;
 
 const BALANCER_PROBES: usize = 8;
 
@@ -43,7 +43,7 @@ const BALANCER_PROBES: usize = 8;
 pub(crate) fn examine(
     client: &Client,
     about: &NodeSummary,
-    settings: &Result<Settings, RunError>,
+    settings: &Result<NixSettings, NixRunError>,
     caches: &[&CacheView],
 ) -> Vec<Problem> {
     let mut problems = about.problems.clone();
@@ -54,15 +54,15 @@ pub(crate) fn examine(
         }
     }
     problems.extend(clock(about.now));
-    problems.extend(version(about));
-    problems.extend(machine::proxy(client.endpoint()));
-    problems.extend(machine::store_disk());
+    problems.extend(check_version(about));
+    problems.extend(machine::check_proxy(client.endpoint()));
+    problems.extend(machine::check_store_disk());
     problems.extend(settings.iter().flat_map(nix::missing_hooks));
-    if client.is_of_machine() {
+    if client.is_on_this_machine() {
         problems.extend(machine::service_problems());
         if let Ok(settings) = settings {
             let urls: Vec<&str> = settings.substituters().collect();
-            problems.extend(priority::asked_first(&urls, client.endpoint(), about));
+            problems.extend(priority::check_order(&urls, client.endpoint(), about));
         }
     }
     if !caches.is_empty() {
@@ -77,7 +77,7 @@ pub(crate) fn examine(
 
 /// Whether the user is an outside client, who can change nothing about the node.
 pub(crate) fn is_tenant(client: &Client, about: &NodeSummary) -> bool {
-    !about.admin && !client.is_of_machine()
+    !about.admin && !client.is_on_this_machine()
 }
 
 /// Has Nix substitute a new path from `cache`, and returns that path.
@@ -86,14 +86,14 @@ pub(crate) async fn prove(
     client: &Client,
     cache: &CacheView,
 ) -> Result<String, Problem> {
-    let sample = client.sample(&cache.name).await;
+    let sample = client.create_sample_path(&cache.name).await;
     let path = sample.map_err(|error| unreachable(shell, client, error))?;
     let path = format!("{}/{path}", cache.store_dir);
     nix::substitute(cache, &path, &[]).map(|()| path)
 }
 
 /// The outcome of having Nix fetch a test path.
-pub(crate) enum Trial {
+pub(crate) enum TrialFetch {
     Fetched,
     Failed(Problem),
     /// The trial proves nothing, for this reason. No problem with the cache was found.
@@ -101,32 +101,32 @@ pub(crate) enum Trial {
 }
 
 /// Like [`prove`], but without Nix's other substituters, which may be slow or down.
-pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Trial {
+pub(crate) async fn try_cache_alone(client: &Client, cache: &CacheView) -> TrialFetch {
     let name = &cache.name;
     if cache.store_dir != store_dir() {
-        return Trial::Failed(Error.of(
+        return TrialFetch::Failed(Error.of(
             format!("Nix ignores \"{name}\", which is for another store directory"),
             format!("{}, and not {}", cache.store_dir, store_dir()),
             "Use a cache that was created for this store directory.",
         ));
     }
-    let settings = match Settings::of_user() {
+    let settings = match NixSettings::of_user() {
         Ok(settings) => settings,
-        Err(error) => return Trial::Undecided(chain(&error)),
+        Err(error) => return TrialFetch::Undecided(chain(&error)),
     };
     let Some(url) = url_in_use(&settings, client.endpoint(), name) else {
-        return Trial::Undecided("it is not among this user's substituters".to_owned());
+        return TrialFetch::Undecided("it is not among this user's substituters".to_owned());
     };
-    let sample = match client.sample(name).await {
+    let sample = match client.create_sample_path(name).await {
         Ok(sample) => sample,
-        Err(error) => return Trial::Undecided(chain(&error)),
+        Err(error) => return TrialFetch::Undecided(chain(&error)),
     };
     let path = format!("{}/{sample}", cache.store_dir);
     let Err(problem) = nix::substitute(cache, &path, &["--option", "substituters", url]) else {
-        return Trial::Fetched;
+        return TrialFetch::Fetched;
     };
-    if !cache.public && netrc_file::awaits_merge(&settings) {
-        return Trial::Undecided(format!(
+    if !cache.public && netrc_file::is_merge_pending(&settings) {
+        return TrialFetch::Undecided(format!(
             "Determinate Nix takes the token when its daemon starts; restart that, and run `attic-node doctor {name}`"
         ));
     }
@@ -134,21 +134,21 @@ pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Trial {
     let mut is_there = BTreeSet::new();
     for _ in 0..BALANCER_PROBES {
         match client.narinfo(name, sample.hash()).await {
-            Err(error) if error.status().is_none() => return Trial::Undecided(chain(&error)),
-            answer => is_there.insert(answer.is_ok()),
+            Err(error) if error.status().is_none() => return TrialFetch::Undecided(chain(&error)),
+            response => is_there.insert(response.is_ok()),
         };
     }
     if is_there.len() > 1 {
-        return Trial::Undecided(
+        return TrialFetch::Undecided(
             "several nodes answer in turn; have the load balancer keep a client on one node"
                 .to_owned(),
         );
     }
-    Trial::Failed(problem)
+    TrialFetch::Failed(problem)
 }
 
 /// Says how Nix's commands get the token for a private cache, if only the daemon can read it.
-pub(crate) fn token_of_daemon(settings: &Settings, cache: &CacheView) -> Option<Problem> {
+pub(crate) fn token_of_daemon(settings: &NixSettings, cache: &CacheView) -> Option<Problem> {
     let netrc = settings.get("netrc-file")?;
     let is_closed =
         File::open(netrc).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
@@ -166,37 +166,41 @@ pub(crate) fn token_of_daemon(settings: &Settings, cache: &CacheView) -> Option<
     ))
 }
 
-pub(crate) fn remembered_misses(settings: &Settings) -> Option<Problem> {
+pub(crate) fn check_negative_ttl(settings: &NixSettings) -> Option<Problem> {
     let seconds: u64 = settings.get("narinfo-cache-negative-ttl")?.parse().ok()?;
     let title = format!(
         "Nix remembers a miss for {}, and does not see a path that was pushed since",
         span(seconds)
     );
-    let remedy = "Set `narinfo-cache-negative-ttl = 60`, as `attic-node use CACHE --system` does.";
-    (seconds > 60).then(|| Notice.of(title, "", remedy))
+    let hint = "Set `narinfo-cache-negative-ttl = 60`, as `attic-node use CACHE --system` does.";
+    (seconds > 60).then(|| Notice.of(title, "", hint))
 }
 
 /// The caches of this node that Nix is set to use, and that the caller cannot see.
-pub(crate) fn unchecked(client: &Client, about: &NodeSummary, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn unchecked(
+    client: &Client,
+    about: &NodeSummary,
+    settings: &NixSettings,
+) -> Vec<Problem> {
     let notice = |url: &str| {
         let name = cache_name(url).parse().ok()?;
         let is_here = client.endpoint().is_url_of(&name, url);
         let is_hidden = about.caches.iter().all(|cache| cache.view.name != name);
         let title =
             format!("Nix uses \"{name}\", which is private or does not exist, and was not checked");
-        let remedy = if is_tenant(client, about) {
+        let hint = if is_tenant(client, about) {
             "Run `doctor` with a login or token for it."
         } else {
             "Run `doctor` with a token for it, or as the node's user (with sudo for the service)."
         };
-        (is_here && is_hidden).then(|| Notice.of(title, "", remedy))
+        (is_here && is_hidden).then(|| Notice.of(title, "", hint))
     };
     settings.substituters().filter_map(notice).collect()
 }
 
 /// For `status`: the caches whose paths this machine's Nix rejects, or which it does not query.
-pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
-    let settings = client.is_of_machine().then(Settings::of_user);
+pub(crate) async fn check_trusted_keys(client: &Client) -> Vec<Problem> {
+    let settings = client.is_on_this_machine().then(NixSettings::of_user);
     let is_of_node = |url: &str| {
         cache_name(url)
             .parse()
@@ -206,7 +210,7 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
         return Vec::new();
     };
     let is_used = settings.substituters().any(is_of_node);
-    if !is_used && !overrides::drops_url(is_of_node) {
+    if !is_used && !overrides::is_url_overridden(is_of_node) {
         return Vec::new();
     }
     let Ok(about) = client.about().await else {
@@ -215,13 +219,13 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
     if !is_used {
         let dropped = about.caches.iter().filter_map(|cache| {
             let substituter = substituter(client.endpoint(), &cache.view)?;
-            overrides::edits(&substituter)?;
-            Some(nix::not_set(&cache.view, &substituter))
+            overrides::suggested_edits(&substituter)?;
+            Some(nix::missing_substituter(&cache.view, &substituter))
         });
         return dropped.collect();
     }
     let check = |cache: &CacheView| {
-        nix::distrust(&settings, cache, &substituter(client.endpoint(), cache)?)
+        nix::check_key_trusted(&settings, cache, &substituter(client.endpoint(), cache)?)
     };
     let mut problems: Vec<_> = in_use(&settings, client.endpoint(), &about)
         .into_iter()
@@ -232,13 +236,13 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
 }
 
 /// The tenants' caches whose keys Nix trusts, perhaps since before they were marked.
-pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &NixSettings) -> Vec<Problem> {
     let is_trusted = |cache: &CacheView| {
         let mut keys = cache.old_public_keys.iter().chain([&cache.public_key]);
         keys.any(|key| settings.has_key(key))
     };
     let notice = |CacheView { name, .. }: &CacheView| {
-        let remedy = if service::is_from_module() {
+        let hint = if service::is_from_module() {
             "take it out of the system's configuration".to_owned()
         } else {
             format!(
@@ -248,7 +252,7 @@ pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &Settings) -> Vec<P
         Notice.of(
             format!("Nix trusts the key of \"{name}\", which is a tenant's cache"),
             "whoever writes it can run code on this machine",
-            format!("Unless you want that, {remedy}."),
+            format!("Unless you want that, {hint}."),
         )
     };
     about
@@ -261,7 +265,7 @@ pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &Settings) -> Vec<P
 }
 
 /// Whether a tenant's cache is the caller's own. A token of the team may have rights on all caches.
-fn is_callers(about: &NodeSummary, cache: &CacheView) -> bool {
+fn is_callers_cache(about: &NodeSummary, cache: &CacheView) -> bool {
     let mut granted = about.caches.iter().filter(|cache| cache.rights.has_any());
     granted.clone().all(|cache| cache.view.tenant) && granted.any(|own| own.view == *cache)
 }
@@ -275,7 +279,7 @@ fn team_caches(about: &NodeSummary) -> impl Iterator<Item = &CacheView> {
 }
 
 /// The public caches of the cluster that Nix is not set to use, although it uses others of this node.
-pub(crate) fn unused(client: &Client, about: &NodeSummary, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn unused(client: &Client, about: &NodeSummary, settings: &NixSettings) -> Vec<Problem> {
     let used = in_use(settings, client.endpoint(), about);
     let unused = team_caches(about)
         .filter(|cache| cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
@@ -283,23 +287,23 @@ pub(crate) fn unused(client: &Client, about: &NodeSummary, settings: &Settings) 
         Some(Notice.of(
             format!("Nix does not use the cluster's cache \"{}\"", cache.name),
             "",
-            nix::put_in_force(cache, &substituter(client.endpoint(), cache)?),
+            nix::enable_cache_hint(cache, &substituter(client.endpoint(), cache)?),
         ))
     };
     unused.filter_map(notice).collect()
 }
 
 /// The private caches of the cluster that the caller may read, and that Nix is not set to use.
-pub(crate) fn unused_private(
+pub(crate) fn unused_private_caches(
     client: &Client,
     about: &NodeSummary,
-    settings: &Settings,
+    settings: &NixSettings,
 ) -> Vec<Problem> {
     let used = in_use(settings, client.endpoint(), about);
     let unused = team_caches(about)
         .filter(|cache| !cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
     let notice = |CacheView { name, .. }: &CacheView| {
-        let remedy = if service::is_from_module() {
+        let hint = if service::is_from_module() {
             service::follow_advice(name, false)
         } else {
             format!("run `attic-node use {name} --system`")
@@ -307,7 +311,7 @@ pub(crate) fn unused_private(
         Notice.of(
             format!("Nix does not use the private cache \"{name}\""),
             "",
-            format!("If every user of this machine may read it, {remedy}."),
+            format!("If every user of this machine may read it, {hint}."),
         )
     };
     unused.map(notice).collect()
@@ -317,7 +321,7 @@ pub(crate) fn unused_private(
 pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {
-        let settings = Settings::of_user();
+        let settings = NixSettings::of_user();
         let caches: Vec<_> = settings
             .iter()
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
@@ -340,7 +344,7 @@ pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientEr
             | ClientError::PortTaken { .. }
     ) && !detail.contains("certificate");
     let hangs = matches!(error, ClientError::IdleTimeout { .. });
-    if client.is_of_login() && (is_down || hangs) {
+    if client.is_from_login() && (is_down || hangs) {
         Error.of(
             "The node cannot be reached",
             detail,
@@ -352,9 +356,9 @@ pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientEr
             detail,
             restart_advice(shell),
         )
-    } else if is_down && client.is_of_machine() {
+    } else if is_down && client.is_on_this_machine() {
         Error.of("The node is not running", detail, start_advice(shell))
-    } else if client.is_of_login() && matches!(error.status(), Some(401 | 403)) {
+    } else if client.is_from_login() && matches!(error.status(), Some(401 | 403)) {
         Error.of("The node refuses the token of this login", detail, "Ask the node's operator for a new one, and run `attic-node login` with it. Then repeat `use`.")
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
@@ -370,7 +374,7 @@ fn start_advice(shell: &ShellContext) -> String {
     if shell.location != NodeLocation::Service {
         "Start it with `attic-node up`, or set the service up with `attic-node install`.".to_owned()
     } else if service::is_from_module() {
-        format!("Start it with `{}`.", start_command(SERVICE))
+        format!("Start it with `{}`.", start_command(SERVICE_NAME))
     } else {
         "Start the service with `attic-node install`.".to_owned()
     }
@@ -378,7 +382,7 @@ fn start_advice(shell: &ShellContext) -> String {
 
 fn restart_advice(shell: &ShellContext) -> String {
     if shell.location == NodeLocation::Service {
-        format!("Restart it with `{}`.", restart_command(SERVICE))
+        format!("Restart it with `{}`.", restart_command(SERVICE_NAME))
     } else {
         "Continue or kill its process.".to_owned()
     }
@@ -388,7 +392,7 @@ fn restart_advice(shell: &ShellContext) -> String {
 pub(crate) fn describe(problem: &Problem) -> [String; 2] {
     let title = &problem.title;
     let detail = &problem.detail;
-    let remedy = &problem.remedy;
+    let hint = &problem.remedy;
     let mark = match problem.severity {
         Error => "❌",
         Warning => "⚠️",
@@ -397,18 +401,18 @@ pub(crate) fn describe(problem: &Problem) -> [String; 2] {
     let colon = if detail.is_empty() { "" } else { ": " };
     [
         format!("{mark} {title}{colon}{detail}"),
-        format!("   {remedy}"),
+        format!("   {hint}"),
     ]
 }
 
 pub(crate) fn clock(node_now: u64) -> Option<Problem> {
     let ahead = node_now.cast_signed().saturating_sub_unsigned(unix_now());
     let title = format!("The node's clock is {} this machine's", ClockOffset(ahead));
-    let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
-    (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", remedy))
+    let hint = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", hint))
 }
 
-fn version(about: &NodeSummary) -> Option<Problem> {
+fn check_version(about: &NodeSummary) -> Option<Problem> {
     let own = env!("CARGO_PKG_VERSION");
     let node = &about.version;
     let title = format!("This program is version {own}, and the node {node}");

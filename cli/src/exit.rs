@@ -17,7 +17,7 @@ use crate::client::{ClientError, TokenError};
 use crate::format::{chain, count};
 use crate::import::ImportError;
 use crate::nix::NixError;
-use crate::nix::program::RunError;
+use crate::nix::program::NixRunError;
 use crate::push::PushError;
 use crate::queue::QueueError;
 use crate::shell::quote;
@@ -45,18 +45,18 @@ pub(crate) enum CliError {
     NoTokenForNix {
         cache: CacheName,
         cause: String,
-        remedy: String,
+        hint: String,
     },
     /// This machine's Nix cannot be made to call the build hook.
     #[error("building once cannot be turned on: {0}")]
-    NoBuildOnce(String),
+    BuildOnceUnsupported(String),
     /// The node tells an unattended push to wait.
     #[error("builds wait in the queue, because {0}")]
     Postponed(String),
     #[error(transparent)]
     Nix(#[from] NixError),
     #[error("Nix cannot read its settings, so nothing was changed: {0}")]
-    NixSettings(RunError),
+    NixSettings(NixRunError),
     #[error(transparent)]
     Push(#[from] PushError),
     #[error(transparent)]
@@ -87,12 +87,12 @@ pub(crate) enum CliError {
     Incomplete(String),
     /// The machine was changed as far as this program can, and its operator must do the rest.
     #[error("{0}")]
-    LeftToOwner(String),
+    LeftToOperator(String),
     /// Paths were not pushed; each has been named with its reason.
-    #[error("{failed} of {} not pushed", count(*wanted, "path"))]
+    #[error("{failed} of {} not pushed", count(*total, "path"))]
     NotPushed {
         failed: u64,
-        wanted: u64,
+        total: u64,
         /// Whether any path is invalid in the local store.
         invalid: bool,
     },
@@ -104,7 +104,7 @@ pub(crate) enum CliError {
     OtherCluster(String),
     /// No peer goes by this name, or several do.
     #[error("{0}")]
-    WhichPeer(String),
+    PeerNotIdentified(String),
     /// The command of `exec` failed.
     #[error("the command exited with {0}")]
     Command(u8),
@@ -148,7 +148,7 @@ impl CliError {
     }
 
     /// Adds the cache's name to the error of a push that failed for a missing or insufficient token.
-    pub(crate) fn of_push_to(self, cache: &CacheName) -> CliError {
+    pub(crate) fn for_push_to(self, cache: &CacheName) -> CliError {
         match self {
             CliError::Push(PushError::Client(error))
                 if error.is(ErrorKind::Unauthorized) || error.is_token_insufficient() =>
@@ -160,7 +160,7 @@ impl CliError {
     }
 
     /// Turns a missing token into a missing `sudo`, if the command was for this machine's service.
-    pub(crate) fn fit(self, shell: &ShellContext) -> CliError {
+    pub(crate) fn adapt_to_shell(self, shell: &ShellContext) -> CliError {
         match self {
             CliError::Client(error)
                 if shell.location == NodeLocation::Service && error.is(ErrorKind::Unauthorized) =>
@@ -223,7 +223,7 @@ impl CliError {
             Self::NeedsRoot => {
                 "use sudo; for a cache, a token in ATTIC_NODE_TOKEN or --token-file works too"
             }
-            Self::NoTokenForNix { remedy, .. } => remedy,
+            Self::NoTokenForNix { hint: remedy, .. } => remedy,
             Self::Start(error) => &start_hint(error, shell)?,
             Self::DataFile(error) => &data_file_hint(error, shell)?,
             Self::Nix(NixError::Database(..)) => {
@@ -258,7 +258,7 @@ impl CliError {
             Self::Push(PushError::Chunker(_)) => VERSION_HINT,
             Self::Push(PushError::Quota { .. }) => &quota_hint(shell),
             Self::NotConfirmed => "pass --no-confirm when running non-interactively",
-            Self::WhichPeer(_) => &peers_hint(shell),
+            Self::PeerNotIdentified(_) => &peers_hint(shell),
             Self::Ticket(_) => COPY_HINT,
             Self::OtherCluster(_) => LEAVE_HINT,
             Self::Interrupted => "run the same command again; uploaded data is not sent twice",
@@ -288,7 +288,7 @@ fn client_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
         }
         ClientError::PortTaken { .. } => &format!(
             "stop that program, then start the service with `{}`",
-            start_command(SERVICE)
+            start_command(SERVICE_NAME)
         ),
         ClientError::Redirected { to, .. } => &format!(
             "if the node is at {to}, use that address; otherwise ask its operator for one without a redirect"
@@ -390,7 +390,7 @@ fn login_hint(error: &ClientError, name: &str) -> Option<String> {
 /// `otherwise` is an alternative to suggest for a node that is run by hand.
 fn no_node_hint(shell: &ShellContext, otherwise: &str) -> String {
     if shell.location == NodeLocation::Service {
-        let start = start_command(SERVICE);
+        let start = start_command(SERVICE_NAME);
         return format!("start the service with `{start}`, or set it up with `attic-node install`");
     }
     let hint = format!("start a node with: {}, or {otherwise}", shell.command("up"));
@@ -474,7 +474,7 @@ fn is_denied(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied
 }
 
-pub(crate) const SERVICE: &str = "attic-node";
+pub(crate) const SERVICE_NAME: &str = "attic-node";
 const VERSION_HINT: &str = "use the same version of attic-node on both sides";
 const CERTIFICATE_HINT: &str =
     "use the host name of the certificate; name a private certificate authority with --ca-file";

@@ -60,7 +60,7 @@ pub(crate) fn link(path: &Path, target: &Path) -> io::Result<()> {
 
 /// The accounts that may read a file with a secret.
 #[derive(Clone, Copy)]
-pub(crate) enum Readers {
+pub(crate) enum SecretReaders {
     Owner,
     /// Also the group, if the file allows that already.
     OwnerAndGroup,
@@ -70,11 +70,11 @@ pub(crate) enum Readers {
 /// since they may have it open.
 ///
 /// **Errors**: those of [`check_secret_file`] and [`write()`].
-pub(crate) fn write_secret(path: &Path, secret: &[u8], readers: Readers) -> io::Result<()> {
+pub(crate) fn write_secret(path: &Path, secret: &[u8], readers: SecretReaders) -> io::Result<()> {
     check_secret_file(path)?;
     let others = match readers {
-        Readers::Owner => 0o077,
-        Readers::OwnerAndGroup => 0o007,
+        SecretReaders::Owner => 0o077,
+        SecretReaders::OwnerAndGroup => 0o007,
     };
     if path.metadata().is_ok_and(|old| old.mode() & others != 0) {
         match rename_over(&writable_target(path)?, secret, PRIVATE_MODE, None) {
@@ -128,7 +128,7 @@ pub(crate) fn is_root_only(metadata: &Metadata) -> bool {
 }
 
 /// The innermost folder through which a user other than root could replace `file`, or its link's target.
-pub(crate) fn first_open_to_users(file: &Path) -> Option<PathBuf> {
+pub(crate) fn first_user_writable_dir(file: &Path) -> Option<PathBuf> {
     let target = file.canonicalize().unwrap_or_else(|_| file.to_owned());
     let mut folders = file.ancestors().skip(1).chain(target.ancestors().skip(1));
     let open = folders.find(|folder| folder.metadata().is_ok_and(|folder| !is_root_only(&folder)));
@@ -155,26 +155,26 @@ pub(crate) fn root_home() -> &'static Path {
 
 /// Whether this process is root, and another user controls what is at `path`, or that cannot be determined.
 pub(crate) fn is_foreign_to_root(path: &Path) -> bool {
-    geteuid().is_root() && !controller(path).is_ok_and(|user| user.is_none())
+    geteuid().is_root() && !controlling_user(path).is_ok_and(|user| user.is_none())
 }
 
 /// The user and group that decide what is at `path`: the owner of its first component, links included,
 /// that is not root's. `None` if root owns all that exist.
-pub(crate) fn controller(path: &Path) -> io::Result<Option<(u32, u32)>> {
+pub(crate) fn controlling_user(path: &Path) -> io::Result<Option<(u32, u32)>> {
     let names = |path: &Path| -> Vec<OsString> {
         let names = path.components().rev();
         names.map(|name| name.as_os_str().to_owned()).collect()
     };
-    let mut at = PathBuf::new();
+    let mut current = PathBuf::new();
     let mut left = names(&std::path::absolute(path)?);
     let mut links = 0;
     while let Some(name) = left.pop() {
         if name == ".." {
-            at.pop();
+            current.pop();
             continue;
         }
-        at.push(name);
-        let metadata = match fs::symlink_metadata(&at) {
+        current.push(name);
+        let metadata = match fs::symlink_metadata(&current) {
             Err(error) if error.kind() == ErrorKind::NotFound => break,
             metadata => metadata?,
         };
@@ -186,8 +186,8 @@ pub(crate) fn controller(path: &Path) -> io::Result<Option<(u32, u32)>> {
             if links > LINKS_MAX {
                 return Err(ErrorKind::InvalidInput.into());
             }
-            let target = fs::read_link(&at)?;
-            at.pop();
+            let target = fs::read_link(&current)?;
+            current.pop();
             left.extend(names(&target));
         }
     }

@@ -6,21 +6,21 @@ use std::io::Read;
 
 use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
 
-use crate::build_hook::protocol::Input;
-use crate::nix::daemon_proxy::Builds;
+use crate::build_hook::protocol::HookInput;
+use crate::nix::daemon_proxy::BuildScanner;
 
 /// Checks that the build hook keeps every byte of its input for Nix's own hook, however much of it parses.
 pub fn hook_input(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
+    let mut input = HookInput::new(bytes);
     let mut kept = Vec::new();
-    if input.settings().is_some() {
-        kept.extend(input.take());
-        while input.request().is_some() {
-            kept.extend(input.take());
+    if input.read_settings().is_some() {
+        kept.extend(input.take_bytes());
+        while input.read_request().is_some() {
+            kept.extend(input.take_bytes());
         }
     }
     input
-        .rest()
+        .into_rest()
         .read_to_end(&mut kept)
         .expect("bytes in memory");
     assert_eq!(kept, bytes);
@@ -28,11 +28,11 @@ pub fn hook_input(bytes: &[u8]) {
 
 /// Checks that the builds that `exec` sees do not depend on how the daemon's bytes are split into reads.
 pub fn daemon_output(bytes: &[u8]) {
-    let scan = |piece_len: usize| {
-        let mut builds = Builds::default();
+    let scan = |part_len: usize| {
+        let mut builds = BuildScanner::default();
         let mut ended = Vec::new();
-        for piece in bytes.chunks(piece_len) {
-            builds.scan(piece, |path| ended.push(path));
+        for part in bytes.chunks(part_len) {
+            builds.scan(part, |path| ended.push(path));
         }
         (builds, ended)
     };

@@ -34,23 +34,23 @@ pub(crate) trait NarSource: Debug + Send + Sync {
     /// on a runtime's blocking thread. The node verifies the data.
     ///
     /// **Errors**: `sink` has then received an incomplete NAR.
-    fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<(), ImportError>;
+    fn read(&self, path: &LocalPath, sink: &mut NarSink<'_>) -> Result<(), ImportError>;
 }
 
 /// Receives a NAR in parts, and returns `Break` to stop the reading.
-pub(crate) type Sink<'a> = dyn FnMut(&[u8]) -> ControlFlow<()> + 'a;
+pub(crate) type NarSink<'a> = dyn FnMut(&[u8]) -> ControlFlow<()> + 'a;
 
 type Result<T, E = ImportError> = std::result::Result<T, E>;
 
 /// The paths that were read from a source, each once, and the entries that cannot be imported.
 #[derive(Debug, Default)]
-pub(crate) struct Entries {
+pub(crate) struct SourcePaths {
     pub(crate) paths: Vec<LocalPath>,
-    pub(crate) unusable: Vec<Unusable>,
+    pub(crate) unusable: Vec<UnusableEntry>,
 }
 
 /// The name of an entry that cannot be imported, and the reason.
-pub(crate) type Unusable = (String, String);
+pub(crate) type UnusableEntry = (String, String);
 
 #[derive(Debug, Error)]
 pub(crate) enum ImportError {
@@ -96,7 +96,7 @@ pub(crate) enum ImportError {
 }
 
 /// The readable directory at a path or a `file://` URL.
-fn directory(location: &str) -> Result<PathBuf> {
+fn open_directory(location: &str) -> Result<PathBuf> {
     let dir = match Url::parse(location) {
         Ok(url) if url.scheme() == "file" => {
             let decoded = url
@@ -109,17 +109,17 @@ fn directory(location: &str) -> Result<PathBuf> {
         }
         _ => location.into(),
     };
-    dir.read_dir().map_err(unreadable(&dir))?;
+    dir.read_dir().map_err(read_error(&dir))?;
     Ok(dir)
 }
 
 /// Makes the error of a failed read, for `map_err`.
-fn unreadable(path: &Path) -> impl Fn(io::Error) -> ImportError + Copy {
+fn read_error(path: &Path) -> impl Fn(io::Error) -> ImportError + Copy {
     |source| ImportError::File(path.to_owned(), source)
 }
 
 /// Streams `reader` to `sink` until EOF or until `sink` breaks.
-fn copy_to_sink(mut reader: impl Read, sink: &mut Sink<'_>) -> io::Result<ControlFlow<()>> {
+fn copy_to_sink(mut reader: impl Read, sink: &mut NarSink<'_>) -> io::Result<ControlFlow<()>> {
     let mut buffer = vec![0; READ_LEN];
     loop {
         let len = match reader.read(&mut buffer) {

@@ -36,7 +36,7 @@ use tokio::runtime::Runtime;
 
 pub use crate::args::help::command;
 use crate::args::login::{LoginArgs, LoginChoice};
-use crate::args::{Cli, Verb};
+use crate::args::{Cli, CliCommand};
 use crate::commands::hook;
 use crate::context::Context;
 use crate::exit::CliError;
@@ -84,44 +84,47 @@ pub fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         name_service::use_built_in();
     }
-    if hook::is_called() {
+    if hook::is_invoked() {
         hook::main();
         return ExitCode::SUCCESS;
     }
-    if build_hook::is_called() {
+    if build_hook::is_invoked() {
         return build_hook::main();
     }
     machine::job_log::start_rotating();
     let mut command = command();
-    if env::args_os().nth(1).is_some_and(|verb| verb == "demo") {
+    if env::args_os()
+        .nth(1)
+        .is_some_and(|subcommand| subcommand == "demo")
+    {
         // The demo ignores the variables, so a malformed one must not stop it.
         command = command.mut_args(|argument| argument.env(None));
     }
     if env::args_os().nth(1).is_some_and(|first| first == "-h") {
         command = args::help::with_short_help(command);
     }
-    if !has_width() {
+    if !should_wrap_help() {
         command = command.term_width(0);
     }
     let parsed = command
         .try_get_matches()
         .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, LoginChoice::of(&matches))));
-    let (cli, login) = parsed.unwrap_or_else(|error| without_passwords(error).exit());
+    let (cli, login) = parsed.unwrap_or_else(|error| redact_passwords(error).exit());
     #[cfg(target_env = "gnu")]
-    if matches!(cli.verb, Verb::Up(_) | Verb::Join(_)) {
+    if matches!(cli.verb, CliCommand::Up(_) | CliCommand::Join(_)) {
         allocator::limit_arenas();
     }
     let mut context = Context::new(&cli.global, Ui::new());
     let chosen = login.and_then(|login| context.choose_login(login));
     context.ui.set_shell(match cli.verb {
-        Verb::Install(_) => ShellContext::new(NodeLocation::Service),
+        CliCommand::Install(_) => ShellContext::new(NodeLocation::Service),
         _ => context.shell(),
     });
     let ui = context.ui.clone();
     match &cli.verb {
-        Verb::Join(args) => ticket::hide(&ui, &args.ticket),
-        Verb::Install(args) => ticket::hide(&ui, &args.ticket),
-        Verb::Login(LoginArgs {
+        CliCommand::Join(args) => ticket::hide(&ui, &args.ticket),
+        CliCommand::Install(args) => ticket::hide(&ui, &args.ticket),
+        CliCommand::Login(LoginArgs {
             token: Some(token), ..
         }) => secret::hide(&ui, "token", token, from_ref(token)),
         _ => {}
@@ -135,7 +138,7 @@ pub fn main() -> ExitCode {
     });
     match ended {
         Err(error) if error.exit_code() != 0 => {
-            let error = error.fit(ui.shell());
+            let error = error.adapt_to_shell(ui.shell());
             context.fail(&error);
             error.exit_code().into()
         }
@@ -144,12 +147,12 @@ pub fn main() -> ExitCode {
 }
 
 /// Whether a person reads the help, perhaps in a pager. A script gets each paragraph on one line.
-fn has_width() -> bool {
+fn should_wrap_help() -> bool {
     io::stdout().is_terminal() || io::stderr().is_terminal() || env::var_os("COLUMNS").is_some()
 }
 
 /// Removes passwords from a clap error, which repeats the argument that it refuses.
-fn without_passwords(mut error: clap::Error) -> clap::Error {
+fn redact_passwords(mut error: clap::Error) -> clap::Error {
     use ContextKind::{InvalidArg, InvalidSubcommand, InvalidValue};
     for kind in [InvalidArg, InvalidSubcommand, InvalidValue] {
         if let Some(ContextValue::String(text)) = error.get(kind) {

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::Endpoint;
 use crate::exit::{CliError, Result};
-use crate::files::{self, Readers};
+use crate::files::{self, SecretReaders};
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Logins {
+pub(crate) struct LoginsFile {
     /// The login that is used for a cache name without `NAME:`.
     pub(crate) default: Option<LoginName>,
     pub(crate) logins: BTreeMap<LoginName, Login>,
@@ -35,22 +35,22 @@ pub(crate) struct Login {
 
 /// Where a command's login is stored, so that it can be read again.
 #[derive(Clone, Debug)]
-pub(crate) struct StoredLogin {
+pub(crate) struct LoginLocation {
     pub(crate) dir: PathBuf,
     pub(crate) name: LoginName,
     /// The value of `--ca-file`, which overrides the login's.
     pub(crate) ca_file: Option<PathBuf>,
 }
 
-impl Logins {
+impl LoginsFile {
     pub(crate) fn exist_in(dir: &Path) -> bool {
         dir.join(FILE).exists()
     }
 
     /// Reads the logins in `dir`. A file that this user cannot reach, as in another's home, counts as missing.
-    pub(crate) fn read(dir: &Path) -> Result<Logins> {
-        if !Logins::exist_in(dir) {
-            return Ok(Logins::default());
+    pub(crate) fn read(dir: &Path) -> Result<LoginsFile> {
+        if !LoginsFile::exist_in(dir) {
+            return Ok(LoginsFile::default());
         }
         let file = dir.join(FILE);
         let text = read_secret(&file)?;
@@ -68,16 +68,19 @@ impl Logins {
     }
 
     /// Reads the logins under a lock, applies `change`, and saves the result unless `change` fails.
-    pub(crate) fn change(dir: &Path, change: impl FnOnce(&mut Logins) -> Result<()>) -> Result<()> {
+    pub(crate) fn change(
+        dir: &Path,
+        change: impl FnOnce(&mut LoginsFile) -> Result<()>,
+    ) -> Result<()> {
         fs::create_dir_all(dir).map_err(CliError::file("create", dir))?;
         let lock = File::open(dir).map_err(CliError::file("open", dir))?;
         // Some network file systems have no locks.
         let _ = lock.lock();
-        let mut logins = Logins::read(dir)?;
+        let mut logins = LoginsFile::read(dir)?;
         change(&mut logins)?;
         let text = toml::to_string(&logins).map_err(|error| CliError::Usage(error.to_string()))?;
         let file = dir.join(FILE);
-        files::write_secret(&file, text.as_bytes(), Readers::Owner)
+        files::write_secret(&file, text.as_bytes(), SecretReaders::Owner)
             .map_err(CliError::file("write", &file))
     }
 

@@ -12,14 +12,14 @@
 use attic_node_core::api::RenamedCache;
 use rustix::process::geteuid;
 
-use self::apply::Restart;
+use self::apply::DaemonRestart;
 use self::caches::NodeCaches;
-use self::changes::Changes;
-use self::conf::{FOLLOWED_FILE, Scope, SystemConf};
-use self::lock::Lock;
-use self::observe::Observed;
+use self::changes::ChangeReporter;
+use self::conf::{ConfScope, FOLLOWED_FILE, SystemConf};
+use self::lock::MachineLock;
+use self::observe::MachineState;
 use self::setup::Setup;
-use self::step::Step;
+use self::step::SetupStep;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
@@ -35,8 +35,7 @@ pub(crate) mod conf;
 mod config_text;
 pub(crate) mod daemon;
 pub(crate) mod data;
-pub(crate) mod dropped;
-mod facts;
+pub(crate) mod dropped_caches;
 pub(crate) mod home;
 pub(crate) mod hook;
 pub(crate) mod job_log;
@@ -53,26 +52,27 @@ pub(crate) mod service;
 pub(crate) mod service_manager;
 pub(crate) mod setup;
 pub(crate) mod step;
+mod system_state;
 #[cfg(test)]
 mod tests;
 pub(crate) mod token;
 pub(crate) mod unit;
 
 /// The machine's current state, with a lock that keeps other commands from changing it while this value exists.
-pub(crate) struct Machine<'a> {
-    changes: Changes<'a>,
-    lock: Lock,
-    observed: Observed,
+pub(crate) struct LockedMachine<'a> {
+    changes: ChangeReporter<'a>,
+    lock: MachineLock,
+    observed: MachineState,
 }
 
-impl<'a> Machine<'a> {
+impl<'a> LockedMachine<'a> {
     /// Waits for the lock, and reads the machine's state. A dry run takes no lock.
-    pub(crate) fn lock(changes: Changes<'a>, scope: Scope) -> Result<Machine<'a>> {
-        let lock = Lock::take(changes, &scope)?;
-        Ok(Machine {
+    pub(crate) fn lock(changes: ChangeReporter<'a>, scope: ConfScope) -> Result<LockedMachine<'a>> {
+        let lock = MachineLock::take(changes, &scope)?;
+        Ok(LockedMachine {
             changes,
             lock,
-            observed: Observed::now(scope)?,
+            observed: MachineState::take(scope)?,
         })
     }
 
@@ -82,69 +82,69 @@ impl<'a> Machine<'a> {
 
     /// Whether the node starts with the machine, as it does after `install`.
     pub(crate) fn is_service_enabled(&self) -> bool {
-        self.observed.facts.services.of(&unit::NODE).is_enabled
+        self.observed.system.services.of(&unit::NODE).is_enabled
     }
 
     /// Changes the machine to match `desired`.
     ///
     /// **Errors**: [`CliError::LeftToOperator`] after all steps that this program can take.
-    pub(crate) fn apply(self, wanted: &Setup, restart: Restart) -> Result<()> {
-        let steps = plan::plan(&self.observed, wanted);
+    pub(crate) fn apply(self, desired: &Setup, restart: DaemonRestart) -> Result<()> {
+        let steps = plan::plan(&self.observed, desired);
         apply::apply(self.changes, self.lock, &steps, restart)
     }
 
     /// Like [`LockedMachine::apply`], and has the node revoke the tokens that this removes from Nix's netrc.
     pub(crate) async fn apply_with_tokens(
         self,
-        wanted: &Setup,
-        restart: Restart,
+        desired: &Setup,
+        restart: DaemonRestart,
         client: Option<&Client>,
     ) -> Result<()> {
         let changes = self.changes;
         let before = self.setup();
-        let applied = self.apply(wanted, restart);
+        let applied = self.apply(desired, restart);
         if let Some(client) = client
-            && matches!(applied, Ok(()) | Err(CliError::LeftToOwner(_)))
+            && matches!(applied, Ok(()) | Err(CliError::LeftToOperator(_)))
         {
-            token::revoke_dropped(changes, client, &before, wanted).await;
+            token::revoke_dropped(changes, client, &before, desired).await;
         }
         applied
     }
 }
 
 /// Plans the steps that would give Nix the node's current keys, without taking them.
-pub(crate) fn outdated(scope: Scope, node: &NodeCaches) -> Result<Vec<Step>> {
-    let observed = Observed::now(scope)?;
-    let mut wanted = observed.setup();
-    node.correct(&mut wanted, caches::is_abandoned);
-    Ok(plan::plan(&observed, &wanted))
+pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result<Vec<SetupStep>> {
+    let observed = MachineState::take(scope)?;
+    let mut desired = observed.setup();
+    node.correct(&mut desired, caches::is_abandoned);
+    Ok(plan::plan(&observed, &desired))
 }
 
 /// Updates the caches and keys in this user's nix.conf after the node has joined or left a cluster, and for root in the
 /// system's too. For other users, `doctor` names the command that does so.
 pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let mut scopes = Vec::new();
-    scopes.extend(home::nix_conf().map(Scope::User));
+    scopes.extend(home::nix_conf().map(ConfScope::User));
     if let SystemConf::File(file) = SystemConf::find()
         && geteuid().is_root()
     {
-        scopes.push(Scope::System(file));
+        scopes.push(ConfScope::System(file));
     }
     if geteuid().is_root() && service::is_from_module() {
-        scopes.push(Scope::Included(FOLLOWED_FILE.into()));
+        scopes.push(ConfScope::Included(FOLLOWED_FILE.into()));
     }
     for scope in scopes {
         if scope.read().caches().is_empty() {
             continue;
         }
-        let is_of_user = matches!(scope, Scope::User(_));
+        let is_of_user = matches!(scope, ConfScope::User(_));
         let refreshed = async {
-            let machine = Machine::lock(Changes { ui, dry_run: false }, scope)?;
-            let mut node = NodeCaches::ask(client).await?;
+            let machine = LockedMachine::lock(ChangeReporter { ui, dry_run: false }, scope)?;
+            let mut node = NodeCaches::fetch(client).await?;
             node.renamed = renamed.to_vec();
-            let mut wanted = machine.setup();
-            node.correct(&mut wanted, caches::is_abandoned);
-            machine.apply(&wanted, Restart::AfterBuilds)
+            let mut desired = machine.setup();
+            node.correct(&mut desired, caches::is_abandoned);
+            machine.apply(&desired, DaemonRestart::AfterBuilds)
         };
         match refreshed.await {
             // The user's file may be generated. That must not keep the system's file from being updated.

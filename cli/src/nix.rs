@@ -16,7 +16,7 @@ use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
-use self::path_info::{PathInfoError, PathInfos};
+use self::path_info::{PathInfoError, PathInfoOutput};
 use self::program::{error_message, nix, nix_command, stdout_of};
 
 pub(crate) mod argument;
@@ -25,13 +25,13 @@ pub(crate) mod build_time;
 pub(crate) mod built;
 pub(crate) mod daemon_proxy;
 mod database;
-pub(crate) mod effect;
 pub(crate) mod installable;
 mod path_info;
-pub(crate) mod place;
 pub(crate) mod program;
 pub(crate) mod realisations;
 pub(crate) mod roots;
+pub(crate) mod settings;
+pub(crate) mod store_location;
 
 /// A valid path of the local store, and where its files are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub struct LocalStore {
 
 /// Whether a query includes references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Extent {
+pub enum QueryExtent {
     /// Only the paths themselves.
     Paths,
     /// The paths and all they refer to, directly or not.
@@ -212,7 +212,7 @@ impl LocalStore {
         if names.is_empty() && has("out") {
             outputs.retain(|(name, _)| *name == "out");
         } else if names.iter().any(|name| name != "*") {
-            outputs.retain(|(name, _)| names.iter().any(|wanted| wanted == name));
+            outputs.retain(|(name, _)| names.iter().any(|requested| requested == name));
         }
         Ok(parse_paths(outputs.into_iter().map(|(_, path)| path)).ok())
     }
@@ -227,13 +227,13 @@ impl LocalStore {
     fn evaluate(&self, installable: &Path) -> Result<Vec<StorePath>, NixError> {
         let mut command = nix("nix-command flakes");
         command.arg("path-info").args(&self.options);
-        let printed = printed_by(command.arg("--").arg(installable), NixError::Failed)?;
+        let printed = stdout_or_error(command.arg("--").arg(installable), NixError::Failed)?;
         parse_paths(String::from_utf8_lossy(&printed).lines())
     }
 
     /// The store path that a file is, is inside, or links to.
     pub fn resolve(&self, argument: &Path) -> Result<StorePath, NixError> {
-        let found = argument::follow(argument, |path| self.base_name(path))
+        let found = argument::follow_links(argument, |path| self.base_name(path))
             .map_err(|source| NixError::Read(argument.to_owned(), source))?;
         let path = argument.display().to_string();
         let store_dir = self.store_dir.as_str();
@@ -247,13 +247,17 @@ impl LocalStore {
 
     /// Queries Nix about `paths`. Invalid paths are returned separately and do not fail the query.
     /// Blocks.
-    pub fn query(&self, paths: &BTreeSet<StorePath>, extent: Extent) -> Result<Closure, NixError> {
+    pub fn query(
+        &self,
+        paths: &BTreeSet<StorePath>,
+        extent: QueryExtent,
+    ) -> Result<Closure, NixError> {
         let refusal = match self.query_valid(paths, extent) {
             Err(refusal @ (NixError::Invalid(_) | NixError::Failed(_))) => refusal,
-            answer => return answer,
+            result => return result,
         };
         // Nix's error names at most one invalid path.
-        let invalid = self.invalid(paths).unwrap_or_default();
+        let invalid = self.invalid_paths(paths).unwrap_or_default();
         if invalid.is_empty() {
             return Err(refusal);
         }
@@ -268,7 +272,7 @@ impl LocalStore {
     fn query_valid(
         &self,
         named: &BTreeSet<StorePath>,
-        extent: Extent,
+        extent: QueryExtent,
     ) -> Result<Closure, NixError> {
         let mut infos = Vec::new();
         let mut registrations = BTreeMap::new();
@@ -278,15 +282,15 @@ impl LocalStore {
         let (derivations, outputs): (Vec<_>, Vec<_>) = paths.partition(|p| p.ends_with(".drv"));
         // Without `--derivation`, older Nix resolves derivations to their outputs.
         for (paths, mut flags) in [(outputs, vec![]), (derivations, vec!["--derivation"])] {
-            if extent == Extent::Closure {
+            if extent == QueryExtent::Closure {
                 flags.push("--recursive");
             }
             for group in paths.chunks(ARGUMENTS_MAX) {
-                let answer = self.path_info(&flags, group)?;
-                infos.extend(answer.valid);
-                registrations.extend(answer.registrations);
-                invalid.extend(answer.invalid);
-                store_dir = answer.store_dir;
+                let result = self.path_info(&flags, group)?;
+                infos.extend(result.valid);
+                registrations.extend(result.registrations);
+                invalid.extend(result.invalid);
+                store_dir = result.store_dir;
             }
         }
         if !invalid.is_empty() {
@@ -305,7 +309,7 @@ impl LocalStore {
     }
 
     /// The invalid subset of `paths`; `None` if the check fails.
-    fn invalid(&self, paths: &BTreeSet<StorePath>) -> Option<BTreeSet<StorePath>> {
+    fn invalid_paths(&self, paths: &BTreeSet<StorePath>) -> Option<BTreeSet<StorePath>> {
         let paths: Vec<_> = paths.iter().collect();
         let mut invalid = BTreeSet::new();
         for group in paths.chunks(ARGUMENTS_MAX) {
@@ -320,12 +324,12 @@ impl LocalStore {
         Some(invalid)
     }
 
-    fn path_info(&self, flags: &[&str], paths: &[String]) -> Result<PathInfos, NixError> {
+    fn path_info(&self, flags: &[&str], paths: &[String]) -> Result<PathInfoOutput, NixError> {
         let run = |format: &[&str]| {
             let mut command = nix("nix-command");
             command.args(["path-info", "--json", "--option", "substitute", "false"]);
             command.args(format).args(&self.options).args(flags);
-            Ok(path_info::parse(&printed_by(
+            Ok(path_info::parse(&stdout_or_error(
                 command.args(paths),
                 NixError::Failed,
             )?)?)
@@ -335,7 +339,7 @@ impl LocalStore {
             Err(NixError::Failed(message)) if message.contains("json-format") => {
                 run(&["--json-format", "1"])
             }
-            answer => answer,
+            result => result,
         }
     }
 
@@ -364,7 +368,7 @@ fn parse_name(name: &str, argument: &Path) -> Result<StorePath, NixError> {
 }
 
 /// Runs `command`, and returns its standard output. `failed` makes the error from Nix's message.
-fn printed_by(
+fn stdout_or_error(
     command: &mut Command,
     failed: impl FnOnce(String) -> NixError,
 ) -> Result<Vec<u8>, NixError> {

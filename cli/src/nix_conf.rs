@@ -19,11 +19,13 @@
 use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
 use attic_store::cache_name::CacheName;
 
-use self::block::{Adjustment, Block, body_of};
+use self::block::{AppendAdjustment, MarkedBlock, body_of};
 
 pub(crate) use self::block::MARKER;
 pub use self::substituter::Substituter;
-pub(crate) use self::substituter::{KEYS, URLS, cache_name, is_same_cache, node_url};
+pub(crate) use self::substituter::{
+    KEYS_SETTING, URLS_SETTING, cache_name, is_same_cache, node_url,
+};
 
 mod block;
 mod substituter;
@@ -32,19 +34,19 @@ mod substituter;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NixConf {
     exists: bool,
-    parts: Vec<Part>,
+    parts: Vec<ConfPart>,
     warnings: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum ConfPart {
     /// One line that is not ours, never empty.
     Other(Vec<u8>),
-    Block(Block),
+    Block(MarkedBlock),
 }
 
 /// Identifies a kind of block whose settings belong to no single cache.
-pub(crate) struct SettingsBlock {
+pub(crate) struct SettingsBlockKind {
     /// Takes the place of the cache's name in the markers. No cache can have this name.
     pub(crate) name: &'static str,
     /// Whether some version writes this line, given with single spaces and no line break.
@@ -63,12 +65,12 @@ impl NixConf {
         let mut rest = lines.as_slice();
         while let Some(line) = rest.first() {
             let mut len = 1;
-            match Block::parse(rest) {
+            match MarkedBlock::parse(rest) {
                 Some((block, block_len)) => {
                     conf.push_parsed(block);
                     len = block_len;
                 }
-                None => conf.parts.push(Part::Other(line.raw.to_vec())),
+                None => conf.parts.push(ConfPart::Other(line.raw.to_vec())),
             }
             rest = &rest[len..];
         }
@@ -81,28 +83,28 @@ impl NixConf {
         let before = self.render();
         self.warnings.extend(substituter.key_error());
         let keys = substituter.writable_keys();
-        let mut wanted = substituter.clone();
-        let places = self.positions(cache, &substituter.url);
-        for copy in places.iter().skip(1).rev() {
-            self.take_cache(*copy, &keys);
+        let mut desired = substituter.clone();
+        let positions = self.positions(cache, &substituter.url);
+        for copy in positions.iter().skip(1).rev() {
+            self.remove_cache_block(*copy, &keys);
         }
-        if let Some(&at) = places.first() {
+        if let Some(&at) = positions.first() {
             let old = self.block(at).cache_body(&keys);
             let is_current = !old.url.is_empty() && old.keys == keys && old.are_keys_marked;
             if !old.url.is_empty() {
                 // It may have parameters that a person added.
-                wanted.url = old.url;
+                desired.url = old.url;
             }
             if !is_current || replaces_lists(&old.foreign) {
-                self.block(at).body = body_of(&wanted);
-                self.keep(at, old.foreign);
+                self.block(at).body = body_of(&desired);
+                self.keep_foreign_lines(at, old.foreign);
             }
-            if !self.parts[at..].iter().any(Part::replaces_lists) {
+            if !self.parts[at..].iter().any(ConfPart::replaces_lists) {
                 return self.render() != before;
             }
-            self.take_cache(at, &keys);
+            self.remove_cache_block(at, &keys);
         }
-        self.append(cache.as_str(), body_of(&wanted));
+        self.append(cache.as_str(), body_of(&desired));
         true
     }
 
@@ -110,34 +112,34 @@ impl NixConf {
     ///
     /// An added line break or created file is reverted too, or recorded in the following block.
     pub fn remove(&mut self, cache: &CacheName, url: &str) -> bool {
-        let places = self.positions(cache, url);
-        for at in places.iter().rev() {
-            self.take_cache(*at, &[]);
+        let positions = self.positions(cache, url);
+        for at in positions.iter().rev() {
+            self.remove_cache_block(*at, &[]);
         }
-        !places.is_empty()
+        !positions.is_empty()
     }
 
     /// Removes the block, and puts one with `settings` at the top, where any other line overrides it.
-    pub(crate) fn set_settings(&mut self, kind: &SettingsBlock, settings: Option<&str>) {
+    pub(crate) fn set_settings(&mut self, kind: &SettingsBlockKind, settings: Option<&str>) {
         let is_of_kind =
-            |part: &Part| matches!(part, Part::Block(block) if block.name == kind.name);
+            |part: &ConfPart| matches!(part, ConfPart::Block(block) if block.name == kind.name);
         while let Some(at) = self.parts.iter().position(is_of_kind) {
             let foreign = self.block(at).foreign_lines(kind.is_ours);
-            self.take(at, foreign);
+            self.remove_block(at, foreign);
         }
         let Some(settings) = settings else { return };
         let adjustment = match self.parts.first_mut() {
-            Some(Part::Block(first)) => {
-                std::mem::replace(&mut first.adjustment, Adjustment::Nothing)
+            Some(ConfPart::Block(first)) => {
+                std::mem::replace(&mut first.adjustment, AppendAdjustment::Nothing)
             }
-            None if !self.exists => Adjustment::NewFile,
-            Some(Part::Other(_)) | None => Adjustment::Nothing,
+            None if !self.exists => AppendAdjustment::NewFile,
+            Some(ConfPart::Other(_)) | None => AppendAdjustment::Nothing,
         };
         let name = kind.name.to_owned();
         let body = settings.into();
         self.parts.insert(
             0,
-            Part::Block(Block {
+            ConfPart::Block(MarkedBlock {
                 name,
                 adjustment,
                 body,
@@ -146,13 +148,13 @@ impl NixConf {
     }
 
     /// Like [`NixConf::set_settings`], but at the end, where it overrides any other line.
-    pub(crate) fn set_last_settings(&mut self, kind: &SettingsBlock, settings: &str) {
+    pub(crate) fn set_last_settings(&mut self, kind: &SettingsBlockKind, settings: &str) {
         self.set_settings(kind, None);
         self.append(kind.name, settings.into());
     }
 
     /// Our lines in the block, with single spaces.
-    pub(crate) fn settings(&self, kind: &SettingsBlock) -> Vec<String> {
+    pub(crate) fn settings(&self, kind: &SettingsBlockKind) -> Vec<String> {
         self.blocks()
             .filter(|(_, block)| block.name == kind.name)
             .flat_map(|(_, block)| lines(&block.body))
@@ -173,8 +175,8 @@ impl NixConf {
     /// Removes the lines outside our blocks that give a setting this value.
     pub(crate) fn remove_setting(&mut self, name: &str, value: &str) {
         self.parts.retain(|part| match part {
-            Part::Other(text) => !lines(text).all(|line| line.sets(name, value)),
-            Part::Block(_) => true,
+            ConfPart::Other(text) => !lines(text).all(|line| line.sets(name, value)),
+            ConfPart::Block(_) => true,
         });
     }
 
@@ -224,8 +226,8 @@ impl NixConf {
         let mut text = Vec::new();
         for part in &self.parts {
             match part {
-                Part::Other(other) => text.extend(other),
-                Part::Block(block) => block.write(&mut text),
+                ConfPart::Other(other) => text.extend(other),
+                ConfPart::Block(block) => block.write(&mut text),
             }
         }
         (self.exists || !text.is_empty()).then_some(text)
@@ -233,61 +235,64 @@ impl NixConf {
 
     /// Checks the block's adjustment against the text before it, and strips an added line break
     /// from that text.
-    fn push_parsed(&mut self, mut block: Block) {
+    fn push_parsed(&mut self, mut block: MarkedBlock) {
         match (block.adjustment, self.parts.last_mut()) {
-            (Adjustment::LineBreak, Some(Part::Other(text)))
+            (AppendAdjustment::LineBreak, Some(ConfPart::Other(text)))
                 if text.len() > 1 && !text.ends_with(b"\r\n") =>
             {
                 text.pop();
             }
-            (Adjustment::NewFile, None) => {}
-            (Adjustment::LineBreak | Adjustment::NewFile | Adjustment::Nothing, _) => {
-                block.adjustment = Adjustment::Nothing
-            }
+            (AppendAdjustment::NewFile, None) => {}
+            (
+                AppendAdjustment::LineBreak | AppendAdjustment::NewFile | AppendAdjustment::Nothing,
+                _,
+            ) => block.adjustment = AppendAdjustment::Nothing,
         }
-        self.parts.push(Part::Block(block));
+        self.parts.push(ConfPart::Block(block));
     }
 
     fn append(&mut self, name: &str, body: Vec<u8>) {
         let adjustment = match self.parts.last() {
-            None if !self.exists => Adjustment::NewFile,
-            Some(Part::Other(text)) if !text.ends_with(b"\n") => Adjustment::LineBreak,
-            None | Some(_) => Adjustment::Nothing,
+            None if !self.exists => AppendAdjustment::NewFile,
+            Some(ConfPart::Other(text)) if !text.ends_with(b"\n") => AppendAdjustment::LineBreak,
+            None | Some(_) => AppendAdjustment::Nothing,
         };
         let name = name.to_owned();
-        self.parts.push(Part::Block(Block {
+        self.parts.push(ConfPart::Block(MarkedBlock {
             name,
             adjustment,
             body,
         }));
     }
 
-    fn take_cache(&mut self, at: usize, current_keys: &[&str]) {
+    fn remove_cache_block(&mut self, at: usize, current_keys: &[&str]) {
         let foreign = self.block(at).cache_body(current_keys).foreign;
-        self.take(at, foreign);
+        self.remove_block(at, foreign);
     }
 
     /// Replaces the block at `index` by the lines that a person put into it.
-    fn take(&mut self, at: usize, foreign: Vec<u8>) {
+    fn remove_block(&mut self, at: usize, foreign: Vec<u8>) {
         let removed = self.block(at).adjustment;
-        self.keep(at, foreign);
+        self.keep_foreign_lines(at, foreign);
         self.parts.remove(at);
         match self.parts.get_mut(at) {
-            Some(Part::Block(next)) => next.adjustment = removed,
-            Some(Part::Other(text)) if removed == Adjustment::LineBreak => text.insert(0, b'\n'),
-            Some(Part::Other(_)) => {}
-            None if removed == Adjustment::NewFile => self.exists = !self.parts.is_empty(),
+            Some(ConfPart::Block(next)) => next.adjustment = removed,
+            Some(ConfPart::Other(text)) if removed == AppendAdjustment::LineBreak => {
+                text.insert(0, b'\n')
+            }
+            Some(ConfPart::Other(_)) => {}
+            None if removed == AppendAdjustment::NewFile => self.exists = !self.parts.is_empty(),
             None => {}
         }
     }
 
     /// Puts a person's lines below the block at `index`.
-    fn keep(&mut self, at: usize, foreign: Vec<u8>) {
+    fn keep_foreign_lines(&mut self, at: usize, foreign: Vec<u8>) {
         let kept = |line: NixConfLine| {
             format!("kept, since it is not attic-node's: {}", line.normalised())
         };
         self.warnings.extend(lines(&foreign).map(kept));
-        let others = lines(&foreign).map(|line| Part::Other(line.raw.to_vec()));
+        let others = lines(&foreign).map(|line| ConfPart::Other(line.raw.to_vec()));
         self.parts.splice(at + 1..at + 1, others);
     }
 
@@ -300,25 +305,25 @@ impl NixConf {
         blocks.map(|(at, _)| at).collect()
     }
 
-    fn blocks(&self) -> impl Iterator<Item = (usize, &Block)> {
+    fn blocks(&self) -> impl Iterator<Item = (usize, &MarkedBlock)> {
         let parts = self.parts.iter().enumerate();
         parts.filter_map(|(at, part)| match part {
-            Part::Block(block) => Some((at, block)),
-            Part::Other(_) => None,
+            ConfPart::Block(block) => Some((at, block)),
+            ConfPart::Other(_) => None,
         })
     }
 
-    fn block(&mut self, at: usize) -> &mut Block {
+    fn block(&mut self, at: usize) -> &mut MarkedBlock {
         match &mut self.parts[at] {
-            Part::Block(block) => block,
-            Part::Other(_) => unreachable!("positions are those of blocks"),
+            ConfPart::Block(block) => block,
+            ConfPart::Other(_) => unreachable!("positions are those of blocks"),
         }
     }
 }
 
-impl Part {
+impl ConfPart {
     fn replaces_lists(&self) -> bool {
-        matches!(self, Part::Other(text) if replaces_lists(text))
+        matches!(self, ConfPart::Other(text) if replaces_lists(text))
     }
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct FilterArgs {
     #[arg(long, value_name = "PATTERN")]
     pub(crate) exclude: Vec<NamePattern>,
     /// Do not push paths whose uncompressed NAR is larger, such as 2GiB, nor those that refer to them
-    #[arg(long, value_name = "SIZE", value_parser = size_max)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_max)]
     pub(crate) size_max: Option<u64>,
     /// From [`PackagesArgs`].
     #[arg(skip)]
@@ -103,7 +103,7 @@ impl FilterArgs {
             if let Some(pattern) = word.strip_prefix(EXCLUDE) {
                 filter.exclude.extend(pattern.parse::<NamePattern>().ok());
             } else if let Some(size) = word.strip_prefix(SIZE_MAX) {
-                filter.size_max = size_max(size).ok();
+                filter.size_max = parse_size_max(size).ok();
             } else if word == PACKAGES_ONLY {
                 filter.packages_only = true;
             }
@@ -125,9 +125,9 @@ pub(crate) fn explain(exclusion: &PathExclusion, name: impl Fn(&StorePath) -> St
 }
 
 /// Why `--packages-only` leaves out a path that no package refers to.
-pub(crate) fn explain_no_package(facts: &PathAttributes) -> String {
-    match facts.kind {
-        PathKind::OtherBuild(_) if facts.is_empty => {
+pub(crate) fn explain_no_package(attributes: &PathAttributes) -> String {
+    match attributes.kind {
+        PathKind::OtherBuild(_) if attributes.is_empty => {
             "it is no package, and was built with a private or quarantined path".to_owned()
         }
         PathKind::OtherBuild(reason) => format!("it is no package, as {}", reason.describe()),
@@ -148,11 +148,11 @@ fn exact_size(len: u64) -> String {
     len.to_string()
 }
 
-fn size_max(text: &str) -> Result<u64, String> {
+fn parse_size_max(text: &str) -> Result<u64, String> {
     match size(text) {
         Ok(0) => Err("no path is that small; leave the option out for no limit".to_owned()),
         Ok(size) => Ok(size),
-        Err(wanted) => Err(format!("wanted {wanted}")),
+        Err(expected) => Err(format!("wanted {expected}")),
     }
 }
 

@@ -47,17 +47,17 @@ use crate::import::NarSource;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, LocalPath, NixError, realisations};
 use crate::path_filter::explain;
-use crate::push::encode::Encoders;
-use crate::push::measure::reconsider;
-use crate::push::meter::Meter;
-use crate::push::objects::Source;
-use crate::push::plan::{Planned, SendVerdict, decide};
-use crate::push::session::{Session, Sessions, request_dry_run, request_session};
+use crate::push::encode::EncoderPool;
+use crate::push::measure::recheck_compressed_size;
+use crate::push::meter::ProgressMeter;
+use crate::push::objects::ObjectSource;
+use crate::push::plan::{PlannedPushPath, SendDecision, decide};
+use crate::push::session::{SessionSequence, UploadSession, request_dry_run, request_session};
 use crate::push::state::PushState;
-use crate::push::upload::{InFlightLimit, Upload};
+use crate::push::upload::{BatchUploader, InFlightLimit};
 use crate::push::window::WindowPool;
 
-pub use crate::push::event::{Amounts, Event, Observer};
+pub use crate::push::event::{PushEvent, PushObserver, PushProgress};
 
 mod batch;
 mod debug_info;
@@ -76,7 +76,7 @@ mod window;
 
 /// Settings for the upload of a planned push.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct UploadOptions {
     /// Batches in flight at once; at most 64 are used.
     pub jobs: NonZeroUsize,
     /// Encoder threads, which compress for a remote node and only copy for a local node. `None` is
@@ -90,10 +90,10 @@ pub struct Options {
     pub build_seconds: BTreeMap<StorePath, u32>,
 }
 
-impl Options {
+impl UploadOptions {
     /// Sends neither logs nor realisations.
-    pub fn new(jobs: NonZeroUsize) -> Options {
-        Options {
+    pub fn new(jobs: NonZeroUsize) -> UploadOptions {
+        UploadOptions {
             jobs,
             compress_threads: None,
             logs: None,
@@ -141,14 +141,14 @@ pub enum PushError {
     /// The push would exceed the cache's quota.
     #[error(
         "no space below the quota of cache {cache} on the node: {} to push, {} are left",
-        bytes(*wanted),
+        bytes(*needed),
         bytes(*left)
     )]
     Quota {
         /// The cache.
         cache: CacheName,
         /// NAR bytes to send.
-        wanted: u64,
+        needed: u64,
         /// Bytes of NAR that fit.
         left: u64,
     },
@@ -156,13 +156,13 @@ pub enum PushError {
 
 /// A planned push that has not run yet.
 #[derive(Debug)]
-pub struct Plan {
+pub struct PlannedPush {
     pub(crate) client: Client,
     pub(crate) cache: CacheName,
     /// The node's response to the plan request.
     reply: PushPlanReply,
     params: ChunkerParams,
-    paths: Vec<Planned>,
+    paths: Vec<PlannedPushPath>,
     /// The paths that [`PlanOptions::skip_removed`] has left out. They are not in `paths`.
     pub(crate) removed: Vec<LocalPath>,
     /// The paths that a [`PathFilter`] has left out, with reasons. They are not in `paths` either.
@@ -171,10 +171,10 @@ pub struct Plan {
     /// path, and no logs or debug information are sent.
     pub(crate) nars: Option<Arc<dyn NarSource>>,
     /// Paths that an earlier push could not send. Their referrers are not sent either.
-    pub(crate) lacking: BTreeSet<StorePath>,
+    pub(crate) failed_earlier: BTreeSet<StorePath>,
 }
 
-impl Plan {
+impl PlannedPush {
     /// Queries the node about all paths of `closure`, in one request unless they are very many.
     ///
     /// Dropping the future or the plan is safe: the node's session expires on its own.
@@ -183,9 +183,9 @@ impl Plan {
         cache: &CacheName,
         mut closure: Closure,
         options: PlanOptions,
-    ) -> Result<Plan, PushError> {
+    ) -> Result<PlannedPush, PushError> {
         let client = client.clone();
-        let mut request = request(cache, closure.paths.iter());
+        let mut request = plan_request(cache, closure.paths.iter());
         request.recheck = options.recheck;
         request.dry_run = options.dry_run;
         let reply = request_session(&client, &request).await?;
@@ -210,15 +210,17 @@ impl Plan {
             );
         }
         let mut paths = decide(closure, &reply, options.ignore_upstream);
-        let lacks_room = |planned: &Planned| matches!(planned.verdict, SendVerdict::NoRoom { .. });
-        if paths.iter().any(lacks_room) {
+        let is_over_cap = |planned: &PlannedPushPath| {
+            matches!(planned.decision, SendDecision::OverSizeCap { .. })
+        };
+        if paths.iter().any(is_over_cap) {
             let reconsidered = spawn_blocking(move || {
-                reconsider(&mut paths, params);
+                recheck_compressed_size(&mut paths, params);
                 paths
             });
             paths = reconsidered.await.expect("reading does not panic");
         }
-        let plan = Plan {
+        let plan = PlannedPush {
             client,
             cache: cache.clone(),
             reply,
@@ -227,17 +229,17 @@ impl Plan {
             removed,
             excluded: Vec::new(),
             nars: None,
-            lacking: BTreeSet::new(),
+            failed_earlier: BTreeSet::new(),
         };
-        let wanted: u64 = plan.to_send().map(|path| path.info.nar_size).sum();
-        let Some(left) = plan.reply.quota_left.filter(|left| wanted > *left) else {
+        let needed: u64 = plan.to_send().map(|path| path.info.nar_size).sum();
+        let Some(left) = plan.reply.quota_left.filter(|left| needed > *left) else {
             return Ok(plan);
         };
         // If this fails, the session expires on its own.
         let _ = plan.abandon().await;
         Err(PushError::Quota {
             cache: cache.clone(),
-            wanted,
+            needed,
             left,
         })
     }
@@ -248,19 +250,19 @@ impl Plan {
         client: &Client,
         cache: &CacheName,
         mut selected: Closure,
-        whole: Closure,
+        closure: Closure,
         filter: &PathFilter,
         options: PlanOptions,
-    ) -> Result<Plan, PushError> {
-        if whole
+    ) -> Result<PlannedPush, PushError> {
+        if closure
             .paths
             .iter()
             .all(|path| filter.find_match(&path.info).is_none())
         {
-            return Plan::make(client, cache, selected, options).await;
+            return PlannedPush::make(client, cache, selected, options).await;
         }
         // A dry run comes first: for a real plan, the node would evict other paths to fit the excluded ones.
-        let (reply, whole) = survey(client, cache, whole, options).await?;
+        let (reply, closure) = dry_run_plan(client, cache, closure, options).await?;
         let mut excluded = Vec::new();
         let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, PathExclusion>| {
             let Some(reason) = reasons.get(&path.info.path) else {
@@ -271,12 +273,12 @@ impl Plan {
         };
         let in_cluster = reply.in_cluster.into_iter().collect();
         let reasons =
-            filter.find_exclusions(whole.iter().map(|planned| planned.placed(&in_cluster)));
+            filter.find_exclusions(closure.iter().map(|planned| planned.located(&in_cluster)));
         selected.paths.retain(|path| keeps(path, &reasons));
-        let mut plan = Plan::make(client, cache, selected, options).await?;
+        let mut plan = PlannedPush::make(client, cache, selected, options).await?;
         // A path that was cached a moment ago may be missing now.
-        let all = whole.iter().chain(&plan.paths);
-        let reasons = filter.find_exclusions(all.map(|planned| planned.placed(&in_cluster)));
+        let all = closure.iter().chain(&plan.paths);
+        let reasons = filter.find_exclusions(all.map(|planned| planned.located(&in_cluster)));
         plan.paths.retain(|planned| keeps(&planned.path, &reasons));
         plan.excluded = excluded;
         Ok(plan)
@@ -307,7 +309,7 @@ impl Plan {
     pub fn to_send(&self) -> impl Iterator<Item = &LocalPath> {
         self.paths
             .iter()
-            .filter(|planned| matches!(planned.verdict, SendVerdict::Send { .. }))
+            .filter(|planned| matches!(planned.decision, SendDecision::Send { .. }))
             .map(|planned| &planned.path)
     }
 
@@ -325,8 +327,8 @@ impl Plan {
             .iter()
             .filter(|planned| {
                 matches!(
-                    planned.verdict,
-                    SendVerdict::Send { .. } | SendVerdict::Cached
+                    planned.decision,
+                    SendDecision::Send { .. } | SendDecision::Cached
                 )
             })
             .map(|planned| *planned.path.info.path.hash())
@@ -334,12 +336,12 @@ impl Plan {
     }
 
     /// The reason why the paths would not reach the team now.
-    pub(crate) fn hindrance(&self) -> Option<&str> {
+    pub(crate) fn wait_reason(&self) -> Option<&str> {
         self.reply.wait_because.as_deref()
     }
 
     /// Whether the node needs a member with the cache's key, and none is connected.
-    pub(crate) fn lacks_signer(&self) -> bool {
+    pub(crate) fn is_signer_missing(&self) -> bool {
         self.reply.lacks_signer
     }
 
@@ -370,7 +372,7 @@ impl Plan {
     }
 
     /// Every path with the decision about it, in closure order.
-    pub(crate) fn paths(&self) -> &[Planned] {
+    pub(crate) fn paths(&self) -> &[PlannedPushPath] {
         &self.paths
     }
 
@@ -390,13 +392,13 @@ impl Plan {
     /// repeating the push resumes it.
     pub async fn push(
         self,
-        options: &Options,
-        observer: Arc<dyn Observer>,
+        options: &UploadOptions,
+        observer: Arc<dyn PushObserver>,
     ) -> Result<Vec<(StorePath, String)>, PushError> {
         // Paths in the cache that may be outputs of content-addressed derivations.
         let mut outputs = BTreeSet::new();
-        for Planned { path, verdict } in &self.paths {
-            if matches!(verdict, SendVerdict::Send { .. } | SendVerdict::Cached)
+        for PlannedPushPath { path, decision } in &self.paths {
+            if matches!(decision, SendDecision::Send { .. } | SendDecision::Cached)
                 && path.info.ca.is_some()
             {
                 outputs.insert(path.info.path.clone());
@@ -416,7 +418,7 @@ impl Plan {
                 .await
                 .unwrap_or_default();
             known.retain(|realisation| outputs.contains(&realisation.output));
-            let sources = known.into_iter().map(Source::Realisation).collect();
+            let sources = known.into_iter().map(ObjectSource::Realisation).collect();
             objects::send(sources, &client, &cache, &*observer).await;
         }
         Ok(failed)
@@ -424,21 +426,21 @@ impl Plan {
 
     async fn push_paths(
         self,
-        options: &Options,
-        observer: Arc<dyn Observer>,
+        options: &UploadOptions,
+        observer: Arc<dyn PushObserver>,
     ) -> Result<Vec<(StorePath, String)>, PushError> {
         let mut paths = Vec::new();
-        let mut lacking = self.lacking;
-        for Planned { path, verdict } in self.paths {
-            match verdict {
-                SendVerdict::Send { .. } => paths.push(Arc::new(path)),
-                SendVerdict::TooLarge { .. } | SendVerdict::NoRoom { .. } => {
-                    lacking.insert(path.info.path);
+        let mut failed_earlier = self.failed_earlier;
+        for PlannedPushPath { path, decision } in self.paths {
+            match decision {
+                SendDecision::Send { .. } => paths.push(Arc::new(path)),
+                SendDecision::TooLarge { .. } | SendDecision::OverSizeCap { .. } => {
+                    failed_earlier.insert(path.info.path);
                 }
-                SendVerdict::Cached if self.reply.untold.contains(path.info.path.hash()) => {
-                    observer.event(&Event::Unannounced(&path.info.path));
+                SendDecision::Cached if self.reply.untold.contains(path.info.path.hash()) => {
+                    observer.event(&PushEvent::Unannounced(&path.info.path));
                 }
-                SendVerdict::Cached | SendVerdict::Upstream { .. } => {}
+                SendDecision::Cached | SendDecision::Upstream { .. } => {}
             }
         }
         let Some(grant) = &self.reply.session else {
@@ -448,11 +450,11 @@ impl Plan {
             self.client.end_session(&grant.id).await?;
             return Ok(Vec::new());
         }
-        let first = Session::new(grant, 0)?;
+        let first = UploadSession::new(grant, 0)?;
         let client = self.client.with_retries(RetryPolicy::PERSISTENT);
-        let plan = request(&self.cache, paths.iter().map(Arc::as_ref));
+        let plan = plan_request(&self.cache, paths.iter().map(Arc::as_ref));
         let jobs = options.jobs.get().min(JOBS_MAX);
-        let batches = batch::batches(&paths.iter().map(|path| &path.info).collect::<Vec<_>>());
+        let batches = batch::into_batches(&paths.iter().map(|path| &path.info).collect::<Vec<_>>());
         let encoder = if client.is_node_local() {
             FrameEncoder::uncompressed
         } else {
@@ -461,9 +463,9 @@ impl Plan {
         let threads = options
             .compress_threads
             .or_else(|| available_parallelism().ok());
-        let upload = Arc::new(Upload {
-            sessions: Sessions::new(client.clone(), plan, self.reply.quarantined, first),
-            meter: Meter::new(paths.iter().map(|path| path.info.nar_size).collect()),
+        let upload = Arc::new(BatchUploader {
+            sessions: SessionSequence::new(client.clone(), plan, self.reply.quarantined, first),
+            meter: ProgressMeter::new(paths.iter().map(|path| path.info.nar_size).collect()),
             client,
             paths,
             build_seconds: options.build_seconds.clone(),
@@ -472,11 +474,11 @@ impl Plan {
             params: self.params,
             body_max: self.reply.body_max.min(BODY_LEN_MAX) as usize,
             windows: WindowPool::new(jobs),
-            encoders: Encoders::new(threads.map_or(1, usize::from), encoder),
+            encoders: EncoderPool::new(threads.map_or(1, usize::from), encoder),
             in_flight: InFlightLimit::new(self.reply.body_max),
             requests: Semaphore::new((self.reply.requests_max as usize).clamp(1, JOBS_MAX)),
             observer,
-            state: PushState::without(lacking),
+            state: PushState::with_failed(failed_earlier),
         });
         let failed = upload.run(jobs, &self.cache, options.logs.as_ref()).await;
         // After a failure, let the session expire so it keeps the uploaded chunks for a retry. On a
@@ -489,20 +491,20 @@ impl Plan {
 }
 
 /// Returns the decisions that a plan would make, without having the node free space or keep a session.
-pub(crate) async fn survey(
+pub(crate) async fn dry_run_plan(
     client: &Client,
     cache: &CacheName,
     closure: Closure,
     options: PlanOptions,
-) -> Result<(PushPlanReply, Vec<Planned>), ClientError> {
-    let mut request = request(cache, closure.paths.iter());
+) -> Result<(PushPlanReply, Vec<PlannedPushPath>), ClientError> {
+    let mut request = plan_request(cache, closure.paths.iter());
     request.recheck = options.recheck;
     let reply = request_dry_run(client, request).await?;
     let planned = decide(closure, &reply, options.ignore_upstream);
     Ok((reply, planned))
 }
 
-fn request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) -> PushPlan {
+fn plan_request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) -> PushPlan {
     let mut plan = PushPlan::new(cache.clone(), Vec::new());
     for path in paths {
         let hash = *path.info.path.hash();
@@ -522,8 +524,8 @@ fn request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) ->
 const JOBS_MAX: usize = 64;
 /// Maximum unacknowledged uncompressed bytes per batch. Bounds the data resent if either side
 /// crashes while pushing one large path.
-pub const BATCH_UNANSWERED_LEN_MAX: usize = upload::SENDING_MAX * window::WINDOW_LEN;
+pub const BATCH_IN_FLIGHT_LEN_MAX: usize = upload::SENDING_MAX * window::WINDOW_LEN;
 /// Maximum unacknowledged bytes across all batches. The node's body limit applies if it is lower.
-pub const UNANSWERED_LEN_MAX: usize = window::WINDOWS_MAX * window::WINDOW_LEN;
+pub const IN_FLIGHT_LEN_MAX: usize = window::WINDOWS_MAX * window::WINDOW_LEN;
 /// At most two windows, so a lost request is cheap to resend.
 const BODY_LEN_MAX: u64 = 8 << 20;

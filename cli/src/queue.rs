@@ -38,14 +38,14 @@ use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use thiserror::Error;
 
 use crate::files;
-use crate::queue::backlog::{Backlog, Batch};
+use crate::queue::backlog::{Backlog, QueueBatch};
 
 pub(crate) mod backlog;
 pub(crate) mod owner;
 mod roots;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Queue {
+pub(crate) struct PushQueue {
     dir: PathBuf,
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct Queue {
 pub(crate) struct LockedQueue {
     /// The queued paths. [`LockedQueue::save`] writes them back.
     pub(crate) backlog: Backlog,
-    queue: Queue,
+    queue: PushQueue,
     _lock: File,
 }
 
@@ -73,9 +73,9 @@ pub(crate) enum QueueError {
     Owner(PathBuf, u32),
 }
 
-impl Queue {
-    pub(crate) fn new(dir: impl Into<PathBuf>) -> Queue {
-        Queue { dir: dir.into() }
+impl PushQueue {
+    pub(crate) fn new(dir: impl Into<PathBuf>) -> PushQueue {
+        PushQueue { dir: dir.into() }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -84,7 +84,7 @@ impl Queue {
 
     /// The user and group that control the queue's location, as [`files::controlling_user`] finds them.
     pub(crate) fn owner(&self) -> Result<Option<(u32, u32)>, QueueError> {
-        files::controller(&self.dir).map_err(failed("read", &self.dir))
+        files::controlling_user(&self.dir).map_err(failed("read", &self.dir))
     }
 
     /// Creates the directory if it is missing. Its parent must exist.
@@ -115,7 +115,7 @@ impl Queue {
     ///
     /// **Errors**: [`QueueError::Io`], [`QueueError::Full`], and [`QueueError::Busy`] when workers come and
     /// go faster than a file can be opened. Some of the paths may have been added when the disk is full.
-    pub(crate) fn add(&self, batch: &Batch) -> Result<(), QueueError> {
+    pub(crate) fn add(&self, batch: &QueueBatch) -> Result<(), QueueError> {
         // Start on a new line, in case a full disk truncated the previous record.
         let mut lines = vec![b'\n'];
         write_records(&mut lines, batch).map_err(failed("write", &self.dir))?;
@@ -139,7 +139,7 @@ impl Queue {
     }
 
     /// Adds those of the paths that are not there yet. Creates the directory if it is missing.
-    pub(crate) fn add_new(&self, mut batch: Batch) -> Result<(), QueueError> {
+    pub(crate) fn add_new(&self, mut batch: QueueBatch) -> Result<(), QueueError> {
         self.create()?;
         let known = self.read()?;
         batch.retain(|path, _| !known.entries().contains_key(path));
@@ -180,7 +180,7 @@ impl Queue {
     /// Locks and loads the queue; `None` while another worker holds the lock. Blocks on the disk.
     ///
     /// **Errors**: [`QueueError::Io`]; [`QueueError::Busy`] if a hook does not release its lock.
-    pub(crate) fn begin(&self) -> Result<Option<LockedQueue>, QueueError> {
+    pub(crate) fn try_lock(&self) -> Result<Option<LockedQueue>, QueueError> {
         let path = self.dir.join(LOCK_FILE);
         let lock = private_file().open(&path).map_err(failed("open", &path))?;
         if !is_locked(lock.try_lock(), &path)? {
@@ -264,7 +264,7 @@ fn read_records(path: &Path, backlog: &mut Backlog) -> Result<(), QueueError> {
         .map_err(failed("read", path))
 }
 
-fn write_records(to: &mut impl Write, batch: &Batch) -> io::Result<()> {
+fn write_records(to: &mut impl Write, batch: &QueueBatch) -> io::Result<()> {
     for (path, entry) in batch {
         let path = path.clone();
         let entry = entry.clone();
@@ -308,13 +308,13 @@ mod tests {
     use crate::fixtures::path;
     use crate::queue::backlog::QueueEntry;
 
-    fn batch(numbers: std::ops::Range<u64>) -> Batch {
+    fn batch(numbers: std::ops::Range<u64>) -> QueueBatch {
         numbers.map(|n| (path(n), QueueEntry::new(n))).collect()
     }
 
-    fn queue() -> (tempfile::TempDir, Queue) {
+    fn queue() -> (tempfile::TempDir, PushQueue) {
         let dir = tempfile::tempdir().unwrap();
-        let queue = Queue::new(dir.path().join("queue"));
+        let queue = PushQueue::new(dir.path().join("queue"));
         queue.create().unwrap();
         (dir, queue)
     }
@@ -325,15 +325,15 @@ mod tests {
         let (_dir, queue) = queue();
         queue.add(&batch(0..3)).unwrap();
         queue.add(&batch(2..5)).unwrap();
-        let mut locked = queue.begin().unwrap().unwrap();
-        assert!(queue.begin().unwrap().is_none());
+        let mut locked = queue.try_lock().unwrap().unwrap();
+        assert!(queue.try_lock().unwrap().is_none());
         assert_eq!(locked.backlog.entries(), &batch(0..5));
         queue.add(&batch(7..8)).unwrap();
         assert_eq!(queue.read().unwrap().len(), 6);
         locked.backlog.take(9, 3);
         locked.save().unwrap();
-        let locked = queue.begin().unwrap().unwrap();
-        let left: Batch = batch(3..5).into_iter().chain(batch(7..8)).collect();
+        let locked = queue.try_lock().unwrap().unwrap();
+        let left: QueueBatch = batch(3..5).into_iter().chain(batch(7..8)).collect();
         assert_eq!(locked.backlog.entries(), &left);
         assert_eq!(queue.read().unwrap().entries(), &left);
     }
@@ -343,15 +343,15 @@ mod tests {
     fn a_turn_that_never_ended_is_taken_again() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..2)).unwrap();
-        drop(queue.begin().unwrap());
+        drop(queue.try_lock().unwrap());
         queue.add(&batch(2..3)).unwrap();
-        let locked = queue.begin().unwrap().unwrap();
+        let locked = queue.try_lock().unwrap().unwrap();
         assert_eq!(locked.backlog.entries(), &batch(0..3));
         let taken = fs::read(queue.taken()).unwrap();
         locked.save().unwrap();
         fs::write(queue.taken(), taken).unwrap();
-        queue.begin().unwrap().unwrap().save().unwrap();
-        let locked = queue.begin().unwrap().unwrap();
+        queue.try_lock().unwrap().unwrap().save().unwrap();
+        let locked = queue.try_lock().unwrap().unwrap();
         assert_eq!(locked.backlog.entries(), &batch(0..3));
     }
 
@@ -359,12 +359,12 @@ mod tests {
     fn truncated_record_does_not_affect_others() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..1)).unwrap();
-        let whole = fs::read(queue.incoming()).unwrap();
-        for len in 0..whole.len() {
-            fs::write(queue.incoming(), &whole[..len]).unwrap();
+        let intact = fs::read(queue.incoming()).unwrap();
+        for len in 0..intact.len() {
+            fs::write(queue.incoming(), &intact[..len]).unwrap();
             queue.add(&batch(1..2)).unwrap();
             let read = queue.read().unwrap();
-            let cut_off = len + 1 < whole.len();
+            let cut_off = len + 1 < intact.len();
             assert_eq!(read.entries(), &batch(u64::from(cut_off)..2), "{len}");
         }
     }
@@ -378,14 +378,14 @@ mod tests {
             let (_dir, queue) = queue();
             queue.add(&batch(0..200_000)).unwrap();
             assert!(matches!(queue.add(&batch(0..1)), Err(QueueError::Full(_))));
-            queue.begin().unwrap().unwrap().save().unwrap();
+            queue.try_lock().unwrap().unwrap().save().unwrap();
             queue.add(&batch(300_000..300_001)).unwrap();
             // The backlog exceeds `PENDING_MAX`, so `incoming` is left alone.
-            let mut locked = queue.begin().unwrap().unwrap();
+            let mut locked = queue.try_lock().unwrap().unwrap();
             assert_eq!(locked.backlog.len(), 200_000);
             locked.backlog.take(u64::MAX / 2, 150_000);
             locked.save().unwrap();
-            let locked = queue.begin().unwrap().unwrap();
+            let locked = queue.try_lock().unwrap().unwrap();
             assert_eq!(locked.backlog.len(), 50_001);
         }
     }

@@ -4,15 +4,15 @@ use attic_node_core::config::Config;
 use attic_node_core::node::Node;
 use tokio::task::spawn_blocking;
 
-use crate::client::reachable;
+use crate::client::connectable_address;
 use crate::context::{Context, endpoint_at};
 use crate::exit::{CliError, Result};
 use crate::machine::data::{check_access, warn_of_other_nodes};
 use crate::machine::narinfo_cache;
 use crate::machine::service::refuse_root_in;
 use crate::nix_conf::Substituter;
-use crate::running_node::logging::Logging;
-use crate::signals::Signals;
+use crate::running_node::logging::LoggingGuard;
+use crate::signals::StopSignals;
 use crate::ui::Ui;
 
 mod logging;
@@ -21,8 +21,8 @@ mod watchdog;
 pub(crate) struct RunningNode {
     node: Node,
     data_dir: String,
-    signals: Signals,
-    logging: Logging,
+    signals: StopSignals,
+    logging: LoggingGuard,
 }
 
 impl RunningNode {
@@ -33,8 +33,8 @@ impl RunningNode {
         check_access(&config.data_dir)?;
         warn_of_patterns(ui, &config);
         warn_of_other_nodes(ui, &config.data_dir);
-        let logging = Logging::start(ui, &config)?;
-        let signals = Signals::new();
+        let logging = LoggingGuard::start(ui, &config)?;
+        let signals = StopSignals::new();
         let data_dir = config.data_dir.display().to_string();
         let node = Node::start(config).await?;
         #[cfg(target_env = "gnu")]
@@ -49,7 +49,7 @@ impl RunningNode {
     }
 
     /// On the first start, prints how to use the new cache.
-    pub(crate) fn welcome(&self, ui: &Ui) -> Result<()> {
+    pub(crate) fn print_welcome(&self, ui: &Ui) -> Result<()> {
         let Some(first) = self.node.first_start() else {
             return Ok(());
         };
@@ -79,17 +79,17 @@ impl RunningNode {
         ui.note(format_args!(
             "✅ Serving on {addresses} ({}); web page: http://{}/",
             self.data_dir,
-            reachable(self.node.tcp_address())
+            connectable_address(self.node.tcp_address())
         ));
     }
 
     /// Waits for a stop signal. Cancel safe.
-    pub(crate) async fn signalled(&mut self) {
+    pub(crate) async fn wait_for_signal(&mut self) {
         self.signals.next().await;
     }
 
-    pub(crate) async fn until_signalled(mut self, ui: &Ui) -> Result<()> {
-        self.signalled().await;
+    pub(crate) async fn run_until_signal(mut self, ui: &Ui) -> Result<()> {
+        self.wait_for_signal().await;
         self.stop_on_signal(ui).await
     }
 

@@ -18,11 +18,11 @@ use crate::exit::Result;
 use crate::format::{bytes, count};
 use crate::machine::service;
 use crate::nix::build_log::BuildLogs;
-use crate::nix::{Closure, Extent, LocalStore};
-use crate::push::plan::{Planned, SendVerdict};
-use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
+use crate::nix::{Closure, LocalStore, QueryExtent};
+use crate::push::plan::{PlannedPushPath, SendDecision};
+use crate::push::{PlanOptions, PlannedPush, PushError, PushEvent, PushObserver, UploadOptions};
 use crate::ui::Ui;
-use crate::ui::progress::{Bars, JsonLines};
+use crate::ui::progress::{JsonLinesObserver, ProgressPrinter};
 
 impl SendArgs {
     pub(crate) fn local_store(&self) -> Result<LocalStore> {
@@ -32,16 +32,16 @@ impl SendArgs {
         }
     }
 
-    pub(crate) fn extent(&self) -> Extent {
+    pub(crate) fn extent(&self) -> QueryExtent {
         if self.no_closure {
-            Extent::Paths
+            QueryExtent::Paths
         } else {
-            Extent::Closure
+            QueryExtent::Closure
         }
     }
 
-    pub(crate) fn options(&self, store: &LocalStore) -> Options {
-        Options {
+    pub(crate) fn upload_options(&self, store: &LocalStore) -> UploadOptions {
+        UploadOptions {
             jobs: self.jobs,
             compress_threads: self.compress_threads,
             logs: (!self.no_logs).then(|| BuildLogs::at(&store.log_dir)),
@@ -65,37 +65,37 @@ impl SendArgs {
         store: &LocalStore,
         selected: Closure,
         options: PlanOptions,
-    ) -> Result<Plan> {
+    ) -> Result<PlannedPush> {
         if self.filter.is_empty() {
-            return Ok(Plan::make(client, cache, selected, options).await?);
+            return Ok(PlannedPush::make(client, cache, selected, options).await?);
         }
-        let whole = if self.no_closure {
+        let closure = if self.no_closure {
             let paths: BTreeSet<StorePath> = selected
                 .paths
                 .iter()
                 .map(|path| path.info.path.clone())
                 .collect();
             let store = store.clone();
-            spawn_blocking(move || store.query(&paths, Extent::Closure)).await??
+            spawn_blocking(move || store.query(&paths, QueryExtent::Closure)).await??
         } else {
             selected.clone()
         };
         let filter = self.filter.to_filter();
-        Ok(Plan::make_filtered(client, cache, selected, whole, &filter, options).await?)
+        Ok(PlannedPush::make_filtered(client, cache, selected, closure, &filter, options).await?)
     }
 }
 
 /// Creates the observer that prints a push's progress. It omits failures if the caller `lists_failures` at the end.
-pub(crate) fn observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn Observer> {
+pub(crate) fn new_observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn PushObserver> {
     if json {
-        Arc::new(JsonLines(ui.clone()))
+        Arc::new(JsonLinesObserver(ui.clone()))
     } else {
-        Arc::new(Bars::new(ui.clone(), lists_failures))
+        Arc::new(ProgressPrinter::new(ui.clone(), lists_failures))
     }
 }
 
 /// Prints one line of a dry run.
-pub(crate) fn explain_path(
+pub(crate) fn print_dry_run_line(
     ui: &Ui,
     json: bool,
     info: &PathInfo,
@@ -113,41 +113,44 @@ pub(crate) fn explain_path(
     ui.data(format_args!("{status} {} ({size}): {reason}", info.path))
 }
 
-pub(crate) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
-    for Planned { path, verdict } in plan {
-        match verdict {
-            SendVerdict::Cached => observer.event(&Event::Cached(&path.info)),
-            SendVerdict::Upstream { key } => observer.event(&Event::Upstream(&path.info, key)),
-            SendVerdict::Send { .. }
-            | SendVerdict::TooLarge { .. }
-            | SendVerdict::NoRoom { .. } => {}
+pub(crate) fn report_skipped(observer: &dyn PushObserver, plan: &[PlannedPushPath]) {
+    for PlannedPushPath { path, decision } in plan {
+        match decision {
+            SendDecision::Cached => observer.event(&PushEvent::Cached(&path.info)),
+            SendDecision::Upstream { key } => observer.event(&PushEvent::Upstream(&path.info, key)),
+            SendDecision::Send { .. }
+            | SendDecision::TooLarge { .. }
+            | SendDecision::OverSizeCap { .. } => {}
         }
     }
 }
 
 /// Reports and returns the paths too large for the node, with reasons.
-pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(StorePath, String)> {
-    let failure = |Planned { path, verdict }: &Planned| {
-        let most = match verdict {
-            SendVerdict::TooLarge { nar_size_max } => {
+pub(crate) fn report_too_large(
+    to: &dyn PushObserver,
+    plan: &[PlannedPushPath],
+) -> Vec<(StorePath, String)> {
+    let failure = |PlannedPushPath { path, decision }: &PlannedPushPath| {
+        let most = match decision {
+            SendDecision::TooLarge { nar_size_max } => {
                 format!("the node takes at most {}", bytes(*nar_size_max))
             }
-            SendVerdict::NoRoom { room, because } => {
+            SendDecision::OverSizeCap { capacity, because } => {
                 let limit = format!(
                     "at most {} fit below the size cap of the node (store.size-cap)",
-                    bytes(*room)
+                    bytes(*capacity)
                 );
                 match because {
                     Some(cause) => format!("{limit}; {cause}"),
                     None => limit,
                 }
             }
-            SendVerdict::Send { .. } | SendVerdict::Cached | SendVerdict::Upstream { .. } => {
+            SendDecision::Send { .. } | SendDecision::Cached | SendDecision::Upstream { .. } => {
                 return None;
             }
         };
         let reason = format!("NAR of {}; {most}", bytes(path.info.nar_size));
-        to.event(&Event::Failed(&path.info.path, &reason));
+        to.event(&PushEvent::Failed(&path.info.path, &reason));
         Some((path.info.path.clone(), reason))
     };
     plan.iter().filter_map(failure).collect()
@@ -155,9 +158,9 @@ pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
 
 /// Tells this machine's node, if it has one, which paths go from here to a private cache. If that cache is a tenant's,
 /// the node could not otherwise tell them from the tenant's own pushes.
-pub(crate) async fn report_private_push(context: &Context, plan: &Plan) {
+pub(crate) async fn report_private_push(context: &Context, plan: &PlannedPush) {
     for paths in plan.private_paths().chunks(PLAN_PATHS_MAX) {
-        let Ok(node) = context.own_node() else {
+        let Ok(node) = context.own_node_client() else {
             return;
         };
         if let Err(error) = node.remember_private(paths).await {
@@ -173,7 +176,7 @@ pub(crate) async fn report_private_push(context: &Context, plan: &Plan) {
 }
 
 /// Names the private paths that a push makes public.
-pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &Plan) -> Result<()> {
+pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &PlannedPush) -> Result<()> {
     for path in plan.disclosed().await.map_err(PushError::Client)? {
         ui.warn(format_args!(
             "{path} comes from a private cache: in \"{}\" it is public",
@@ -184,7 +187,7 @@ pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &Plan) -> Result<()> {
 }
 
 /// Names the quarantined paths that a push brings back.
-pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
+pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &PlannedPush) {
     for (path, quarantine) in plan.quarantined() {
         if QuarantineMatch::compare(quarantine, Some(&path.clone().into()), None)
             == QuarantineMatch::No
@@ -198,7 +201,7 @@ pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
     }
 }
 
-pub(crate) fn note_nothing_built(ui: &Ui, cache: &CacheName) {
+pub(crate) fn print_nothing_built(ui: &Ui, cache: &CacheName) {
     ui.note("🤷 Nothing was built.");
     ui.hint(format_args!(
         "a result that this machine had already needs `attic-node push {cache} ./result`; in CI, run that before `ci finish`, or give the Action its input `paths`"
@@ -206,9 +209,9 @@ pub(crate) fn note_nothing_built(ui: &Ui, cache: &CacheName) {
 }
 
 /// A hint about paths skipped because an upstream cache signed them; `None` if no path was.
-pub(crate) fn left_out(plan: &[Planned]) -> Option<String> {
-    let key = |planned: &Planned| match &planned.verdict {
-        SendVerdict::Upstream { key } => Some(key.clone()),
+pub(crate) fn upstream_skip_hint(plan: &[PlannedPushPath]) -> Option<String> {
+    let key = |planned: &PlannedPushPath| match &planned.decision {
+        SendDecision::Upstream { key } => Some(key.clone()),
         _ => None,
     };
     let keys: Vec<String> = plan.iter().filter_map(key).collect();
@@ -249,11 +252,11 @@ pub(crate) async fn empty_plan(
     client: &Client,
     cache: &CacheName,
     store_dir: &StoreDir,
-) -> Result<Plan> {
+) -> Result<PlannedPush> {
     let nothing = Closure::new(store_dir.clone(), Vec::new());
     let options = PlanOptions {
         dry_run: true,
         ..PlanOptions::default()
     };
-    Ok(Plan::make(client, cache, nothing, options).await?)
+    Ok(PlannedPush::make(client, cache, nothing, options).await?)
 }

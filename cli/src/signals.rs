@@ -8,23 +8,23 @@ use crate::exit::{CliError, Result};
 
 /// Runs `work`, and fails if a signal arrives first.
 pub(crate) async fn interruptible(work: impl Future<Output = Result<()>>) -> Result<()> {
-    let mut signals = Signals::new();
+    let mut signals = StopSignals::new();
     tokio::select! {
         ended = work => ended,
         () = signals.next() => Err(CliError::Interrupted),
     }
 }
 
-pub(crate) struct Signals(Option<(Signal, Signal)>);
+pub(crate) struct StopSignals(Option<(Signal, Signal)>);
 
-impl Signals {
+impl StopSignals {
     /// Installs the handlers. If that fails, the default action terminates the process.
-    pub(crate) fn new() -> Signals {
+    pub(crate) fn new() -> StopSignals {
         let interrupt = signal(SignalKind::interrupt());
         let terminate = signal(SignalKind::terminate());
         match (interrupt, terminate) {
-            (Ok(interrupt), Ok(terminate)) => Signals(Some((interrupt, terminate))),
-            _ => Signals(None),
+            (Ok(interrupt), Ok(terminate)) => StopSignals(Some((interrupt, terminate))),
+            _ => StopSignals(None),
         }
     }
 

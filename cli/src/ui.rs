@@ -17,7 +17,7 @@ use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
 use self::escape::multiline;
-use self::screen::Screen;
+use self::screen::TerminalSize;
 use self::table::Column;
 use crate::args::flags::ConfirmArgs;
 use crate::client::ClientError;
@@ -25,11 +25,11 @@ use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date};
 
 pub(crate) use self::escape::inline;
-pub(crate) use self::waiting::Waiting;
+pub(crate) use self::waiting::Spinner;
 
 pub(crate) mod escape;
-mod pace;
 pub(crate) mod progress;
+mod rate;
 pub(crate) mod screen;
 pub(crate) mod table;
 mod waiting;
@@ -70,13 +70,13 @@ impl Ui {
     }
 
     /// The terminal on stdout, if any. Without one, scripts rely on the lines and columns.
-    pub(crate) fn data_screen(&self) -> Option<Screen> {
-        Screen::of(io::stdout())
+    pub(crate) fn data_screen(&self) -> Option<TerminalSize> {
+        TerminalSize::from_stream(io::stdout())
     }
 
     /// Like [`Ui::data_screen`], for messages.
-    pub(crate) fn message_screen(&self) -> Option<Screen> {
-        Screen::of(io::stderr())
+    pub(crate) fn message_screen(&self) -> Option<TerminalSize> {
+        TerminalSize::from_stream(io::stderr())
     }
 
     pub(crate) fn is_coloured(&self) -> bool {
@@ -84,12 +84,12 @@ impl Ui {
     }
 
     /// On a terminal, shows a spinner with the elapsed time until the guard is dropped.
-    pub(crate) fn wait(&self, step: &'static str) -> Waiting {
-        Waiting::new(&self.bars, step)
+    pub(crate) fn wait(&self, step: &'static str) -> Spinner {
+        Spinner::new(&self.bars, step)
     }
 
     /// Like [`Ui::wait`]. Without a terminal, the step is printed as a line once it takes long.
-    pub(crate) fn wait_aloud(&self, step: &'static str) -> Waiting {
+    pub(crate) fn wait_with_notice(&self, step: &'static str) -> Spinner {
         let mut waiting = self.wait(step);
         if !self.terminal {
             let ui = self.clone();
@@ -265,13 +265,13 @@ impl Ui {
     }
 
     /// Whether a person can answer a question.
-    pub(crate) fn can_ask(&self) -> bool {
+    pub(crate) fn is_interactive(&self) -> bool {
         self.terminal && io::stdin().is_terminal() && is_in_foreground()
     }
 
     /// Whether the user answers `yes`. Always false without a terminal.
     pub(crate) fn ask(&self, question: impl Display) -> bool {
-        if !self.can_ask() {
+        if !self.is_interactive() {
             return false;
         }
         // Not locked, since a node in this process goes on logging.
@@ -314,7 +314,7 @@ pub(crate) fn certificate_status(
     forked: bool,
 ) -> String {
     if forked {
-        return FORKED.to_owned();
+        return FORKED_STATUS.to_owned();
     }
     let Some(revoked) = revoked else {
         return validity(term);
@@ -325,8 +325,8 @@ pub(crate) fn certificate_status(
     });
     let names = names.collect::<Vec<_>>().join(", ");
     match revoked.proven_at.map(date) {
-        Some(at) if names.is_empty() => format!("revoked at {at}: {REVOKED_REMEDY}"),
-        Some(at) => format!("revoked at {at}, also reported by {names}: {REVOKED_REMEDY}"),
+        Some(at) if names.is_empty() => format!("revoked at {at}: {REVOKED_HINT}"),
+        Some(at) => format!("revoked at {at}, also reported by {names}: {REVOKED_HINT}"),
         None => format!(
             "{}, but according to {names} this node is revoked; no revocation signed by the cluster's key is here",
             validity(term)
@@ -334,10 +334,10 @@ pub(crate) fn certificate_status(
     }
 }
 
-const FORKED: &str = "invalid: the node's log forked, as happens when its data directory is \
+const FORKED_STATUS: &str = "invalid: the node's log forked, as happens when its data directory is \
                       copied; after `attic-node leave` a new ticket lets this node in under \
                       another id";
-const REVOKED_REMEDY: &str = "the cluster's key signed it; after `attic-node leave` a new ticket lets \
+const REVOKED_HINT: &str = "the cluster's key signed it; after `attic-node leave` a new ticket lets \
                                 this node in under another id";
 
 /// A background job that reads from its terminal is stopped, as `attic-node up &` would be.

@@ -3,9 +3,9 @@
 //! A hook or proxy socket only makes a push early. At its end, a run queries Nix's database for what was built.
 
 mod burst;
+mod evaluation;
+mod evaluator;
 pub(crate) mod job;
-mod judge;
-mod judgement;
 mod process;
 pub(crate) mod pusher;
 pub(crate) mod run;

@@ -6,7 +6,7 @@ use crate::args::cluster::InviteRole;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum AdminVerb {
+pub(crate) enum AdminCommand {
     /// Give a member the cluster key
     ///
     /// It can then invite and revoke members, and read and change every cache. A member that is away
@@ -29,7 +29,7 @@ pub(crate) struct AdminArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum MemberVerb {
+pub(crate) enum MemberCommand {
     /// Replace the given rights of a member; the others stay
     ///
     /// Works on an administrator. Paths that the member has pushed stay.

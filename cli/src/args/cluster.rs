@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use attic_node_core::api::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::args::Expiry;
-use crate::args::file::file;
+use crate::args::DurationArg;
+use crate::args::file::file_parser;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::share::ShareArgs;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ClusterVerb {
+pub(crate) enum ClusterCommand {
     /// Create a cluster with this node as its only member
     ///
     /// The node's public caches become cluster caches. Private caches stay local until shared with
@@ -30,7 +30,7 @@ pub(crate) enum ClusterVerb {
     /// The file does not go out of date. Whoever has it controls the cluster.
     Backup {
         /// File to write; `-` is standard output
-        #[arg(value_parser = file())]
+        #[arg(value_parser = file_parser())]
         file: PathBuf,
     },
     /// Make this node an administrator with a backup
@@ -38,7 +38,7 @@ pub(crate) enum ClusterVerb {
     /// A node that is in no cluster joins first, through the members that the file names.
     Restore {
         /// The backup, or a copy of `cluster/cluster.key`; `-` reads standard input
-        #[arg(value_parser = file())]
+        #[arg(value_parser = file_parser())]
         file: PathBuf,
         /// All members are lost: rebuild the cluster from its bucket, like `cluster rebuild`
         #[arg(long)]
@@ -72,7 +72,7 @@ pub(crate) struct RebuildArgs {
     #[arg(long, required = true)]
     pub(crate) from_s3: bool,
     /// Cluster key file, `cluster/cluster.key` on the founding node; `-` reads standard input
-    #[arg(long, value_name = "FILE", value_parser = file())]
+    #[arg(long, value_name = "FILE", value_parser = file_parser())]
     pub(crate) cluster_key: PathBuf,
     /// Cluster to rebuild, if the key has founded several
     #[arg(long, value_name = "ID")]
@@ -82,7 +82,7 @@ pub(crate) struct RebuildArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum S3Verb {
+pub(crate) enum S3Command {
     /// Check that the S3 server provides the required guarantees
     ///
     /// Writes, lists and deletes small objects under `check/`. Exits with 1 if a check fails.
@@ -133,7 +133,7 @@ pub(crate) struct InviteArgs {
     pub(crate) no_key: bool,
     /// How long the ticket is valid
     #[arg(long, value_name = "TIME", default_value = "7d")]
-    pub(crate) expires: Expiry,
+    pub(crate) expires: DurationArg,
     /// Number of nodes the ticket admits [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) uses: Option<u32>,
@@ -202,7 +202,7 @@ pub(crate) struct RevokeArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum TicketVerb {
+pub(crate) enum TicketCommand {
     /// List the tickets that have not expired, without their secrets
     ///
     /// Shows those that this node has printed, and the open ones with which any member has joined.

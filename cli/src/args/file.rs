@@ -10,26 +10,26 @@ use std::path::{Path, PathBuf};
 use attic_node_core::config::path;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
-pub(super) fn file() -> impl TypedValueParser<Value = PathBuf> {
-    OsStringValueParser::new().try_map(|text| parse(text, expand))
+pub(super) fn file_parser() -> impl TypedValueParser<Value = PathBuf> {
+    OsStringValueParser::new().try_map(|text| parse(text, expand_home))
 }
 
-pub(super) fn file_or_url() -> impl TypedValueParser<Value = PathBuf> {
+pub(super) fn file_or_url_parser() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().try_map(|text| parse(text, expand_unless_url))
 }
 
 /// Like [`file_or_url_parser`], but returns a string.
-pub(super) fn location(text: &str) -> Result<String, String> {
+pub(super) fn parse_location(text: &str) -> Result<String, String> {
     Ok(expand_unless_url(text)?.display().to_string())
 }
 
 /// Replaces a leading `~/`. Refuses other text that only a shell can expand, like `$HOME/x`, unless a file has that
 /// literal name.
-pub(super) fn expand(text: &str) -> Result<PathBuf, String> {
+pub(super) fn expand_home(text: &str) -> Result<PathBuf, String> {
     let home = env::var_os("HOME").map(PathBuf::from);
     match path(text, home.as_deref().filter(|home| home.is_absolute())) {
         Err(_) if Path::new(text).exists() => Ok(text.into()),
-        expanded => expanded.map_err(|wanted| format!("expected {wanted}")),
+        expanded => expanded.map_err(|expected| format!("expected {expected}")),
     }
 }
 
@@ -37,7 +37,7 @@ fn expand_unless_url(text: &str) -> Result<PathBuf, String> {
     if text.contains("://") {
         return Ok(text.into());
     }
-    expand(text)
+    expand_home(text)
 }
 
 /// Parses `text` with `read`. A name that is not UTF-8 is returned unchanged.

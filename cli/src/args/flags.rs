@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Command, FromArgMatches};
 
-use crate::args::file::file_or_url;
+use crate::args::file::file_or_url_parser;
 use crate::path_filter::FilterArgs;
 
 /// Options shared by all commands that push.
@@ -20,17 +20,17 @@ pub(crate) struct SendArgs {
     #[arg(long)]
     pub(crate) ignore_upstream_cache_filter: bool,
     /// How many uploads to run at once
-    #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
+    #[arg(short, long, value_name = "N", default_value = "5", value_parser = parse_positive)]
     pub(crate) jobs: NonZeroUsize,
     /// Compression threads; uploads to a node on this machine are not compressed [default: one per
     /// processor]
-    #[arg(long, value_name = "N", value_parser = positive)]
+    #[arg(long, value_name = "N", value_parser = parse_positive)]
     pub(crate) compress_threads: Option<NonZeroUsize>,
     /// Do not push the build logs of the paths
     #[arg(long)]
     pub(crate) no_logs: bool,
     /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
-    #[arg(long, value_name = "ROOT", value_parser = file_or_url())]
+    #[arg(long, value_name = "ROOT", value_parser = file_or_url_parser())]
     pub(crate) store: Option<PathBuf>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct ConfirmArgs {
     pub(crate) no_confirm: bool,
 }
 
-pub(super) fn positive(text: &str) -> Result<NonZeroUsize, String> {
+pub(super) fn parse_positive(text: &str) -> Result<NonZeroUsize, String> {
     text.parse()
         .map_err(|_| "wanted a whole number, 1 or more".to_owned())
 }

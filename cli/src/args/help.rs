@@ -7,8 +7,8 @@ use clap::{Command, CommandFactory};
 use crate::args::Cli;
 
 /// A subcommand that `--help` lists, with its examples and its page in the manual.
-struct ListedVerb {
-    verb: &'static str,
+struct HelpEntry {
+    subcommand: &'static str,
     /// The page's path, relative to `docs/`.
     page: &'static str,
     /// Has at least one example for each nested subcommand.
@@ -20,7 +20,9 @@ pub fn command() -> Command {
     let mut command = Cli::command();
     let template = template(&command);
     for entry in GROUPS.iter().flat_map(|(_, entries)| *entries) {
-        command = command.mut_subcommand(entry.verb, |verb| entry.add_examples(verb));
+        command = command.mut_subcommand(entry.subcommand, |subcommand| {
+            entry.add_examples(subcommand)
+        });
     }
     command.help_template(template)
 }
@@ -30,41 +32,41 @@ pub(crate) fn with_short_help(command: Command) -> Command {
     let style = command.get_styles().get_header();
     let mut text =
         format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{style}Common commands:{style:#}\n");
-    for verb in FIRST_VERBS {
-        text += &line(&command, verb);
+    for name in COMMON_SUBCOMMANDS {
+        text += &summary_line(&command, name);
     }
     text += "\n`attic-node --help` lists all commands, and shows how to set up an office.\n";
     command.help_template(text)
 }
 
-fn line(command: &Command, verb: &str) -> String {
-    let about = command.find_subcommand(verb).and_then(Command::get_about);
-    format!("  {verb:<11}  {}\n", about.cloned().unwrap_or_default())
+fn summary_line(command: &Command, name: &str) -> String {
+    let about = command.find_subcommand(name).and_then(Command::get_about);
+    format!("  {name:<11}  {}\n", about.cloned().unwrap_or_default())
 }
 
 fn template(command: &Command) -> String {
-    let mut text = format!("{{about}}\n\n{RECIPE}\n\n{{usage-heading}} {{usage}}\n");
+    let mut text = format!("{{about}}\n\n{OFFICE_SETUP}\n\n{{usage-heading}} {{usage}}\n");
     let style = command.get_styles().get_header();
     for (heading, entries) in GROUPS {
         let _ = writeln!(text, "\n{style}{heading}:{style:#}");
-        for ListedVerb { verb, .. } in *entries {
-            text += &line(command, verb);
+        for HelpEntry { subcommand, .. } in *entries {
+            text += &summary_line(command, subcommand);
         }
     }
     format!("{text}\n{style}Global options:{style:#}\n{{options}}{{after-help}}")
 }
 
-impl ListedVerb {
-    fn add_examples(&self, verb: Command) -> Command {
-        let verb = verb.after_long_help(self.help_for(self.verb));
-        verb.mut_subcommands(|own| {
-            let words = format!("{} {}", self.verb, own.get_name());
-            own.after_long_help(self.help_for(&words))
+impl HelpEntry {
+    fn add_examples(&self, subcommand: Command) -> Command {
+        let subcommand = subcommand.after_long_help(self.examples_help(self.subcommand));
+        subcommand.mut_subcommands(|nested| {
+            let words = format!("{} {}", self.subcommand, nested.get_name());
+            nested.after_long_help(self.examples_help(&words))
         })
     }
 
     /// Formats the examples that contain `words`, followed by a pointer to the manual.
-    fn help_for(&self, words: &str) -> String {
+    fn examples_help(&self, words: &str) -> String {
         let mut text = "Examples:\n".to_owned();
         for example in self
             .examples
@@ -77,7 +79,7 @@ impl ListedVerb {
     }
 }
 
-const FIRST_VERBS: [&str; 9] = [
+const COMMON_SUBCOMMANDS: [&str; 9] = [
     "demo",
     "install",
     "invite",
@@ -89,7 +91,7 @@ const FIRST_VERBS: [&str; 9] = [
     "uninstall",
 ];
 
-const RECIPE: &str = "\
+const OFFICE_SETUP: &str = "\
 Set up an office:
   # on the machine that stays on
   sudo attic-node install --share-store --push main --packages-only --build-once --copies all
@@ -103,106 +105,106 @@ package copies, is published. Members learn which programs the others have,
 and anybody who can use Nix on one member can run code on all the others.";
 
 #[rustfmt::skip]
-const GROUPS: &[(&str, &[ListedVerb])] = &[
+const GROUPS: &[(&str, &[HelpEntry])] = &[
     ("Try it", &[
-        ListedVerb { verb: "demo", page: "README.md", examples: &[
+        HelpEntry { subcommand: "demo", page: "README.md", examples: &[
             "attic-node demo",
         ] },
     ]),
     ("Set up and check this machine", &[
-        ListedVerb { verb: "install", page: "guides/install.md", examples: &[
+        HelpEntry { subcommand: "install", page: "guides/install.md", examples: &[
             "sudo attic-node install TICKET",
             "sudo attic-node install TICKET --push main --packages-only",
             "sudo attic-node install --no-push",
         ] },
-        ListedVerb { verb: "status", page: "operations/monitoring.md", examples: &[
+        HelpEntry { subcommand: "status", page: "operations/monitoring.md", examples: &[
             "attic-node status --watch",
         ] },
-        ListedVerb { verb: "doctor", page: "troubleshooting.md", examples: &[
+        HelpEntry { subcommand: "doctor", page: "troubleshooting.md", examples: &[
             "attic-node doctor",
             "attic-node doctor ./result",
         ] },
-        ListedVerb { verb: "share", page: "guides/store-sharing.md", examples: &[
+        HelpEntry { subcommand: "share", page: "guides/store-sharing.md", examples: &[
             "sudo attic-node share on --builds",
             "sudo attic-node share pause 2h",
             "sudo attic-node share resume",
             "attic-node share status",
             "sudo attic-node share off",
         ] },
-        ListedVerb { verb: "build-once", page: "guides/build-once.md", examples: &[
+        HelpEntry { subcommand: "build-once", page: "guides/build-once.md", examples: &[
             "sudo attic-node build-once on",
             "attic-node build-once status",
             "sudo attic-node build-once off",
         ] },
-        ListedVerb { verb: "uninstall", page: "guides/install.md", examples: &[
+        HelpEntry { subcommand: "uninstall", page: "guides/install.md", examples: &[
             "sudo attic-node uninstall",
         ] },
     ]),
     ("Use a cache, also on somebody else's node", &[
-        ListedVerb { verb: "login", page: "guides/access.md", examples: &[
+        HelpEntry { subcommand: "login", page: "guides/access.md", examples: &[
             "attic-node login work https://cache.example.org TOKEN",
             "attic-node login",
             "attic-node login --remove work",
         ] },
-        ListedVerb { verb: "use", page: "guides/install.md", examples: &[
+        HelpEntry { subcommand: "use", page: "guides/install.md", examples: &[
             "attic-node use main",
             "attic-node use work:team",
             "sudo attic-node use team --system",
         ] },
-        ListedVerb { verb: "unuse", page: "guides/install.md", examples: &[
+        HelpEntry { subcommand: "unuse", page: "guides/install.md", examples: &[
             "attic-node unuse main",
         ] },
     ]),
     ("Put paths into a cache", &[
-        ListedVerb { verb: "push", page: "guides/publishing.md", examples: &[
+        HelpEntry { subcommand: "push", page: "guides/publishing.md", examples: &[
             "sudo attic-node push main ./result",
         ] },
-        ListedVerb { verb: "exec", page: "guides/publishing.md", examples: &[
+        HelpEntry { subcommand: "exec", page: "guides/publishing.md", examples: &[
             "attic-node exec main -- nix build",
         ] },
-        ListedVerb { verb: "ci", page: "guides/ci.md", examples: &[
+        HelpEntry { subcommand: "ci", page: "guides/ci.md", examples: &[
             "sudo --preserve-env=ATTIC_NODE_TICKET,CI_JOB_ID attic-node ci start main",
             "sudo --preserve-env=ATTIC_NODE_TICKET,CI_JOB_ID attic-node ci finish",
         ] },
-        ListedVerb { verb: "import", page: "guides/from-attic.md", examples: &[
+        HelpEntry { subcommand: "import", page: "guides/from-attic.md", examples: &[
             "sudo attic-node import attic --database server.db --storage /var/lib/atticd/storage",
             "sudo attic-node import nix-cache /srv/cache --to main",
         ] },
     ]),
     ("Manage caches", &[
-        ListedVerb { verb: "cache", page: "guides/access.md", examples: &[
+        HelpEntry { subcommand: "cache", page: "guides/access.md", examples: &[
             "sudo attic-node cache create team --private",
             "sudo attic-node cache list",
             "sudo attic-node cache info team",
             "sudo attic-node cache configure team --retention-period 90d",
             "sudo attic-node cache destroy team",
         ] },
-        ListedVerb { verb: "ls", page: "operations/disk.md", examples: &[
+        HelpEntry { subcommand: "ls", page: "operations/disk.md", examples: &[
             "attic-node ls main --long",
         ] },
-        ListedVerb { verb: "du", page: "operations/disk.md", examples: &[
+        HelpEntry { subcommand: "du", page: "operations/disk.md", examples: &[
             "sudo attic-node du",
         ] },
-        ListedVerb { verb: "rm", page: "operations/disk.md", examples: &[
+        HelpEntry { subcommand: "rm", page: "operations/disk.md", examples: &[
             "sudo attic-node rm main /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --closure",
         ] },
-        ListedVerb { verb: "pin", page: "operations/disk.md", examples: &[
+        HelpEntry { subcommand: "pin", page: "operations/disk.md", examples: &[
             "sudo attic-node pin add main release /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --keep 3",
             "sudo attic-node pin rollback main release",
             "sudo attic-node pin list main",
             "sudo attic-node pin rm main release",
         ] },
-        ListedVerb { verb: "gc", page: "operations/disk.md", examples: &[
+        HelpEntry { subcommand: "gc", page: "operations/disk.md", examples: &[
             "sudo attic-node gc --dry-run",
             "sudo attic-node gc status",
         ] },
-        ListedVerb { verb: "key", page: "operations/recovery.md", examples: &[
+        HelpEntry { subcommand: "key", page: "operations/recovery.md", examples: &[
             "attic-node key show main",
             "sudo attic-node key rotate main --keep-old 30d",
             "sudo attic-node key import main secret.key",
             "sudo attic-node key retire main KEY",
         ] },
-        ListedVerb { verb: "token", page: "guides/access.md", examples: &[
+        HelpEntry { subcommand: "token", page: "guides/access.md", examples: &[
             "sudo attic-node token create --sub laptop --validity 1y --pull team",
             "sudo attic-node token list",
             "sudo attic-node token inspect TOKEN",
@@ -211,32 +213,32 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
         ] },
     ]),
     ("Manage the cluster", &[
-        ListedVerb { verb: "invite", page: "operations/members.md", examples: &[
+        HelpEntry { subcommand: "invite", page: "operations/members.md", examples: &[
             "sudo attic-node invite --write main",
             "sudo attic-node invite --write main --uses 10",
             "sudo attic-node invite --write main --no-key",
         ] },
-        ListedVerb { verb: "ticket", page: "operations/members.md", examples: &[
+        HelpEntry { subcommand: "ticket", page: "operations/members.md", examples: &[
             "sudo attic-node ticket list",
             "sudo attic-node ticket revoke ID",
         ] },
-        ListedVerb { verb: "peers", page: "operations/members.md", examples: &[
+        HelpEntry { subcommand: "peers", page: "operations/members.md", examples: &[
             "sudo attic-node peers",
         ] },
-        ListedVerb { verb: "member", page: "operations/members.md", examples: &[
+        HelpEntry { subcommand: "member", page: "operations/members.md", examples: &[
             "sudo attic-node member set laptop --write main",
         ] },
-        ListedVerb { verb: "admin", page: "operations/members.md", examples: &[
+        HelpEntry { subcommand: "admin", page: "operations/members.md", examples: &[
             "sudo attic-node admin add laptop",
             "sudo attic-node admin remove laptop",
         ] },
-        ListedVerb { verb: "revoke", page: "operations/members.md", examples: &[
+        HelpEntry { subcommand: "revoke", page: "operations/members.md", examples: &[
             "sudo attic-node revoke laptop",
         ] },
-        ListedVerb { verb: "leave", page: "operations/members.md", examples: &[
+        HelpEntry { subcommand: "leave", page: "operations/members.md", examples: &[
             "sudo attic-node leave",
         ] },
-        ListedVerb { verb: "cluster", page: "operations/recovery.md", examples: &[
+        HelpEntry { subcommand: "cluster", page: "operations/recovery.md", examples: &[
             "sudo attic-node cluster init --name office",
             "sudo attic-node cluster info",
             "sudo attic-node cluster backup office.backup",
@@ -244,45 +246,45 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
             "sudo attic-node cluster refound",
             "sudo attic-node cluster rebuild --from-s3 --cluster-key cluster.key",
         ] },
-        ListedVerb { verb: "s3", page: "guides/s3.md", examples: &[
+        HelpEntry { subcommand: "s3", page: "guides/s3.md", examples: &[
             "sudo attic-node s3 check",
             "sudo attic-node s3 gc --dry-run",
             "sudo attic-node s3 adopt",
         ] },
     ]),
     ("Repair", &[
-        ListedVerb { verb: "verify", page: "operations/recovery.md", examples: &[
+        HelpEntry { subcommand: "verify", page: "operations/recovery.md", examples: &[
             "sudo attic-node verify --repair",
         ] },
-        ListedVerb { verb: "quarantine", page: "operations/recovery.md", examples: &[
+        HelpEntry { subcommand: "quarantine", page: "operations/recovery.md", examples: &[
             "sudo attic-node quarantine main --by ci",
             "sudo attic-node quarantine main --by-member laptop --since 3d --dry-run",
         ] },
     ]),
     ("Without the service", &[
-        ListedVerb { verb: "up", page: "guides/install.md", examples: &[
+        HelpEntry { subcommand: "up", page: "guides/install.md", examples: &[
             "attic-node up",
         ] },
-        ListedVerb { verb: "join", page: "guides/install.md", examples: &[
+        HelpEntry { subcommand: "join", page: "guides/install.md", examples: &[
             "attic-node join TICKET",
             "attic-node join TICKET --data-dir second --listen 127.0.0.1:7755",
         ] },
-        ListedVerb { verb: "queue", page: "guides/publishing.md", examples: &[
+        HelpEntry { subcommand: "queue", page: "guides/publishing.md", examples: &[
             "attic-node queue hook attic-node-hook",
             "attic-node queue run main",
             "attic-node queue list",
             "attic-node queue flush main",
         ] },
-        ListedVerb { verb: "watch-store", page: "guides/publishing.md", examples: &[
+        HelpEntry { subcommand: "watch-store", page: "guides/publishing.md", examples: &[
             "attic-node watch-store main",
         ] },
     ]),
     ("Other", &[
-        ListedVerb { verb: "config", page: "guides/configuration.md", examples: &[
+        HelpEntry { subcommand: "config", page: "guides/configuration.md", examples: &[
             "attic-node config check",
             "attic-node config show",
         ] },
-        ListedVerb { verb: "completions", page: "guides/install.md", examples: &[
+        HelpEntry { subcommand: "completions", page: "guides/install.md", examples: &[
             "attic-node completions bash",
         ] },
     ]),
@@ -297,7 +299,7 @@ mod tests {
     use super::*;
     use crate::args::login::LoginChoice;
 
-    fn entries() -> impl Iterator<Item = &'static ListedVerb> {
+    fn entries() -> impl Iterator<Item = &'static HelpEntry> {
         GROUPS.iter().flat_map(|(_, entries)| *entries)
     }
 
@@ -364,23 +366,27 @@ mod tests {
             .map(|line| line.len().div_ceil(80).max(1))
             .sum();
         assert!(rows <= 24, "{help}");
-        for verb in FIRST_VERBS {
-            assert!(command().find_subcommand(verb).is_some(), "{verb}");
+        for name in COMMON_SUBCOMMANDS {
+            assert!(command().find_subcommand(name).is_some(), "{name}");
         }
     }
 
     #[test]
-    fn each_verb_is_in_one_group_or_hidden() {
-        for verb in Cli::command().get_subcommands() {
+    fn each_subcommand_is_in_one_group_or_hidden() {
+        for subcommand in Cli::command().get_subcommands() {
             let listed = entries()
-                .filter(|entry| entry.verb == verb.get_name())
+                .filter(|entry| entry.subcommand == subcommand.get_name())
                 .count();
-            assert_eq!(listed, usize::from(!verb.is_hide_set()), "{verb}");
+            assert_eq!(
+                listed,
+                usize::from(!subcommand.is_hide_set()),
+                "{subcommand}"
+            );
         }
     }
 
     #[test]
-    fn each_verb_has_an_example_that_parses_and_a_page() {
+    fn each_subcommand_has_an_example_that_parses_and_a_page() {
         let command = command();
         for entry in entries() {
             let page = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -390,12 +396,15 @@ mod tests {
             for example in entry.examples {
                 let words = example.split(' ').skip_while(|word| *word != "attic-node");
                 let parsed = command.clone().try_get_matches_from(words);
-                assert_eq!(parsed.unwrap().subcommand_name(), Some(entry.verb));
+                assert_eq!(parsed.unwrap().subcommand_name(), Some(entry.subcommand));
             }
-            let verb = command.find_subcommand(entry.verb).unwrap();
-            for own in verb.get_subcommands().filter(|own| !own.is_hide_set()) {
-                let help = own.get_after_long_help().unwrap().to_string();
-                assert!(help.contains("attic-node"), "{verb} {own}");
+            let subcommand = command.find_subcommand(entry.subcommand).unwrap();
+            for nested in subcommand
+                .get_subcommands()
+                .filter(|nested| !nested.is_hide_set())
+            {
+                let help = nested.get_after_long_help().unwrap().to_string();
+                assert!(help.contains("attic-node"), "{subcommand} {nested}");
             }
         }
     }

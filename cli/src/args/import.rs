@@ -8,13 +8,13 @@ use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use clap::{Args, Subcommand};
 
-use crate::args::PathName;
-use crate::args::file::{expand, location};
-use crate::args::flags::positive;
-use crate::args::login::cache_name;
+use crate::args::StorePathArg;
+use crate::args::file::{expand_home, parse_location};
+use crate::args::flags::parse_positive;
+use crate::args::login::parse_cache_name;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ImportVerb {
+pub(crate) enum ImportCommand {
     /// Import caches of attic, with their keys, settings and paths
     ///
     /// Reads attic's database and storage in place, without modifying them. A missing or still
@@ -28,13 +28,13 @@ pub(crate) enum ImportVerb {
 #[derive(Args, Debug)]
 pub(crate) struct ImportAtticArgs {
     /// File of attic's SQLite database, or its `database.url`
-    #[arg(long, value_name = "FILE", value_parser = database_file)]
+    #[arg(long, value_name = "FILE", value_parser = parse_database_file)]
     pub(crate) database: PathBuf,
     /// Directory of attic's storage, or its bucket: `s3://BUCKET?endpoint=URL&region=REGION`
     ///
     /// Bucket credentials come from the standard AWS locations: AWS_ACCESS_KEY_ID and
     /// AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials.
-    #[arg(long, value_name = "DIR|URL", value_parser = location)]
+    #[arg(long, value_name = "DIR|URL", value_parser = parse_location)]
     pub(crate) storage: String,
     /// Only these caches [default: all]
     #[arg(long = "cache", value_name = "NAME", num_args = 1..)]
@@ -46,12 +46,12 @@ pub(crate) struct ImportAtticArgs {
 #[derive(Args, Debug)]
 pub(crate) struct ImportNixCacheArgs {
     /// Directory of the source cache, or its file://, http:// or https:// URL
-    #[arg(value_name = "DIR|URL", value_parser = location)]
+    #[arg(value_name = "DIR|URL", value_parser = parse_location)]
     pub(crate) from: String,
     /// Only these paths and their closures: full path, base name or hash part; required with a URL
-    pub(crate) paths: Vec<PathName>,
+    pub(crate) paths: Vec<StorePathArg>,
     /// Cache to import to
-    #[arg(long, value_name = "CACHE", default_value = "main", value_parser = cache_name)]
+    #[arg(long, value_name = "CACHE", default_value = "main", value_parser = parse_cache_name)]
     pub(crate) to: CacheName,
     /// Import only paths signed by this key, `name:base64` (repeatable) [default: all; the cache
     /// signs them]
@@ -65,7 +65,7 @@ pub(crate) struct ImportNixCacheArgs {
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct ImportOptions {
     /// How many uploads to run at once
-    #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
+    #[arg(short, long, value_name = "N", default_value = "5", value_parser = parse_positive)]
     pub(crate) jobs: NonZeroUsize,
     /// Show what would be imported, without changing anything
     #[arg(long)]
@@ -76,7 +76,7 @@ pub(crate) struct ImportOptions {
 }
 
 /// Parses a path, or `sqlite://` with a path and an optional query, as in attic's configuration.
-fn database_file(text: &str) -> Result<PathBuf, String> {
+fn parse_database_file(text: &str) -> Result<PathBuf, String> {
     match text.split_once(':') {
         Some(("postgres" | "postgresql", _)) => Err(
             "PostgreSQL is not read: copy its tables into an SQLite file (see docs/guides/from-attic.md)"
@@ -84,8 +84,8 @@ fn database_file(text: &str) -> Result<PathBuf, String> {
         ),
         Some(("sqlite", rest)) => {
             let path = rest.strip_prefix("//").unwrap_or(rest);
-            expand(path.split('?').next().unwrap_or(path))
+            expand_home(path.split('?').next().unwrap_or(path))
         }
-        _ => expand(text),
+        _ => expand_home(text),
     }
 }

@@ -40,10 +40,10 @@ pub(crate) enum LoginChoice {
 
 impl LoginChoice {
     pub(crate) fn of(matches: &ArgMatches) -> Result<LoginChoice> {
-        let verb = matches.subcommand_name().unwrap_or_default();
+        let subcommand = matches.subcommand_name().unwrap_or_default();
         let mut options = matches;
-        while let Some((_, below)) = options.subcommand() {
-            options = below;
+        while let Some((_, nested)) = options.subcommand() {
+            options = nested;
         }
         if let Some(name) = named_login(options) {
             if matches.value_source("endpoint") == Some(ValueSource::CommandLine) {
@@ -61,7 +61,7 @@ impl LoginChoice {
             || is_set("ATTIC_NODE_CONFIG");
         // Nix sets both for a post-build-hook, which may be the user's own script.
         let is_in_hook = is_set("OUT_PATHS") && is_set("DRV_PATH");
-        if names_node || is_in_hook || !FOLLOW_DEFAULT.contains(&verb) {
+        if names_node || is_in_hook || !DEFAULT_LOGIN_SUBCOMMANDS.contains(&subcommand) {
             return Ok(LoginChoice::None);
         }
         Ok(LoginChoice::Default)
@@ -71,7 +71,7 @@ impl LoginChoice {
 fn named_login(options: &ArgMatches) -> Option<LoginName> {
     let text = |id: &str| options.try_get_raw(id).ok()??.next()?.to_str();
     if let Some(name) = text("login") {
-        return login_name(name).ok();
+        return parse_login_name(name).ok();
     }
     if let Some(subject) = text("subject") {
         return split_subject(subject).map(|(name, _)| name);
@@ -90,7 +90,7 @@ pub(crate) fn split_subject(text: &str) -> Option<(LoginName, Option<CacheName>)
 }
 
 /// Parses `CACHE` or `NAME:CACHE`, and returns only the cache.
-pub(super) fn cache_name(text: &str) -> Result<CacheName, String> {
+pub(super) fn parse_cache_name(text: &str) -> Result<CacheName, String> {
     let cache = match text.split_once(':') {
         Some((name, cache)) => name.parse::<LoginName>().map(|_| cache)?,
         None => text,
@@ -101,12 +101,12 @@ pub(super) fn cache_name(text: &str) -> Result<CacheName, String> {
 }
 
 /// Reads `NAME` or `NAME:`.
-pub(super) fn login_name(text: &str) -> Result<LoginName, &'static str> {
+pub(super) fn parse_login_name(text: &str) -> Result<LoginName, &'static str> {
     text.strip_suffix(':').unwrap_or(text).parse()
 }
 
 /// Subcommands that use the default login. Not `watch-store`, `queue` or `ci`: a login must not redirect a service.
-const FOLLOW_DEFAULT: [&str; 13] = [
+const DEFAULT_LOGIN_SUBCOMMANDS: [&str; 13] = [
     "cache",
     "doctor",
     "du",

@@ -9,39 +9,39 @@ use attic_node_core::config::duration;
 use attic_store::store_path::{StorePath, StorePathHash};
 use time::{Date, Month};
 
-use crate::nix::argument::{below, follow};
+use crate::nix::argument::{below, follow_links};
 
 /// A path in a cache, as given by the user.
 ///
 /// **Shape**: a full store path, a base name, a hash part, or a file that stands for a store path as `nix path-info`
 /// takes it: a link to one, or a file inside. The path need not be in the local store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PathName {
+pub(crate) struct StorePathArg {
     pub(crate) text: String,
     pub(crate) hash: StorePathHash,
     /// The store path; `None` if only the hash part was given.
     pub(crate) path: Option<StorePath>,
 }
 
-impl FromStr for PathName {
+impl FromStr for StorePathArg {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<PathName, &'static str> {
+    fn from_str(text: &str) -> Result<StorePathArg, &'static str> {
         let hash = text.parse().ok();
         let path = match hash {
             Some(_) => None,
-            None => text.parse().ok().or_else(|| meant(Path::new(text))),
+            None => text.parse().ok().or_else(|| resolve(Path::new(text))),
         };
         let hash = hash
             .or_else(|| path.as_ref().map(|path| *path.hash()))
             .ok_or("neither a store path, nor the hash part of one, nor a link to one")?;
         let text = text.to_owned();
-        Ok(PathName { text, hash, path })
+        Ok(StorePathArg { text, hash, path })
     }
 }
 
 /// Resolves a file to its store path.
-fn meant(file: &Path) -> Option<StorePath> {
+fn resolve(file: &Path) -> Option<StorePath> {
     let parse = |name: OsString| name.to_str()?.parse::<StorePath>().ok();
     let in_usual_store = |path: &Path| below(path, Path::new("/nix/store")).and_then(parse);
     let in_some_store = |path: &Path| {
@@ -49,10 +49,10 @@ fn meant(file: &Path) -> Option<StorePath> {
         dirs.filter_map(|dir| below(path, dir).and_then(parse))
             .last()
     };
-    let followed = follow(file, in_usual_store)
+    let followed = follow_links(file, in_usual_store)
         .ok()
         .flatten()
-        .or_else(|| follow(file, in_some_store).ok().flatten());
+        .or_else(|| follow_links(file, in_some_store).ok().flatten());
     // The path may belong to a store on another machine.
     let named = || {
         let mut parts = file.components();
@@ -87,22 +87,22 @@ impl FromStr for PinName {
 ///
 /// **Shape**: a whole number and a unit, `90s`, `15m`, `24h`, `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Expiry(Duration);
+pub(crate) struct DurationArg(Duration);
 
-impl Expiry {
+impl DurationArg {
     pub(crate) fn seconds(self) -> u64 {
         self.0.as_secs()
     }
 }
 
-impl FromStr for Expiry {
+impl FromStr for DurationArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Expiry, String> {
-        let wanted = |phrase: String| format!("wanted {phrase}");
-        let expiry = Expiry(duration(text).map_err(wanted)?);
+    fn from_str(text: &str) -> Result<DurationArg, String> {
+        let usage_error = |phrase: String| format!("wanted {phrase}");
+        let expiry = DurationArg(duration(text).map_err(usage_error)?);
         match expiry.seconds() {
-            0 => Err(wanted("at least \"1s\"".to_owned())),
+            0 => Err(usage_error("at least \"1s\"".to_owned())),
             _ => Ok(expiry),
         }
     }
@@ -112,28 +112,28 @@ impl FromStr for Expiry {
 ///
 /// **Shape**: a time ago, `3d`; or in UTC `2026-12-24`, with or without `18:00` or `18:00:30`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Moment {
+pub(crate) enum PastTime {
     Ago(Duration),
     /// In seconds since 1970.
     At(u64),
 }
 
-impl Moment {
+impl PastTime {
     pub(crate) fn unix_seconds(self, now: u64) -> u64 {
         match self {
-            Moment::Ago(time) => now.saturating_sub(time.as_secs()),
-            Moment::At(seconds) => seconds,
+            PastTime::Ago(time) => now.saturating_sub(time.as_secs()),
+            PastTime::At(seconds) => seconds,
         }
     }
 }
 
-impl FromStr for Moment {
+impl FromStr for PastTime {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Moment, &'static str> {
-        let moment = duration(text).ok().map(Moment::Ago);
-        moment
-            .or_else(|| parse_date(text).map(Moment::At))
+    fn from_str(text: &str) -> Result<PastTime, &'static str> {
+        let time_ago = duration(text).ok().map(PastTime::Ago);
+        time_ago
+            .or_else(|| parse_date(text).map(PastTime::At))
             .ok_or("wanted a time ago like \"3d\", or a time in UTC like \"2026-12-24\" or \"2026-12-24T18:00\"")
     }
 }
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_a_time_ago_or_a_date_in_utc() {
+    fn a_past_time_is_a_time_ago_or_a_date_in_utc() {
         let now = 1_800_000_000;
         for (text, expected) in [
             ("2d", Some(now - 2 * 86_400)),
@@ -178,7 +178,7 @@ mod tests {
             ("yesterday", None),
         ] {
             let seconds = text
-                .parse::<Moment>()
+                .parse::<PastTime>()
                 .map(|moment| moment.unix_seconds(now));
             assert_eq!(seconds.ok(), expected, "{text}");
         }

@@ -7,7 +7,7 @@ use attic_node_core::config::size_cap;
 use attic_store::CacheName;
 use clap::{ArgGroup, Args, Subcommand};
 
-use crate::args::file::file;
+use crate::args::file::file_parser;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::share::ShareArgs;
 use crate::path_filter::{FilterArgs, PackagesArgs};
@@ -34,7 +34,7 @@ pub(crate) struct InstallArgs {
     #[arg(long, value_name = "WHICH", value_parser = ["all", "some", "own"])]
     pub(crate) copies: Option<String>,
     /// Disk space for stored NARs, such as 50GiB; sets store.size-cap [default: leave it as it is]
-    #[arg(long, value_name = "SIZE", value_parser = size_cap_text)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_cap_text)]
     pub(crate) size_cap: Option<String>,
     /// Have Nix wait for a member that is building the same derivation, as `build-once on` does
     /// [default: leave it as it is]
@@ -47,7 +47,7 @@ pub(crate) struct InstallArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum BuildOnceVerb {
+pub(crate) enum BuildOnceCommand {
     /// Have Nix wait for a member that is building the same derivation, and fetch the result
     ///
     /// Sets Nix's build-hook and restarts its daemon. Members wait for this machine in turn if it
@@ -70,7 +70,7 @@ pub(crate) enum BuildOnceVerb {
 #[derive(Args, Debug)]
 pub(crate) struct FollowArgs {
     /// Write this file, which nix.conf includes, in place of nix.conf
-    #[arg(long, value_name = "FILE", value_parser = file())]
+    #[arg(long, value_name = "FILE", value_parser = file_parser())]
     pub(crate) file: Option<PathBuf>,
     /// Caches to list in the file, as name patterns with `*` (repeatable)
     #[arg(long, value_name = "PATTERN", requires = "file")]
@@ -110,13 +110,13 @@ pub(crate) struct DoctorArgs {
 }
 
 /// Validates a size cap, and returns it as it was typed, for the configuration file.
-fn size_cap_text(text: &str) -> Result<String, String> {
-    let wanted = |_| {
+fn parse_size_cap_text(text: &str) -> Result<String, String> {
+    let usage_error = |_| {
         String::from(
             "wanted 1 MiB or more, such as 50GiB; for no limit, delete size-cap in /etc/attic-node/config.toml, and run `install` again",
         )
     };
     size_cap(text)
         .map(|_| text.trim().to_owned())
-        .map_err(wanted)
+        .map_err(usage_error)
 }

@@ -2,11 +2,11 @@
 
 use clap::{Args, Subcommand};
 
-use crate::args::Expiry;
+use crate::args::DurationArg;
 use crate::args::flags::JsonArgs;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ShareVerb {
+pub(crate) enum ShareCommand {
     /// Offer this machine's Nix store to the cluster
     ///
     /// Members can then find out which programs are installed here.
@@ -27,7 +27,7 @@ pub(crate) enum ShareVerb {
     /// relays only if no other connected member can.
     Pause {
         /// Length of the pause, such as 2h [default: until `share resume`]
-        time: Option<Expiry>,
+        time: Option<DurationArg>,
     },
     /// End a pause
     Resume,
@@ -52,7 +52,7 @@ pub(crate) struct ShareArgs {
 
 impl ShareArgs {
     /// Whether the store is to be shared; `None` leaves it as it is.
-    pub(crate) fn store(self) -> Option<bool> {
+    pub(crate) fn should_share_store(self) -> Option<bool> {
         self.share_store
             .or(self.share_builds.filter(|shares| *shares))
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, Command, CommandFactory, Parser};
 
-use super::{CacheVerb, Cli, PinVerb, Verb};
+use super::{CacheCommand, Cli, CliCommand, PinCommand};
 
 mod paths;
 
@@ -23,7 +23,7 @@ fn the_definition_is_consistent() {
 fn a_tilde_is_the_home_directory_in_every_argument_that_names_a_file() {
     // The configuration expands the first two, and nothing is created at the paths of a push.
     let others = ["config", "data_dir", "paths"];
-    let wanted = Path::new(&env::var_os("HOME").unwrap()).join("x");
+    let expected = Path::new(&env::var_os("HOME").unwrap()).join("x");
     let mut commands = vec![Cli::command()];
     while let Some(command) = commands.pop() {
         commands.extend(command.get_subcommands().cloned());
@@ -33,7 +33,7 @@ fn a_tilde_is_the_home_directory_in_every_argument_that_names_a_file() {
             if parser.type_id() == TypeId::of::<PathBuf>() && !others.contains(&name) {
                 let alone = Command::new("test").arg(Arg::new("it").value_parser(parser.clone()));
                 let parsed = alone.try_get_matches_from(["test", "~/x"]).unwrap();
-                assert_eq!(parsed.get_one("it"), Some(&wanted), "{name}");
+                assert_eq!(parsed.get_one("it"), Some(&expected), "{name}");
             }
         }
     }
@@ -128,7 +128,7 @@ fn valid_command_lines_are_accepted() {
 }
 
 #[test]
-fn lines_that_are_refused() {
+fn invalid_command_lines_are_refused() {
     for line in [
         "",
         "pus main x",
@@ -191,7 +191,7 @@ fn a_number_of_jobs_is_explained() {
 
 #[test]
 fn settings_that_are_not_given_are_absent() {
-    let Verb::Cache(CacheVerb::Configure(args)) =
+    let CliCommand::Cache(CacheCommand::Configure(args)) =
         parse("cache configure main --priority -5").unwrap().verb
     else {
         panic!("another verb")
@@ -208,7 +208,7 @@ fn paths_are_named_in_full_by_base_name_or_by_hash() {
     let base_name = format!("{hash}-libgcc");
     let check = |text: &str, whole: bool| {
         let line = format!("pin add main x {text}");
-        let Verb::Pin(PinVerb::Add { path, .. }) = parse(&line).unwrap().verb else {
+        let CliCommand::Pin(PinCommand::Add { path, .. }) = parse(&line).unwrap().verb else {
             panic!("another verb")
         };
         assert_eq!(path.hash.to_string(), hash);

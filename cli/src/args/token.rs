@@ -3,11 +3,11 @@
 use attic_node_core::api::token::{CachePattern, CacheRights, Rights, TokenId};
 use clap::{ArgGroup, Args, Subcommand};
 
-use crate::args::Expiry;
+use crate::args::DurationArg;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum TokenVerb {
+pub(crate) enum TokenCommand {
     /// Issue a token and print it
     ///
     /// Cache names may contain `*`. Permissions from all patterns matching a cache are combined. In
@@ -47,7 +47,7 @@ pub(crate) struct TokenCreateArgs {
     pub(crate) sub: String,
     /// How long the token is valid, such as 90d
     #[arg(long, value_name = "TIME")]
-    pub(crate) validity: Expiry,
+    pub(crate) validity: DurationArg,
     /// Caches that may be read
     #[arg(long, value_name = "CACHE")]
     pub(crate) pull: Vec<CachePattern>,

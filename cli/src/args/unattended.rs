@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use attic_store::cache_name::CacheName;
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::args::Expiry;
-use crate::args::file::file;
+use crate::args::DurationArg;
+use crate::args::file::file_parser;
 use crate::args::flags::{JsonArgs, SendArgs};
-use crate::args::login::cache_name;
+use crate::args::login::parse_cache_name;
 use crate::path_filter::{FilterArgs, PackagesArgs};
 use crate::shell::file_option;
 
 #[derive(Args, Debug)]
 pub(crate) struct ExecArgs {
     /// Cache to push to, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) send: SendArgs,
@@ -26,7 +26,7 @@ pub(crate) struct ExecArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum CiVerb {
+pub(crate) enum CiCommand {
     /// Have Nix use the cache, and push each build from now on
     ///
     /// With a ticket in ATTIC_NODE_TICKET, starts a node that joins the cluster. Otherwise uses the
@@ -42,7 +42,7 @@ pub(crate) enum CiVerb {
     Finish {
         /// Time limit for the pushes [default: 1h, or until the node has been down for 5m]
         #[arg(long, value_name = "TIME")]
-        timeout: Option<Expiry>,
+        timeout: Option<DurationArg>,
         /// Results to push although the job has not built them: the Action's input `paths`
         #[arg(long = "path", hide = true)]
         paths: Vec<PathBuf>,
@@ -55,7 +55,7 @@ pub(crate) enum CiVerb {
 #[derive(Args, Debug)]
 pub(crate) struct CiStartArgs {
     /// Cache to use and push to, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     /// Further cache to fetch from, such as `main` for a pull request; may be repeated
     #[arg(long, value_name = "CACHE", value_delimiter = ',')]
@@ -76,24 +76,24 @@ pub(crate) struct HookArgs {
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,
     /// Nix's directory of roots; the queue is then that of `exec` or of a job
-    #[arg(long, hide = true, value_parser = file())]
+    #[arg(long, hide = true, value_parser = file_parser())]
     pub(crate) gcroots: Option<PathBuf>,
     /// Directories in which to reserve the paths
-    #[arg(long = "claims", value_name = "CLAIMS", hide = true, value_parser = file())]
+    #[arg(long = "claims", value_name = "CLAIMS", hide = true, value_parser = file_parser())]
     pub(crate) reservations: Vec<PathBuf>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {
     /// Cache to push to, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) send: SendArgs,
     #[command(flatten)]
     pub(crate) packages: PackagesArgs,
     /// Write metrics to this `*.prom` file every 15 seconds, for node_exporter's textfile collector
-    #[arg(long, value_name = "FILE", value_parser = file())]
+    #[arg(long, value_name = "FILE", value_parser = file_parser())]
     pub(crate) metrics_file: Option<PathBuf>,
     /// Print events as JSON, one object per line
     #[arg(long)]
@@ -108,7 +108,7 @@ pub(crate) struct QueueDirArgs {
         value_name = "DIR",
         env = "ATTIC_NODE_QUEUE",
         hide_env = true,
-        value_parser = file()
+        value_parser = file_parser()
     )]
     pub(crate) dir: Option<PathBuf>,
 }
@@ -121,7 +121,7 @@ impl QueueDirArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum QueueVerb {
+pub(crate) enum QueueCommand {
     /// Push queued paths continuously until stopped by a signal
     ///
     /// Failed pushes are retried with backoff for a week.
@@ -148,7 +148,7 @@ pub(crate) enum QueueVerb {
 #[derive(Args, Debug)]
 pub(crate) struct QueueHookArgs {
     /// Output file; `-` prints the script
-    #[arg(default_value = "/etc/nix/attic-node-hook", value_parser = file())]
+    #[arg(default_value = "/etc/nix/attic-node-hook", value_parser = file_parser())]
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,
@@ -157,7 +157,7 @@ pub(crate) struct QueueHookArgs {
 #[derive(Args, Debug)]
 pub(crate) struct QueueRunArgs {
     /// Cache to push to, or NAME:CACHE for that of a login
-    #[arg(value_parser = cache_name)]
+    #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,
@@ -176,14 +176,14 @@ pub(crate) struct QueueFlushArgs {
     pub(crate) run: QueueRunArgs,
     /// Retry failures a few times, and wait for an unreachable node
     #[arg(long, value_enum, value_name = "WHAT", num_args = 0..=1, require_equals = true)]
-    pub(crate) wait: Option<Option<FlushWait>>,
+    pub(crate) wait: Option<Option<FlushWaitCondition>>,
     /// Overall time limit
     #[arg(long, value_name = "TIME", default_value = "1h", requires = "wait")]
-    pub(crate) wait_timeout: Expiry,
+    pub(crate) wait_timeout: DurationArg,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum FlushWait {
+pub(crate) enum FlushWaitCondition {
     /// Also wait for copies of all that was pushed here to the cache, as `push` does
     Copied,
 }

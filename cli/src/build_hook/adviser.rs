@@ -15,27 +15,27 @@ use tokio::runtime::{self, Runtime};
 use tokio::time::timeout;
 
 use crate::args::GlobalArgs;
-use crate::build_hook::fetch::Fetches;
-use crate::build_hook::protocol::Request;
-use crate::build_hook::running::{Claim, Running};
-use crate::build_hook::slots::{Slots, can_build};
+use crate::build_hook::fetch::OutputFetches;
+use crate::build_hook::protocol::HookRequest;
+use crate::build_hook::running::{ClaimTiming, RunningBuilds};
+use crate::build_hook::slots::{BuildSlots, is_buildable_here};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::format::elapsed;
 use crate::machine::caches::url_in_use;
 use crate::machine::hook;
 use crate::machine::unit::{push_filter, pushed_cache};
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 use crate::ui::Ui;
 
-pub(super) struct Question {
-    pub(super) request: Request,
+pub(super) struct AdviceQuery {
+    pub(super) request: HookRequest,
     /// Whether the build would run on this machine, because no remote builder takes it.
     pub(super) is_local: bool,
     pub(super) was_postponed: bool,
 }
 
-impl Question {
+impl AdviceQuery {
     /// Whether the query to the node can wait until a build slot is free. Nix then repeats its request.
     pub(super) fn needs_slot(&self) -> bool {
         self.is_local && !self.was_postponed
@@ -43,58 +43,58 @@ impl Question {
 }
 
 #[derive(Default)]
-pub(super) struct Answer {
+pub(super) struct HookAdvice {
     pub(super) must_wait: bool,
     /// A line to show to the user.
-    pub(super) note: Option<String>,
+    pub(super) message: Option<String>,
     /// Whether the node was not queried, because all build slots are taken.
-    pub(super) is_full: bool,
+    pub(super) are_slots_full: bool,
 }
 
-pub(super) struct Adviser {
+pub(super) struct BuildAdviser {
     id: u32,
-    settings: Settings,
+    settings: NixSettings,
     runtime: Runtime,
     client: Client,
     /// Describes this Nix process to the node. Set after the node's first response.
     command: Option<NixCommand>,
-    answered_at: Instant,
-    running: Running,
-    fetches: Fetches,
+    last_response_at: Instant,
+    running: RunningBuilds,
+    fetches: OutputFetches,
     /// The postponed builds, each with the member that the last message to the user named, and that message's time.
     waiting: BTreeMap<BuildOutputs, (String, Instant)>,
-    slots: Slots,
+    slots: BuildSlots,
     /// Events that have not been reported to the node yet.
     events: Vec<(BuildOutputs, BuildEvent)>,
 }
 
-impl Adviser {
+impl BuildAdviser {
     /// Whether this Nix would take outputs that are fetched into the machine's own store.
-    pub(super) fn is_useful(settings: &Settings) -> bool {
+    pub(super) fn is_useful(settings: &NixSettings) -> bool {
         settings.get("substitute") == Some("true")
             && settings.get("store").is_some_and(is_own_store)
     }
 
     /// Returns `None` if the user may not manage the service.
-    pub(super) fn new(id: u32, settings: Settings) -> Option<Adviser> {
+    pub(super) fn new(id: u32, settings: NixSettings) -> Option<BuildAdviser> {
         let service = Context::new(&GlobalArgs::default(), Ui::new())
-            .of_service()
+            .for_service()
             .ok()?;
         let client = service
             .client()
             .ok()
             .filter(|client| client.token_text().is_some())?;
-        Some(Adviser {
+        Some(BuildAdviser {
             runtime: runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .ok()?,
             client: client.with_retries(RetryPolicy::NONE),
             command: None,
-            answered_at: Instant::now(),
-            slots: Slots::of(&settings),
-            running: Running::default(),
-            fetches: Fetches::default(),
+            last_response_at: Instant::now(),
+            slots: BuildSlots::of(&settings),
+            running: RunningBuilds::default(),
+            fetches: OutputFetches::default(),
             waiting: BTreeMap::new(),
             events: Vec::new(),
             id,
@@ -103,28 +103,29 @@ impl Adviser {
     }
 
     /// Decides whether Nix must postpone the build. Returns `None` if the node gives no advice.
-    pub(super) fn answer(&mut self, question: &Question) -> Option<Answer> {
-        let request = &question.request;
-        self.note_ends(Some(&request.derivation));
+    pub(super) fn advise(&mut self, query: &AdviceQuery) -> Option<HookAdvice> {
+        let request = &query.request;
+        self.collect_ended_builds(Some(&request.derivation));
 
         // Nix offers all ready derivations for one free slot, so the slots are counted here.
-        let is_full = !request.has_free_slot || self.running.len() >= self.slots.jobs;
-        if is_full && question.needs_slot() {
-            return Some(Answer {
-                is_full,
-                ..Answer::default()
+        let are_slots_full = !request.has_free_slot || self.running.len() >= self.slots.jobs;
+        if are_slots_full && query.needs_slot() {
+            return Some(HookAdvice {
+                are_slots_full,
+                ..HookAdvice::default()
             });
         }
         let Some(outputs) = shared_outputs(request) else {
-            return Some(Answer::default());
+            return Some(HookAdvice::default());
         };
-        let has_slot = question.is_local && !is_full && can_build(&self.settings, request);
+        let has_slot =
+            query.is_local && !are_slots_full && is_buildable_here(&self.settings, request);
         let would_start = has_slot && self.running.len() < self.slots.users;
-        self.note_fetches();
+        self.collect_ended_fetches();
         if self.fetches.is_running(&outputs) {
-            return Some(Answer {
+            return Some(HookAdvice {
                 must_wait: true,
-                ..Answer::default()
+                ..HookAdvice::default()
             });
         }
 
@@ -133,36 +134,36 @@ impl Adviser {
             let request = BuildAdviceRequest {
                 command,
                 outputs: outputs.clone(),
-                would_start: would_start && claim == Claim::Now,
+                would_start: would_start && claim == ClaimTiming::Now,
                 events: std::mem::take(&mut self.events),
             };
             self.call(async |client| client.build_advice(&request).await.ok())
         });
-        let mut answer = advice.map(|advice| self.follow(advice, &outputs));
-        if would_start && answer.as_ref().is_none_or(|answer| !answer.must_wait) {
+        let mut result = advice.map(|advice| self.apply_advice(advice, &outputs));
+        if would_start && result.as_ref().is_none_or(|result| !result.must_wait) {
             self.running.add(&request.derivation, outputs, claim);
-        } else if let Some(answer) = &mut answer {
+        } else if let Some(result) = &mut result {
             // No build user is free. Nix would wait just as long for one, and then build without a new request.
-            answer.must_wait |= has_slot;
+            result.must_wait |= has_slot;
         }
-        answer
+        result
     }
 
     /// Decides when to claim a build, given that small local builds can take the free slot again and again. Their count
     /// may be too high, which risks a duplicate build, so it is used only once Nix has passed this build over.
-    fn when_to_claim(&self, request: &Request, outputs: &BuildOutputs) -> Claim {
+    fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> ClaimTiming {
         if !self.running.was_passed_over(&request.derivation) {
-            return Claim::Now;
+            return ClaimTiming::Now;
         }
         match self.running.count_ahead(self.id, outputs) {
-            Some(ahead) if ahead < self.slots.jobs => Claim::Now,
-            Some(_) | None => Claim::OnceBegun,
+            Some(ahead) if ahead < self.slots.jobs => ClaimTiming::Now,
+            Some(_) | None => ClaimTiming::OnceBegun,
         }
     }
 
     /// Stops waiting for a build whose advice came too late, since Nix may be building it already.
-    pub(super) fn forget(&mut self, question: &Question) {
-        if let Some(outputs) = shared_outputs(&question.request) {
+    pub(super) fn forget(&mut self, query: &AdviceQuery) {
+        if let Some(outputs) = shared_outputs(&query.request) {
             self.waiting.remove(&outputs);
         }
     }
@@ -172,14 +173,14 @@ impl Adviser {
         !self.fetches.is_idle()
     }
 
-    pub(super) fn has_news(&mut self) -> bool {
-        self.note_fetches();
+    pub(super) fn has_pending_events(&mut self) -> bool {
+        self.collect_ended_fetches();
         !self.events.is_empty()
     }
 
     /// Renews the claims, and fetches the outputs that members now offer. Returns `None` if the node does not respond.
     pub(super) fn report(&mut self) -> Option<()> {
-        self.note_ends(None);
+        self.collect_ended_builds(None);
         let waiting = self
             .waiting
             .keys()
@@ -187,52 +188,55 @@ impl Adviser {
         let offers = self.send_report(waiting.take(WAITING_MAX).cloned().collect())?;
         for offer in offers {
             if self.waiting.contains_key(&offer.outputs) {
-                self.fetch(&offer);
+                self.start_fetch(&offer);
             }
         }
         Some(())
     }
 
-    fn follow(&mut self, advice: BuildAdvice, outputs: &BuildOutputs) -> Answer {
+    fn apply_advice(&mut self, advice: BuildAdvice, outputs: &BuildOutputs) -> HookAdvice {
         let name = main_output(outputs).map_or("", |path| path.name());
-        let told = self.waiting.remove(outputs);
+        let reported = self.waiting.remove(outputs);
         let was_tried = self.fetches.was_tried(outputs);
-        let (BuildingMember { member, seconds }, verb, progress) = match advice {
+        let (BuildingMember { member, seconds }, activity, progress) = match advice {
             BuildAdvice::Wait(builder) if !was_tried => {
                 (builder, "waiting for", "has been building for")
             }
-            BuildAdvice::Fetch(offer) if offer.outputs == *outputs && self.fetch(&offer) => {
+            BuildAdvice::Fetch(offer) if offer.outputs == *outputs && self.start_fetch(&offer) => {
                 (offer.builder, "fetching", "has built in")
             }
             BuildAdvice::Build | BuildAdvice::Wait(_) | BuildAdvice::Fetch(_) => {
-                let note = told.map(|(member, _)| match was_tried {
+                let message = reported.map(|(member, _)| match was_tried {
                     true => format!("could not fetch {name} from {member}"),
                     false => format!("no longer waiting for {name}: {member} has no result, is gone, or takes too long"),
                 });
-                return Answer {
-                    note,
-                    ..Answer::default()
+                return HookAdvice {
+                    message,
+                    ..HookAdvice::default()
                 };
             }
         };
-        let told = told.filter(|(known, at)| *known == member && at.elapsed() < REMINDER_AFTER);
-        let note = told.is_none().then(|| {
+        let reported =
+            reported.filter(|(known, at)| *known == member && at.elapsed() < REMINDER_AFTER);
+        let message = reported.is_none().then(|| {
             format!(
-                "{verb} {name}, which {member} {progress} {}",
+                "{activity} {name}, which {member} {progress} {}",
                 elapsed(seconds)
             )
         });
-        self.waiting
-            .insert(outputs.clone(), told.unwrap_or((member, Instant::now())));
-        Answer {
+        self.waiting.insert(
+            outputs.clone(),
+            reported.unwrap_or((member, Instant::now())),
+        );
+        HookAdvice {
             must_wait: true,
-            note,
-            is_full: false,
+            message,
+            are_slots_full: false,
         }
     }
 
     /// Starts to fetch the offered outputs. Returns whether the fetch is running or will start later.
-    fn fetch(&mut self, offer: &BuildOffer) -> bool {
+    fn start_fetch(&mut self, offer: &BuildOffer) -> bool {
         let Some(url) = url_in_use(&self.settings, self.client.endpoint(), &offer.cache) else {
             return false;
         };
@@ -243,13 +247,13 @@ impl Adviser {
         true
     }
 
-    fn note_fetches(&mut self) {
-        let is_gone = self.answered_at.elapsed() >= SILENCE_MAX;
-        self.events.extend(self.fetches.take_ended(is_gone));
+    fn collect_ended_fetches(&mut self) {
+        let is_node_gone = self.last_response_at.elapsed() >= SILENCE_MAX;
+        self.events.extend(self.fetches.take_ended(is_node_gone));
     }
 
-    fn note_ends(&mut self, asked: Option<&str>) {
-        let ended = self.running.take_ended(asked).into_iter();
+    fn collect_ended_builds(&mut self, requested: Option<&str>) {
+        let ended = self.running.take_ended(requested).into_iter();
         self.events
             .extend(ended.map(|outputs| (outputs, BuildEvent::Ended)));
     }
@@ -259,7 +263,7 @@ impl Adviser {
         let report = BuildHookReport {
             events: std::mem::take(&mut self.events),
             command: self.command()?,
-            running: self.running.list(),
+            running: self.running.claimed_builds(),
             waiting,
         };
         self.call(async |client| client.report_builds(&report).await.ok())
@@ -296,27 +300,27 @@ impl Adviser {
         let reply = async { timeout(CALL_TIME_MAX, request(&self.client)).await.ok()? };
         self.runtime
             .block_on(reply)
-            .inspect(|_| self.answered_at = Instant::now())
+            .inspect(|_| self.last_response_at = Instant::now())
     }
 }
 
 /// Whether Nix's setting `store` means the machine's own. A daemon passes on the URL by which its
 /// client has reached it, or that of the store which it has opened.
 fn is_own_store(url: &str) -> bool {
-    let (place, parameters) = url.split_once('?').unwrap_or((url, ""));
+    let (base_url, parameters) = url.split_once('?').unwrap_or((url, ""));
     let is_moved = parameters.split('&').any(|parameter| {
         let name = parameter.split('=').next();
         matches!(name, Some("root" | "real" | "state" | "store"))
     });
-    let is_local = matches!(place, "" | "auto" | "local" | "local://" | "daemon");
-    place.starts_with("unix://") || (is_local && !is_moved)
+    let is_local = matches!(base_url, "" | "auto" | "local" | "local://" | "daemon");
+    base_url.starts_with("unix://") || (is_local && !is_moved)
 }
 
 /// Returns the derivation's outputs, or `None` if every machine builds it itself: a download may be a private source,
 /// and the paths of a content-addressed derivation are not known yet.
 ///
 /// The derivation file exists even on a remote builder: Nix's `tryBuildHook` calls no hook without it.
-fn shared_outputs(request: &Request) -> Option<BuildOutputs> {
+fn shared_outputs(request: &HookRequest) -> Option<BuildOutputs> {
     let text = fs::read(&request.derivation).ok()?;
     let text = String::from_utf8_lossy(&text);
     let paths = outputs(&text);

@@ -6,24 +6,24 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::builds::{BuildEvent, BuildOffer, BuildOutputs};
 
-use crate::nix::effect::Settings;
 use crate::nix::program::nix_command;
+use crate::nix::settings::NixSettings;
 
 #[derive(Default)]
-pub(super) struct Fetches {
-    running: BTreeMap<BuildOutputs, Fetch>,
+pub(super) struct OutputFetches {
+    running: BTreeMap<BuildOutputs, FetchProcess>,
     /// Each build is fetched at most once, so that no advice from the node can postpone it for ever.
     tried: BTreeSet<BuildOutputs>,
 }
 
-struct Fetch {
+struct FetchProcess {
     /// `None` if the process could not be started.
     child: Option<Child>,
     started: Instant,
-    limit: Duration,
+    time_limit: Duration,
 }
 
-impl Fetches {
+impl OutputFetches {
     pub(super) fn is_running(&self, outputs: &BuildOutputs) -> bool {
         self.running.contains_key(outputs)
     }
@@ -37,7 +37,7 @@ impl Fetches {
     }
 
     /// Starts a fetch. Does nothing while [`RUNNING_MAX`] fetches are running: the node will repeat its offer.
-    pub(super) fn start(&mut self, offer: &BuildOffer, substituter: &str, settings: &Settings) {
+    pub(super) fn start(&mut self, offer: &BuildOffer, substituter: &str, settings: &NixSettings) {
         if self.running.len() >= RUNNING_MAX || !self.tried.insert(offer.outputs.clone()) {
             return;
         }
@@ -61,24 +61,24 @@ impl Fetches {
                 .iter()
                 .map(|path| format!("/nix/store/{path}")),
         );
-        let fetch = Fetch {
+        let fetch = FetchProcess {
             child: command
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .spawn()
                 .ok(),
             started: Instant::now(),
-            limit: Duration::from_secs(offer.seconds_left),
+            time_limit: Duration::from_secs(offer.seconds_left),
         };
         self.running.insert(offer.outputs.clone(), fetch);
     }
 
     /// Removes and returns the fetches that have ended. A running fetch holds locks that Nix waits for, so it is killed
     /// when it exceeds its time limit, or if `is_node_gone`.
-    pub(super) fn take_ended(&mut self, is_gone: bool) -> Vec<(BuildOutputs, BuildEvent)> {
+    pub(super) fn take_ended(&mut self, is_node_gone: bool) -> Vec<(BuildOutputs, BuildEvent)> {
         let mut ended = Vec::new();
         self.running.retain(|outputs, fetch| {
-            let event = fetch.outcome(is_gone);
+            let event = fetch.poll_result(is_node_gone);
             ended.extend(event.map(|event| (outputs.clone(), event)));
             event.is_none()
         });
@@ -86,12 +86,12 @@ impl Fetches {
     }
 }
 
-impl Fetch {
-    fn outcome(&mut self, is_gone: bool) -> Option<BuildEvent> {
+impl FetchProcess {
+    fn poll_result(&mut self, is_node_gone: bool) -> Option<BuildEvent> {
         let Some(child) = &mut self.child else {
             return Some(BuildEvent::NotFetched);
         };
-        if is_gone || self.started.elapsed() >= self.limit {
+        if is_node_gone || self.started.elapsed() >= self.time_limit {
             let _ = child.kill();
         }
         match child.try_wait().transpose()? {

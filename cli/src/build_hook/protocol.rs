@@ -12,7 +12,7 @@ use crate::ui::escape::inline;
 
 /// Nix's offer of a derivation that is ready to build. Nix holds the locks of its outputs until it has the reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct HookRequest {
     pub(super) has_free_slot: bool,
     pub(super) system: String,
     pub(super) derivation: String,
@@ -20,7 +20,7 @@ pub(crate) struct Request {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reply {
+pub(super) enum HookReply {
     /// The hook builds it on another machine, and takes no more requests.
     Accept,
     /// Nix repeats the request after `build-poll-interval`, unless the outputs are valid by then.
@@ -30,14 +30,14 @@ pub(super) enum Reply {
 }
 
 /// Reads Nix's messages, and keeps their bytes for Nix's own hook.
-pub(crate) struct Input<R>(NixWireReader<Recorder<R>>);
+pub(crate) struct HookInput<R>(NixWireReader<RecordingReader<R>>);
 
-struct Recorder<R> {
+struct RecordingReader<R> {
     reader: BufReader<R>,
     bytes: Vec<u8>,
 }
 
-impl<R: Read> Read for Recorder<R> {
+impl<R: Read> Read for RecordingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.reader.read(buffer)?;
         self.bytes.extend(&buffer[..len]);
@@ -45,31 +45,31 @@ impl<R: Read> Read for Recorder<R> {
     }
 }
 
-impl<R: Read> Input<R> {
-    pub(crate) fn new(reader: R) -> Input<R> {
-        let recorder = Recorder {
+impl<R: Read> HookInput<R> {
+    pub(crate) fn new(reader: R) -> HookInput<R> {
+        let recorder = RecordingReader {
             reader: BufReader::new(reader),
             bytes: Vec::new(),
         };
-        Input(NixWireReader::new(recorder, TEXT_LEN_MAX))
+        HookInput(NixWireReader::new(recorder, TEXT_LEN_MAX))
     }
 
     /// Reads the first message, Nix's settings. They contain secrets, such as `access-tokens`.
-    pub(crate) fn settings(&mut self) -> Option<Vec<(String, String)>> {
+    pub(crate) fn read_settings(&mut self) -> Option<Vec<(String, String)>> {
         let mut settings = Vec::new();
-        while self.flag()? {
+        while self.read_flag()? {
             settings.push((self.0.read_text().ok()?, self.0.read_text().ok()?));
         }
         Some(settings)
     }
 
     /// Returns `None` at the end of the input, and for a message in an unknown format.
-    pub(crate) fn request(&mut self) -> Option<Request> {
+    pub(crate) fn read_request(&mut self) -> Option<HookRequest> {
         if self.0.read_text().ok()? != "try" {
             return None;
         }
-        let request = Request {
-            has_free_slot: self.flag()?,
+        let request = HookRequest {
+            has_free_slot: self.read_flag()?,
             system: self.0.read_text().ok()?,
             derivation: self.0.read_text().ok()?,
             features: self.0.read_texts().ok()?,
@@ -79,17 +79,17 @@ impl<R: Read> Input<R> {
     }
 
     /// The bytes that were read since the last call.
-    pub(crate) fn take(&mut self) -> Vec<u8> {
+    pub(crate) fn take_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.0.source.bytes)
     }
 
     /// Returns a reader of the bytes that were not taken, followed by the unread input.
-    pub(crate) fn rest(self) -> Chain<Cursor<Vec<u8>>, BufReader<R>> {
-        let Recorder { reader, bytes } = self.0.source;
+    pub(crate) fn into_rest(self) -> Chain<Cursor<Vec<u8>>, BufReader<R>> {
+        let RecordingReader { reader, bytes } = self.0.source;
         Cursor::new(bytes).chain(reader)
     }
 
-    fn flag(&mut self) -> Option<bool> {
+    fn read_flag(&mut self) -> Option<bool> {
         match self.0.read_number().ok()? {
             0 => Some(false),
             1 => Some(true),
@@ -98,18 +98,18 @@ impl<R: Read> Input<R> {
     }
 }
 
-impl Reply {
+impl HookReply {
     pub(super) fn send(self) -> io::Result<()> {
         io::stderr().write_all(match self {
-            Reply::Accept => b"# accept\n",
-            Reply::Postpone => b"# postpone\n",
-            Reply::Decline => b"# decline\n",
+            HookReply::Accept => b"# accept\n",
+            HookReply::Postpone => b"# postpone\n",
+            HookReply::Decline => b"# decline\n",
         })
     }
 }
 
 /// Has Nix show a line to the user, when it reads the next reply. Plain output would only reach the daemon's log.
-pub(super) fn say(text: &str) -> io::Result<()> {
+pub(super) fn send_message(text: &str) -> io::Result<()> {
     let message = json!({ "action": "msg", "level": NOTICE, "msg": inline(text) });
     io::stderr().write_all(format!("@nix {message}\n").as_bytes())
 }
@@ -140,24 +140,24 @@ mod tests {
         let settings = encode("1 substitute true 0");
         let request = encode("try 1 arm a.drv 1 kvm");
         let all = [&settings[..], &request].concat();
-        let mut input = Input::new(&all[..]);
+        let mut input = HookInput::new(&all[..]);
         assert_eq!(
-            input.settings(),
+            input.read_settings(),
             Some(vec![("substitute".into(), "true".into())])
         );
-        assert_eq!(input.take(), settings);
-        let expected = Request {
+        assert_eq!(input.take_bytes(), settings);
+        let expected = HookRequest {
             has_free_slot: true,
             system: "arm".into(),
             derivation: "a.drv".into(),
             features: vec!["kvm".into()],
         };
-        assert_eq!(input.request(), Some(expected));
-        assert_eq!(input.take(), request);
+        assert_eq!(input.read_request(), Some(expected));
+        assert_eq!(input.take_bytes(), request);
     }
 
     #[test]
-    fn a_request_of_another_shape_is_left_whole_for_the_hook_of_nix() {
+    fn a_request_of_another_shape_is_left_intact_for_the_hook_of_nix() {
         for words in [
             "build a.drv",
             "try 2 arm a.drv 0",
@@ -166,11 +166,11 @@ mod tests {
             "99999999999",
         ] {
             let bytes = encode(words);
-            let mut rest = Vec::new();
-            let mut input = Input::new(&bytes[..]);
-            assert_eq!(input.request(), None, "{words}");
-            input.rest().read_to_end(&mut rest).unwrap();
-            assert_eq!(rest, bytes, "{words}");
+            let mut into_rest = Vec::new();
+            let mut input = HookInput::new(&bytes[..]);
+            assert_eq!(input.read_request(), None, "{words}");
+            input.into_rest().read_to_end(&mut into_rest).unwrap();
+            assert_eq!(into_rest, bytes, "{words}");
         }
     }
 
@@ -188,9 +188,9 @@ mod tests {
             let settings = WireMessage::default().number(1).text("system").text(&system).number(0);
             let request = settings.text("try").number(has_free_slot.into());
             let mut bytes = request.text(&system).text(&derivation).texts(&features).bytes;
-            let mut input = Input::new(&bytes[..]);
-            prop_assert_eq!(input.settings(), Some(vec![("system".to_owned(), system.clone())]));
-            prop_assert_eq!(input.request(), Some(Request { has_free_slot, system, derivation, features }));
+            let mut input = HookInput::new(&bytes[..]);
+            prop_assert_eq!(input.read_settings(), Some(vec![("system".to_owned(), system.clone())]));
+            prop_assert_eq!(input.read_request(), Some(HookRequest { has_free_slot, system, derivation, features }));
             let at = damage.0.index(bytes.len());
             bytes[at] = damage.1;
             crate::fuzz::hook_input(&bytes);

@@ -5,20 +5,20 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStderr, ChildStdin, Command, ExitCode, Stdio};
 use std::thread;
 
-use crate::build_hook::protocol::{Input, Reply};
+use crate::build_hook::protocol::{HookInput, HookReply};
 
 /// The connection to Nix's own hook. It is empty if there are no builders, or if that hook is not running.
-pub(super) struct Relay(Option<Process>);
+pub(super) struct NixHookRelay(Option<NixHookProcess>);
 
-struct Process {
+struct NixHookProcess {
     child: Child,
     input: ChildStdin,
     output: BufReader<ChildStderr>,
 }
 
-impl Relay {
+impl NixHookRelay {
     /// Starts Nix's hook. It inherits descriptors 4 and 5, which carry the log of a remote build.
-    pub(super) fn start(command: &[OsString], settings: &[u8]) -> Relay {
+    pub(super) fn start(command: &[OsString], settings: &[u8]) -> NixHookRelay {
         let start = || {
             let (program, args) = command.split_first()?;
             let mut command = Command::new(program);
@@ -31,13 +31,13 @@ impl Relay {
             let output = BufReader::new(child.stderr.take()?);
             // A write error is ignored: a hook that has exited says why in its output.
             let _ = input.write_all(settings);
-            Some(Process {
+            Some(NixHookProcess {
                 child,
                 input,
                 output,
             })
         };
-        Relay(start())
+        NixHookRelay(start())
     }
 
     pub(super) fn may_accept(&self) -> bool {
@@ -45,16 +45,16 @@ impl Relay {
     }
 
     /// Sends a request to Nix's hook and returns its reply. Its log lines are passed back to Nix.
-    pub(super) fn ask(&mut self, request: &[u8]) -> io::Result<Reply> {
+    pub(super) fn forward_request(&mut self, request: &[u8]) -> io::Result<HookReply> {
         let Some(process) = &mut self.0 else {
-            return Ok(Reply::Decline);
+            return Ok(HookReply::Decline);
         };
         let _ = process.input.write_all(request);
         for line in (&mut process.output).split(b'\n').map_while(Result::ok) {
             match line.strip_prefix(b"# ") {
-                Some(b"accept") => return Ok(Reply::Accept),
-                Some(b"postpone") => return Ok(Reply::Postpone),
-                Some(b"decline") => return Ok(Reply::Decline),
+                Some(b"accept") => return Ok(HookReply::Accept),
+                Some(b"postpone") => return Ok(HookReply::Postpone),
+                Some(b"decline") => return Ok(HookReply::Decline),
                 // After `decline-permanently`, Nix would not call this program again either.
                 Some(_) => break,
                 None => io::stderr().write_all(&[&line[..], b"\n"].concat())?,
@@ -63,16 +63,16 @@ impl Relay {
         let _ = process.child.kill();
         let _ = process.child.wait();
         self.0 = None;
-        Ok(Reply::Decline)
+        Ok(HookReply::Decline)
     }
 
     /// Connects Nix directly to its own hook until the hook exits, and returns its exit code. Without a hook this
     /// returns failure, so that the wrapper script declines any pending request.
     pub(super) fn hand_over(
         self,
-        from_nix: Input<impl Read + Send + 'static>,
+        from_nix: HookInput<impl Read + Send + 'static>,
     ) -> io::Result<ExitCode> {
-        let Some(Process {
+        let Some(NixHookProcess {
             mut child,
             mut input,
             mut output,
@@ -80,7 +80,7 @@ impl Relay {
         else {
             return Ok(ExitCode::FAILURE);
         };
-        thread::Builder::new().spawn(move || io::copy(&mut from_nix.rest(), &mut input))?;
+        thread::Builder::new().spawn(move || io::copy(&mut from_nix.into_rest(), &mut input))?;
         if io::copy(&mut output, &mut io::stderr()).is_err() {
             child.kill()?;
         }

@@ -13,14 +13,14 @@ use attic_store::StorePath;
 use crate::files::is_locked;
 
 #[derive(Default)]
-pub(super) struct Running {
+pub(super) struct RunningBuilds {
     /// Keyed by the path of the derivation.
-    builds: BTreeMap<String, Build>,
+    builds: BTreeMap<String, RunningBuild>,
     /// All derivations that were ever added.
     added: BTreeSet<String>,
 }
 
-struct Build {
+struct RunningBuild {
     outputs: BuildOutputs,
     started: Instant,
     is_claimed: bool,
@@ -28,23 +28,23 @@ struct Build {
 
 /// When a build is claimed, which tells the other members that it runs here.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(super) enum ClaimTiming {
     /// Before it starts, so that no other member starts it too.
     Now,
     /// Only if Nix keeps its lock, since it will probably get no slot.
     OnceBegun,
 }
 
-impl Running {
+impl RunningBuilds {
     pub(super) fn len(&self) -> usize {
         self.builds.len()
     }
 
-    pub(super) fn add(&mut self, derivation: &str, outputs: BuildOutputs, claim: Claim) {
-        let build = Build {
+    pub(super) fn add(&mut self, derivation: &str, outputs: BuildOutputs, claim: ClaimTiming) {
+        let build = RunningBuild {
             outputs,
             started: Instant::now(),
-            is_claimed: claim == Claim::Now,
+            is_claimed: claim == ClaimTiming::Now,
         };
         self.builds.insert(derivation.to_owned(), build);
         self.added.insert(derivation.to_owned());
@@ -59,10 +59,10 @@ impl Running {
     ///
     /// Nix does not call the hook for a build with `preferLocalBuild`, but has locked its outputs by now. An output
     /// that exists does not count: it may belong to a substitution, which needs no build slot.
-    pub(super) fn count_ahead(&self, nix: u32, asked: &BuildOutputs) -> Option<usize> {
+    pub(super) fn count_ahead(&self, nix_pid: u32, requested: &BuildOutputs) -> Option<usize> {
         let own = self.builds.values().flat_map(|build| &build.outputs);
-        let known: BTreeSet<&StorePath> = own.chain(asked).collect();
-        let others = fs::read_dir(format!("/proc/{nix}/fd"))
+        let known: BTreeSet<&StorePath> = own.chain(requested).collect();
+        let others = fs::read_dir(format!("/proc/{nix_pid}/fd"))
             .ok()?
             .filter_map(|descriptor| fs::read_link(descriptor.ok()?.path()).ok())
             .filter_map(|file| pending_output(&file))
@@ -74,25 +74,26 @@ impl Running {
     ///
     /// A newer Nix releases the lock for a moment before it builds. So builds that have just started are kept, unless
     /// Nix is blocked waiting for a reply.
-    pub(super) fn take_ended(&mut self, asked: Option<&str>) -> Vec<BuildOutputs> {
+    pub(super) fn take_ended(&mut self, requested: Option<&str>) -> Vec<BuildOutputs> {
         let mut ended = Vec::new();
         self.builds.retain(|derivation, build| {
-            let is_new = build.started.elapsed() < START_TIME;
-            let is_starting = asked.is_none() && is_new;
+            let is_new = build.started.elapsed() < START_GRACE_PERIOD;
+            let is_starting = requested.is_none() && is_new;
             let lock = format!("/nix/store/{}.lock", build.outputs[0]);
-            let runs = asked != Some(derivation) && (is_starting || is_locked(Path::new(&lock)));
-            if runs {
+            let is_running =
+                requested != Some(derivation) && (is_starting || is_locked(Path::new(&lock)));
+            if is_running {
                 build.is_claimed |= !is_new;
             } else if build.is_claimed {
                 ended.push(build.outputs.clone());
             }
-            runs
+            is_running
         });
         ended
     }
 
     /// The builds to claim, each with the milliseconds that it has run.
-    pub(super) fn list(&self) -> Vec<(BuildOutputs, u64)> {
+    pub(super) fn claimed_builds(&self) -> Vec<(BuildOutputs, u64)> {
         let claimed = self.builds.values().filter(|build| build.is_claimed);
         claimed
             .map(|build| {
@@ -110,4 +111,4 @@ fn pending_output(file: &Path) -> Option<StorePath> {
     fs::symlink_metadata(output).is_err().then_some(path)
 }
 
-const START_TIME: Duration = Duration::from_millis(200);
+const START_GRACE_PERIOD: Duration = Duration::from_millis(200);

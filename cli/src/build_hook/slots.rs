@@ -2,19 +2,19 @@
 
 use std::process::{Command, Stdio};
 
-use crate::build_hook::protocol::Request;
-use crate::nix::effect::Settings;
+use crate::build_hook::protocol::HookRequest;
 use crate::nix::program::stdout_of;
+use crate::nix::settings::NixSettings;
 
-pub(super) struct Slots {
+pub(super) struct BuildSlots {
     /// Nix's setting `max-jobs`.
     pub(super) jobs: usize,
     /// The number of build users, of which each build needs one. Debian creates only ten.
     pub(super) users: usize,
 }
 
-impl Slots {
-    pub(super) fn of(settings: &Settings) -> Slots {
+impl BuildSlots {
+    pub(super) fn of(settings: &NixSettings) -> BuildSlots {
         let jobs = settings
             .get("max-jobs")
             .and_then(|jobs| jobs.parse().ok())
@@ -25,14 +25,14 @@ impl Slots {
         } else {
             None
         };
-        Slots {
+        BuildSlots {
             jobs,
             users: group.and_then(count_members).unwrap_or(jobs),
         }
     }
 }
 
-pub(super) fn can_build(settings: &Settings, request: &Request) -> bool {
+pub(super) fn is_buildable_here(settings: &NixSettings, request: &HookRequest) -> bool {
     let has = |list, word: &String| settings.list(list).any(|listed| listed == word);
     (has("system", &request.system) || has("extra-platforms", &request.system))
         && request

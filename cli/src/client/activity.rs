@@ -14,16 +14,16 @@ use tokio::time::sleep;
 
 /// Time of the last activity, shared between clones.
 #[derive(Clone, Debug)]
-pub(super) struct Activity {
+pub(super) struct ActivityClock {
     start: Instant,
     /// Milliseconds after `start`.
     last: Arc<AtomicU64>,
 }
 
-impl Activity {
+impl ActivityClock {
     /// Creation counts as activity.
-    pub(super) fn new() -> Activity {
-        Activity {
+    pub(super) fn new() -> ActivityClock {
+        ActivityClock {
             start: Instant::now(),
             last: Arc::default(),
         }
@@ -34,7 +34,7 @@ impl Activity {
     }
 
     /// Returns after `limit` without activity. Cancel safe.
-    pub(super) async fn idle_for(&self, limit: Duration) {
+    pub(super) async fn wait_until_idle(&self, limit: Duration) {
         loop {
             let last = self.last.load(Ordering::Relaxed);
             let idle = self.elapsed_ms().saturating_sub(last);
@@ -53,9 +53,9 @@ impl Activity {
 
 /// Bytes of a body that the current attempt has written to its socket, shared between clones.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Written(Arc<AtomicU64>);
+pub(crate) struct BytesWritten(Arc<AtomicU64>);
 
-impl Written {
+impl BytesWritten {
     pub(crate) fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -66,20 +66,20 @@ impl Written {
 }
 
 /// Counts as written when it is dropped: hyper reads several parts ahead, and drops each once it has written it.
-struct Piece {
+struct BodyPart {
     bytes: Bytes,
     /// The offset in the body at which this part ends.
     end: u64,
-    written: Written,
+    written: BytesWritten,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for BodyPart {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Piece {
+impl Drop for BodyPart {
     fn drop(&mut self) {
         self.written.set(self.end);
     }
@@ -91,12 +91,16 @@ pub(super) struct TrackedBody {
     segments: VecDeque<Bytes>,
     len: u64,
     position: u64,
-    activity: Activity,
-    written: Written,
+    activity: ActivityClock,
+    written: BytesWritten,
 }
 
 impl TrackedBody {
-    pub(super) fn new(segments: &[Bytes], activity: Activity, written: Written) -> TrackedBody {
+    pub(super) fn new(
+        segments: &[Bytes],
+        activity: ActivityClock,
+        written: BytesWritten,
+    ) -> TrackedBody {
         let filled = segments.iter().filter(|segment| !segment.is_empty());
         TrackedBody {
             segments: filled.cloned().collect(),
@@ -119,18 +123,18 @@ impl Body for TrackedBody {
         let Some(segment) = self.segments.front_mut() else {
             return Poll::Ready(None);
         };
-        let piece = segment.split_to(segment.len().min(PIECE_LEN));
+        let part = segment.split_to(segment.len().min(PART_LEN));
         if segment.is_empty() {
             self.segments.pop_front();
         }
-        self.position += piece.len() as u64;
+        self.position += part.len() as u64;
         self.activity.record();
-        let piece = Bytes::from_owner(Piece {
-            bytes: piece,
+        let part = Bytes::from_owner(BodyPart {
+            bytes: part,
             end: self.position,
             written: self.written.clone(),
         });
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        Poll::Ready(Some(Ok(Frame::data(part))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -143,7 +147,7 @@ impl Body for TrackedBody {
 }
 
 /// Small enough to show activity every few seconds on a 10 kB/s link.
-const PIECE_LEN: usize = 16 << 10;
+const PART_LEN: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -152,26 +156,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_comes_in_pieces_that_count_once_they_are_dropped() {
-        let segments = [vec![1; PIECE_LEN + 5], vec![], vec![2; 7]].map(Bytes::from);
-        let written = Written::default();
-        let mut body = TrackedBody::new(&segments, Activity::new(), written.clone());
+    fn a_body_comes_in_parts_that_count_once_they_are_dropped() {
+        let segments = [vec![1; PART_LEN + 5], vec![], vec![2; 7]].map(Bytes::from);
+        let written = BytesWritten::default();
+        let mut body = TrackedBody::new(&segments, ActivityClock::new(), written.clone());
         let mut lens = Vec::new();
-        let mut left = PIECE_LEN as u64 + 12;
+        let mut left = PART_LEN as u64 + 12;
         loop {
             assert_eq!(body.size_hint().exact(), Some(left));
             match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Some(Ok(frame))) => {
-                    let piece = frame.into_data().unwrap();
+                    let part = frame.into_data().unwrap();
                     assert_eq!(written.bytes(), body.len - left);
-                    left -= piece.len() as u64;
-                    lens.push(piece.len());
+                    left -= part.len() as u64;
+                    lens.push(part.len());
                 }
                 Poll::Ready(None) => break,
                 other => panic!("{other:?}"),
             }
         }
         assert!(body.is_end_stream());
-        assert_eq!(lens, [PIECE_LEN, 5, 7]);
+        assert_eq!(lens, [PART_LEN, 5, 7]);
     }
 }

@@ -16,10 +16,10 @@ use crate::nix_conf::is_same_cache;
 /// A node's address: `http://host[:port][/path]`, without a trailing slash, or `unix:/path`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Endpoint(Location);
+pub struct Endpoint(EndpointAddress);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Location {
+enum EndpointAddress {
     Http(Url),
     /// Absolute path of a Unix socket.
     Unix(PathBuf),
@@ -39,38 +39,38 @@ impl Endpoint {
     /// The URL that request paths are appended to. It has no trailing slash.
     pub(super) fn base_url(&self) -> &str {
         match &self.0 {
-            Location::Http(url) => url.as_str().trim_end_matches('/'),
-            Location::Unix(_) => "http://localhost",
+            EndpointAddress::Http(url) => url.as_str().trim_end_matches('/'),
+            EndpointAddress::Unix(_) => "http://localhost",
         }
     }
 
     /// Whether the node is published below a path of its host.
     pub(super) fn has_path(&self) -> bool {
-        matches!(&self.0, Location::Http(url) if url.path() != "/")
+        matches!(&self.0, EndpointAddress::Http(url) if url.path() != "/")
     }
 
     pub(super) fn unix_socket(&self) -> Option<&Path> {
         match &self.0 {
-            Location::Http(_) => None,
-            Location::Unix(path) => Some(path),
+            EndpointAddress::Http(_) => None,
+            EndpointAddress::Unix(path) => Some(path),
         }
     }
 
     /// The host name or IP address; `None` for a socket.
     pub(crate) fn host(&self) -> Option<&str> {
         match &self.0 {
-            Location::Http(url) => url.host_str().map(|host| host.trim_matches(['[', ']'])),
-            Location::Unix(_) => None,
+            EndpointAddress::Http(url) => url.host_str().map(|host| host.trim_matches(['[', ']'])),
+            EndpointAddress::Unix(_) => None,
         }
     }
 
     /// The port, if the endpoint is on this machine and spoken to without TLS.
     pub(crate) fn local_port(&self) -> Option<u16> {
         match &self.0 {
-            Location::Http(url) if url.scheme() == "http" && self.is_loopback() => {
+            EndpointAddress::Http(url) if url.scheme() == "http" && self.is_loopback() => {
                 url.port_or_known_default()
             }
-            Location::Http(_) | Location::Unix(_) => None,
+            EndpointAddress::Http(_) | EndpointAddress::Unix(_) => None,
         }
     }
 
@@ -86,8 +86,8 @@ impl Endpoint {
     /// The node's name in messages: `local` on this machine, otherwise its host.
     pub(crate) fn display_name(&self) -> &str {
         match &self.0 {
-            Location::Http(url) if !self.is_loopback() => url.host_str().unwrap_or("node"),
-            Location::Http(_) | Location::Unix(_) => "local",
+            EndpointAddress::Http(url) if !self.is_loopback() => url.host_str().unwrap_or("node"),
+            EndpointAddress::Http(_) | EndpointAddress::Unix(_) => "local",
         }
     }
 }
@@ -97,14 +97,16 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Endpoint, EndpointError> {
         if let Some(path) = text.strip_prefix("unix:") {
-            let absolute = path.starts_with('/').then(|| Location::Unix(path.into()));
+            let absolute = path
+                .starts_with('/')
+                .then(|| EndpointAddress::Unix(path.into()));
             return absolute.map(Endpoint).ok_or(EndpointError);
         }
         let url = Url::parse(text.trim_end_matches('/')).map_err(|_| EndpointError)?;
         let web = matches!(url.scheme(), "http" | "https") && url.has_host();
         let bare = url.username().is_empty() && url.password().is_none();
         let plain = url.query().is_none() && url.fragment().is_none();
-        let location = (web && bare && plain).then_some(Location::Http(url));
+        let location = (web && bare && plain).then_some(EndpointAddress::Http(url));
         location.map(Endpoint).ok_or(EndpointError)
     }
 }
@@ -126,8 +128,8 @@ impl From<Endpoint> for String {
 impl Display for Endpoint {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Location::Http(_) => f.write_str(self.base_url()),
-            Location::Unix(path) => write!(f, "unix:{}", path.display()),
+            EndpointAddress::Http(_) => f.write_str(self.base_url()),
+            EndpointAddress::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }
@@ -140,12 +142,12 @@ pub struct EndpointError;
 
 /// A token as a sensitive header, which `Debug` does not show.
 #[derive(Clone, Debug)]
-pub struct Token(pub(super) HeaderValue);
+pub struct BearerToken(pub(super) HeaderValue);
 
-impl FromStr for Token {
+impl FromStr for BearerToken {
     type Err = TokenError;
 
-    fn from_str(text: &str) -> Result<Token, TokenError> {
+    fn from_str(text: &str) -> Result<BearerToken, TokenError> {
         let text = text.trim();
         if text.is_empty() {
             return Err(TokenError);
@@ -153,7 +155,7 @@ impl FromStr for Token {
         let mut header =
             HeaderValue::from_str(&format!("Bearer {text}")).map_err(|_| TokenError)?;
         header.set_sensitive(true);
-        Ok(Token(header))
+        Ok(BearerToken(header))
     }
 }
 

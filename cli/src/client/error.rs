@@ -14,7 +14,7 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER, X_CONTENT_TY
 use super::Endpoint;
 
 pub(super) type Result<T> = std::result::Result<T, ClientError>;
-type Cause = Box<dyn Error + Send + Sync>;
+type ErrorCause = Box<dyn Error + Send + Sync>;
 
 /// A failed request, which messages name by its method and path.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +22,7 @@ pub enum ClientError {
     #[error("set up HTTP")]
     Setup(#[source] reqwest::Error),
     #[error("connect to {0}")]
-    Unreachable(Endpoint, #[source] Cause),
+    Unreachable(Endpoint, #[source] ErrorCause),
     #[error("no node runs in {}", .0.display())]
     NotRunning(PathBuf),
     #[error("the node in {} is starting or stopping", .0.display())]
@@ -36,7 +36,7 @@ pub enum ClientError {
     #[error(transparent)]
     DataFile(#[from] FileError),
     #[error("{0}: connection lost")]
-    ConnectionLost(String, #[source] Cause),
+    ConnectionLost(String, #[source] ErrorCause),
     #[error("{request}: no answer for {} s", limit.as_secs())]
     IdleTimeout { request: String, limit: Duration },
     #[error("{}", error.message)]
@@ -54,11 +54,11 @@ pub enum ClientError {
     Quarantined,
     /// The response is too long, or does not match this API version.
     #[error("{0}: invalid response")]
-    BadResponse(String, #[source] Option<Cause>),
+    BadResponse(String, #[source] Option<ErrorCause>),
 }
 
 impl ClientError {
-    pub(super) fn bad_response<E: Into<Cause>>(request: &str) -> impl Fn(E) -> ClientError {
+    pub(super) fn bad_response<E: Into<ErrorCause>>(request: &str) -> impl Fn(E) -> ClientError {
         move |error| ClientError::BadResponse(request.to_owned(), Some(error.into()))
     }
 
@@ -82,7 +82,7 @@ impl ClientError {
     }
 
     /// Whether the requested resource, or the session in its URL, does not exist.
-    pub(crate) fn is_unknown(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         self.is(ErrorKind::NotFound)
     }
 
@@ -110,7 +110,7 @@ impl ClientError {
     /// Whether the failure is transient, and leaves it unknown whether the node has executed the request.
     pub(crate) fn may_have_run(&self) -> bool {
         match self.status() {
-            Some(status) => http_status::is_transient(status) && !self.is_put_off(),
+            Some(status) => http_status::is_transient(status) && !self.is_retry_later(),
             None => matches!(
                 self,
                 ClientError::ConnectionLost(..) | ClientError::IdleTimeout { .. }
@@ -120,12 +120,12 @@ impl ClientError {
 
     /// Whether the request was refused temporarily and had no effect. A 503 from a gateway does not count, since the
     /// gateway may have passed the request on.
-    pub(super) fn is_put_off(&self) -> bool {
+    pub(super) fn is_retry_later(&self) -> bool {
         let ClientError::Refused { status, error, .. } = self else {
             return false;
         };
         *status == StatusCode::TOO_MANY_REQUESTS
-            || (*status == StatusCode::SERVICE_UNAVAILABLE && error.error != FOREIGN)
+            || (*status == StatusCode::SERVICE_UNAVAILABLE && error.error != FOREIGN_ERROR)
     }
 
     pub(super) fn retry_after(&self) -> Option<Duration> {
@@ -137,7 +137,7 @@ impl ClientError {
 }
 
 /// Returns the innermost error, because the outer layers of an HTTP library error do not help users.
-pub(super) fn root_cause(error: &dyn Error) -> Cause {
+pub(super) fn root_cause(error: &dyn Error) -> ErrorCause {
     match error.source() {
         Some(source) => root_cause(source),
         None => error.to_string().into(),
@@ -151,15 +151,15 @@ pub(super) fn error_body(
     request: &str,
     body: &[u8],
 ) -> ErrorBody {
-    if let Some(line) = line_of_node(headers, body) {
+    if let Some(line) = plain_text_reason(headers, body) {
         return ErrorBody {
             code: status.as_u16(),
-            error: PLAIN.to_owned(),
+            error: PLAIN_TEXT_ERROR.to_owned(),
             message: line.to_owned(),
         };
     }
     serde_json::from_slice(body).unwrap_or_else(|_| {
-        let remedy = match status.as_u16() {
+        let hint = match status.as_u16() {
             200..=299 => "; a login page, or another program at this address",
             401 | 403 | 407 => "; it wants a login of its own",
             413 => {
@@ -169,18 +169,18 @@ pub(super) fn error_body(
             502..=504 | 520..=530 => "; it does not reach the node",
             _ => "",
         };
-        let sender = sender(headers);
+        let server_name = server_name(headers);
         ErrorBody {
             code: status.as_u16(),
-            error: FOREIGN.to_owned(),
-            message: format!("{request}: {status}, answered by {sender} and not by a node{remedy}"),
+            error: FOREIGN_ERROR.to_owned(),
+            message: format!("{request}: {status}, answered by {server_name} and not by a node{hint}"),
         }
     })
 }
 
 /// Extracts the one line of text with which the node refuses requests meant for Nix, such as for a cache's files.
 /// Proxies written in Go respond in the same form, but add the header `X-Content-Type-Options`.
-fn line_of_node<'a>(headers: &HeaderMap, body: &'a [u8]) -> Option<&'a str> {
+fn plain_text_reason<'a>(headers: &HeaderMap, body: &'a [u8]) -> Option<&'a str> {
     let is_text = headers.get(CONTENT_TYPE)? == "text/plain; charset=utf-8";
     let line = str::from_utf8(body).ok()?.strip_suffix('\n')?;
     let is_line = !line.is_empty() && !line.contains(char::is_control);
@@ -194,7 +194,7 @@ pub(super) fn is_web_page(headers: &HeaderMap) -> bool {
 }
 
 /// The responding program's name, from the `Server` header.
-fn sender(headers: &HeaderMap) -> String {
+fn server_name(headers: &HeaderMap) -> String {
     let server = headers
         .get(SERVER)
         .and_then(|server| server.to_str().ok())
@@ -203,12 +203,12 @@ fn sender(headers: &HeaderMap) -> String {
     if server.is_empty() {
         "another program".to_owned()
     } else {
-        server.chars().take(SENDER_LEN_MAX).collect()
+        server.chars().take(SERVER_NAME_LEN_MAX).collect()
     }
 }
 
 /// The name of an error that came as a line of text.
-pub(super) const PLAIN: &str = "Plain";
+pub(super) const PLAIN_TEXT_ERROR: &str = "Plain";
 /// The name of an error that did not come from a node.
-const FOREIGN: &str = "Foreign";
-const SENDER_LEN_MAX: usize = 60;
+const FOREIGN_ERROR: &str = "Foreign";
+const SERVER_NAME_LEN_MAX: usize = 60;

@@ -19,7 +19,7 @@ pub(crate) fn within_origin() -> Policy {
 }
 
 /// The target, if the response redirects to another origin.
-pub(crate) fn elsewhere(response: &Response) -> Option<Url> {
+pub(crate) fn cross_origin_target(response: &Response) -> Option<Url> {
     if !response.status().is_redirection() {
         return None;
     }

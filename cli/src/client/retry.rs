@@ -35,7 +35,7 @@ impl RetryPolicy {
 /// jitter whose ceiling follows [`BACKOFF`].
 ///
 /// `random` is in 0..1. Jitter keeps clients that failed together from retrying together.
-pub(super) fn pause(failed: u32, random: f64, retry_after: Option<Duration>) -> Duration {
+pub(super) fn retry_delay(failed: u32, random: f64, retry_after: Option<Duration>) -> Duration {
     let ceiling = BACKOFF.pause(failed);
     let floor = retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
     floor + ceiling.mul_f64(random)
@@ -54,9 +54,9 @@ mod tests {
     #[test]
     fn pauses_double_up_to_a_limit_and_respect_the_node() {
         let ms = Duration::from_millis;
-        let check = |failed, random, asked, wanted| {
-            let found = pause(failed, random, asked);
-            assert_eq!(found, wanted, "{failed} {random} {asked:?}");
+        let check = |failed, random, asked, expected| {
+            let found = retry_delay(failed, random, asked);
+            assert_eq!(found, expected, "{failed} {random} {asked:?}");
         };
         check(1, 0.0, None, ms(0));
         check(1, 0.5, None, ms(25));

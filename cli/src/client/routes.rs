@@ -40,7 +40,7 @@ use bytes::Bytes;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{Call, Client, ClientError, Result, Written};
+use super::{ApiRequest, BytesWritten, Client, ClientError, Result};
 
 /// Routes about the node itself.
 impl Client {
@@ -55,19 +55,19 @@ impl Client {
 
     /// The node's health and caches, as far as this client may see them.
     pub(crate) async fn about(&self) -> Result<NodeSummary> {
-        self.call(Call::new(Method::GET, "about").fail_fast())
+        self.call(ApiRequest::new(Method::GET, "about").fail_fast())
             .await?
             .json()
     }
 
     /// Like [`Client::about`], after the node has compared its clock with those of its peers.
     pub(crate) async fn about_with_clocks(&self) -> Result<NodeSummary> {
-        let call = Call::new(Method::GET, "about?clock=true").fail_fast();
+        let call = ApiRequest::new(Method::GET, "about?clock=true").fail_fast();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn usage(&self) -> Result<UsageReply> {
-        let call = Call::new(Method::GET, "usage?reasons=true").without_timeout();
+        let call = ApiRequest::new(Method::GET, "usage?reasons=true").without_timeout();
         self.call(call).await?.json()
     }
 
@@ -77,12 +77,12 @@ impl Client {
     }
 
     pub(crate) async fn verify(&self, request: &VerifyRequest) -> Result<VerifyReply> {
-        let call = Call::post("verify", request).without_timeout();
+        let call = ApiRequest::post("verify", request).without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn gc(&self, request: &GcRequest) -> Result<GcReply> {
-        self.call(Call::post("gc", request).without_timeout())
+        self.call(ApiRequest::post("gc", request).without_timeout())
             .await?
             .json()
     }
@@ -135,7 +135,9 @@ impl Client {
         &self,
         create: &TokenCreateRequest,
     ) -> Result<TokenCreateReply> {
-        self.call(Call::post("tokens", create).once()).await?.json()
+        self.call(ApiRequest::post("tokens", create).once())
+            .await?
+            .json()
     }
 
     pub(crate) async fn exchange_token(&self, token: String) -> Result<TokenCreateReply> {
@@ -169,20 +171,22 @@ impl Client {
     }
 
     pub(crate) async fn create_cache(&self, create: &CacheCreateRequest) -> Result<CacheView> {
-        self.call(Call::post("caches", create).once()).await?.json()
+        self.call(ApiRequest::post("caches", create).once())
+            .await?
+            .json()
     }
 
     pub(crate) async fn patch_cache(
         &self,
         name: &CacheName,
-        with: &CachePatch,
+        patch: &CachePatch,
     ) -> Result<CacheView> {
-        let call = Call::new(Method::PATCH, &format!("caches/{name}")).json(with);
+        let call = ApiRequest::new(Method::PATCH, &format!("caches/{name}")).json(patch);
         self.call(call).await?.json()
     }
 
     pub(crate) async fn destroy_cache(&self, name: &CacheName) -> Result<CacheView> {
-        let call = Call::new(Method::DELETE, &format!("caches/{name}")).once();
+        let call = ApiRequest::new(Method::DELETE, &format!("caches/{name}")).once();
         self.call(call).await?.json()
     }
 
@@ -191,13 +195,17 @@ impl Client {
         self.post(&path, key).await?.json()
     }
 
-    pub(crate) async fn rotate_key(&self, name: &CacheName, how: &KeyRotate) -> Result<CacheView> {
-        let call = Call::post(&format!("caches/{name}/key/rotate"), how).once();
+    pub(crate) async fn rotate_key(
+        &self,
+        name: &CacheName,
+        request: &KeyRotate,
+    ) -> Result<CacheView> {
+        let call = ApiRequest::post(&format!("caches/{name}/key/rotate"), request).once();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn retire_key(&self, name: &CacheName, key: &KeyRetire) -> Result<CacheView> {
-        let call = Call::post(&format!("caches/{name}/key/retire"), key);
+        let call = ApiRequest::post(&format!("caches/{name}/key/retire"), key);
         self.call(call.once().without_timeout()).await?.json()
     }
 
@@ -212,7 +220,7 @@ impl Client {
     }
 
     /// Returns the part of a diagnosis that [`Client::diagnosis`] omits, because the node reads the closure for it.
-    pub(crate) async fn not_with_team(
+    pub(crate) async fn builds_only_here(
         &self,
         name: &CacheName,
         hash: &StorePathHash,
@@ -230,9 +238,9 @@ impl Client {
 
     /// Downloads the file at `url`, which is relative to the cache.
     pub(crate) async fn object(&self, name: &CacheName, url: &str) -> Result<Bytes> {
-        let call = Call {
+        let call = ApiRequest {
             prefix: "/",
-            ..Call::new(Method::GET, &format!("{name}/{url}"))
+            ..ApiRequest::new(Method::GET, &format!("{name}/{url}"))
         };
         Ok(self.call(call).await?.body)
     }
@@ -251,10 +259,10 @@ impl Client {
 
     /// Reads the start of the file at `url`, which is relative to the cache.
     pub(crate) async fn probe_object(&self, name: &CacheName, url: &str) -> Result<()> {
-        let call = Call {
+        let call = ApiRequest {
             prefix: "/",
-            enough_len: Some(4096),
-            ..Call::new(Method::GET, &format!("{name}/{url}"))
+            read_limit: Some(4096),
+            ..ApiRequest::new(Method::GET, &format!("{name}/{url}"))
         };
         self.attempt(&call).await.map(drop)
     }
@@ -295,7 +303,7 @@ impl Client {
     }
 
     /// Returns `None` if the path is not in the cache, or if the node is too old for this route.
-    pub(crate) async fn path_facts(
+    pub(crate) async fn path_details(
         &self,
         name: &CacheName,
         hash: &StorePathHash,
@@ -329,12 +337,12 @@ impl Client {
     }
 
     pub(crate) async fn remember_private(&self, paths: &[StorePathHash]) -> Result<()> {
-        let call = Call::post("nix-store/private", &paths).fail_fast();
+        let call = ApiRequest::post("nix-store/private", &paths).fail_fast();
         self.call(call).await.map(drop)
     }
 
     pub(crate) async fn reserve(&self, reservations: &BuildReservations) -> Result<()> {
-        let call = Call::post("queue/reservations", reservations).fail_fast();
+        let call = ApiRequest::post("queue/reservations", reservations).fail_fast();
         self.call(call).await.map(drop)
     }
 
@@ -342,19 +350,19 @@ impl Client {
         self.post("push/copies", query).await?.json()
     }
 
-    pub(crate) async fn note_uses(&self, uses: &UsedPathsRequest) -> Result<()> {
+    pub(crate) async fn record_uses(&self, uses: &UsedPathsRequest) -> Result<()> {
         self.post("push/uses", uses).await.map(drop)
     }
 
     pub(crate) async fn pushed_by(&self, name: &CacheName, subject: &str) -> Result<PushedByReply> {
         let path = format!("caches/{name}/pushed-by");
         let subject = subject.to_owned();
-        let call = Call::post(&path, &PushedByRequest { subject });
+        let call = ApiRequest::post(&path, &PushedByRequest { subject });
         self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<KnownNode>> {
-        let call = Call::new(Method::GET, &format!("caches/{name}/pushers"));
+        let call = ApiRequest::new(Method::GET, &format!("caches/{name}/pushers"));
         self.call(call.without_timeout()).await?.json()
     }
 
@@ -364,14 +372,14 @@ impl Client {
         node: NodeId,
         since: u64,
     ) -> Result<MemberPushes> {
-        let call = Call::new(
+        let call = ApiRequest::new(
             Method::GET,
             &format!("caches/{name}/pushed-by/{node}?since={since}"),
         );
         self.call(call.without_timeout()).await?.json()
     }
 
-    pub(crate) async fn namesakes(
+    pub(crate) async fn same_name_paths(
         &self,
         name: &CacheName,
         path: &StorePath,
@@ -382,7 +390,7 @@ impl Client {
             .json()
     }
 
-    pub(crate) async fn note_attic_nars(
+    pub(crate) async fn record_attic_nars(
         &self,
         name: &CacheName,
         nars: &AtticNarKinds,
@@ -392,9 +400,9 @@ impl Client {
     }
 
     /// Has the node make a tiny new path that Nix can substitute.
-    pub(crate) async fn sample(&self, name: &CacheName) -> Result<StorePath> {
+    pub(crate) async fn create_sample_path(&self, name: &CacheName) -> Result<StorePath> {
         let path = format!("caches/{name}/sample");
-        self.call(Call::post(&path, &EmptyBody {}).fail_fast())
+        self.call(ApiRequest::post(&path, &EmptyBody {}).fail_fast())
             .await?
             .json()
     }
@@ -404,19 +412,20 @@ impl Client {
     }
 
     pub(crate) async fn put_pin(&self, name: &CacheName, pin: &str, to: PinPut) -> Result<PinView> {
-        let call = Call::new(Method::PUT, &format!("caches/{name}/pins/{pin}")).json(&to);
+        let call = ApiRequest::new(Method::PUT, &format!("caches/{name}/pins/{pin}")).json(&to);
         self.call(call).await?.json()
     }
 
     pub(crate) async fn roll_back_pin(&self, name: &CacheName, pin: &str) -> Result<PinView> {
         // A second try would go back two revisions.
-        let call = Call::post(&format!("caches/{name}/pins/{pin}/rollback"), &EmptyBody {}).once();
+        let call =
+            ApiRequest::post(&format!("caches/{name}/pins/{pin}/rollback"), &EmptyBody {}).once();
         self.call(call).await?.json()
     }
 
     /// Removes a pin with all its revisions.
     pub async fn delete_pin(&self, name: &CacheName, pin: &str) -> Result<()> {
-        let call = Call::new(Method::DELETE, &format!("caches/{name}/pins/{pin}"));
+        let call = ApiRequest::new(Method::DELETE, &format!("caches/{name}/pins/{pin}"));
         self.call(call).await.map(drop)
     }
 }
@@ -428,19 +437,19 @@ impl Client {
     }
 
     pub(crate) async fn init_cluster(&self, init: &ClusterInitRequest) -> Result<ClusterInitReply> {
-        let call = Call::post("cluster/init", init).once();
+        let call = ApiRequest::post("cluster/init", init).once();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn rebuild_cluster(&self, request: &RebuildRequest) -> Result<RebuildReply> {
-        let call = Call::post("cluster/rebuild", request)
+        let call = ApiRequest::post("cluster/rebuild", request)
             .once()
             .without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn invite(&self, request: &InviteRequest) -> Result<InviteReply> {
-        let call = Call::post("cluster/invites", request).once();
+        let call = ApiRequest::post("cluster/invites", request).once();
         self.call(call).await?.json()
     }
 
@@ -448,18 +457,20 @@ impl Client {
         self.get("cluster/tickets").await?.json()
     }
 
-    pub(crate) async fn revoke_ticket(&self, which: &TicketRevoke) -> Result<TicketRevokeReply> {
-        self.post("cluster/tickets/revoke", which).await?.json()
+    pub(crate) async fn revoke_ticket(&self, request: &TicketRevoke) -> Result<TicketRevokeReply> {
+        self.post("cluster/tickets/revoke", request).await?.json()
     }
 
     pub(crate) async fn join(&self, request: &JoinRequest) -> Result<JoinReply> {
-        let call = Call::post("cluster/join", request).once().without_timeout();
+        let call = ApiRequest::post("cluster/join", request)
+            .once()
+            .without_timeout();
         self.call(call).await?.json()
     }
 
     /// Returns once the data that only this node stores has been handed over, or the handover times out.
     pub(crate) async fn leave(&self, delete_cluster_key: bool) -> Result<LeaveReply> {
-        let call = Call::post("cluster/leave", &LeaveRequest { delete_cluster_key });
+        let call = ApiRequest::post("cluster/leave", &LeaveRequest { delete_cluster_key });
         self.call(call.once().without_timeout()).await?.json()
     }
 
@@ -473,18 +484,18 @@ impl Client {
     }
 
     /// Like `members`, but an administrator also queries each connected member for its health.
-    pub(crate) async fn members_with_verdicts(&self) -> Result<Vec<PeerView>> {
+    pub(crate) async fn members_with_health(&self) -> Result<Vec<PeerView>> {
         self.get("peers?all=true&verdicts=true").await?.json()
     }
 
     pub(crate) async fn add_admin(&self, node: &NodeId) -> Result<RightsReply> {
-        self.call(Call::new(Method::PUT, &format!("peers/{node}/admin")).without_timeout())
+        self.call(ApiRequest::new(Method::PUT, &format!("peers/{node}/admin")).without_timeout())
             .await?
             .json()
     }
 
     pub(crate) async fn remove_admin(&self, node: &NodeId) -> Result<RightsReply> {
-        self.call(Call::new(Method::DELETE, &format!("peers/{node}/admin")).once())
+        self.call(ApiRequest::new(Method::DELETE, &format!("peers/{node}/admin")).once())
             .await?
             .json()
     }
@@ -495,7 +506,7 @@ impl Client {
         change: &RightsChange,
     ) -> Result<RightsReply> {
         self.call(
-            Call::new(Method::PATCH, &format!("peers/{node}/rights"))
+            ApiRequest::new(Method::PATCH, &format!("peers/{node}/rights"))
                 .json(change)
                 .without_timeout(),
         )
@@ -504,7 +515,7 @@ impl Client {
     }
 
     pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<RedeemReply> {
-        self.call(Call::post("cluster/redeem", request).without_timeout())
+        self.call(ApiRequest::post("cluster/redeem", request).without_timeout())
             .await?
             .json()
     }
@@ -513,13 +524,13 @@ impl Client {
         self.get("cluster/backup").await?.json()
     }
 
-    pub(crate) async fn note_backup(&self) -> Result<()> {
+    pub(crate) async fn record_backup(&self) -> Result<()> {
         self.post("cluster/backup", &EmptyBody {}).await.map(drop)
     }
 
     pub(crate) async fn restore(&self, backup: &BackupText) -> Result<RestoreReply> {
         self.call(
-            Call::post("cluster/restore", backup)
+            ApiRequest::post("cluster/restore", backup)
                 .once()
                 .without_timeout(),
         )
@@ -529,7 +540,7 @@ impl Client {
 
     pub(crate) async fn refound(&self, request: RefoundRequest) -> Result<RefoundReply> {
         self.call(
-            Call::post("cluster/refound", &request)
+            ApiRequest::post("cluster/refound", &request)
                 .once()
                 .without_timeout(),
         )
@@ -543,24 +554,24 @@ impl Client {
     }
 
     pub(crate) async fn check_bucket(&self) -> Result<BucketCheckReport> {
-        let call = Call::post("bucket/check", &EmptyBody {}).without_timeout();
+        let call = ApiRequest::post("bucket/check", &EmptyBody {}).without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn adopt_bucket(&self) -> Result<BucketView> {
-        let call = Call::post("bucket/adopt", &EmptyBody {}).without_timeout();
+        let call = ApiRequest::post("bucket/adopt", &EmptyBody {}).without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn collect_bucket(&self, request: &BucketGcRequest) -> Result<BucketGcReply> {
-        let call = Call::post("bucket/collect", request)
+        let call = ApiRequest::post("bucket/collect", request)
             .once()
             .without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn await_durable(&self, request: &DurableRequest) -> Result<DurableReply> {
-        let call = Call::post("bucket/durable", request).without_timeout();
+        let call = ApiRequest::post("bucket/durable", request).without_timeout();
         self.call(call).await?.json()
     }
 }
@@ -568,9 +579,9 @@ impl Client {
 /// Routes of a push session.
 impl Client {
     /// Opens a session, and learns which paths are missing. With `recheck`, the node first reads all NARs.
-    pub async fn plan(&self, plan: &PushPlan) -> Result<PushPlanReply> {
-        let call = Call::post("push", plan);
-        let call = if plan.recheck {
+    pub async fn plan_push(&self, plan_push: &PushPlan) -> Result<PushPlanReply> {
+        let call = ApiRequest::post("push", plan_push);
+        let call = if plan_push.recheck {
             call.without_timeout()
         } else {
             call
@@ -589,7 +600,7 @@ impl Client {
         let part_len = (body_max / 32).max(1);
         for (number, part) in ids.chunks(part_len).enumerate() {
             let route = format!("push/{session}/list/{path}?from={}", number * part_len);
-            let call = Call::new(Method::PUT, &route).binary(vec![encode_ids(part).into()]);
+            let call = ApiRequest::new(Method::PUT, &route).binary(vec![encode_ids(part).into()]);
             self.call(call).await?;
         }
         Ok(())
@@ -612,9 +623,9 @@ impl Client {
         &self,
         session: &str,
         body: Vec<Bytes>,
-        written: Written,
+        written: BytesWritten,
     ) -> Result<ChunksReply> {
-        let mut call = Call::new(Method::PUT, &format!("push/{session}/chunks")).binary(body);
+        let mut call = ApiRequest::new(Method::PUT, &format!("push/{session}/chunks")).binary(body);
         call.written = written;
         // Probe whether the session still exists. The zeros parse as two ids or one proof, for
         // nonexistent chunks.
@@ -630,15 +641,15 @@ impl Client {
         ids: &[ChunkId],
         nar_bytes: u64,
     ) -> Result<Vec<CommitOutcome>> {
-        let mut call = Call::new(Method::POST, &format!("push/{session}/commit"));
+        let mut call = ApiRequest::new(Method::POST, &format!("push/{session}/commit"));
         let reading = Duration::from_secs(nar_bytes / COMMIT_SPEED_MIN);
         call.idle_timeout = Some(COMMIT_WAIT_MAX + reading);
         let body =
             encode_commit(request, ids).map_err(ClientError::bad_response(&call.describe()))?;
         let reply = self.call(call.binary(vec![body.into()])).await?;
         let CommitReply { results } = reply.json()?;
-        let answered = results.iter().map(|result| &result.path);
-        if answered.eq(request.paths.iter().map(|path| path.info.path.hash())) {
+        let result_paths = results.iter().map(|result| &result.path);
+        if result_paths.eq(request.paths.iter().map(|path| path.info.path.hash())) {
             Ok(results.into_iter().map(|result| result.outcome).collect())
         } else {
             Err(ClientError::BadResponse(reply.request, None))
@@ -646,7 +657,7 @@ impl Client {
     }
 
     pub(crate) async fn end_session(&self, session: &str) -> Result<()> {
-        let call = Call::new(Method::DELETE, &format!("push/{session}"));
+        let call = ApiRequest::new(Method::DELETE, &format!("push/{session}"));
         self.call(call).await.map(drop)
     }
 
@@ -664,21 +675,21 @@ impl Client {
 }
 
 /// Builds the request that uploads a file to a cache, in the same way as Nix does.
-fn put_object(cache: &CacheName, name: &str) -> Call {
+fn put_object(cache: &CacheName, name: &str) -> ApiRequest {
     let name = name.split('/').map(segment).collect::<Vec<_>>().join("/");
-    Call {
+    ApiRequest {
         prefix: "/",
-        ..Call::new(Method::PUT, &format!("{cache}/{name}"))
+        ..ApiRequest::new(Method::PUT, &format!("{cache}/{name}"))
     }
 }
 
 /// With a `hint`, the node also looks for the chunks in that path of its own Nix store.
-fn missing(session: &str, hint: Option<&StorePath>, body: Vec<u8>) -> Call {
+fn missing(session: &str, hint: Option<&StorePath>, body: Vec<u8>) -> ApiRequest {
     let mut route = format!("push/{session}/missing");
     if let Some(path) = hint {
         route += &format!("?path={}", segment(&path.to_string()).replace('+', "%2B"));
     }
-    Call::new(Method::POST, &route).binary(vec![body.into()])
+    ApiRequest::new(Method::POST, &route).binary(vec![body.into()])
 }
 
 /// Percent-encodes `text` as one segment of a URL's path.

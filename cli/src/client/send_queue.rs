@@ -12,7 +12,7 @@ pub(crate) fn unacknowledged_bytes() -> u64 {
     ["/proc/net/tcp", "/proc/net/tcp6"]
         .into_iter()
         .filter_map(|file| fs::read_to_string(file).ok())
-        .map(|table| queued_in(&table, &inodes))
+        .map(|table| queued_bytes_in(&table, &inodes))
         .sum()
 }
 
@@ -33,7 +33,7 @@ fn socket_inodes() -> BTreeSet<String> {
 }
 
 /// **Source**: `proc_net_tcp` in the documentation of Linux.
-fn queued_in(table: &str, inodes: &BTreeSet<String>) -> u64 {
+fn queued_bytes_in(table: &str, inodes: &BTreeSet<String>) -> u64 {
     let mut sum = 0;
     for line in table.lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -58,7 +58,7 @@ mod tests {
             1: 0100007F:9001 0100007F:1E41 01 00002000:00000000 0:0 0 0 0 12 1\n\
             2: 0100007F:9002 0100007F:1E41 01 0000000A:00000000 0:0 0 0 0 13 1\n";
         assert_eq!(
-            queued_in(table, &["11", "13"].map(String::from).into()),
+            queued_bytes_in(table, &["11", "13"].map(String::from).into()),
             0x10A
         );
     }

@@ -22,7 +22,7 @@ impl ServicePort {
     /// Checks that the port is open, and that only the service's user, root or this user listens on it.
     pub(super) fn check(&self) -> Result<()> {
         let not_running = || ClientError::NotRunning(self.data_dir.clone());
-        let Ok(listeners) = listeners(self.port) else {
+        let Ok(listeners) = listening_users(self.port) else {
             // macOS does not say who listens. There the service has its port while it serves guests.
             return UnixStream::connect(&self.guest_socket)
                 .map(drop)
@@ -44,7 +44,7 @@ impl ServicePort {
 }
 
 /// The users that listen on a TCP port, at any address.
-fn listeners(port: u16) -> io::Result<Vec<u32>> {
+fn listening_users(port: u16) -> io::Result<Vec<u32>> {
     let mut users = listeners_in(BufReader::new(File::open("/proc/net/tcp")?), port)?;
     // Missing if IPv6 is turned off.
     if let Ok(table) = File::open("/proc/net/tcp6") {
@@ -82,7 +82,7 @@ mod tests {
     fn the_listener_of_a_port_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert!(listeners(port).unwrap().contains(&geteuid().as_raw()));
+        assert!(listening_users(port).unwrap().contains(&geteuid().as_raw()));
     }
 
     #[test]

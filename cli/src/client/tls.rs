@@ -10,16 +10,16 @@ use rustls::pki_types::CertificateDer;
 
 /// Certificates that are trusted beside those of the system.
 #[derive(Debug, Default)]
-pub(crate) struct Authorities(Vec<CertificateDer<'static>>);
+pub(crate) struct ExtraCertificates(Vec<CertificateDer<'static>>);
 
-impl Authorities {
+impl ExtraCertificates {
     /// Reads a file with at least one certificate, or standard input for `-`.
-    pub(crate) fn read(file: &Path) -> io::Result<Authorities> {
+    pub(crate) fn read(file: &Path) -> io::Result<ExtraCertificates> {
         let certificates = match file.to_str() {
             Some("-") => read_certificates(io::stdin()),
             _ => read_certificates(File::open(file)?),
         };
-        certificates.map(Authorities)
+        certificates.map(ExtraCertificates)
     }
 
     pub(crate) fn client_config(self) -> ClientConfig {
@@ -28,6 +28,6 @@ impl Authorities {
 }
 
 /// Must run before reqwest builds a client that has no TLS settings of its own, even one for plain HTTP.
-pub(crate) fn choose_cryptography() {
+pub(crate) fn install_crypto_provider() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }

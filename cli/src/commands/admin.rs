@@ -4,25 +4,25 @@ use attic_node_core::api::admins::{RightsChange, RightsReply};
 use attic_node_core::api::cluster::is_first_version;
 use attic_node_core::api::{PeerState, PeerView};
 
-use crate::args::admin::{AdminVerb, MemberVerb};
+use crate::args::admin::{AdminCommand, MemberCommand};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::input::members::find;
+use crate::input::members::find_member;
 use crate::show::cluster::{
-    advise_rotation, key_note, patterns, warn_of_unknown, warn_of_unshared,
+    advise_rotation, no_key_suffix, patterns_text, warn_of_unknown, warn_of_unshared,
 };
 use crate::ui::Ui;
 
-pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
+pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let (AdminVerb::Add(args) | AdminVerb::Remove(args)) = &verb;
-    let members = members(&client).await?;
-    let node = find(&members, &args.node)?;
+    let (AdminCommand::Add(args) | AdminCommand::Remove(args)) = &subcommand;
+    let members = fetch_members(&client).await?;
+    let node = find_member(&members, &args.node)?;
     let name = &args.node;
-    let (reply, done, pending) = match verb {
-        AdminVerb::Add(_) => {
+    let (reply, done, pending) = match subcommand {
+        AdminCommand::Add(_) => {
             let question = format_args!(
                 "{name} will control the cluster and read every private cache. Only a new cluster \
                  undoes this against its will. Go on?"
@@ -36,15 +36,15 @@ pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
                 pending,
             )
         }
-        AdminVerb::Remove(_) => {
-            let is_there =
+        AdminCommand::Remove(_) => {
+            let is_connected =
                 |member: &PeerView| member.is_self || member.state == PeerState::Connected;
             if !members
                 .iter()
-                .any(|member| member.admin && member.node != node && is_there(member))
+                .any(|member| member.admin && member.node != node && is_connected(member))
             {
                 ui.warn("no other administrator is connected: nobody could invite or revoke until one is");
-                if ui.can_ask() {
+                if ui.is_interactive() {
                     ui.confirm(args.confirm, "Go on?")?;
                 }
             }
@@ -64,11 +64,14 @@ pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb) -> Result<()> {
+pub(super) async fn run_member(
+    context: &Context,
+    MemberCommand::Set(args): MemberCommand,
+) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let members = members(&client).await?;
-    let node = find(&members, &args.node)?;
+    let members = fetch_members(&client).await?;
+    let node = find_member(&members, &args.node)?;
     let given = |texts: Vec<String>| {
         (!texts.is_empty()).then(|| texts.into_iter().filter(|text| !text.is_empty()).collect())
     };
@@ -82,7 +85,7 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
     if args.json.json {
         return ui.json(&reply);
     }
-    show(ui, &args.node, &reply);
+    print_rights(ui, &args.node, &reply);
     if let Ok(caches) = client.caches().await {
         warn_of_unshared(ui, &reply.read, &reply.write, &caches);
     }
@@ -95,10 +98,10 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
     Ok(())
 }
 
-fn show(ui: &Ui, name: &str, reply: &RightsReply) {
+fn print_rights(ui: &Ui, name: &str, reply: &RightsReply) {
     let role = reply.role;
-    let read = patterns(&reply.read);
-    let write = patterns(&reply.write) + key_note(reply.no_key);
+    let read = patterns_text(&reply.read);
+    let write = patterns_text(&reply.write) + no_key_suffix(reply.no_key);
     let mark = if reply.pending { "⏳" } else { "✅" };
     ui.note(format_args!(
         "{mark} {name} is a {role}; reads: {read}; writes: {write}"
@@ -119,7 +122,7 @@ fn show(ui: &Ui, name: &str, reply: &RightsReply) {
     }
 }
 
-async fn members(client: &Client) -> Result<Vec<PeerView>> {
+async fn fetch_members(client: &Client) -> Result<Vec<PeerView>> {
     let members = client.members().await?;
     if members.is_empty() {
         // The node is in no cluster, so this request fails with a hint for the user.

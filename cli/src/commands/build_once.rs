@@ -2,44 +2,44 @@
 
 use serde_json::json;
 
-use crate::args::setup::BuildOnceVerb;
+use crate::args::setup::BuildOnceCommand;
 use crate::context::Context;
-use crate::doctor::build_once::{misconfigured, unpublished};
+use crate::doctor::build_once::{check_builds_published, check_settings};
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
-use crate::machine::build_hook::{self, BuildHook};
-use crate::machine::changes::Changes;
-use crate::machine::conf::Scope;
+use crate::machine::build_hook::{self, BuildHookSetup};
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::ConfScope;
 use crate::machine::service;
 use crate::show::builds::print;
 use crate::steps::build_once::{confirm, set};
 
-pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
+pub(super) async fn run(context: &Context, subcommand: BuildOnceCommand) -> Result<()> {
     let ui = &context.ui;
-    let (is_on, dry_run) = match verb {
-        BuildOnceVerb::Status(args) => return status(context, args.json).await,
-        BuildOnceVerb::On { dry_run } => (true, dry_run),
-        BuildOnceVerb::Off { dry_run } => (false, dry_run),
+    let (is_on, dry_run) = match subcommand {
+        BuildOnceCommand::Status(args) => return print_status(context, args.json).await,
+        BuildOnceCommand::On { dry_run } => (true, dry_run),
+        BuildOnceCommand::Off { dry_run } => (false, dry_run),
     };
     let scope = service::scope();
-    if matches!(scope, Scope::Generated) {
+    if matches!(scope, ConfScope::Generated) {
         return Err(CliError::Incomplete(format!(
             "this system is built from a configuration: set services.attic-node.buildOnce = {is_on} there, and rebuild"
         )));
     }
-    let changes = Changes::as_root(ui, dry_run)?;
+    let changes = ChangeReporter::as_root(ui, dry_run)?;
     if is_on {
         if !service::is_installed() || scope.read().caches().is_empty() {
             let message = "building once needs the service: run `attic-node install --build-once`";
             return Err(CliError::Incomplete(message.to_owned()));
         }
-        set(changes, BuildHook::for_this_nix()?)?;
+        set(changes, BuildHookSetup::for_this_nix()?)?;
         confirm(changes)?;
-        if let Some(problem) = unpublished(&context.viewer()?).await {
+        if let Some(problem) = check_builds_published(&context.viewer()?).await {
             ui.notes(describe(&problem));
         }
     } else {
-        set(changes, BuildHook::default())?;
+        set(changes, BuildHookSetup::default())?;
     }
     ui.note(match (dry_run, is_on) {
         (true, _) => "Nothing was changed.",
@@ -49,7 +49,7 @@ pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
     Ok(())
 }
 
-async fn status(context: &Context, json: bool) -> Result<()> {
+async fn print_status(context: &Context, json: bool) -> Result<()> {
     let builds = context.viewer()?.recent_status().await?.builds;
     if json {
         let mut report = json!(builds);
@@ -58,6 +58,6 @@ async fn status(context: &Context, json: bool) -> Result<()> {
     }
     context
         .ui
-        .lines(misconfigured().iter().flat_map(describe))?;
+        .lines(check_settings().iter().flat_map(describe))?;
     print(&context.ui, Some(build_hook::is_on()), &builds)
 }

@@ -5,20 +5,22 @@ use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::cache_name::CacheName;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
-use crate::args::{CacheConfigureArgs, CacheCreateArgs, CacheSettings, CacheVerb, OptionalKey};
+use crate::args::{
+    CacheCommand, CacheConfigureArgs, CacheCreateArgs, CacheSettingsArgs, OptionalKey,
+};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, span};
 use crate::input::secret_key::read_secret_key;
 use crate::ui::Ui;
 
-pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<()> {
-    match verb {
-        CacheVerb::Create(args) => create(context, args).await,
-        CacheVerb::List { json, .. } => list(context, json).await,
-        CacheVerb::Info(args) => info(context, &args.cache, args.json).await,
-        CacheVerb::Configure(args) => configure(context, &args).await,
-        CacheVerb::Destroy {
+pub(super) async fn run(context: &Context, subcommand: CacheCommand) -> Result<()> {
+    match subcommand {
+        CacheCommand::Create(args) => create(context, args).await,
+        CacheCommand::List { json, .. } => list(context, json).await,
+        CacheCommand::Info(args) => info(context, &args.cache, args.json).await,
+        CacheCommand::Configure(args) => configure(context, &args).await,
+        CacheCommand::Destroy {
             cache,
             confirm,
             json,
@@ -34,9 +36,9 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
         .map(|file| read_secret_key(&context.ui, file))
         .transpose()?;
     let client = context.client()?;
-    let mut settings = patch(&args.settings);
+    let mut settings = patch_from_args(&args.settings);
     settings.shared = args.local.then_some(false);
-    if client.is_of_login() {
+    if client.is_from_login() {
         settings.public.get_or_insert(false);
     }
     let create = CacheCreateRequest {
@@ -50,7 +52,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     }
     warn_of_older_writers(ui, &view);
     if !args.local {
-        tell_of_node_settings(ui, &args.settings, &view);
+        warn_of_node_local_settings(ui, &args.settings, &view);
     }
     if args.json.json {
         return ui.json(&view);
@@ -66,7 +68,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
             "the cache is on this node only, because {why}"
         ));
     }
-    show(ui, &view)
+    print_cache(ui, &view)
 }
 
 async fn list(context: &Context, json: JsonArgs) -> Result<()> {
@@ -102,14 +104,14 @@ async fn info(context: &Context, cache: &CacheName, json: bool) -> Result<()> {
     if let Some(url) = client.endpoint().cache_url(cache) {
         context.ui.data(format_args!("URL: {url}"))?;
     }
-    show(&context.ui, &view)
+    print_cache(&context.ui, &view)
 }
 
 async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
     let ui = &context.ui;
     let patch = CachePatch {
         shared: args.share.then_some(true),
-        ..patch(&args.settings)
+        ..patch_from_args(&args.settings)
     };
     if patch == CachePatch::default() {
         return Err(CliError::Usage(
@@ -123,27 +125,27 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
             .cache(&args.cache)
             .await
             .ok()
-            .is_none_or(|view| skips_nixos(&view));
+            .is_none_or(|view| is_nixos_key_skipped(&view));
     let view = client.patch_cache(&args.cache, &patch).await?;
     if may_drop {
         warn_of_dropped_upstream(ui, &view);
     }
     warn_of_older_writers(ui, &view);
-    tell_of_node_settings(ui, &args.settings, &view);
+    warn_of_node_local_settings(ui, &args.settings, &view);
     if args.json.json {
         return ui.json(&view);
     }
     ui.note(format_args!("✅ Configured cache \"{}\"", view.name));
-    show(ui, &view)
+    print_cache(ui, &view)
 }
 
-fn skips_nixos(view: &CacheView) -> bool {
+fn is_nixos_key_skipped(view: &CacheView) -> bool {
     let mut keys = view.skip_signed_by.iter().chain(&view.upstream_key_names);
     keys.any(|key| key.starts_with("cache.nixos.org-"))
 }
 
 fn warn_of_dropped_upstream(ui: &Ui, view: &CacheView) {
-    if !skips_nixos(view) && !view.cache_everything {
+    if !is_nixos_key_skipped(view) && !view.cache_everything {
         ui.warn("the new list lacks the key of cache.nixos.org, so pushes now include its paths");
         ui.hint(format_args!(
             "to skip them too, also give --skip-signed-by {NIXOS_KEY}"
@@ -165,7 +167,7 @@ fn warn_of_older_writers(ui: &Ui, view: &CacheView) {
 
 /// Warns about the given settings that a cluster does not replicate. A node without a cluster gets a note too, since a
 /// server is usually set up before the others are invited.
-fn tell_of_node_settings(ui: &Ui, settings: &CacheSettings, view: &CacheView) {
+fn warn_of_node_local_settings(ui: &Ui, settings: &CacheSettingsArgs, view: &CacheView) {
     let options = [
         ("--skip-signed-by", !settings.skip_signed_by.is_empty()),
         ("--cache-everything", settings.cache_everything.is_some()),
@@ -211,15 +213,15 @@ async fn destroy(
     Ok(())
 }
 
-fn show(ui: &Ui, view: &CacheView) -> Result<()> {
+fn print_cache(ui: &Ui, view: &CacheView) -> Result<()> {
     let mut lines = vec![
         ("Name", view.name.to_string()),
         ("Visibility", visibility(view).to_owned()),
-        ("Readers", readers(view).to_owned()),
+        ("Readers", readers_text(view).to_owned()),
         ("Tenant", view.tenant.to_string()),
-        ("Cluster", sharing(view)),
+        ("Cluster", sharing_text(view)),
         ("Priority", view.priority.to_string()),
-        ("RetentionPeriod", retention(view)),
+        ("RetentionPeriod", retention_text(view)),
         ("KeepReferences", view.keep_references.to_string()),
         ("Quota", view.quota.map_or_else(|| "none".to_owned(), bytes)),
         ("StoreDir", view.store_dir.clone()),
@@ -244,7 +246,7 @@ fn visibility(view: &CacheView) -> &'static str {
 }
 
 /// Says who can read the cache, since attic's word "public" suggests the whole internet.
-fn readers(view: &CacheView) -> &'static str {
+fn readers_text(view: &CacheView) -> &'static str {
     if view.public {
         "whoever can reach a node that has it, without a token"
     } else {
@@ -252,7 +254,7 @@ fn readers(view: &CacheView) -> &'static str {
     }
 }
 
-fn sharing(view: &CacheView) -> String {
+fn sharing_text(view: &CacheView) -> String {
     let shared = match (view.shared, view.public) {
         (false, _) => "no, on this node alone",
         (true, true) => "shared",
@@ -265,16 +267,16 @@ fn sharing(view: &CacheView) -> String {
 }
 
 /// Includes only the settings given on the command line.
-fn patch(settings: &CacheSettings) -> CachePatch {
+fn patch_from_args(settings: &CacheSettingsArgs) -> CachePatch {
     CachePatch {
         public: (settings.public || settings.private).then_some(settings.public),
         priority: settings.priority,
         store_dir: settings.store_dir.as_ref().map(ToString::to_string),
-        skip_signed_by: keys(&settings.skip_signed_by),
+        skip_signed_by: key_list(&settings.skip_signed_by),
         // Explicit keys also replace the upstream key names.
-        upstream_key_names: keys(&settings.skip_signed_by).map(|_| Vec::new()),
+        upstream_key_names: key_list(&settings.skip_signed_by).map(|_| Vec::new()),
         cache_everything: settings.cache_everything,
-        require_signed_by: keys(&settings.require_signed_by),
+        require_signed_by: key_list(&settings.require_signed_by),
         shared: None,
         retention_period: match (settings.retention_period, settings.reset_retention_period) {
             (Some(period), _) => Some(RetentionPeriod::Period(period.as_secs())),
@@ -287,7 +289,7 @@ fn patch(settings: &CacheSettings) -> CachePatch {
     }
 }
 
-fn retention(view: &CacheView) -> String {
+fn retention_text(view: &CacheView) -> String {
     match view.retention_period {
         RetentionPeriod::Global => "gc.default-retention-period".to_owned(),
         RetentionPeriod::Period(0) => "for ever".to_owned(),
@@ -295,7 +297,7 @@ fn retention(view: &CacheView) -> String {
     }
 }
 
-fn keys(keys: &[OptionalKey]) -> Option<Vec<String>> {
-    let given = keys.iter().flatten().map(ToString::to_string).collect();
-    (!keys.is_empty()).then_some(given)
+fn key_list(key_list: &[OptionalKey]) -> Option<Vec<String>> {
+    let given = key_list.iter().flatten().map(ToString::to_string).collect();
+    (!key_list.is_empty()).then_some(given)
 }

@@ -7,15 +7,15 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::args::unattended::CiVerb;
+use crate::args::unattended::CiCommand;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::sending::observer;
-use crate::signals::Signals;
+use crate::sending::new_observer;
+use crate::signals::StopSignals;
 use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::unhooked::Unhooked;
+use crate::unattended::unhooked::MissedBuildFinder;
 use crate::unattended::worker::push_forever;
 
 mod finish;
@@ -23,16 +23,18 @@ mod identity;
 mod settings;
 mod start;
 
-pub(super) async fn run(context: &Context, verb: CiVerb) -> Result<()> {
+pub(super) async fn run(context: &Context, subcommand: CiCommand) -> Result<()> {
     let Some(dir) = JobDir::own() else {
         return Err(CliError::Usage(
             "set HOME, or run this with sudo".to_owned(),
         ));
     };
-    match verb {
-        CiVerb::Start(args) => start::run(context, &dir, &args).await,
-        CiVerb::Finish { timeout, paths } => finish::run(&context.ui, &dir, timeout, &paths).await,
-        CiVerb::Push => Signals::new().stop(push(&context.ui, &dir)).await,
+    match subcommand {
+        CiCommand::Start(args) => start::run(context, &dir, &args).await,
+        CiCommand::Finish { timeout, paths } => {
+            finish::run(&context.ui, &dir, timeout, &paths).await
+        }
+        CiCommand::Push => StopSignals::new().stop(push(&context.ui, &dir)).await,
     }
 }
 
@@ -43,11 +45,11 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     };
     let context = job.context(ui);
     let args = job.send_args();
-    let mut pusher = job.batch_pusher(&context, &args, observer(ui, false, false))?;
+    let mut pusher = job.batch_pusher(&context, &args, new_observer(ui, false, false))?;
     let run = job.run();
-    let unhooked = job.mark.map(|start| Unhooked {
+    let unhooked = job.mark.map(|start| MissedBuildFinder {
         run: run.clone(),
-        store: pusher.judge.store.clone(),
+        store: pusher.evaluator.store.clone(),
         start,
     });
     let search = async || {
@@ -59,7 +61,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let pushing = push_forever(&context, &run.queue, &mut pusher, &search);
     let searching = async {
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(SEARCH_INTERVAL).await;
             search().await;
         }
     };
@@ -70,10 +72,10 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
 }
 
 /// Queues the builds that the hook misses, so that they too get a root and an early push.
-async fn queue_unhooked(ui: &Ui, unhooked: Unhooked) {
+async fn queue_unhooked(ui: &Ui, unhooked: MissedBuildFinder) {
     if let Ok(Err(error)) = spawn_blocking(move || unhooked.queue_new()).await {
         ui.warn(chain(&error));
     }
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);

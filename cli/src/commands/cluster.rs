@@ -4,26 +4,26 @@ use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInitRequest, ClusterView, RenamedCache};
 use attic_node_core::pasted;
 
-use crate::args::cluster::ClusterVerb;
+use crate::args::cluster::ClusterCommand;
 use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
-use crate::show::cluster::{key_note, presence, show_port};
+use crate::show::cluster::{connected_text, no_key_suffix, show_port};
 use crate::show::storage::bucket_line;
 use crate::ui::{Ui, certificate_status, unix_now};
 
 mod backup;
 
-pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
-    match verb {
-        ClusterVerb::Init { name, json } => init(context, name, json).await,
-        ClusterVerb::Info(args) => {
+pub(super) async fn run(context: &Context, subcommand: ClusterCommand) -> Result<()> {
+    match subcommand {
+        ClusterCommand::Init { name, json } => init(context, name, json).await,
+        ClusterCommand::Info(args) => {
             let cluster = context.client()?.cluster().await?;
             context.ui.report(args.json, &cluster, print)
         }
-        ClusterVerb::Backup { file } => backup::write(context, &file).await,
-        ClusterVerb::Restore {
+        ClusterCommand::Backup { file } => backup::write(context, &file).await,
+        ClusterCommand::Restore {
             file,
             from_s3,
             json,
@@ -35,12 +35,12 @@ pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
                 backup::restore(context, &text, json).await
             }
         }
-        ClusterVerb::Refound {
+        ClusterCommand::Refound {
             force,
             confirm,
             json,
         } => backup::refound(context, force, confirm, json).await,
-        ClusterVerb::Rebuild(args) => {
+        ClusterCommand::Rebuild(args) => {
             let cluster_key = pasted::cluster_key(&pasted::read_private(&args.cluster_key)?);
             rebuild(
                 context,
@@ -137,7 +137,7 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
     );
     let mut members = format!("{} ({} connected)", cluster.members, cluster.connected);
     if ui.data_screen().is_some() && revoked.is_none() && !cluster.forked {
-        members = presence(cluster.connected, cluster.members);
+        members = connected_text(cluster.connected, cluster.members);
         if cluster.certificate_expires >= unix_now() {
             certificate.push_str("; renewed automatically");
         }
@@ -153,7 +153,7 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
     let addresses = cluster.addresses.iter();
     let caches = cluster.caches.iter();
     lines.extend(addresses.map(|address| ("Address", address.clone())));
-    lines.extend(caches.map(|cache| ("Cache", describe(cache))));
+    lines.extend(caches.map(|cache| ("Cache", describe_cache(cache))));
     lines.push(("Paths", cluster.paths.to_string()));
     let segments = count(cluster.log.segments, "segment");
     lines.push(("Log", format!("{segments}, {}", bytes(cluster.log.bytes))));
@@ -163,9 +163,9 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
     ui.fields(&lines)
 }
 
-fn describe(cache: &ClusterCache) -> String {
-    let write =
-        suffix(cache.writable.then_some(" and write")) + key_note(cache.no_key && cache.writable);
+fn describe_cache(cache: &ClusterCache) -> String {
+    let write = suffix(cache.writable.then_some(" and write"))
+        + no_key_suffix(cache.no_key && cache.writable);
     let access = if cache.public {
         format!("public, read{write}")
     } else {

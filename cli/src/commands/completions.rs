@@ -15,7 +15,7 @@ pub(super) fn run(context: &Context, shell: Shell) -> Result<()> {
     context.ui.text(&String::from_utf8_lossy(&script))
 }
 
-pub(super) fn man(dir: &Path) -> Result<()> {
+pub(super) fn write_man_pages(dir: &Path) -> Result<()> {
     let written = fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command(), dir));
     written.map_err(CliError::file("write into", dir))
 }

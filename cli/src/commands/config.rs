@@ -6,18 +6,18 @@ use attic_node_core::config::{Config, ConfigLayers, defaults_text};
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::prerequisites::{UnmetPrerequisite, bucket_key_fault, unmet_prerequisites};
 
-use crate::args::ConfigVerb;
+use crate::args::ConfigCommand;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::running_node::warn_of_patterns;
 use crate::ui::Ui;
 
-pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
+pub(super) fn run(context: &Context, subcommand: &ConfigCommand) -> Result<()> {
     let ui = &context.ui;
-    match verb {
-        ConfigVerb::Show { defaults: true } => ui.text(&defaults_text()),
-        ConfigVerb::Show { defaults: false } => ui.text(&context.layers()?.show()?),
-        ConfigVerb::Check => {
+    match subcommand {
+        ConfigCommand::Show { defaults: true } => ui.text(&defaults_text()),
+        ConfigCommand::Show { defaults: false } => ui.text(&context.layers()?.show()?),
+        ConfigCommand::Check => {
             let mut faults = ConfigLayers::all_errors(&context.sources);
             let last = faults.pop();
             for fault in faults {

@@ -14,16 +14,16 @@ use attic_node_core::api::{CopyShortageCause, JoinRequest};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::fetch::Fetcher;
-use self::member::Member;
-use self::packages::Packages;
-use self::process::until;
+use self::fetch::ClosureFetcher;
+use self::member::DemoMember;
+use self::packages::DemoPackages;
+use self::process::poll_until;
 use crate::args::DemoArgs;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count};
 use crate::nix::Closure;
-use crate::show::path_facts::reference_count;
-use crate::signals::{Signals, hangups};
+use crate::show::path_details::reference_count;
+use crate::signals::{StopSignals, hangups};
 use crate::ui::Ui;
 
 mod fetch;
@@ -43,43 +43,43 @@ pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
     let [_bob, ci] = tokio::select! {
         biased;
         () = &mut stopped => return Err(CliError::DemoInterrupted),
-        survivors = play(ui, dir.path()) => survivors?,
+        survivors = run_scenario(ui, dir.path()) => survivors?,
     };
     if io::stdout().is_terminal() {
         let page = format!("{}/#overview", ci.client.endpoint());
         let token = ci.client.token_text().unwrap_or_default();
-        say(ui, "Open", format!("{page} and sign in with {token}"));
-        say(ui, "Ctrl-C", "stops bob and ci, and removes all files");
+        print_step(ui, "Open", format!("{page} and sign in with {token}"));
+        print_step(ui, "Ctrl-C", "stops bob and ci, and removes all files");
         stopped.await;
     }
     Ok(())
 }
 
 /// Runs all steps of the demo. Returns the members that are still running.
-async fn play(ui: &Ui, dir: &Path) -> Result<[Member; 2]> {
+async fn run_scenario(ui: &Ui, dir: &Path) -> Result<[DemoMember; 2]> {
     let started = Instant::now();
     let [alice, bob, ci] = start_cluster(ui, dir).await?;
-    let packages = Packages::write(dir).map_err(CliError::file("make packages in", dir))?;
+    let packages = DemoPackages::write(dir).map_err(CliError::file("make packages in", dir))?;
     push_both_versions(ui, &alice, &packages).await?;
     wait_for_gossip(ui, &alice, &ci).await?;
     wait_for_copies(ui, &alice, &bob, &packages).await?;
 
     drop(alice);
-    until("ci to miss alice", async || ci.has_peers(1).await).await?;
-    say(ui, "Killed", "alice, with SIGKILL");
+    poll_until("ci to miss alice", async || ci.has_peers(1).await).await?;
+    print_step(ui, "Killed", "alice, with SIGKILL");
 
     fetch_update(ui, dir, &ci, &packages.new).await?;
     remove_both_versions(ui, &bob, &ci, &packages).await?;
-    collect(ui, &bob, &ci).await?;
+    collect_garbage(ui, &bob, &ci).await?;
     let seconds = started.elapsed().as_secs_f64();
-    say(ui, "Done", format!("in {seconds:.1} s"));
+    print_step(ui, "Done", format!("in {seconds:.1} s"));
     Ok([bob, ci])
 }
 
-async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[Member; 3]> {
-    let start = |name| Member::start(dir, name);
+async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[DemoMember; 3]> {
+    let start = |name| DemoMember::start(dir, name);
     let (alice, bob, ci) = tokio::try_join!(start("alice"), start("bob"), start("ci"))?;
-    say(ui, "Started", "three nodes on 127.0.0.1: alice, bob and ci");
+    print_step(ui, "Started", "three nodes on 127.0.0.1: alice, bob and ci");
 
     for member in [&bob, &ci] {
         let ticket = alice.invite().await?;
@@ -91,12 +91,12 @@ async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[Member; 3]> {
         };
         member.client.join(&request).await?;
     }
-    until("the nodes to connect", async || ci.has_peers(2).await).await?;
-    say(ui, "Joined", "bob and ci to alice's cluster, by ticket");
+    poll_until("the nodes to connect", async || ci.has_peers(2).await).await?;
+    print_step(ui, "Joined", "bob and ci to alice's cluster, by ticket");
     Ok([alice, bob, ci])
 }
 
-async fn push_both_versions(ui: &Ui, alice: &Member, packages: &Packages) -> Result<()> {
+async fn push_both_versions(ui: &Ui, alice: &DemoMember, packages: &DemoPackages) -> Result<()> {
     for (what, closure) in [
         ("app-1.0 and its library to alice", &packages.old),
         ("app-1.1, which has one more line", &packages.new),
@@ -104,17 +104,17 @@ async fn push_both_versions(ui: &Ui, alice: &Member, packages: &Packages) -> Res
         let pushed = alice.push(closure).await?;
         let sent = bytes(pushed.sent_bytes);
         let size = bytes(pushed.nar_bytes);
-        say(ui, "Pushed", format!("{what}: sent {sent} of {size}"));
+        print_step(ui, "Pushed", format!("{what}: sent {sent} of {size}"));
     }
     Ok(())
 }
 
-async fn wait_for_gossip(ui: &Ui, alice: &Member, ci: &Member) -> Result<()> {
+async fn wait_for_gossip(ui: &Ui, alice: &DemoMember, ci: &DemoMember) -> Result<()> {
     let pushed = alice.stored_paths().await?;
-    until("the gossip", async || Ok(ci.known_paths().await? == pushed)).await?;
+    poll_until("the gossip", async || Ok(ci.known_paths().await? == pushed)).await?;
     let known = count(pushed, "path");
     let stored = ci.stored_paths().await?;
-    say(
+    print_step(
         ui,
         "Heard",
         format!("of {known} on ci, by gossip; it stores {stored} of them"),
@@ -122,57 +122,65 @@ async fn wait_for_gossip(ui: &Ui, alice: &Member, ci: &Member) -> Result<()> {
     Ok(())
 }
 
-async fn wait_for_copies(ui: &Ui, alice: &Member, bob: &Member, packages: &Packages) -> Result<()> {
+async fn wait_for_copies(
+    ui: &Ui,
+    alice: &DemoMember,
+    bob: &DemoMember,
+    packages: &DemoPackages,
+) -> Result<()> {
     let pushed = alice.stored_paths().await?;
     let mut how = "in the background";
-    until("the copies", async || {
+    poll_until("the copies", async || {
         // A member with a nearly full disk takes no copies, but keeps the paths that it serves.
-        if alice.copies_lack().await? == Some(CopyShortageCause::NoRoom) {
+        if alice.missing_copies_reason().await? == Some(CopyShortageCause::NoRoom) {
             how = "by fetching them there, since the disk is too full for automatic copies";
             for closure in [&packages.old, &packages.new] {
-                Fetcher::new(bob, closure).await?.without_nix().await?;
+                ClosureFetcher::new(bob, closure)
+                    .await?
+                    .fetch_without_nix()
+                    .await?;
             }
         }
         Ok(bob.stored_paths().await? == pushed)
     })
     .await?;
     let copied = count(pushed, "path");
-    say(ui, "Copied", format!("{copied} to bob, {how}"));
+    print_step(ui, "Copied", format!("{copied} to bob, {how}"));
     Ok(())
 }
 
-async fn fetch_update(ui: &Ui, dir: &Path, ci: &Member, closure: &Closure) -> Result<()> {
-    let fetcher = Fetcher::new(ci, closure).await?;
+async fn fetch_update(ui: &Ui, dir: &Path, ci: &DemoMember, closure: &Closure) -> Result<()> {
+    let fetcher = ClosureFetcher::new(ci, closure).await?;
     let stored = count(ci.stored_paths().await?, "path");
-    let checker = match fetcher.with_nix(dir).await {
+    let checker = match fetcher.fetch_with_nix(dir).await {
         Ok(()) => "with Nix, which fetched into a temporary store".to_owned(),
         Err(error) => {
-            fetcher.without_nix().await?;
+            fetcher.fetch_without_nix().await?;
             format!("without Nix ({error})")
         }
     };
-    until("ci to store the paths", async || {
+    poll_until("ci to store the paths", async || {
         Ok(ci.stored_paths().await? == closure.paths.len() as u64)
     })
     .await?;
     let size = bytes(closure.paths.iter().map(|path| path.info.nar_size).sum());
     let fetched = format!("app-1.1 and its library ({size}) through ci, which stored {stored}");
-    say(ui, "Fetched", fetched);
-    say(ui, "Checked", format!("signatures and NarHashes {checker}"));
+    print_step(ui, "Fetched", fetched);
+    print_step(ui, "Checked", format!("signatures and NarHashes {checker}"));
     Ok(())
 }
 
 /// Removes each application with its closure on bob, and watches the library on ci.
 async fn remove_both_versions(
     ui: &Ui,
-    bob: &Member,
-    ci: &Member,
-    packages: &Packages,
+    bob: &DemoMember,
+    ci: &DemoMember,
+    packages: &DemoPackages,
 ) -> Result<()> {
     let library = &packages.library;
     let mut lifetime = ci.lifetime(library).await?;
     let counted = lifetime.as_ref().map(reference_count).unwrap_or_default();
-    say(
+    print_step(
         ui,
         "Counted",
         format!("the paths that need the library, on ci: {counted}"),
@@ -181,7 +189,7 @@ async fn remove_both_versions(
         let before = lifetime.map(|lifetime| lifetime.reference_count);
         let removed = bob.remove_closure(app).await?;
         let is_library_removed = removed.contains(library);
-        until("ci to hear of the removal", async || {
+        poll_until("ci to hear of the removal", async || {
             let now = ci.lifetime(library).await?;
             Ok(match now {
                 Some(now) => !is_library_removed && Some(now.reference_count) < before,
@@ -197,7 +205,7 @@ async fn remove_both_versions(
             ),
             None => "nothing else needs the library, so it goes too".to_owned(),
         };
-        say(
+        print_step(
             ui,
             "Removed",
             format!("{} with --closure on bob: {outcome}", app.name()),
@@ -206,11 +214,11 @@ async fn remove_both_versions(
     Ok(())
 }
 
-async fn collect(ui: &Ui, bob: &Member, ci: &Member) -> Result<()> {
+async fn collect_garbage(ui: &Ui, bob: &DemoMember, ci: &DemoMember) -> Result<()> {
     let (on_bob, on_ci) = tokio::try_join!(bob.collect_all(), ci.collect_all())?;
     let freed = format!("{} on bob and {} on ci", bytes(on_bob), bytes(on_ci));
     let left = count(bob.stored_paths().await? + ci.stored_paths().await?, "path");
-    say(
+    print_step(
         ui,
         "Freed",
         format!("{freed}, by garbage collection; they store {left}"),
@@ -219,8 +227,8 @@ async fn collect(ui: &Ui, bob: &Member, ci: &Member) -> Result<()> {
 }
 
 /// Ignores write errors: the demo goes on without a reader, since its exit code tells whether the bytes arrived.
-fn say(ui: &Ui, verb: &str, rest: impl fmt::Display) {
-    let _ = ui.data(format_args!("{verb:<8}{rest}"));
+fn print_step(ui: &Ui, label: &str, rest: impl fmt::Display) {
+    let _ = ui.data(format_args!("{label:<8}{rest}"));
 }
 
 /// The temporary directory, or the current one in a container image that has no /tmp.
@@ -241,7 +249,7 @@ fn private_dir(parent: &Path) -> io::Result<TempDir> {
 
 /// Catches the signals from this call on, and not only from the first poll.
 fn stop_signal() -> impl Future<Output = ()> {
-    let mut signals = Signals::new();
+    let mut signals = StopSignals::new();
     // Only Linux tells whether the demo runs below `nohup`.
     let mut hangups = if cfg!(target_os = "linux") {
         hangups()

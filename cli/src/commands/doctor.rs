@@ -8,12 +8,12 @@ use attic_node_core::nix_store::derivation::split_outputs;
 use attic_store::cache_name::CacheName;
 use attic_store::{StorePath, StorePathHash};
 
-use crate::args::PathName;
+use crate::args::StorePathArg;
 use crate::args::login::split_subject;
 use crate::args::setup::DoctorArgs;
 use crate::context::Context;
-use crate::doctor::path::Wanted;
-use crate::doctor::report::Report;
+use crate::doctor::path::RequestedPath;
+use crate::doctor::report::DoctorReport;
 use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
 use crate::nix::installable::FlakeOutput;
@@ -22,10 +22,10 @@ use crate::steps::sharing;
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let waiting = ui.wait_aloud("Checking the node and Nix");
+    let waiting = ui.wait_with_notice("Checking the node and Nix");
     let subject = match args.subject.as_deref() {
         Some(text) => Some(match path_of_hash(context, text).await? {
-            Some(path) => Subject::Paths(vec![Wanted {
+            Some(path) => CheckTarget::Paths(vec![RequestedPath {
                 path,
                 outputs: Vec::new(),
                 flake: None,
@@ -35,8 +35,8 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         None => None,
     };
     let mut report = match subject {
-        Some(Subject::Paths(paths)) => {
-            Report::of_paths(
+        Some(CheckTarget::Paths(paths)) => {
+            DoctorReport::check_paths(
                 ui.shell(),
                 &client,
                 &context.viewer()?,
@@ -45,10 +45,10 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
             )
             .await?
         }
-        Some(Subject::Cache(name)) => {
-            Report::make(ui.shell(), &client, name.as_ref(), args.dry_run).await
+        Some(CheckTarget::Cache(name)) => {
+            DoctorReport::check_caches(ui.shell(), &client, name.as_ref(), args.dry_run).await
         }
-        None => Report::make(ui.shell(), &client, None, args.dry_run).await,
+        None => DoctorReport::check_caches(ui.shell(), &client, None, args.dry_run).await,
     };
     if !report.is_of_path {
         report.check_publishing(&context.viewer()?).await;
@@ -69,13 +69,13 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
             sharing::print(ui, &sharing)?;
         }
     }
-    report.outcome()
+    report.to_result()
 }
 
-enum Subject {
+enum CheckTarget {
     /// `None` for all caches of a login.
     Cache(Option<CacheName>),
-    Paths(Vec<Wanted>),
+    Paths(Vec<RequestedPath>),
 }
 
 /// Finds the path whose hash part is `text`, unless `text` is the name of a cache. If the path's name is unknown, the
@@ -114,30 +114,30 @@ async fn path_of_hash(context: &Context, text: &str) -> Result<Option<StorePath>
     Ok(found.or_else(|| format!("{hash}-{hash}").parse().ok()))
 }
 
-fn parse_subject(text: &str) -> Result<Subject> {
+fn parse_subject(text: &str) -> Result<CheckTarget> {
     if let Some((_, cache)) = split_subject(text) {
-        return Ok(Subject::Cache(cache));
+        return Ok(CheckTarget::Cache(cache));
     }
     let (name, outputs) = split_outputs(text).unwrap_or((text, Vec::new()));
     // A link is more likely meant than a cache called `result`.
-    if let Some(path) = name.parse::<PathName>().ok().and_then(|name| name.path) {
-        return Ok(Subject::Paths(vec![Wanted {
+    if let Some(path) = name.parse::<StorePathArg>().ok().and_then(|name| name.path) {
+        return Ok(CheckTarget::Paths(vec![RequestedPath {
             path,
             outputs,
             flake: None,
         }]));
     }
     if let Ok(name) = text.parse() {
-        return Ok(Subject::Cache(Some(name)));
+        return Ok(CheckTarget::Cache(Some(name)));
     }
     if let Some(output) = FlakeOutput::parse(Path::new(text)) {
-        let derivations = LocalStore::system().wanted_outputs(output)?.into_iter();
-        let wanted = derivations.map(|(path, outputs)| Wanted {
+        let derivations = LocalStore::system().requested_outputs(output)?.into_iter();
+        let targets = derivations.map(|(path, outputs)| RequestedPath {
             path,
             outputs,
             flake: (!output.is_shell()).then(|| text.to_owned()),
         });
-        return Ok(Subject::Paths(wanted.collect()));
+        return Ok(CheckTarget::Paths(targets.collect()));
     }
     Err(CliError::Usage(format!(
         "{text} is not a cache, a store path, a link to one, or an output of a flake. For a Nix file, pass the derivation that `nix-instantiate` prints"

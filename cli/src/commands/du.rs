@@ -33,11 +33,11 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
     print_store(&context.ui, &usage.store)?;
     context
         .ui
-        .extra_lines(usage.caches.iter().flat_map(reasons))
+        .extra_lines(usage.caches.iter().flat_map(reason_lines))
 }
 
 /// Breaks a cache's size down by the reason why its paths are on this disk.
-fn reasons(cache: &CacheUsage) -> Vec<String> {
+fn reason_lines(cache: &CacheUsage) -> Vec<String> {
     if cache.paths == 0 {
         return Vec::new();
     }

@@ -6,22 +6,22 @@ use std::os::unix::process::ExitStatusExt;
 use attic_node_core::nix_store::push_policy::attributes::PushTool;
 use tokio::process::Command;
 
-use self::private::Reserver;
-use self::watcher::Watcher;
+use self::private::BuildReserver;
+use self::watcher::ExecBuildWatcher;
 use crate::args::unattended::ExecArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::LocalStore;
-use crate::nix::built::Mark;
-use crate::sending::{is_cache_private, note_nothing_built, observer};
+use crate::nix::built::StoreMark;
+use crate::sending::{is_cache_private, new_observer, print_nothing_built};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::BatchPusher;
-use crate::unattended::run::{PushLimits, Run};
+use crate::unattended::run::{PushLimits, PushRun};
 use crate::unattended::worker::push_forever;
 
 mod child;
-mod place;
+mod dir;
 mod private;
 mod watcher;
 
@@ -32,22 +32,22 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
         &args.cache,
         &args.send,
         PushTool::Job,
-        observer(ui, false, true),
+        new_observer(ui, false, true),
     )?;
-    let store = pusher.judge.store.clone();
+    let store = pusher.evaluator.store.clone();
     let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
-    let is_private = checked.map_err(|error| error.of_push_to(&args.cache))?;
+    let is_private = checked.map_err(|error| error.for_push_to(&args.cache))?;
     // The port of a data directory's node may differ from one start to the next.
     let node = match context.named_endpoint()? {
         Some(endpoint) => endpoint.to_string(),
         None => context.config()?.data_dir.display().to_string(),
     };
-    let runs = place::private_dir(&store, |_| true)?.join("runs");
+    let runs = dir::private_dir(&store, |_| true)?.join("runs");
     let store_dir = store.physical_dir.display().to_string();
-    let (run, _owner) = Run::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
+    let (run, _lock) = PushRun::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
     let mut reserver = None;
     if is_private {
-        reserver = Reserver::start(context, &args.cache).await;
+        reserver = BuildReserver::start(context, &args.cache).await;
     }
     let ended = run_and_push(context, args, &run, &mut pusher, reserver).await;
     run.end();
@@ -57,22 +57,22 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
 async fn run_and_push(
     context: &Context,
     args: &ExecArgs,
-    run: &Run,
+    run: &PushRun,
     pusher: &mut BatchPusher<'_>,
-    reserver: Option<Reserver>,
+    reserver: Option<BuildReserver>,
 ) -> Result<()> {
     let ui = &context.ui;
-    let store = pusher.judge.store.clone();
+    let store = pusher.evaluator.store.clone();
     run.save_filter(&args.send.filter)?;
     pusher.excluded = Some(run.excluded.clone());
-    run.inherit(ui, pusher).await?;
+    run.inherit_leftovers(ui, pusher).await?;
     let started = unix_now();
     // Without the database, only the warning about other builds is lost.
     let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
     let begun = reserver.as_ref().map(|reserver| reserver.begun.clone());
-    let watcher = Watcher::start(ui, &mut command, &store, run, begun)?;
+    let watcher = ExecBuildWatcher::start(ui, &mut command, &store, run, begun)?;
     let pushing = async {
         // Paths that stay queued are tried again, and reported, when the command has exited.
         let _ = push_forever(context, &run.queue, pusher, async || {}).await;
@@ -95,12 +95,12 @@ async fn run_and_push(
         );
     }
     let pushed = run
-        .push_rest(ui, pusher, started, PushLimits::from_now(None))
+        .push_remaining(ui, pusher, started, PushLimits::from_now(None))
         .await;
     let pushed = pushed.and_then(|paths| {
         queued?;
         if paths == 0 && !has_missed && status.success() && !run.has_seen_any() {
-            note_nothing_built(ui, &args.cache);
+            print_nothing_built(ui, &args.cache);
         } else if paths > 0 && !has_missed {
             ui.note(format_args!(
                 "✅ All done! ({} built)",
@@ -119,9 +119,9 @@ async fn run_and_push(
 }
 
 /// Warns of builds that bypassed the watcher. They may be another job's, so they are not pushed. Returns true if any.
-fn warn_of_unseen(ui: &Ui, run: &Run, store: &LocalStore, mark: Mark) -> bool {
+fn warn_of_unseen(ui: &Ui, run: &PushRun, store: &LocalStore, mark: StoreMark) -> bool {
     let built = store.built_since(mark, false).unwrap_or_default();
-    let unseen = run.unseen(built).unwrap_or_default();
+    let unseen = run.never_queued(built).unwrap_or_default();
     if unseen.is_empty() {
         return false;
     }

@@ -13,16 +13,16 @@ use crate::args::setup::FollowArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::machine::apply::Restart;
+use crate::machine::apply::DaemonRestart;
 use crate::machine::caches::{NodeCache, NodeCaches, is_abandoned, store_dir};
-use crate::machine::changes::Changes;
-use crate::machine::conf::Scope;
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::ConfScope;
 use crate::machine::setup::Setup;
-use crate::machine::{Machine, dropped, token};
+use crate::machine::{LockedMachine, dropped_caches, token};
 
 pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
-    let service = context.of_service()?;
-    let changes = Changes::as_root(&context.ui, false)?;
+    let service = context.for_service()?;
+    let changes = ChangeReporter::as_root(&context.ui, false)?;
     let started = Instant::now();
     let mut connected = None;
     let mut applied = None;
@@ -30,13 +30,13 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
         // The client talks only to the process that holds the service's data directory.
         let client = connected.take().or_else(|| service.client().ok());
         if let Some(client) = client
-            && let Ok(node) = NodeCaches::ask(&client).await
+            && let Ok(node) = NodeCaches::fetch(&client).await
         {
             if applied.as_ref() != Some(&node) && !is_activation_running() {
-                match follow(changes, args, &client, &node).await {
+                match sync_settings(changes, args, &client, &node).await {
                     Ok(true) => applied = Some(node),
                     Ok(false) => {}
-                    Err(error @ CliError::LeftToOwner(_)) => {
+                    Err(error @ CliError::LeftToOperator(_)) => {
                         context.ui.fail(&error);
                         applied = Some(node);
                     }
@@ -46,15 +46,15 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
                     }
                 }
             }
-            dropped::forget_used();
+            dropped_caches::forget_used();
             connected = Some(client);
         }
         // Poll faster at first, since a node that has just started learns of the key rotations that it has missed.
-        let is_catching_up = started.elapsed() < CATCH_UP;
+        let is_catching_up = started.elapsed() < CATCH_UP_PERIOD;
         sleep(if is_catching_up {
-            ASK_EVERY / 10
+            POLL_INTERVAL / 10
         } else {
-            ASK_EVERY
+            POLL_INTERVAL
         })
         .await;
     }
@@ -86,8 +86,8 @@ fn is_activation_running() -> bool {
 }
 
 /// Updates Nix's settings to match `node`. Returns false, and changes nothing, if its caches have changed meanwhile.
-async fn follow(
-    changes: Changes<'_>,
+async fn sync_settings(
+    changes: ChangeReporter<'_>,
     args: &FollowArgs,
     client: &Client,
     node: &NodeCaches,
@@ -95,66 +95,67 @@ async fn follow(
     let scope = args
         .file
         .clone()
-        .map_or_else(Scope::of_system, Scope::Included);
+        .map_or_else(ConfScope::of_system, ConfScope::Included);
     // A node that is joining a cluster briefly has no caches. Wait without the lock, which `install` needs then.
-    let lacks_any = node.lacks_any_of(&Machine::lock(changes, scope.clone())?.setup());
-    if lacks_any {
-        sleep(SETTLE).await;
+    let is_any_missing =
+        node.is_missing_any_of(&LockedMachine::lock(changes, scope.clone())?.setup());
+    if is_any_missing {
+        sleep(MISSING_CACHE_DELAY).await;
     }
-    let machine = Machine::lock(changes, scope)?;
-    let present = machine.setup();
-    if NodeCaches::ask(client).await.ok().as_ref() != Some(node) {
+    let machine = LockedMachine::lock(changes, scope)?;
+    let current = machine.setup();
+    if NodeCaches::fetch(client).await.ok().as_ref() != Some(node) {
         return Ok(false);
     }
-    let mut wanted = present.clone();
+    let mut desired = current.clone();
     if args.file.is_some() {
-        list_caches(changes, args, client, node, &mut wanted).await?;
+        select_caches(changes, args, client, node, &mut desired).await?;
     } else {
-        node.correct(&mut wanted, is_abandoned);
-        node.follow(&mut wanted, &store_dir());
-        let destroyed = present
+        node.correct(&mut desired, is_abandoned);
+        node.add_new_caches(&mut desired, &store_dir());
+        let destroyed = current
             .caches
             .iter()
-            .filter(|cache| wanted.urls(&cache.name).is_empty());
-        dropped::add(destroyed.map(|cache| cache.name.clone()));
+            .filter(|cache| desired.urls(&cache.name).is_empty());
+        dropped_caches::add(destroyed.map(|cache| cache.name.clone()));
     }
-    let dropped = present.urls_missing_in(&wanted);
-    token::withdraw(changes, Some(client), &present, &mut wanted, &dropped).await?;
-    let restart = if present.caches.is_empty() && wanted.caches.is_empty() {
-        Restart::Never
+    let dropped = current.urls_missing_in(&desired);
+    token::withdraw(changes, Some(client), &current, &mut desired, &dropped).await?;
+    let restart = if current.caches.is_empty() && desired.caches.is_empty() {
+        DaemonRestart::Never
     } else {
-        Restart::AfterBuilds
+        DaemonRestart::AfterBuilds
     };
     machine
-        .apply_with_tokens(&wanted, restart, Some(client))
+        .apply_with_tokens(&desired, restart, Some(client))
         .await?;
     Ok(true)
 }
 
 /// Sets exactly the caches that the options name. A pattern with `*` matches only the cluster's public caches that do
 /// not belong to a tenant.
-async fn list_caches(
-    changes: Changes<'_>,
+async fn select_caches(
+    changes: ChangeReporter<'_>,
     args: &FollowArgs,
     client: &Client,
     node: &NodeCaches,
-    wanted: &mut Setup,
+    desired: &mut Setup,
 ) -> Result<()> {
     let store_dir = store_dir();
     let matches = |pattern: &CachePattern, cache: &NodeCache| {
         pattern.as_str() == cache.name.as_str()
             || (cache.is_shared && cache.is_for_all(&store_dir) && pattern.matches(&cache.name))
     };
-    wanted.caches.clear();
+    desired.caches.clear();
     for cache in &node.caches {
         let is_listed = args.cache.iter().any(|pattern| matches(pattern, cache));
         if is_listed || args.private.contains(&cache.name) {
-            wanted.use_cache(&cache.name, &cache.substituter);
+            desired.use_cache(&cache.name, &cache.substituter);
         }
     }
     for name in &args.private {
         if node.get(name).is_some_and(|cache| !cache.is_public) {
-            match token::store(changes, client, wanted, name, None, None).await {
+            match token::store(changes, client, desired, name, None, None).await {
                 Err(error @ CliError::NoTokenForNix { .. }) => changes.ui.fail(&error),
                 stored => stored?,
             }
@@ -177,7 +178,7 @@ async fn list_caches(
 /// The nix-darwin module writes the id of the activation process into this file.
 const ACTIVATION_PID: &str = "/var/run/attic-node-activation.pid";
 const ACTIVATION_MAX: Duration = Duration::from_secs(30 * 60);
-const ASK_EVERY: Duration = Duration::from_secs(2);
-const CATCH_UP: Duration = Duration::from_secs(60);
-const SETTLE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const CATCH_UP_PERIOD: Duration = Duration::from_secs(60);
+const MISSING_CACHE_DELAY: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(60);

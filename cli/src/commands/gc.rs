@@ -3,7 +3,7 @@
 use attic_node_core::api::inspect::OperationProgress;
 use attic_node_core::api::{ExpiringPaths, GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
 
-use crate::args::{GcArgs, GcVerb};
+use crate::args::{GcArgs, GcCommand};
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
 use crate::format::{bytes, count, date, span};
@@ -12,7 +12,7 @@ use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<()> {
     match &args.verb {
-        Some(GcVerb::Status(args)) => {
+        Some(GcCommand::Status(args)) => {
             let status = context.client()?.gc_status().await?;
             context.ui.report(args.json, &status, print_status)
         }
@@ -32,8 +32,8 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<()> {
         "Scanning for live data, then deleting and rewriting packs"
     });
     let client = context.client()?;
-    let ask = async || progress(&client.gc_status().await.ok()?.progress);
-    let reply = waiting.follow(client.gc(&request), ask).await?;
+    let poll_progress = async || progress(&client.gc_status().await.ok()?.progress);
+    let reply = waiting.follow(client.gc(&request), poll_progress).await?;
     context.ui.report(args.json, &reply, print)?;
     if !args.json
         && let Ok(status) = client.gc_status().await
@@ -44,13 +44,13 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<()> {
     fail_with(stops.chain(reply.bucket_failed))
 }
 
-fn progress(at: &GcProgress) -> Option<OperationProgress> {
-    let freed = bytes(at.freed_bytes);
+fn progress(state: &GcProgress) -> Option<OperationProgress> {
+    let freed = bytes(state.freed_bytes);
     let step = format!("Deleting and rewriting packs, {freed} freed");
-    (at.packs_done < at.packs).then_some(OperationProgress {
+    (state.packs_done < state.packs).then_some(OperationProgress {
         step,
-        done: at.packs_done,
-        total: at.packs,
+        done: state.packs_done,
+        total: state.packs,
     })
 }
 
@@ -75,9 +75,9 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
             ui.data(format_args!("  … and {}", count(others, "other path")))?;
         }
     }
-    for held in &reply.held_back {
-        let cache = &held.cache;
-        let why = &held.why;
+    for blocked in &reply.held_back {
+        let cache = &blocked.cache;
+        let why = &blocked.why;
         ui.data(format_args!("Nothing expires in cache {cache} now: {why}"))?;
     }
     ui.lines(reply.expiring.iter().map(expiring_line))?;

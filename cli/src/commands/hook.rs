@@ -22,18 +22,20 @@ use crate::args::{Cli, GlobalArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::machine::hook::RESERVED;
+use crate::machine::hook::RESERVED_VARIABLE;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
 use crate::nix::{LocalStore, build_time};
-use crate::queue::backlog::{Batch, QueueEntry};
-use crate::queue::{Queue, QueueError, owner};
+use crate::queue::backlog::{QueueBatch, QueueEntry};
+use crate::queue::{PushQueue, QueueError, owner};
 use crate::ui::{Ui, unix_now};
-use crate::unattended::run::Run;
+use crate::unattended::run::PushRun;
 
 /// Whether the first argument is `hook`, even if the others are invalid.
-pub(crate) fn is_called() -> bool {
-    env::args_os().nth(1).is_some_and(|verb| verb == "hook")
+pub(crate) fn is_invoked() -> bool {
+    env::args_os()
+        .nth(1)
+        .is_some_and(|subcommand| subcommand == "hook")
 }
 
 /// Entry point of the hook. A build is waiting, so this skips the setup of other commands and exits
@@ -51,7 +53,7 @@ pub(crate) fn main() {
 }
 
 fn parse_and_run() {
-    match Line::try_parse_from(env::args_os().skip(1)) {
+    match HookCommandLine::try_parse_from(env::args_os().skip(1)) {
         Ok(line) => run(&Context::new(&line.global, Ui::new()), &line.args),
         // A hook must not fail. Parse the full command line only to print the usual usage error.
         Err(_) => {
@@ -64,7 +66,7 @@ fn parse_and_run() {
 
 /// The command line from `hook` on.
 #[derive(Debug, Parser)]
-struct Line {
+struct HookCommandLine {
     #[command(flatten)]
     global: GlobalArgs,
     #[command(flatten)]
@@ -73,7 +75,7 @@ struct Line {
 
 /// Queues the built paths. Errors are printed, never propagated.
 pub(crate) fn run(context: &Context, args: &HookArgs) {
-    if let Err(error) = add(context, args) {
+    if let Err(error) = queue_built_paths(context, args) {
         let ui = &context.ui;
         ui.warn(format_args!("not queued to be pushed: {}", chain(&error)));
         if let HookError::Derivation(derivation, _) = &error
@@ -81,7 +83,7 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
             && let Some(dir) = &args.queue.dir
         {
             // The derivation was built in another store. If this fails too, only the warning above remains.
-            let _ = Run::at(dir).add_lost(derivation);
+            let _ = PushRun::at(dir).add_lost(derivation);
         }
         if let HookError::Queue(error) = error
             && let Some(hint) = CliError::from(error).hint(ui.shell())
@@ -100,26 +102,26 @@ enum HookError {
         "this version of Nix does not name the output of a content-addressed derivation to its hook, and the store \
          has no new one; push it with `attic-node push`"
     )]
-    Unnamed,
+    UnnamedOutput,
     #[error("{0} is not a store path")]
-    NoPath(String),
+    InvalidPath(String),
     #[error("OUT_PATHS is empty: read {0}")]
     Derivation(String, #[source] io::Error),
     #[error(transparent)]
     Setup(#[from] CliError),
     #[error("become the user with id {0}")]
-    Become(u32, #[source] io::Error),
+    SwitchUser(u32, #[source] io::Error),
     #[error(transparent)]
     Queue(#[from] QueueError),
 }
 
-fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
-    let batch = built()?;
-    let queue = Queue::new(context.queue_dir(&args.queue)?);
+fn queue_built_paths(context: &Context, args: &HookArgs) -> Result<(), HookError> {
+    let batch = built_paths()?;
+    let queue = PushQueue::new(context.queue_dir(&args.queue)?);
     let store = LocalStore::assumed();
     as_owner(&queue, || match args.gcroots {
         Some(_) => add_to_run(&queue, &batch, &args.reservations),
-        None if env::var_os(RESERVED).is_some() => reserve(&queue, &batch, &store),
+        None if env::var_os(RESERVED_VARIABLE).is_some() => reserve(&queue, &batch, &store),
         None => add_to_queue(&queue, &batch, &store),
     })?;
     // Only root may write below `gcroots`. Nix does not collect the outputs until its hook has returned.
@@ -147,13 +149,17 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
 }
 
 /// Adds the derivations, which the push policy reads, and which Nix collects under `keep-derivations = false`.
-fn with_derivations(batch: &Batch) -> BTreeSet<&StorePath> {
+fn with_derivations(batch: &QueueBatch) -> BTreeSet<&StorePath> {
     let derivations = batch.values().flat_map(|entry| &entry.derivation);
     batch.keys().chain(derivations).collect()
 }
 
 /// Creates the GC root links before it queues the paths. Otherwise a quick worker would leave the links behind.
-fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookError> {
+fn add_to_queue(
+    queue: &PushQueue,
+    batch: &QueueBatch,
+    store: &LocalStore,
+) -> Result<(), HookError> {
     queue.create()?;
     for path in with_derivations(batch) {
         queue.link(store.store_dir.as_str().as_ref(), path);
@@ -170,7 +176,7 @@ fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), 
 
 /// Marks the paths as reserved for a private cache. The command that built them may end before that cache has them, and
 /// they must not then be pushed as references of other builds.
-fn reserve(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookError> {
+fn reserve(queue: &PushQueue, batch: &QueueBatch, store: &LocalStore) -> Result<(), HookError> {
     queue.create()?;
     let paths: Vec<StorePath> = batch.keys().cloned().collect();
     let reserved = ExecReservations::of_queue(queue.dir()).add_all(&paths);
@@ -186,14 +192,18 @@ fn reserve(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookE
     Ok(())
 }
 
-fn add_to_run(queue: &Queue, batch: &Batch, reservations: &[PathBuf]) -> Result<(), HookError> {
+fn add_to_run(
+    queue: &PushQueue,
+    batch: &QueueBatch,
+    reservations: &[PathBuf],
+) -> Result<(), HookError> {
     queue.create()?;
     let derivation = PathBuf::from(env::var_os("DRV_PATH").unwrap_or_default());
     for path in batch.keys() {
         let target = derivation.with_file_name(path.to_string());
         let _ = ensure_link(&target, &queue.root_of(path));
     }
-    Run::at(queue.dir()).add_rooted(batch)?;
+    PushRun::at(queue.dir()).add_rooted(batch)?;
     for dir in reservations {
         for path in batch.keys() {
             ExecReservations(dir.clone()).add(path);
@@ -205,13 +215,13 @@ fn add_to_run(queue: &Queue, batch: &Batch, reservations: &[PathBuf]) -> Result<
 /// Does `work` as the owner of the queue. Nix runs its hook as root, but the queue usually belongs to
 /// the node's user. Root must not write in another user's directory, where any name may be a symlink.
 fn as_owner(
-    queue: &Queue,
+    queue: &PushQueue,
     work: impl FnOnce() -> Result<(), HookError> + Send,
 ) -> Result<(), HookError> {
     if rustix::process::geteuid().is_root()
         && let Some((user, group)) = queue.owner()?
     {
-        return as_user(user, group, work).map_err(|error| HookError::Become(user, error))?;
+        return as_user(user, group, work).map_err(|error| HookError::SwitchUser(user, error))?;
     }
     work()
 }
@@ -247,10 +257,11 @@ fn as_user(
 }
 
 /// The paths that Nix reports as built.
-fn built() -> Result<Batch, HookError> {
+fn built_paths() -> Result<QueueBatch, HookError> {
     let text = |name| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let named = text("OUT_PATHS").ok_or(HookError::NoPaths)?;
-    let parse = |path: &str| store_path(path).ok_or_else(|| HookError::NoPath(path.to_owned()));
+    let parse =
+        |path: &str| parse_store_path(path).ok_or_else(|| HookError::InvalidPath(path.to_owned()));
     let mut paths: Vec<StorePath> = named
         .split_whitespace()
         .map(parse)
@@ -268,14 +279,14 @@ fn built() -> Result<Batch, HookError> {
         }
     }
     if paths.is_empty() {
-        return Err(HookError::Unnamed);
+        return Err(HookError::UnnamedOutput);
     }
-    let derivation = derivation.and_then(|path| store_path(&path));
+    let derivation = derivation.and_then(|path| parse_store_path(&path));
     let logs = BuildLogs::at(LocalStore::assumed().log_dir);
     let entry = QueueEntry {
         build_seconds: derivation
             .as_ref()
-            .and_then(|path| build_time::seconds_of(path, &logs)),
+            .and_then(|path| build_time::build_seconds(path, &logs)),
         derivation,
         ..QueueEntry::new(unix_now())
     };
@@ -285,7 +296,7 @@ fn built() -> Result<Batch, HookError> {
         .collect())
 }
 
-fn store_path(path: &str) -> Option<StorePath> {
+fn parse_store_path(path: &str) -> Option<StorePath> {
     path.rsplit('/').next()?.parse().ok()
 }
 

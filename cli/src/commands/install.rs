@@ -12,32 +12,32 @@ use attic_node_core::nix_store::push_policy::local_builds::queue_target;
 use attic_node_core::sys::service_manager::is_launchd;
 use tokio::time::sleep;
 
-use self::questions::Answers;
+use self::questions::InstallAnswers;
 use crate::args::setup::InstallArgs;
 use crate::args::share::ShareArgs;
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
-use crate::doctor::report::Report;
+use crate::doctor::report::DoctorReport;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::count;
 use crate::input::{secret, ticket};
-use crate::machine::apply::Restart;
-use crate::machine::build_hook::BuildHook;
+use crate::machine::apply::DaemonRestart;
+use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
-use crate::machine::changes::Changes;
-use crate::machine::conf::{Scope, sudo_user};
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::{ConfScope, sudo_user};
 use crate::machine::data::{has_vanished, warn_of_other_nodes};
-use crate::machine::hook::{self, Hook, OtherHook};
+use crate::machine::hook::{self, ForeignHook, HookState};
 use crate::machine::service_manager::ServiceManager;
-use crate::machine::setup::{Service, Setup};
+use crate::machine::setup::{ServiceId, Setup};
 use crate::machine::unit::{push_filter, pusher_cache};
-use crate::machine::{Machine, allowed_users, offline, service};
+use crate::machine::{LockedMachine, allowed_users, offline, service};
 use crate::nix::NixError;
-use crate::nix::effect::Settings;
-use crate::nix::program::RunError;
+use crate::nix::program::NixRunError;
+use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
-use crate::queue::Queue;
+use crate::queue::PushQueue;
 use crate::sending::check_cache;
 use crate::shell::quote_path;
 use crate::steps::{build_once, joining, pushing, sharing};
@@ -50,33 +50,34 @@ mod summary;
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
     let ticket = read_ticket(ui, args)?;
-    let Scope::System(file) = service::scope() else {
+    let ConfScope::System(file) = service::scope() else {
         print_module(ui, args)?;
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     };
-    let service = context.of_service()?;
-    let changes = Changes::as_root(ui, args.share.dry_run)?;
+    let service = context.for_service()?;
+    let changes = ChangeReporter::as_root(ui, args.share.dry_run)?;
     let other_hook = check_machine(&service, args, file.path())?;
     rights::check(&service, args, ticket.as_deref()).await?;
-    note_node_by_hand(ui);
-    note_left_behind(ui);
-    let Answers { share, follows } = questions::ask(&service, args, ticket.as_deref()).await?;
+    warn_of_manual_node(ui);
+    warn_of_moved_data_dir(ui);
+    let InstallAnswers { share, follows } =
+        questions::ask(&service, args, ticket.as_deref()).await?;
 
     // The service comes first, since only the node and its cluster know the keys.
-    let scope = Scope::System(file.clone());
-    let machine = Machine::lock(changes, scope.clone())?;
+    let scope = ConfScope::System(file.clone());
+    let machine = LockedMachine::lock(changes, scope.clone())?;
     let earlier = machine.setup();
     let builds_once = args
         .build_once
         .or(earlier.build_hook.is_lost().then_some(true));
     let build_hook = match builds_once {
-        Some(true) => Some(or_warn(ui, BuildHook::for_this_nix())?),
-        Some(false) => Some(BuildHook::default()),
+        Some(true) => Some(or_warn(ui, BuildHookSetup::for_this_nix())?),
+        Some(false) => Some(BuildHookSetup::default()),
         None => None,
     };
     let builds_once = build_hook
         .as_ref()
-        .is_some_and(|hook| *hook != BuildHook::default());
+        .is_some_and(|hook| *hook != BuildHookSetup::default());
     let was_enabled = machine.is_service_enabled();
     let is_offline = offline::is_offline(&file, earlier.is_offline);
     let client = start_service(&service, machine, args, is_offline).await?;
@@ -87,31 +88,31 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         Some(_) | None => Ok(()),
     };
 
-    let machine = Machine::lock(changes, scope)?;
-    let mut wanted = machine.setup();
-    wanted.is_offline = is_offline;
-    wanted.restore_caches();
-    match NodeCaches::ask(&client).await {
+    let machine = LockedMachine::lock(changes, scope)?;
+    let mut desired = machine.setup();
+    desired.is_offline = is_offline;
+    desired.restore_caches();
+    match NodeCaches::fetch(&client).await {
         Ok(node) => {
-            node.correct(&mut wanted, is_abandoned);
+            node.correct(&mut desired, is_abandoned);
             // Released versions left no record of an `install` that did not ask the user about new caches.
             let is_first =
-                wanted.new_caches.is_none() && !(was_enabled && node.is_used_in(&wanted));
-            node.install(&mut wanted, &store_dir(), is_first || has_joined, follows);
+                desired.new_caches.is_none() && !(was_enabled && node.is_used_in(&desired));
+            node.install(&mut desired, &store_dir(), is_first || has_joined, follows);
         }
-        Err(_) if changes.dry_run => add_placeholder(&mut wanted, &client),
+        Err(_) if changes.dry_run => add_placeholder(&mut desired, &client),
         Err(error) => return Err(error),
     }
     if may_push.is_ok() {
-        set_pushing(&mut wanted, args, other_hook.is_some());
+        set_pushing(&mut desired, args, other_hook.is_some());
     }
     if let Some(build_hook) = build_hook {
-        wanted.build_hook = build_hook;
+        desired.build_hook = build_hook;
     }
-    if wanted.pusher.is_some() || will_share(&client, share).await {
-        wanted.needs_daemon = Some(true);
+    if desired.pusher.is_some() || will_share(&client, share).await {
+        desired.needs_daemon = Some(true);
     }
-    let applied = machine.apply(&wanted, Restart::AfterBuilds);
+    let applied = machine.apply(&desired, DaemonRestart::AfterBuilds);
     if args.no_push {
         pushing::warn_of_leftovers(changes, Some(&earlier.push_filter));
     }
@@ -126,39 +127,39 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if builds_once {
         or_warn(ui, build_once::confirm(changes))?;
     }
-    may_push.inspect_err(|_| match &wanted.pusher {
+    may_push.inspect_err(|_| match &desired.pusher {
         Some(cache) => ui.note(format_args!("Builds are still pushed to \"{cache}\".")),
         None => ui.note("Nix uses the cache, but its builds are not pushed."),
     })?;
     shared.inspect_err(|_| ui.note("Nix uses the cache, but its store is not shared."))?;
-    if wanted.needs_daemon == Some(true) {
+    if desired.needs_daemon == Some(true) {
         allowed_users::confirm()?;
     }
-    note_filter(ui, args, &wanted);
-    warn_of_tenant(ui, &client, &wanted).await;
+    explain_push_filter(ui, args, &desired);
+    warn_of_tenant(ui, &client, &desired).await;
     if let Some(other) = other_hook
         && !other.is_chained
-        && wanted.push_hook.is_wanted()
+        && desired.push_hook.is_desired()
     {
         ui.warn(format_args!(
             "builds are not pushed. {}",
-            other.how_to_chain()
+            other.chaining_hint()
         ));
     }
-    if wanted.caches.is_empty() {
+    if desired.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
     }
     // If the operator has removed all caches from nix.conf, there is nothing to check.
-    if !wanted.caches.is_empty() || !was_enabled || has_joined {
-        let waiting = ui.wait_aloud("Checking the node and Nix");
-        let mut report = Report::make(ui.shell(), &client, None, false).await;
+    if !desired.caches.is_empty() || !was_enabled || has_joined {
+        let waiting = ui.wait_with_notice("Checking the node and Nix");
+        let mut report = DoctorReport::check_caches(ui.shell(), &client, None, false).await;
         report.check_publishing(&client).await;
         drop(waiting);
         report.print(ui)?;
-        report.outcome()?;
+        report.to_result()?;
     }
     if ui.is_terminal() {
-        summary::print(&service, &wanted).await?;
+        summary::print(&service, &desired).await?;
     }
     Ok(())
 }
@@ -166,24 +167,24 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
 /// Starts the service without changing Nix's settings, and returns a client once the node responds.
 async fn start_service(
     service: &Context,
-    machine: Machine<'_>,
+    machine: LockedMachine<'_>,
     args: &InstallArgs,
     is_offline: bool,
 ) -> Result<Client> {
     let dry_run = args.share.dry_run;
-    let mut wanted = machine.setup();
-    wanted.has_upstream = is_offline;
-    wanted.copies.clone_from(&args.copies);
-    wanted.size_cap.clone_from(&args.size_cap);
-    wanted.service = Some(Service::Running);
+    let mut desired = machine.setup();
+    desired.has_upstream = is_offline;
+    desired.copies.clone_from(&args.copies);
+    desired.size_cap.clone_from(&args.size_cap);
+    desired.service = Some(ServiceId::Running);
     // A stopped pusher starts with the node and sends its queue, so its new options must apply now.
     if args.no_push && !dry_run {
-        wanted.pusher = None;
-    } else if args.push == wanted.pusher && !dry_run {
-        wanted.push_filter = args.filter.or(&wanted.push_filter);
-        args.packages.apply(&mut wanted.push_filter);
+        desired.pusher = None;
+    } else if args.push == desired.pusher && !dry_run {
+        desired.push_filter = args.filter.or(&desired.push_filter);
+        args.packages.apply(&mut desired.push_filter);
     }
-    machine.apply(&wanted, Restart::Never)?;
+    machine.apply(&desired, DaemonRestart::Never)?;
     if !dry_run {
         await_node(service).await?;
     }
@@ -193,16 +194,16 @@ async fn start_service(
 /// Waits until the node responds: launchd starts a job only after loading it, and macOS first checks a new program.
 /// Each try makes a new client, because the node writes its admin token when it first starts.
 async fn await_node(service: &Context) -> Result<()> {
-    let _waiting = service.ui.wait_aloud("Waiting for the node");
+    let _waiting = service.ui.wait_with_notice("Waiting for the node");
     let begun = Instant::now();
     loop {
-        let ask = async {
+        let probe = async {
             let client = service.client()?.with_retries(RetryPolicy::NONE);
             client.about().await?;
             // Without a token, only the first request would succeed.
             Ok(client.token_text().is_some())
         };
-        let outcome: Result<bool> = ask.await;
+        let outcome: Result<bool> = probe.await;
         if matches!(outcome, Ok(true)) || begun.elapsed() > NODE_START_MAX {
             return outcome.map(drop);
         }
@@ -213,7 +214,7 @@ async fn await_node(service: &Context) -> Result<()> {
 /// Only warns if this Nix cannot build once: a team pastes one command on all machines, and the rest must be done.
 fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
     match result {
-        Err(CliError::NoBuildOnce(reason)) => {
+        Err(CliError::BuildOnceUnsupported(reason)) => {
             ui.warn(format_args!(
                 "--build-once is left out, and the rest is done: {reason}"
             ));
@@ -223,40 +224,40 @@ fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
     }
 }
 
-fn set_pushing(wanted: &mut Setup, args: &InstallArgs, has_other_hook: bool) {
+fn set_pushing(desired: &mut Setup, args: &InstallArgs, has_other_hook: bool) {
     if args.no_push {
-        wanted.push_hook = Hook::default();
-        wanted.pusher = None;
-        wanted.needs_daemon = Some(false);
+        desired.push_hook = HookState::default();
+        desired.pusher = None;
+        desired.needs_daemon = Some(false);
         return;
     }
     let mut script = hook::script(service::program().as_ref(), &service::queue());
     if let Some(cache) = &args.push {
-        if wanted.pusher.is_none()
+        if desired.pusher.is_none()
             && let Some(earlier) = queue_target(&service::queue())
         {
             // After `--no-push`, the queue may still have dotfiles.
-            wanted.push_filter.packages_only = earlier.packages_only;
+            desired.push_filter.packages_only = earlier.packages_only;
         }
-        wanted.pusher = Some(cache.clone());
-        wanted.push_filter = args.filter.or(&wanted.push_filter);
-        args.packages.apply(&mut wanted.push_filter);
-        wanted.queue_hook = None;
-    } else if !wanted.push_hook.is_wanted() {
+        desired.pusher = Some(cache.clone());
+        desired.push_filter = args.filter.or(&desired.push_filter);
+        args.packages.apply(&mut desired.push_filter);
+        desired.queue_hook = None;
+    } else if !desired.push_hook.is_desired() {
         return;
-    } else if let Some(earlier) = &wanted.push_hook.script {
+    } else if let Some(earlier) = &desired.push_hook.script {
         // The existing script is kept, since the operator may have added to it.
         script.clone_from(earlier);
     }
-    wanted.push_hook = if has_other_hook {
-        wanted.push_hook.behind_other(script)
+    desired.push_hook = if has_other_hook {
+        desired.push_hook.behind_other(script)
     } else {
-        Hook::running(script)
+        HookState::running(script)
     };
 }
 
 async fn will_share(client: &Client, share: ShareArgs) -> bool {
-    if let Some(shares) = share.store() {
+    if let Some(shares) = share.should_share_store() {
         return shares;
     }
     client
@@ -281,20 +282,24 @@ fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {
 }
 
 /// Checks the prerequisites. Returns the operator's own post-build-hook, if Nix has one.
-fn check_machine(service: &Context, args: &InstallArgs, conf: &Path) -> Result<Option<OtherHook>> {
+fn check_machine(
+    service: &Context,
+    args: &InstallArgs,
+    conf: &Path,
+) -> Result<Option<ForeignHook>> {
     if ServiceManager::find().is_none() {
-        return Err(CliError::Incomplete(NO_MANAGER.to_owned()));
+        return Err(CliError::Incomplete(NO_SERVICE_MANAGER.to_owned()));
     }
-    let settings = match Settings::of_system() {
+    let settings = match NixSettings::of_system() {
         Ok(settings) => settings,
-        Err(RunError::Start(error)) => return Err(NixError::Run(error).into()),
+        Err(NixRunError::Start(error)) => return Err(NixError::Run(error).into()),
         Err(error) => return Err(CliError::NixSettings(error)),
     };
     service.config()?;
-    match OtherHook::find(&settings, conf) {
+    match ForeignHook::find(&settings, conf) {
         // A team's command is run again to repair a machine, and must then do the rest.
         Some(other) if args.push.is_some() && !other.is_chained && pusher_cache().is_none() => {
-            Err(CliError::Incomplete(other.how_to_chain()))
+            Err(CliError::Incomplete(other.chaining_hint()))
         }
         other => Ok(other),
     }
@@ -302,7 +307,7 @@ fn check_machine(service: &Context, args: &InstallArgs, conf: &Path) -> Result<O
 
 fn warn_of_replaceable_program(ui: &Ui) {
     let program = service::program();
-    if let Some(folder) = files::first_open_to_users(Path::new(program)) {
+    if let Some(folder) = files::first_user_writable_dir(Path::new(program)) {
         ui.warn(format_args!(
             "root runs {program}, which a user can replace, because not only root may write {}",
             folder.display()
@@ -325,7 +330,7 @@ async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &Setup) {
 }
 
 /// Tells the user which builds are pushed. The filter may come from an earlier `install`.
-fn note_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
+fn explain_push_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
     let Some(cache) = &setup.pusher else {
         return;
     };
@@ -350,7 +355,7 @@ fn note_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
 }
 
 /// Warns that the data of `attic-node up` is not taken over: a copy would give two nodes one identity.
-fn note_node_by_hand(ui: &Ui) {
+fn warn_of_manual_node(ui: &Ui) {
     if service::data_dir().exists() {
         return;
     }
@@ -370,7 +375,7 @@ fn note_node_by_hand(ui: &Ui) {
 }
 
 /// Warns of the data and the queue that a change of `data-dir` has left in the default directory.
-fn note_left_behind(ui: &Ui) {
+fn warn_of_moved_data_dir(ui: &Ui) {
     let old = DataDir::new(service::DATA_DIR);
     let new = DataDir::new(service::data_dir());
     if has_vanished(new.root()) {
@@ -384,7 +389,7 @@ fn note_left_behind(ui: &Ui) {
         warn_of_other_nodes(ui, new.root());
     }
     if old.queue().canonicalize().ok() != new.queue().canonicalize().ok()
-        && let Ok(queue) = Queue::new(old.queue()).read()
+        && let Ok(queue) = PushQueue::new(old.queue()).read()
         && queue.len() > 0
     {
         let paths = count(queue.len() as u64, "path");
@@ -400,7 +405,11 @@ fn note_left_behind(ui: &Ui) {
 }
 
 /// Returns whether the node is new in the ticket's cluster.
-async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>) -> Result<bool> {
+async fn join_with(
+    changes: ChangeReporter<'_>,
+    client: &Client,
+    ticket: Option<String>,
+) -> Result<bool> {
     let ui = changes.ui;
     let Some(ticket) = ticket else {
         return Ok(false);
@@ -423,11 +432,11 @@ async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>
 }
 
 /// Adds a cache `main` with a dummy key, for a dry run before the node has made its key.
-fn add_placeholder(wanted: &mut Setup, client: &Client) {
+fn add_placeholder(desired: &mut Setup, client: &Client) {
     let main = "main".parse().expect("the name is well-formed");
     let url = format!("{}/{main}", client.endpoint());
     let public_keys = vec!["main:KEY".to_owned()];
-    wanted.use_cache(&main, &Substituter { url, public_keys });
+    desired.use_cache(&main, &Substituter { url, public_keys });
 }
 
 /// Prints the NixOS or nix-darwin module settings that are equivalent to `args`.
@@ -494,5 +503,5 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
 
 const NODE_START_MAX: Duration = Duration::from_secs(60);
 const GENERATED: &str = "this system is built from a configuration, so nothing was changed: add the module above, and rebuild";
-const NO_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
+const NO_SERVICE_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
     then run `attic-node use main`";

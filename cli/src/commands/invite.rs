@@ -12,7 +12,9 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{count, date};
-use crate::show::cluster::{key_note, patterns, show_port, warn_of_unknown, warn_of_unshared};
+use crate::show::cluster::{
+    no_key_suffix, patterns_text, show_port, warn_of_unknown, warn_of_unshared,
+};
 use crate::ui::{Ui, unix_now};
 
 /// Prints a ticket as the only output on stdout. On a terminal, it prints the full command that uses the ticket.
@@ -29,24 +31,24 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     };
     let client = context.client()?;
     let reply = client.invite(&request).await?;
-    announce(ui, &request);
+    print_created(ui, &request);
     let is_for_person = !args.json && ui.data_screen().is_some();
     let options = install_options(&request);
     if !is_for_person {
         ui.note(format_args!(
-            "{SECRET} On the other machine: sudo attic-node install TICKET{options}, or attic-node join TICKET"
+            "{SECRET_WARNING} On the other machine: sudo attic-node install TICKET{options}, or attic-node join TICKET"
         ));
     } else if ui.shell().location == NodeLocation::RunByUser {
-        ui.note(format_args!("{SECRET} On the other machine, run this, or `sudo attic-node install TICKET` for a service:"));
+        ui.note(format_args!("{SECRET_WARNING} On the other machine, run this, or `sudo attic-node install TICKET` for a service:"));
         ui.data(format_args!("attic-node join {}", reply.ticket))?;
     } else {
-        ui.note(format_args!("{SECRET} On the other machine, run:"));
+        ui.note(format_args!("{SECRET_WARNING} On the other machine, run:"));
         ui.data(format_args!(
             "sudo attic-node install {}{options}",
             reply.ticket
         ))?;
     }
-    explain_reach(ui, &client, &request, &reply.ticket).await;
+    explain_reachability(ui, &client, &request, &reply.ticket).await;
 
     // A new cluster does not list the node's caches yet.
     if let Ok(caches) = client.caches().await {
@@ -71,20 +73,20 @@ fn install_options(request: &InviteRequest) -> &'static str {
     }
 }
 
-fn announce(ui: &Ui, request: &InviteRequest) {
+fn print_created(ui: &Ui, request: &InviteRequest) {
     let whom = match request.uses {
         Some(uses) => count(uses.into(), &request.role.to_string()),
         None => format!("any number of {}s", request.role),
     };
     let until = date(unix_now().saturating_add(request.expires_seconds));
-    let read = patterns(&request.read);
-    let write = patterns(&request.write) + key_note(request.no_key);
+    let read = patterns_text(&request.read);
+    let write = patterns_text(&request.write) + no_key_suffix(request.no_key);
     ui.note(format_args!(
         "✅ Created a ticket for {whom}, valid until {until}. Reads: {read}; writes: {write}"
     ));
 }
 
-async fn explain_reach(ui: &Ui, client: &Client, request: &InviteRequest, ticket: &str) {
+async fn explain_reachability(ui: &Ui, client: &Client, request: &InviteRequest, ticket: &str) {
     let public = ticket_public_addresses(ticket);
     if request.uses.is_some() {
         return show_port(ui, client).await;
@@ -114,4 +116,4 @@ fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> 
     unknown.cloned().collect()
 }
 
-const SECRET: &str = "Treat it like a password.";
+const SECRET_WARNING: &str = "Treat it like a password.";

@@ -17,7 +17,7 @@ use crate::machine::refresh;
 use crate::nix_conf::Substituter;
 use crate::running_node::RunningNode;
 use crate::show::cluster::show_port;
-use crate::steps::joining::{Joined, join, show_joined, watch_peers};
+use crate::steps::joining::{JoinOutcome, join, show_joined, watch_peers};
 use crate::steps::sharing;
 use crate::ui::Ui;
 
@@ -43,7 +43,7 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
     }
     let client = context.client()?;
     match join(&context.ui, &client, &request).await {
-        Err(CliError::Client(ClientError::NotRunning(_))) if !context.names_endpoint() => {
+        Err(CliError::Client(ClientError::NotRunning(_))) if !context.has_named_endpoint() => {
             start_and_join(context, &request, args).await
         }
         joined => {
@@ -54,7 +54,7 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
                     client.endpoint()
                 ));
             }
-            conclude(context, &client, &joined, args).await
+            finish_join(context, &client, &joined, args).await
         }
     }
 }
@@ -65,15 +65,15 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
     // The key of the cache created on first start is only valid until the cluster's cache replaces
     // it.
-    let mut up = RunningNode::start(context).await?;
-    up.print_addresses(ui);
+    let mut node = RunningNode::start(context).await?;
+    node.print_addresses(ui);
     let client = context.client()?;
     let mut joined = tokio::select! {
         joined = join(ui, &client, request) => joined,
-        () = up.signalled() => Err(CliError::Interrupted),
+        () = node.wait_for_signal() => Err(CliError::Interrupted),
     };
-    if let Ok(Joined::Now(reply)) = &mut joined
-        && up.is_first_start()
+    if let Ok(JoinOutcome::NewMember(reply)) = &mut joined
+        && node.is_first_start()
         && !args.json.json
     {
         // The replaced cache was created a moment ago, so the user need not be told about it.
@@ -81,16 +81,16 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     }
     let shown = match joined {
         Ok(joined) => tokio::select! {
-            shown = conclude(context, &client, &joined, args) => shown,
+            shown = finish_join(context, &client, &joined, args) => shown,
             // The join succeeded, so this is a normal shutdown.
-            () = up.signalled() => return up.stop_on_signal(ui).await,
+            () = node.wait_for_signal() => return node.stop_on_signal(ui).await,
         },
         Err(error) => Err(error),
     };
     match shown {
-        Ok(()) => up.until_signalled(ui).await,
+        Ok(()) => node.run_until_signal(ui).await,
         Err(error) => {
-            if let Err(unclean) = up.stop().await {
+            if let Err(unclean) = node.stop().await {
                 ui.warn(unclean);
             }
             Err(error)
@@ -98,20 +98,20 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     }
 }
 
-async fn conclude(
+async fn finish_join(
     context: &Context,
     client: &Client,
-    joined: &Joined,
+    joined: &JoinOutcome,
     args: &JoinArgs,
 ) -> Result<()> {
     let ui = &context.ui;
     let caches = match joined {
-        Joined::Now(reply) => reply.caches.clone(),
-        Joined::Before(cluster, _) => caches_of(client, cluster),
+        JoinOutcome::NewMember(reply) => reply.caches.clone(),
+        JoinOutcome::AlreadyMember(cluster, _) => caches_of(client, cluster),
     };
     match joined {
-        Joined::Now(reply) if args.json.json => ui.json(reply)?,
-        Joined::Before(cluster, redeemed) if args.json.json => ui.json(&json!({
+        JoinOutcome::NewMember(reply) if args.json.json => ui.json(reply)?,
+        JoinOutcome::AlreadyMember(cluster, redeemed) if args.json.json => ui.json(&json!({
             "cluster": cluster.cluster.to_string(), "name": cluster.name, "caches": caches,
             "renamed": redeemed.renamed, "dropped": redeemed.dropped, "ticket": redeemed,
         }))?,
@@ -130,7 +130,7 @@ async fn conclude(
     refreshed
 }
 
-async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> {
+async fn show_progress(ui: &Ui, client: &Client, joined: &JoinOutcome) -> Result<()> {
     show_joined(ui, client, joined).await;
     if client
         .cluster()
@@ -151,7 +151,7 @@ async fn show_caches(ui: &Ui, client: &Client, mut caches: Vec<JoinedCache>) -> 
         ui.note("The cluster has no cache that this node may read");
         return Ok(());
     }
-    let substituters = caches.into_iter().map(substituter).collect();
+    let substituters = caches.into_iter().map(to_substituter).collect();
     let in_use = report_in_use(ui, client, &substituters).await?;
     let unused: Vec<&str> = substituters
         .keys()
@@ -195,7 +195,7 @@ fn caches_of(client: &Client, cluster: &ClusterView) -> Vec<JoinedCache> {
 }
 
 /// A cache's substituter with all its valid keys.
-fn substituter(cache: JoinedCache) -> (CacheName, Substituter) {
+fn to_substituter(cache: JoinedCache) -> (CacheName, Substituter) {
     let mut public_keys = vec![cache.public_key];
     public_keys.extend(cache.old_public_keys);
     let url = cache.substituter;

@@ -2,31 +2,31 @@
 
 use attic_node_core::api::{KeyImport, KeyRetire, KeyRotate};
 
-use crate::args::{Expiry, KeyVerb};
+use crate::args::{DurationArg, KeyCommand};
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::date;
 use crate::input::secret_key::read_secret_key;
 use crate::shell::quote;
 
-pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
+pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let (view, changed, json) = match &verb {
-        KeyVerb::Show(args) => (client.cache(&args.cache).await?, false, args.json),
-        KeyVerb::Import {
+    let (view, changed, json) = match &subcommand {
+        KeyCommand::Show(args) => (client.cache(&args.cache).await?, false, args.json),
+        KeyCommand::Import {
             cache,
             file,
             keep_old,
             json,
         } => {
             let key = KeyImport {
-                keep_old_seconds: keep_old.map(Expiry::seconds),
+                keep_old_seconds: keep_old.map(DurationArg::seconds),
                 ..read_secret_key(ui, file)?
             };
             (client.import_key(cache, &key).await?, true, json.json)
         }
-        KeyVerb::Rotate {
+        KeyCommand::Rotate {
             cache,
             keep_old,
             confirm,
@@ -37,11 +37,11 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
                 format_args!("Sign \"{cache}\" with a new key, which its users must trust?");
             ui.confirm(*confirm, question)?;
             let rotate = KeyRotate {
-                keep_old_seconds: keep_old.map(Expiry::seconds),
+                keep_old_seconds: keep_old.map(DurationArg::seconds),
             };
             (client.rotate_key(cache, &rotate).await?, true, json.json)
         }
-        KeyVerb::Retire {
+        KeyCommand::Retire {
             cache,
             key,
             force,

@@ -10,34 +10,34 @@ use crate::client::{Client, ClientError, Endpoint};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::input::secret;
-use crate::logins::{Login, LoginName, Logins};
+use crate::logins::{Login, LoginName, LoginsFile};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
     let ui = &context.ui;
     let dir = context.logins_dir()?;
     let Some(name) = &args.name else {
-        return list(ui, &Logins::read(&dir)?);
+        return list(ui, &LoginsFile::read(&dir)?);
     };
     if args.remove {
-        Logins::change(&dir, |logins| logins.remove(name).map(drop))?;
+        LoginsFile::change(&dir, |logins| logins.remove(name).map(drop))?;
         ui.note(format_args!("✅ Removed login \"{name}\""));
         ui.note("Nix keeps the caches and the token that `use` gave it, until `attic-node unuse CACHE`.");
         return Ok(());
     }
-    let login = wanted_login(context, args, &dir, name)?;
+    let login = login_from_args(context, args, &dir, name)?;
     // Choosing the default needs no node.
     if args.address.is_some()
         || args.set_default.is_none()
         || context.global_args().token_file.is_some()
     {
-        check(&context.client_of(&login)?)
+        check_login(&context.client_for_login(&login)?)
             .await
             .map_err(CliError::Login)?;
     }
     let endpoint = login.endpoint.clone();
     let has_token = login.token.is_some();
-    Logins::change(&dir, |logins| {
+    LoginsFile::change(&dir, |logins| {
         logins.logins.insert(name.clone(), login);
         match args.set_default {
             Some(true) => logins.default = Some(name.clone()),
@@ -46,7 +46,7 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
         }
         Ok(())
     })?;
-    let bare = if Logins::read(&dir)?.default.as_ref() == Some(name) {
+    let bare = if LoginsFile::read(&dir)?.default.as_ref() == Some(name) {
         ", or just CACHE"
     } else {
         ""
@@ -61,7 +61,7 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
 }
 
 /// Checks the node and the token. `about` works without a token, so only another route shows that it is accepted.
-async fn check(client: &Client) -> Result<(), ClientError> {
+async fn check_login(client: &Client) -> Result<(), ClientError> {
     client.about().await?;
     if client.token_text().is_some()
         && let Err(error) = client.caches().await
@@ -73,13 +73,13 @@ async fn check(client: &Client) -> Result<(), ClientError> {
     Ok(())
 }
 
-fn wanted_login(
+fn login_from_args(
     context: &Context,
     args: &LoginArgs,
     dir: &Path,
     name: &LoginName,
 ) -> Result<Login> {
-    let stored = Logins::read(dir)?.remove(name);
+    let stored = LoginsFile::read(dir)?.remove(name);
     let mut login = match &args.address {
         None => stored?,
         Some(address) => {
@@ -120,18 +120,18 @@ fn given_token(context: &Context, args: &LoginArgs) -> Result<Option<String>> {
     Ok(Some(pasted::token(&text)))
 }
 
-fn list(ui: &Ui, logins: &Logins) -> Result<()> {
+fn list(ui: &Ui, logins: &LoginsFile) -> Result<()> {
     if logins.logins.is_empty() {
         ui.note("There is no login; `attic-node login NAME ENDPOINT TOKEN` adds one.");
         return Ok(());
     }
-    let answer = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
+    let yes_or_no = |value: bool| if value { "yes" } else { "no" }.to_owned();
     let rows = logins.logins.iter().map(|(name, login)| {
         [
             name.to_string(),
             login.endpoint.to_string(),
-            answer(login.token.is_some()),
-            answer(logins.default.as_ref() == Some(name)),
+            yes_or_no(login.token.is_some()),
+            yes_or_no(logins.default.as_ref() == Some(name)),
         ]
     });
     ui.table(["NAME", "ENDPOINT", "TOKEN", "DEFAULT"], 0..0, rows)

@@ -8,13 +8,13 @@ use attic_store::store_path::{StoreDir, StorePathHash};
 use tokio::task::JoinSet;
 
 use self::printer::ListingPrinter;
-use crate::args::{LsArgs, PathName};
+use crate::args::{LsArgs, StorePathArg};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::count;
-use crate::input::cache_paths::all_found;
-use crate::show::path_facts::places;
+use crate::input::cache_paths::check_all_found;
+use crate::show::path_details::holders_text;
 use crate::ui::Ui;
 
 mod printer;
@@ -43,11 +43,11 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     }
     printer.print_headings()?;
     printer.print(found.values())?;
-    note_elsewhere(&context.ui, args, elsewhere.len() as u64);
+    print_elsewhere_count(&context.ui, args, elsewhere.len() as u64);
     check_named(&client, args, &found, &elsewhere).await
 }
 
-type Paths = BTreeMap<StorePathHash, PathView>;
+type PathsByHash = BTreeMap<StorePathHash, PathView>;
 
 async fn list_all(client: &Client, args: &LsArgs, mut printer: ListingPrinter<'_>) -> Result<()> {
     if printer.shows_lifetimes() {
@@ -70,20 +70,20 @@ async fn list_all(client: &Client, args: &LsArgs, mut printer: ListingPrinter<'_
         elsewhere += page.elsewhere.unwrap_or(0);
         next = page.next.map(|after| format!("&after={after}"));
     }
-    note_elsewhere(printer.ui, args, elsewhere);
+    print_elsewhere_count(printer.ui, args, elsewhere);
     Ok(())
 }
 
 /// Gets the lifetimes of `paths`. For a few, one request each is quicker than having the node read the whole cache.
-async fn lifetimes_of(client: &Client, args: &LsArgs, paths: &Paths) -> Result<Lifetimes> {
-    if paths.len() > EXPLAINED_MAX {
+async fn lifetimes_of(client: &Client, args: &LsArgs, paths: &PathsByHash) -> Result<Lifetimes> {
+    if paths.len() > SINGLE_QUERIES_MAX {
         return Ok(client.lifetimes(&args.cache).await?);
     }
     let mut lifetimes = Lifetimes::new();
     for hash in paths.keys() {
         // Errors are ignored, since an older node may refuse this request to this caller.
-        if let Ok(Some(facts)) = client.path_facts(&args.cache, hash).await {
-            lifetimes.insert(*hash, facts.lifetime.summary());
+        if let Ok(Some(details)) = client.path_details(&args.cache, hash).await {
+            lifetimes.insert(*hash, details.lifetime.summary());
         }
     }
     Ok(lifetimes)
@@ -105,7 +105,7 @@ fn is_here(view: &PathView) -> bool {
     view.copies.as_ref().is_none_or(|copies| copies.here)
 }
 
-fn note_elsewhere(ui: &Ui, args: &LsArgs, paths: u64) {
+fn print_elsewhere_count(ui: &Ui, args: &LsArgs, paths: u64) {
     if paths > 0 && !args.cluster {
         ui.note(format_args!(
             "Not listed: {} that only other members or the bucket store. Add --cluster to see all",
@@ -118,30 +118,30 @@ fn note_elsewhere(ui: &Ui, args: &LsArgs, paths: u64) {
 async fn check_named(
     client: &Client,
     args: &LsArgs,
-    listed: &Paths,
-    elsewhere: &Paths,
+    listed: &PathsByHash,
+    elsewhere: &PathsByHash,
 ) -> Result<()> {
     let missing = || {
         args.paths
             .iter()
             .filter(|path| !listed.contains_key(&path.hash))
     };
-    if missing().count() > EXPLAINED_MAX {
+    if missing().count() > SINGLE_QUERIES_MAX {
         let names: Vec<&str> = missing().map(|path| path.text.as_str()).collect();
-        let place = if args.cluster {
+        let scope = if args.cluster {
             "in the cluster"
         } else {
             "on this node"
         };
-        return fail_with([format!("not stored {place}: {}", names.join(", "))]);
+        return fail_with([format!("not stored {scope}: {}", names.join(", "))]);
     }
     let mut absent = BTreeSet::new();
     let mut errors = Vec::new();
-    for PathName { hash, text, .. } in missing() {
+    for StorePathArg { hash, text, .. } in missing() {
         if let Some(copies) = elsewhere.get(hash).and_then(|view| view.copies.as_ref()) {
             errors.push(format!(
                 "{text} is not stored on this node, but by {}",
-                places(copies)
+                holders_text(copies)
             ));
         } else if let Ok(diagnosis) = client.diagnosis(&args.cache, hash).await
             && let Some(served) = diagnosis.served
@@ -154,14 +154,14 @@ async fn check_named(
             absent.insert(hash);
         }
     }
-    if let Err(error) = all_found(&args.cache, &args.paths, |hash| !absent.contains(hash)) {
+    if let Err(error) = check_all_found(&args.cache, &args.paths, |hash| !absent.contains(hash)) {
         errors.push(error.to_string());
     }
     fail_with(errors)
 }
 
 /// Looks up the named paths that the cache has, and with `--closure` also their closures.
-async fn look_up(client: &Client, args: &LsArgs) -> Result<Paths> {
+async fn look_up(client: &Client, args: &LsArgs) -> Result<PathsByHash> {
     let mut seen: BTreeSet<_> = args.paths.iter().map(|path| path.hash).collect();
     let mut found = BTreeMap::new();
     let mut todo: Vec<_> = seen.iter().copied().collect();
@@ -174,10 +174,10 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<Paths> {
             let cache = args.cache.clone();
             requests.spawn(async move { client.path(&cache, hash).await });
         }
-        let Some(answer) = requests.join_next().await else {
+        let Some(result) = requests.join_next().await else {
             return Ok(found);
         };
-        let Some(view) = answer?? else { continue };
+        let Some(view) = result?? else { continue };
         if args.closure && (args.cluster || is_here(&view)) {
             let references = view.info.references.iter().map(|path| *path.hash());
             todo.extend(references.filter(|hash| seen.insert(*hash)));
@@ -188,4 +188,4 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<Paths> {
 
 const REQUESTS_MAX: usize = 8;
 /// The most paths to query one by one, since the node may query members and upstreams for each.
-const EXPLAINED_MAX: usize = 8;
+const SINGLE_QUERIES_MAX: usize = 8;

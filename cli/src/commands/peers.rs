@@ -11,15 +11,15 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, count, date, suffix};
 use crate::input::members::{require_cluster, short_id};
-use crate::show::cluster::key_note;
+use crate::show::cluster::no_key_suffix;
 use crate::show::{own_builds, savings};
-use crate::ui::screen::{Screen, shorten, width};
+use crate::ui::screen::{TerminalSize, shorten, width};
 use crate::ui::table::{self, Column};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let all = require_cluster(&client, client.members_with_verdicts().await?).await?;
+    let all = require_cluster(&client, client.members_with_health().await?).await?;
     let peers: Vec<PeerView> = all.iter().filter(|peer| !peer.is_self).cloned().collect();
     if args.json {
         return ui.json(&peers);
@@ -29,13 +29,13 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         .partition(|peer| matches!(peer.state, PeerState::Left { .. }));
     if let Some(screen) = ui.data_screen() {
         members.sort_by_key(|peer| peer.name.as_deref().map(str::to_lowercase));
-        ui.lines(fit(screen, &members))?;
+        ui.lines(table_for_screen(screen, &members))?;
         ui.lines(screen.wrap(
             "",
             &format!("All columns: {} | less -S", ui.command("peers")),
         ))?;
     } else {
-        ui.table(HEAD, 4..10, members.into_iter().map(row))?;
+        ui.table(PIPED_HEADINGS, 4..10, members.into_iter().map(piped_row))?;
     }
     if let Some(last) = left.iter().map(|peer| peer.since).max() {
         ui.data(format_args!(
@@ -68,13 +68,13 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
 
 /// The members' own problems and builds, and the sum of their savings. Only an administrator gets these.
 fn team_lines(all: &[PeerView]) -> Vec<String> {
-    let mut verdicts = all.iter().filter_map(|peer| peer.verdict.as_ref());
-    let Some(mut total) = verdicts.next().map(|verdict| verdict.savings) else {
+    let mut reports = all.iter().filter_map(|peer| peer.verdict.as_ref());
+    let Some(mut total) = reports.next().map(|report| report.savings) else {
         return Vec::new();
     };
     let mut counted = 1;
-    for verdict in verdicts {
-        total.add(&verdict.savings);
+    for report in reports {
+        total.add(&report.savings);
         counted += 1;
     }
     let mut lines = Vec::new();
@@ -82,11 +82,11 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
     let mut only_there = Vec::new();
     for peer in all.iter().filter(|peer| peer.state == PeerState::Connected) {
         let name = peer.name.clone().unwrap_or_else(|| short_id(peer.node));
-        let Some(verdict) = &peer.verdict else {
+        let Some(report) = &peer.verdict else {
             silent.push(name);
             continue;
         };
-        for problem in &verdict.problems {
+        for problem in &report.problems {
             let mark = if problem.severity == Severity::Error {
                 "❌"
             } else {
@@ -94,7 +94,7 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
             };
             lines.push(format!("{mark} {name}: {}", problem.title));
         }
-        if let Some(builds) = &verdict.own_builds
+        if let Some(builds) = &report.own_builds
             && builds.paths() > 0
         {
             let line = if peer.is_self {
@@ -136,12 +136,8 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
     lines
 }
 
-fn health(peer: &PeerView) -> String {
-    let word = match peer
-        .verdict
-        .as_ref()
-        .map(|verdict| verdict.problems.first())
-    {
+fn health_text(peer: &PeerView) -> String {
+    let word = match peer.verdict.as_ref().map(|report| report.problems.first()) {
         None => "-",
         Some(None) => "healthy",
         Some(Some(worst)) if worst.severity == Severity::Error => "error",
@@ -151,13 +147,13 @@ fn health(peer: &PeerView) -> String {
 }
 
 /// Lays out as many columns as fit the screen, and below each member what is wrong with it.
-fn fit(screen: Screen, peers: &[&PeerView]) -> Vec<String> {
+fn table_for_screen(screen: TerminalSize, peers: &[&PeerView]) -> Vec<String> {
     let columns = columns(screen, peers);
     let mut rows = table::lines(table::fitting(&columns, screen.columns)).into_iter();
     let mut lines: Vec<_> = rows.next().into_iter().collect();
     for (row, peer) in rows.zip(peers) {
         lines.push(row);
-        let mut notes = troubles(peer);
+        let mut notes = problem_notes(peer);
         if peer.route == Some(PeerRoute::OutOfReach) {
             notes.extend(peer.route_text());
         }
@@ -176,7 +172,7 @@ fn fit(screen: Screen, peers: &[&PeerView]) -> Vec<String> {
 }
 
 /// Builds all columns for a terminal, the most important first.
-fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
+fn columns(screen: TerminalSize, peers: &[&PeerView]) -> Vec<Column> {
     let cells = |cell: fn(&PeerView) -> String| peers.iter().map(move |peer| cell(peer));
     let name_max = screen.columns * 3 / 10;
     let names = cells(|peer| or_dash(peer.name.as_ref())).map(|name| shorten(&name, name_max));
@@ -190,17 +186,17 @@ fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
     if usable.len() < peers.len() {
         columns.push(Column::left("PEER", cells(|peer| short_id(peer.node))));
     }
-    let routes = cells(route).map(|route| shorten(&route, screen.columns / 5));
+    let routes = cells(route_cell).map(|route| shorten(&route, screen.columns / 5));
     columns.push(Column::left(
         "STATE",
         cells(|peer| peer.state.as_str().to_owned()),
     ));
     if peers.iter().any(|peer| peer.verdict.is_some()) {
-        columns.push(Column::left("HEALTH", cells(health)));
+        columns.push(Column::left("HEALTH", cells(health_text)));
     }
     columns.extend([
         Column::left("ROUTE", routes),
-        Column::left("ROLE", cells(role)),
+        Column::left("ROLE", cells(role_cell)),
         Column::left("VERSION", cells(|peer| or_dash(peer.version.as_ref()))),
         Column::right("SENT", cells(|peer| bytes(peer.sent_bytes))),
         Column::right("RECEIVED", cells(|peer| bytes(peer.received_bytes))),
@@ -211,7 +207,7 @@ fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
     columns
 }
 
-fn route(peer: &PeerView) -> String {
+fn route_cell(peer: &PeerView) -> String {
     match peer.route {
         Some(PeerRoute::Direct | PeerRoute::Relayed) => or_dash(peer.route_text()),
         None if peer.is_dialed_on_demand() => "when needed".to_owned(),
@@ -220,10 +216,10 @@ fn route(peer: &PeerView) -> String {
 }
 
 fn writes(peer: &PeerView) -> String {
-    peer.write.join(" ") + key_note(peer.no_key)
+    peer.write.join(" ") + no_key_suffix(peer.no_key)
 }
 
-fn role(peer: &PeerView) -> String {
+fn role_cell(peer: &PeerView) -> String {
     match (peer.admin, peer.role) {
         (true, Role::Member) => "admin".to_owned(),
         (true, role) => format!("admin,{role}"),
@@ -231,7 +227,7 @@ fn role(peer: &PeerView) -> String {
     }
 }
 
-fn row(peer: &PeerView) -> [String; 13] {
+fn piped_row(peer: &PeerView) -> [String; 13] {
     [
         or_dash(peer.name.as_ref()),
         peer.state.as_str().to_owned(),
@@ -245,13 +241,13 @@ fn row(peer: &PeerView) -> [String; 13] {
         peer.strikes.to_string(),
         or_dash(peer.address.as_ref()),
         peer.node.to_string(),
-        note(peer),
+        note_cell(peer),
     ]
 }
 
-fn note(peer: &PeerView) -> String {
+fn note_cell(peer: &PeerView) -> String {
     if peer.quarantined {
-        return FORKED.to_owned();
+        return FORKED_NOTE.to_owned();
     }
     let mut notes = Vec::new();
     if peer.admin {
@@ -259,7 +255,7 @@ fn note(peer: &PeerView) -> String {
     } else if !peer.write.is_empty() {
         notes.push(format!("writes {}", writes(peer)));
     }
-    notes.extend(troubles(peer));
+    notes.extend(problem_notes(peer));
     if peer.is_dialed_on_demand() {
         notes.push("dialed only when needed".to_owned());
     } else if peer.route != Some(PeerRoute::Direct) {
@@ -268,9 +264,9 @@ fn note(peer: &PeerView) -> String {
     notes.join("; ")
 }
 
-fn troubles(peer: &PeerView) -> Vec<String> {
+fn problem_notes(peer: &PeerView) -> Vec<String> {
     if peer.quarantined {
-        return vec![FORKED.to_owned()];
+        return vec![FORKED_NOTE.to_owned()];
     }
     let mut notes = Vec::new();
     if peer.pending {
@@ -302,8 +298,8 @@ fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// Scripts read these columns by position, and the last is free text. So new information must go into NOTE.
-const HEAD: [&str; 13] = [
+const PIPED_HEADINGS: [&str; 13] = [
     "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS", "STRIKES",
     "ADDRESS", "PEER", "NOTE",
 ];
-const FORKED: &str = "ignored: wrote two logs with one key";
+const FORKED_NOTE: &str = "ignored: wrote two logs with one key";

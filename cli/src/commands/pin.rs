@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use attic_node_core::api::PinPut;
 
-use crate::args::PinVerb;
+use crate::args::PinCommand;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{count, date};
 
-pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
+pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    match verb {
-        PinVerb::Add {
+    match subcommand {
+        PinCommand::Add {
             cache,
             name,
             path,
@@ -54,7 +54,7 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
             }
             Ok(())
         }
-        PinVerb::Rollback { cache, name, json } => {
+        PinCommand::Rollback { cache, name, json } => {
             let pin = client.roll_back_pin(&cache, name.as_str()).await?;
             if json.json {
                 return ui.json(&pin);
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
             ));
             Ok(())
         }
-        PinVerb::List(args) => {
+        PinCommand::List(args) => {
             let pins = client.pins(&args.cache).await?;
             if args.json {
                 return ui.json(&pins);
@@ -86,7 +86,7 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
             });
             ui.table(["PIN", "KEEP", "CREATED", "PATH"], 1..2, rows)
         }
-        PinVerb::Rm { cache, name, json } => {
+        PinCommand::Rm { cache, name, json } => {
             let mut pins = client.pins(&cache).await?;
             pins.retain(|pin| pin.name == name.as_str());
             client.delete_pin(&cache, name.as_str()).await?;

@@ -5,23 +5,23 @@ use std::sync::Arc;
 use attic_node_core::nix_store::push_policy::inputs::InputGraph;
 use attic_store::{CacheName, StorePath};
 
-use self::selection::{Selection, Unusable, arguments, may_build, select};
-use self::wait::Waited;
-use crate::args::{PushArgs, PushWait};
+use self::selection::{PathSelection, UnusableArguments, may_build, path_arguments, select};
+use self::wait::WaitResult;
+use crate::args::{PushArgs, PushWaitCondition};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 use crate::nix::{Closure, LocalStore};
-use crate::push::plan::{SendVerdict, Tally};
-use crate::push::uses::Builds;
-use crate::push::{Event, Observer, Plan, PlanOptions};
+use crate::push::plan::{DecisionCounts, SendDecision};
+use crate::push::uses::PushedBuilds;
+use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver};
 use crate::sending::{
-    is_cache_private, left_out, observer, report_private_push, report_skipped, report_too_large,
-    warn_of_disclosed, warn_of_quarantined,
+    is_cache_private, new_observer, report_private_push, report_skipped, report_too_large,
+    upstream_skip_hint, warn_of_disclosed, warn_of_quarantined,
 };
-use crate::steps::private_builds::{OtherPusher, warn_of_shared_builds};
+use crate::steps::private_builds::{OtherCachePusher, warn_of_shared_builds};
 
 mod report;
 mod selection;
@@ -30,11 +30,11 @@ mod wait;
 pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let arguments = arguments(&args).await?;
+    let arguments = path_arguments(&args).await?;
     if may_build(&args, &arguments) {
         warn_of_private_builds(context, &client, &args.cache).await;
     }
-    let Selection {
+    let PathSelection {
         store,
         closure,
         unusable,
@@ -49,17 +49,17 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     if args.build_closure {
         ui.note("Not included is what Nix builds during evaluation (import from derivation); `attic-node exec` pushes that too.");
     }
-    let push = Push {
+    let push = PushInvocation {
         context,
         args: &args,
         client,
         store,
         unusable,
     };
-    let builds = Builds::of(&closure, |path| path.registration.is_ultimate);
-    let plan = push.plan(closure).await?;
-    let tally = Tally::of(plan.as_ref().map_or(&[], Plan::paths));
-    report::announce(ui, &args, push.client.endpoint(), tally)?;
+    let builds = PushedBuilds::of(&closure, |path| path.registration.is_ultimate);
+    let plan = push.make_plan(closure).await?;
+    let tally = DecisionCounts::from_plan(plan.as_ref().map_or(&[], PlannedPush::paths));
+    report::print_plan(ui, &args, push.client.endpoint(), tally)?;
     if args.dry_run {
         push.explain(plan, tally).await
     } else {
@@ -75,7 +75,8 @@ async fn warn_of_private_builds(context: &Context, client: &Client, cache: &Cach
         return;
     }
     warn_of_shared_builds(context, cache).await;
-    if let Some(other) = OtherPusher::find(&Settings::of_user().unwrap_or_default(), cache) {
+    if let Some(other) = OtherCachePusher::find(&NixSettings::of_user().unwrap_or_default(), cache)
+    {
         other.warn(
             &context.ui,
             "`push` cannot keep what it builds from the service",
@@ -86,17 +87,17 @@ async fn warn_of_private_builds(context: &Context, client: &Client, cache: &Cach
     }
 }
 
-struct Push<'a> {
+struct PushInvocation<'a> {
     context: &'a Context,
     args: &'a PushArgs,
     client: Client,
     store: LocalStore,
-    unusable: Unusable,
+    unusable: UnusableArguments,
 }
 
-impl Push<'_> {
+impl PushInvocation<'_> {
     /// Returns `None` if there are no paths.
-    async fn plan(&self, closure: Closure) -> Result<Option<Plan>> {
+    async fn make_plan(&self, closure: Closure) -> Result<Option<PlannedPush>> {
         if closure.paths.is_empty() {
             return Ok(None);
         }
@@ -110,20 +111,20 @@ impl Push<'_> {
             .send
             .plan(&self.client, &args.cache, &self.store, closure, options)
             .await
-            .map_err(|error| error.of_push_to(&args.cache))?;
+            .map_err(|error| error.for_push_to(&args.cache))?;
         let ui = &self.context.ui;
         warn_of_disclosed(ui, &plan).await?;
         warn_of_quarantined(ui, &plan);
-        report::warn_of_reach(ui, &plan, args);
+        report::warn_if_not_shared(ui, &plan, args);
         Ok(Some(plan))
     }
 
-    async fn explain(&self, plan: Option<Plan>, tally: Tally) -> Result<()> {
+    async fn explain(&self, plan: Option<PlannedPush>, tally: DecisionCounts) -> Result<()> {
         let ui = &self.context.ui;
-        let planned = plan.as_ref().map_or(&[][..], Plan::paths);
+        let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
         let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
-        report::explain(ui, self.args, planned, excluded, &self.unusable)?;
-        if let Some(left_out) = left_out(planned) {
+        report::print_dry_run(ui, self.args, planned, excluded, &self.unusable)?;
+        if let Some(left_out) = upstream_skip_hint(planned) {
             ui.hint(left_out);
         }
         if let Some(plan) = plan {
@@ -139,30 +140,35 @@ impl Push<'_> {
         Ok(())
     }
 
-    async fn send(&self, plan: Option<Plan>, builds: Builds, tally: Tally) -> Result<()> {
+    async fn send(
+        &self,
+        plan: Option<PlannedPush>,
+        builds: PushedBuilds,
+        tally: DecisionCounts,
+    ) -> Result<()> {
         let ui = &self.context.ui;
         let args = self.args;
-        let planned = plan.as_ref().map_or(&[][..], Plan::paths);
+        let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
         let excluded = plan.as_ref().map_or(0, |plan| plan.excluded.len() as u64);
-        let left_out = left_out(planned);
+        let left_out = upstream_skip_hint(planned);
         let mut awaited: Vec<StorePath> = planned
             .iter()
-            .filter(|planned| !matches!(planned.verdict, SendVerdict::Upstream { .. }))
+            .filter(|planned| !matches!(planned.decision, SendDecision::Upstream { .. }))
             .map(|planned| planned.path.info.path.clone())
             .collect();
         let outlook = match &plan {
-            _ if !self.client.is_of_machine() => None,
+            _ if !self.client.is_on_this_machine() => None,
             Some(plan) if plan.is_any_only_here(&awaited) => Some("only here so far"),
             Some(plan) if plan.is_any_not_on_server(&awaited) => {
                 Some("not known to be on a server yet")
             }
             Some(_) | None => None,
         };
-        let observer = observer(ui, args.json, true);
+        let observer = new_observer(ui, args.json, true);
         let failed = self.upload(plan, builds, &observer).await?;
         awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
         let awaits_any = !awaited.is_empty();
-        let Waited {
+        let WaitResult {
             is_with_team,
             not_durable,
         } = wait::after_push(ui, &self.client, args, awaited).await?;
@@ -170,17 +176,17 @@ impl Push<'_> {
             ui.note(format_args!("Excluded {}", count(excluded, "path")));
         }
         let summary = observer.summary();
-        let concluded = report::conclude(ui, args, tally, &failed, &self.unusable, summary);
+        let concluded = report::print_result(ui, args, tally, &failed, &self.unusable, summary);
         if let Some(left_out) = left_out {
             ui.hint(left_out);
         }
         concluded?;
         match (args.wait, outlook) {
             _ if args.json => {}
-            (Some(PushWait::Copied), _) if awaits_any && is_with_team => {
+            (Some(PushWaitCondition::Copied), _) if awaits_any && is_with_team => {
                 ui.note("The paths are with the team.")
             }
-            (Some(PushWait::Durable), _) if awaits_any && not_durable.is_empty() => {
+            (Some(PushWaitCondition::Durable), _) if awaits_any && not_durable.is_empty() => {
                 ui.note("The paths are in the bucket.")
             }
             (None, Some(outlook)) => {
@@ -203,20 +209,20 @@ impl Push<'_> {
     /// Returns the failed paths with reasons.
     async fn upload(
         &self,
-        plan: Option<Plan>,
-        builds: Builds,
-        observer: &Arc<dyn Observer>,
+        plan: Option<PlannedPush>,
+        builds: PushedBuilds,
+        observer: &Arc<dyn PushObserver>,
     ) -> Result<Vec<(StorePath, String)>> {
         let args = self.args;
         for (argument, reason) in &self.unusable.reasons {
-            observer.event(&Event::Unusable(argument, reason));
+            observer.event(&PushEvent::Unusable(argument, reason));
         }
         let Some(plan) = plan else {
             wait::check(&self.client, args).await?;
             return Ok(Vec::new());
         };
         for (info, reason) in &plan.excluded {
-            observer.event(&Event::Excluded(info, reason));
+            observer.event(&PushEvent::Excluded(info, reason));
         }
         report_skipped(&**observer, plan.paths());
         let too_large = report_too_large(&**observer, plan.paths());
@@ -224,7 +230,7 @@ impl Push<'_> {
         wait::await_signer(&self.context.ui, &plan, args, &self.store.store_dir).await?;
         report_private_push(self.context, &plan).await;
         let sends_any = plan.to_send().next().is_some();
-        let options = args.send.options(&self.store);
+        let options = args.send.upload_options(&self.store);
         let mut failed = plan.push(&options, Arc::clone(observer)).await?;
         // Inputs are reported only if something was sent: a repeated push is no new build, and should cost one request.
         if sends_any && failed.is_empty() {

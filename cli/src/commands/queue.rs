@@ -12,7 +12,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::args::flags::SendArgs;
-use crate::args::unattended::{FlushWait, QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
+use crate::args::unattended::{
+    FlushWaitCondition, QueueCommand, QueueDirArgs, QueueFlushArgs, QueueRunArgs,
+};
 use crate::client::RetryPolicy;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -20,31 +22,31 @@ use crate::format::{chain, count, date, span};
 use crate::machine::service;
 use crate::machine::unit::push_filter;
 use crate::queue::backlog::QueueEntry;
-use crate::queue::{Queue, owner};
-use crate::sending::observer;
+use crate::queue::{PushQueue, owner};
+use crate::sending::new_observer;
 use crate::shell::{quote, quote_path};
-use crate::signals::{Signals, interruptible};
+use crate::signals::{StopSignals, interruptible};
 use crate::steps::copies;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::{BatchPusher, is_unavailable};
-use crate::unattended::worker::{Patience, Pushed, push_forever, push_queued};
+use crate::unattended::worker::{FlushResult, FlushRetryPolicy, push_forever, push_queued};
 
 mod script;
 
-pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<()> {
-    match verb {
-        QueueVerb::Run(args) => work(context, &args).await,
-        QueueVerb::Flush(args) => interruptible(flush(context, &args)).await,
-        QueueVerb::Hook(args) => script::write(context, &args),
-        QueueVerb::List { queue, json } => list(context, &queue, json.json),
+pub(super) async fn run(context: &Context, subcommand: QueueCommand) -> Result<()> {
+    match subcommand {
+        QueueCommand::Run(args) => run_worker(context, &args).await,
+        QueueCommand::Flush(args) => interruptible(flush(context, &args)).await,
+        QueueCommand::Hook(args) => script::write(context, &args),
+        QueueCommand::List { queue, json } => list(context, &queue, json.json),
     }
 }
 
 /// Pushes until a signal arrives, and then briefly tries to push what is still queued.
-async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
-    let signals = Signals::new();
-    let queue = open(context, &args.queue)?;
-    let observer = observer(&context.ui, args.json, false);
+async fn run_worker(context: &Context, args: &QueueRunArgs) -> Result<()> {
+    let signals = StopSignals::new();
+    let queue = open_queue(context, &args.queue)?;
+    let observer = new_observer(&context.ui, args.json, false);
     let send = send_args(&queue, args);
     let target = QueuePushTarget {
         cache: args.cache.clone(),
@@ -55,11 +57,11 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
         context.ui.warn(chain(&error));
     }
     let mut pusher = BatchPusher::new(context, &args.cache, &send, PushTool::Queue, observer)?;
-    pusher.judge.reservations = Some(ExecReservations::of_queue(queue.dir()));
+    pusher.evaluator.reservations = Some(ExecReservations::of_queue(queue.dir()));
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
         .await?;
-    if pusher.pause().is_zero() && queue.read().is_ok_and(|queued| queued.len() > 0) {
+    if pusher.retry_pause().is_zero() && queue.read().is_ok_and(|queued| queued.len() > 0) {
         // Paths that are not pushed in time stay queued.
         let _ = timeout(STOP_MAX, push_last(context, &queue, &mut pusher)).await;
     }
@@ -67,8 +69,12 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
 }
 
 /// Makes the last attempt before stopping. A member without peers or bucket skips it, since it could pass nothing on.
-async fn push_last(context: &Context, queue: &Queue, pusher: &mut BatchPusher<'_>) -> Result<()> {
-    if !context.names_endpoint()
+async fn push_last(
+    context: &Context,
+    queue: &PushQueue,
+    pusher: &mut BatchPusher<'_>,
+) -> Result<()> {
+    if !context.has_named_endpoint()
         && let Ok(status) = context
             .client()?
             .with_retries(RetryPolicy::NONE)
@@ -81,12 +87,12 @@ async fn push_last(context: &Context, queue: &Queue, pusher: &mut BatchPusher<'_
     {
         return Ok(());
     }
-    let patience = Patience {
-        waits: false,
+    let retry = FlushRetryPolicy {
+        waits_for_node: false,
         outage_max: Duration::ZERO,
         retries_since: 0,
     };
-    push_queued(&context.ui, queue, pusher, patience)
+    push_queued(&context.ui, queue, pusher, retry)
         .await
         .map(drop)
 }
@@ -94,11 +100,12 @@ async fn push_last(context: &Context, queue: &Queue, pusher: &mut BatchPusher<'_
 async fn push_all(
     context: &Context,
     args: &QueueRunArgs,
-    queue: &Queue,
+    queue: &PushQueue,
     pusher: &mut BatchPusher<'_>,
 ) -> Result<()> {
     let checked = pusher.check_cache_or_warn().await;
-    if let Err(error) = start_over(queue, checked.as_ref().err().map(|error| chain(error))).await {
+    if let Err(error) = reset_backlog(queue, checked.as_ref().err().map(|error| chain(error))).await
+    {
         context.ui.warn(chain(&error));
     }
     checked?;
@@ -111,7 +118,7 @@ async fn push_all(
 }
 
 /// The hook queues all builds, so the service's queue needs the filter of `install --push`.
-fn send_args(queue: &Queue, given: &QueueRunArgs) -> SendArgs {
+fn send_args(queue: &PushQueue, given: &QueueRunArgs) -> SendArgs {
     let mut args = given.send.clone();
     if let Ok(dir) = service::queue().canonicalize()
         && queue.dir().canonicalize().is_ok_and(|other| other == dir)
@@ -124,10 +131,10 @@ fn send_args(queue: &Queue, given: &QueueRunArgs) -> SendArgs {
 
 /// Makes all paths due at once, since a worker is typically restarted after a repair. If the worker cannot start, its
 /// `refusal` is recorded in the queue, for `status`.
-async fn start_over(queue: &Queue, refusal: Option<String>) -> Result<()> {
+async fn reset_backlog(queue: &PushQueue, refusal: Option<String>) -> Result<()> {
     let queue = queue.clone();
     spawn_blocking(move || {
-        let Some(mut locked) = queue.begin()? else {
+        let Some(mut locked) = queue.try_lock()? else {
             return Ok(());
         };
         locked.backlog.reset_failures();
@@ -142,16 +149,16 @@ async fn start_over(queue: &Queue, refusal: Option<String>) -> Result<()> {
 
 /// Pushes the currently queued paths.
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
-    leave_to_owner(&Queue::new(context.queue_dir(&args.run.queue)?))?;
-    let queue = open(context, &args.run.queue)?;
-    let observer = observer(&context.ui, args.run.json, true);
+    rerun_as_queue_owner(&PushQueue::new(context.queue_dir(&args.run.queue)?))?;
+    let queue = open_queue(context, &args.run.queue)?;
+    let observer = new_observer(&context.ui, args.run.json, true);
     let send = send_args(&queue, &args.run);
     let mut pusher = BatchPusher::new(context, &args.run.cache, &send, PushTool::Queue, observer)?;
-    pusher.judge.reservations = Some(ExecReservations::of_queue(queue.dir()));
+    pusher.evaluator.reservations = Some(ExecReservations::of_queue(queue.dir()));
     let ui = &context.ui;
     let cache = &args.run.cache;
-    let patience = Patience {
-        waits: args.wait.is_some(),
+    let retry = FlushRetryPolicy {
+        waits_for_node: args.wait.is_some(),
         outage_max: Duration::MAX,
         retries_since: 0,
     };
@@ -161,10 +168,10 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
             ui,
             args,
             &send,
-            &push_queued(ui, &queue, &mut pusher, patience).await?,
+            &push_queued(ui, &queue, &mut pusher, retry).await?,
         );
     };
-    let awaits_copies = wait == Some(FlushWait::Copied);
+    let awaits_copies = wait == Some(FlushWaitCondition::Copied);
     let limit = Duration::from_secs(args.wait_timeout.seconds());
     let deadline = Instant::now() + limit;
     let pushed = async {
@@ -176,7 +183,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
         {
             return Err(error);
         }
-        push_queued(ui, &queue, &mut pusher, patience).await
+        push_queued(ui, &queue, &mut pusher, retry).await
     };
     let late = |_| {
         let limit = span(limit.as_secs());
@@ -199,7 +206,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
 }
 
 /// Restarts as the queue's owner: only root can reach the service's queue, but must not write in another user's files.
-fn leave_to_owner(queue: &Queue) -> Result<()> {
+fn rerun_as_queue_owner(queue: &PushQueue) -> Result<()> {
     if rustix::process::geteuid().is_root()
         && let Some((user, group)) = queue.owner()?
     {
@@ -214,15 +221,15 @@ fn leave_to_owner(queue: &Queue) -> Result<()> {
     Ok(())
 }
 
-fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &Pushed) -> Result<()> {
-    let &Pushed {
-        wanted,
+fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &FlushResult) -> Result<()> {
+    let &FlushResult {
+        total,
         gone,
         excluded,
         ref failed,
     } = pushed;
     let missed = failed.len() as u64;
-    let pushed = wanted.saturating_sub(missed + gone + excluded);
+    let pushed = total.saturating_sub(missed + gone + excluded);
     if args.run.json {
         ui.json(&json!({ "event": "done", "pushed": pushed, "failed": missed, "gone": gone }))?;
     }
@@ -231,22 +238,22 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &Pushed) ->
     }
     if let Some((path, _)) = failed.first() {
         let name = path.name();
-        let command = ui.command(flush_without(name, &args.run, send));
+        let command = ui.command(flush_command_excluding(name, &args.run, send));
         ui.hint(format_args!(
             "if {name} can never be pushed, this drops all queued paths of that name: {command}"
         ));
     }
-    match (wanted, missed) {
+    match (total, missed) {
         (0, _) => ui.note("🤷 Nothing is queued."),
         (_, 0) if excluded > 0 => ui.note(format!(
             "✅ All done! ({} queued, {excluded} left out)",
-            count(wanted, "path")
+            count(total, "path")
         )),
-        (_, 0) => ui.note(format!("✅ All done! ({} queued)", count(wanted, "path"))),
+        (_, 0) => ui.note(format!("✅ All done! ({} queued)", count(total, "path"))),
         (_, failed) => {
             return Err(CliError::NotPushed {
                 failed,
-                wanted,
+                total,
                 invalid: false,
             });
         }
@@ -255,7 +262,7 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &Pushed) ->
 }
 
 /// Builds a `queue flush` command that excludes `name`. It repeats the current filter, which `--exclude` would replace.
-fn flush_without(name: &str, args: &QueueRunArgs, send: &SendArgs) -> String {
+fn flush_command_excluding(name: &str, args: &QueueRunArgs, send: &SendArgs) -> String {
     let mut words = format!("queue flush {}{}", args.cache, args.queue.for_shell());
     if let Some(store) = &send.store {
         words += &format!(" --store {}", quote_path(store));
@@ -270,7 +277,7 @@ fn flush_without(name: &str, args: &QueueRunArgs, send: &SendArgs) -> String {
 /// Lists queued paths, oldest first.
 fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
     let ui = &context.ui;
-    let backlog = Queue::new(context.queue_dir(args)?).read()?;
+    let backlog = PushQueue::new(context.queue_dir(args)?).read()?;
     let mut entries: Vec<_> = backlog.entries().iter().collect();
     entries.sort_by_key(|(_, entry)| entry.since);
     if json {
@@ -295,8 +302,8 @@ fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
     ui.table(head, 1..2, entries.into_iter().map(row))
 }
 
-fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue> {
-    let queue = Queue::new(context.queue_dir(args)?);
+fn open_queue(context: &Context, args: &QueueDirArgs) -> Result<PushQueue> {
+    let queue = PushQueue::new(context.queue_dir(args)?);
     queue.create()?;
     Ok(queue)
 }

@@ -7,7 +7,7 @@ use crate::args::cluster::RevokeArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::count;
-use crate::input::members::{find, name_of, peers_in_cluster, short_id};
+use crate::input::members::{find_member, name_of, peers_in_cluster, short_id};
 use crate::show::cluster::{advise_rotation, name_or_id};
 use crate::ui::{Ui, inline};
 
@@ -15,7 +15,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
     let peers = peers_in_cluster(&client).await?;
-    let node = find(&peers, &args.peer)?;
+    let node = find_member(&peers, &args.peer)?;
     let name = name_of(&peers, node);
     // Members choose their own names, and two may have the same.
     let whom = name.map_or(node.to_string(), |name| {

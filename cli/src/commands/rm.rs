@@ -7,26 +7,26 @@ use attic_node_core::api::{NodeId, PushedByReply, REMOVE_MAX, RemoveReply, Remov
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::{StorePath, StorePathHash};
 
-use crate::args::{PathName, QuarantineArgs, RemoveArgs, RmArgs};
+use crate::args::{QuarantineArgs, RemoveArgs, RmArgs, StorePathArg};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
-use crate::input::cache_paths::all_found;
+use crate::input::cache_paths::check_all_found;
 use crate::input::members::{find_known, name_of};
 use crate::shell::quote;
 use crate::show::cluster::name_or_id;
 use crate::ui::{Ui, unix_now};
 
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
-    let removal = Removal {
+    let removal = PathRemoval {
         cache: &args.cache,
         paths: &args.paths,
         closure: args.closure,
         quarantine: false,
         how: args.how,
     };
-    if context.ui.can_ask() && !args.how.dry_run && !args.how.force {
+    if context.ui.is_interactive() && !args.how.dry_run && !args.how.force {
         removal.confirm_if_needed(context).await?;
     }
     removal.run(context, &[]).await
@@ -49,7 +49,7 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
     pushed
         .paths
         .extend(of_member.pushed.iter().map(StorePath::hash));
-    let removal = Removal {
+    let removal = PathRemoval {
         cache: &args.cache,
         paths: &args.paths,
         closure: false,
@@ -58,8 +58,8 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
     };
     let removed = removal.run(context, &pushed.paths).await;
     list_doubtful(&context.ui, &args.cache, &of_member);
-    name_members(context, "did not answer", &pushed.silent).await?;
-    name_members(context, "has records of recent pushes only", &pushed.cut).await?;
+    print_members(context, "did not answer", &pushed.silent).await?;
+    print_members(context, "has records of recent pushes only", &pushed.cut).await?;
     removed?;
     if of_member.may_be_incomplete {
         let message = "no other member was reached, and they may know of more of its pushes: run this again when one is back";
@@ -142,7 +142,7 @@ async fn hint_at_member(context: &Context, cache: &CacheName, name: &str) -> Res
     Ok(())
 }
 
-async fn name_members(context: &Context, label: &str, nodes: &[NodeId]) -> Result<()> {
+async fn print_members(context: &Context, label: &str, nodes: &[NodeId]) -> Result<()> {
     if nodes.is_empty() {
         return Ok(());
     }
@@ -168,15 +168,15 @@ async fn pushed_by(context: &Context, cache: &CacheName, subject: &str) -> Resul
 }
 
 /// Paths to be removed from a cache, and how.
-struct Removal<'a> {
+struct PathRemoval<'a> {
     cache: &'a CacheName,
-    paths: &'a [PathName],
+    paths: &'a [StorePathArg],
     closure: bool,
     quarantine: bool,
     how: RemoveArgs,
 }
 
-impl Removal<'_> {
+impl PathRemoval<'_> {
     /// Asks before a removal after which Nix could not fetch other paths of the cache.
     async fn confirm_if_needed(&self, context: &Context) -> Result<()> {
         let ui = &context.ui;
@@ -206,12 +206,12 @@ impl Removal<'_> {
         ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
         let paths = count(reply.removed.len() as u64, "path");
         let mood = if self.how.dry_run { " would be" } else { "" };
-        let place = if reply.shared && !reply.removed.is_empty() && !reply.unheard {
+        let scope = if reply.shared && !reply.removed.is_empty() && !reply.unheard {
             ", for all members of the cluster"
         } else {
             ""
         };
-        ui.note(format_args!("{paths}{mood} removed{place}"));
+        ui.note(format_args!("{paths}{mood} removed{scope}"));
         if reply.unheard {
             ui.warn("no other member was reached: they serve these paths until one of them meets this node");
         }
@@ -239,7 +239,7 @@ impl Removal<'_> {
                 ));
             }
         } else {
-            all_found(self.cache, self.paths, |hash| !is_absent(hash))?;
+            check_all_found(self.cache, self.paths, |hash| !is_absent(hash))?;
         }
         if self.quarantine && !named.is_empty() {
             ui.note(NO_INPUTS_KNOWN);
@@ -259,7 +259,7 @@ impl Removal<'_> {
         named: &BTreeSet<StorePathHash>,
         dry_run: bool,
     ) -> Result<RemoveReply> {
-        let mut whole = RemoveReply::default();
+        let mut merged = RemoveReply::default();
         let named: Vec<_> = named.iter().copied().collect();
         for paths in named.chunks(REMOVE_MAX) {
             let request = RemoveRequest {
@@ -270,18 +270,18 @@ impl Removal<'_> {
                 quarantine: self.quarantine,
             };
             let reply = client.remove(self.cache, &request).await?;
-            whole.removed.extend(reply.removed);
-            whole.absent.extend(reply.absent);
-            whole.pinned.extend(reply.pinned);
-            whole.absent_quarantined = reply.absent_quarantined;
-            whole.shared = reply.shared;
-            whole.unheard |= reply.unheard;
-            whole.needed_by.extend(reply.needed_by);
+            merged.removed.extend(reply.removed);
+            merged.absent.extend(reply.absent);
+            merged.pinned.extend(reply.pinned);
+            merged.absent_quarantined = reply.absent_quarantined;
+            merged.shared = reply.shared;
+            merged.unheard |= reply.unheard;
+            merged.needed_by.extend(reply.needed_by);
         }
-        whole.needed_by.retain(|path| !named.contains(path.hash()));
-        whole.needed_by.sort();
-        whole.needed_by.dedup();
-        Ok(whole)
+        merged.needed_by.retain(|path| !named.contains(path.hash()));
+        merged.needed_by.sort();
+        merged.needed_by.dedup();
+        Ok(merged)
     }
 }
 

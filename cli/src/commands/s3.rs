@@ -2,18 +2,18 @@
 
 use attic_node_core::api::bucket::{BucketCheckReport, BucketCheckStep, BucketGcRequest};
 
-use crate::args::cluster::{S3GcArgs, S3Verb};
+use crate::args::cluster::{S3Command, S3GcArgs};
 use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
 use crate::show::storage::print_collected;
 use crate::ui::Ui;
 
-pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<()> {
-    match verb {
-        S3Verb::Check(json) => check(context, json).await,
-        S3Verb::Gc(args) => gc(context, args).await,
-        S3Verb::Adopt => adopt(context).await,
+pub(super) async fn run(context: &Context, subcommand: S3Command) -> Result<()> {
+    match subcommand {
+        S3Command::Check(json) => check(context, json).await,
+        S3Command::Gc(args) => gc(context, args).await,
+        S3Command::Adopt => adopt(context).await,
     }
 }
 
@@ -40,15 +40,15 @@ async fn check(context: &Context, args: JsonArgs) -> Result<()> {
             .ui
             .warn("this bucket does not have the cluster's objects: see `attic-node status`");
     }
-    fail_with(verdict(&report))
+    fail_with(failure_message(&report))
 }
 
 /// The error message for a failed check, if any.
-fn verdict(report: &BucketCheckReport) -> Option<String> {
+fn failure_message(report: &BucketCheckReport) -> Option<String> {
     let name = &report.name;
-    let mut open = report.steps.iter().filter(|step| !step.holds);
-    let first = open.next()?;
-    match (unknown(first), open.all(|step| unknown(step).is_some())) {
+    let mut unmet = report.steps.iter().filter(|step| !step.holds);
+    let first = unmet.next()?;
+    match (unknown(first), unmet.all(|step| unknown(step).is_some())) {
         (Some(why), true) => Some(format!("{name} could not be checked: {why}")),
         _ => Some(format!(
             "{name} does not keep all the guarantees that attic-node needs"
@@ -63,8 +63,12 @@ fn unknown(step: &BucketCheckStep) -> Option<&str> {
 
 fn print(ui: &Ui, report: &BucketCheckReport) -> Result<()> {
     // If nothing could be written, omit the untried steps and the leftovers.
-    let answers = report.steps.iter().any(|step| unknown(step).is_none());
-    for step in report.steps.iter().filter(|step| answers || step.tries > 0) {
+    let is_reachable = report.steps.iter().any(|step| unknown(step).is_none());
+    for step in report
+        .steps
+        .iter()
+        .filter(|step| is_reachable || step.tries > 0)
+    {
         let mark = match (step.holds, unknown(step)) {
             (true, _) => "✅",
             (false, Some(_)) => "❔",
@@ -76,7 +80,7 @@ fn print(ui: &Ui, report: &BucketCheckReport) -> Result<()> {
         };
         ui.field(&format!("{mark} {} ({tries})", step.guarantee), &step.found)?;
     }
-    if answers && let Some(left) = &report.left_behind {
+    if is_reachable && let Some(left) = &report.left_behind {
         ui.data(format_args!("Left behind: {left}"))?;
     }
     if report.keeps_versions {
@@ -134,7 +138,7 @@ mod tests {
     /// Regression: an offline server was reported as violating its guarantees.
     #[test]
     fn unreachable_bucket_is_not_reported_as_faulty() {
-        let check = |found: &[&str]| verdict(&report(found)).unwrap_or_default();
+        let check = |found: &[&str]| failure_message(&report(found)).unwrap_or_default();
         assert_eq!(check(&["holds", "holds"]), "");
         let silent = check(&["holds", "unknown: refused", "unknown: not tried"]);
         assert_eq!(silent, "s3://b/p/ could not be checked: refused");

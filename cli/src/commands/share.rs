@@ -4,24 +4,24 @@ use attic_node_core::api::diagnosis::PathOfferStatus;
 use attic_node_core::api::sharing::{MissingReference, ShareChange, ShareState};
 use serde_json::json;
 
-use crate::args::share::ShareVerb;
+use crate::args::share::ShareCommand;
 use crate::context::Context;
 use crate::doctor::path::why_withheld;
 use crate::exit::Result;
-use crate::steps::sharing::{apply, hint_at_builds, list, print};
+use crate::steps::sharing::{apply, hint_at_builds, print, print_offered_paths};
 
-pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
+pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let change = match verb {
-        ShareVerb::Status(args) => {
-            return status(context, args.json).await;
+    let change = match subcommand {
+        ShareCommand::Status(args) => {
+            return print_status(context, args.json).await;
         }
-        ShareVerb::On {
+        ShareCommand::On {
             builds,
             dry_run: true,
-        } => return list(ui, &client.offered_paths(builds).await?),
-        ShareVerb::On {
+        } => return print_offered_paths(ui, &client.offered_paths(builds).await?),
+        ShareCommand::On {
             builds,
             dry_run: false,
         } => {
@@ -30,16 +30,16 @@ pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
             }
             ShareChange::Share(true)
         }
-        ShareVerb::Off => ShareChange::Share(false),
-        ShareVerb::Pause { time } => ShareChange::Pause {
+        ShareCommand::Off => ShareChange::Share(false),
+        ShareCommand::Pause { time } => ShareChange::Pause {
             seconds: time.map(|time| time.seconds()),
         },
-        ShareVerb::Resume => ShareChange::Resume,
+        ShareCommand::Resume => ShareChange::Resume,
     };
     apply(context, change).await
 }
 
-async fn status(context: &Context, json: bool) -> Result<()> {
+async fn print_status(context: &Context, json: bool) -> Result<()> {
     let ui = &context.ui;
     let client = context.viewer()?;
     let status = client.sharing().await?;
@@ -71,11 +71,11 @@ async fn status(context: &Context, json: bool) -> Result<()> {
             ui.hint(format_args!(
                 "`attic-node doctor /nix/store/{reference}` says why; or run: {push}"
             ));
-        } else if let Some((why, remedy)) = why_withheld(offer) {
+        } else if let Some((why, hint)) = why_withheld(offer) {
             ui.warn(format_args!(
                 "to fetch {build}, members must build {reference} or get it elsewhere: it is not offered, as {why}"
             ));
-            ui.hint(format_args!("{remedy}, or run: {push}"));
+            ui.hint(format_args!("{hint}, or run: {push}"));
         }
     }
     hint_at_builds(ui, &status);

@@ -2,11 +2,11 @@
 
 use tokio::time::sleep;
 
-use self::snapshot::{Snapshot, WATCH_INTERVAL};
+use self::snapshot::{StatusSnapshot, WATCH_INTERVAL};
 use crate::args::StatusArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::signals::Signals;
+use crate::signals::StopSignals;
 
 mod layout;
 mod plain;
@@ -15,26 +15,26 @@ mod summary;
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
     if args.watch {
-        Signals::new().stop(watch(context, args)).await
+        StopSignals::new().stop(watch(context, args)).await
     } else {
-        let taken = Snapshot::take(context, None).await;
-        show_taken(context, args, taken).await.map(drop)
+        let taken = StatusSnapshot::fetch(context, None).await;
+        print_snapshot(context, args, taken).await.map(drop)
     }
 }
 
 /// Prints a snapshot. Returns it, so that the next one can reuse parts of it.
-async fn show_taken(
+async fn print_snapshot(
     context: &Context,
     args: StatusArgs,
-    taken: Result<Snapshot>,
-) -> Result<Option<Snapshot>> {
+    taken: Result<StatusSnapshot>,
+) -> Result<Option<StatusSnapshot>> {
     let ui = &context.ui;
     match taken {
         Ok(snapshot) => {
             if args.json {
                 ui.json(&snapshot)?;
             } else if let Some(screen) = ui.data_screen() {
-                ui.lines(summary::of(ui, &snapshot).fit(screen))?;
+                ui.lines(summary::summarize(ui, &snapshot).fit(screen))?;
             } else {
                 plain::print(ui, &snapshot)?;
             }
@@ -42,14 +42,14 @@ async fn show_taken(
         }
         // A node without a socket for guests tells a guest only its health.
         Err(CliError::Client(error))
-            if error.status() == Some(403) && !context.names_endpoint() =>
+            if error.status() == Some(403) && !context.has_named_endpoint() =>
         {
             let mut about = context.client()?.about().await?;
             ui.shell().adapt_problems(&mut about.problems);
             if args.json {
                 ui.json(&about)?;
             } else if let Some(screen) = ui.data_screen() {
-                ui.lines(summary::of_health(&about.problems, about.in_cluster).fit(screen))?;
+                ui.lines(summary::summarize_health(&about.problems, about.in_cluster).fit(screen))?;
             } else {
                 plain::print_health(ui, &about.problems, about.in_cluster)?;
             }
@@ -65,12 +65,12 @@ async fn watch(context: &Context, args: StatusArgs) -> Result<()> {
     let ui = &context.ui;
     let mut before = None;
     loop {
-        let taken = Snapshot::take(context, before.take()).await;
+        let taken = StatusSnapshot::fetch(context, before.take()).await;
         if !args.json {
             let is_screen = ui.is_terminal() && ui.data_screen().is_some();
             ui.text(if is_screen { CLEAR_SCREEN } else { "\n" })?;
         }
-        match show_taken(context, args, taken).await {
+        match print_snapshot(context, args, taken).await {
             Ok(snapshot) => before = snapshot,
             Err(error @ CliError::Client(_)) => ui.fail(&error),
             Err(error) => return Err(error),

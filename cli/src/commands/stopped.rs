@@ -6,7 +6,7 @@ use crate::machine::narinfo_cache;
 use crate::nix_conf::node_url;
 
 pub(super) fn run(context: &Context) {
-    let config = context.of_service().and_then(|service| service.config());
+    let config = context.for_service().and_then(|service| service.config());
     let endpoint = config.and_then(|config| endpoint_at(config.http.listen));
     let mut nodes: Vec<_> = endpoint.iter().map(ToString::to_string).collect();
     // Also take the URLs from nix.conf, since an invalid configuration may be the reason why the node is down.

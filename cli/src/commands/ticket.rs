@@ -3,20 +3,20 @@
 use attic_node_core::api::NodeId;
 use attic_node_core::api::tickets::{TicketRevoke, TicketView, UnawareMember, ticket_id};
 
-use crate::args::cluster::{TicketRevokeArgs, TicketVerb};
+use crate::args::cluster::{TicketCommand, TicketRevokeArgs};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::input::ticket;
 use crate::show;
-use crate::show::cluster::key_note;
+use crate::show::cluster::no_key_suffix;
 
-pub(super) async fn run(context: &Context, verb: TicketVerb) -> Result<()> {
+pub(super) async fn run(context: &Context, subcommand: TicketCommand) -> Result<()> {
     let client = context.client()?;
-    match verb {
-        TicketVerb::List(args) => list(context, &client, args.json).await,
-        TicketVerb::Revoke(args) => revoke(context, &client, &args).await,
+    match subcommand {
+        TicketCommand::List(args) => list(context, &client, args.json).await,
+        TicketCommand::Revoke(args) => revoke(context, &client, &args).await,
     }
 }
 
@@ -53,7 +53,7 @@ fn row(ticket: &TicketView) -> [String; 6] {
         admits,
         ticket.role.to_string(),
         patterns(&ticket.read),
-        patterns(&ticket.write) + key_note(ticket.no_key),
+        patterns(&ticket.write) + no_key_suffix(ticket.no_key),
         date(ticket.expires),
     ]
 }
@@ -90,7 +90,7 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
             name,
             too_old,
         } = member;
-        let name = show::cluster::member(ui, *node, name.as_deref());
+        let name = show::cluster::member_label(ui, *node, name.as_deref());
         if *too_old {
             ui.warn(format_args!("{name} is too old to heed this, and admits the ticket's holders until it is upgraded"));
         } else {

@@ -8,22 +8,22 @@ use attic_node_core::api::token::{
 };
 use attic_node_core::pasted;
 
-use crate::args::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
+use crate::args::token::{TokenCommand, TokenCreateArgs, TokenRevokeArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::ui::Ui;
 
-pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<()> {
-    match verb {
-        TokenVerb::Create(args) => create(context, &args).await,
-        TokenVerb::Exchange { token, json } => {
+pub(super) async fn run(context: &Context, subcommand: TokenCommand) -> Result<()> {
+    match subcommand {
+        TokenCommand::Create(args) => create(context, &args).await,
+        TokenCommand::Exchange { token, json } => {
             let created = context.client()?.exchange_token(read(token)?).await?;
-            context.ui.report(json.json, &created, print)
+            context.ui.report(json.json, &created, print_created)
         }
-        TokenVerb::Inspect { token, json } => inspect(context, token, json.json).await,
-        TokenVerb::List(json) => list(context, json.json).await,
-        TokenVerb::Revoke(args) => revoke(context, args).await,
+        TokenCommand::Inspect { token, json } => inspect(context, token, json.json).await,
+        TokenCommand::List(json) => list(context, json.json).await,
+        TokenCommand::Revoke(args) => revoke(context, args).await,
     }
 }
 
@@ -37,21 +37,21 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
                 CacheRights::LEN_MAX
             ))
         })?;
-    let wanted = TokenCreateRequest {
+    let request = TokenCreateRequest {
         subject: args.sub.clone(),
         validity_seconds: args.validity.seconds(),
         caches,
     };
-    let created = context.client()?.create_token(&wanted).await?;
+    let created = context.client()?.create_token(&request).await?;
     // A node drops the rights that it does not know.
-    if created.view.caches != wanted.caches {
+    if created.view.caches != request.caches {
         let message = "the node is too old for --pin: upgrade it, then create the token again";
         return Err(CliError::Incomplete(message.to_owned()));
     }
-    context.ui.report(args.json.json, &created, print)
+    context.ui.report(args.json.json, &created, print_created)
 }
 
-fn print(ui: &Ui, created: &TokenCreateReply) -> Result<()> {
+fn print_created(ui: &Ui, created: &TokenCreateReply) -> Result<()> {
     let view = &created.view;
     let until = date(view.expires_at);
     ui.note(format!(
@@ -72,25 +72,25 @@ fn read(given: String) -> Result<String> {
 
 async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {
     let report = context.client()?.inspect_token(read(token)?).await?;
-    context.ui.report(json, &report, show)?;
+    context.ui.report(json, &report, print_report)?;
     if let Some(why) = report.refused_because {
         return Err(CliError::Incomplete(format!("token is not valid: {why}")));
     }
     Ok(())
 }
 
-fn show(ui: &Ui, report: &TokenReport) -> Result<()> {
+fn print_report(ui: &Ui, report: &TokenReport) -> Result<()> {
     ui.field("Id", report.id)?;
     ui.lines(report.subject.iter().map(|name| format!("For: {name}")))?;
     ui.lines(report.expires_at.map(|at| format!("Until: {}", date(at))))?;
-    ui.lines(grants(&report.caches))
+    ui.lines(grant_lines(&report.caches))
 }
 
-fn grants(caches: &CacheRights) -> Vec<String> {
+fn grant_lines(caches: &CacheRights) -> Vec<String> {
     caches
         .entries()
         .iter()
-        .map(|(pattern, rights)| format!("{pattern}: {}", words(*rights)))
+        .map(|(pattern, rights)| format!("{pattern}: {}", rights_text(*rights)))
         .collect()
 }
 
@@ -105,7 +105,7 @@ async fn list(context: &Context, json: bool) -> Result<()> {
             Some(at) => format!("revoked {}", date(at)),
             None => format!("until {}", date(token.expires_at)),
         };
-        let allowed = grants(&token.caches).join("; ");
+        let allowed = grant_lines(&token.caches).join("; ");
         ui.data(format_args!(
             "{}  {}  {until}  {allowed}",
             token.id, token.subject
@@ -156,7 +156,7 @@ fn listed_spellings(subject: &str, tokens: &[TokenView]) -> BTreeSet<String> {
     same.cloned().collect()
 }
 
-fn words(rights: Rights) -> String {
+fn rights_text(rights: Rights) -> String {
     let all = [
         (rights.pull, "pull"),
         (rights.push, "push"),

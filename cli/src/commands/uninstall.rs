@@ -6,32 +6,32 @@ use crate::args::setup::UninstallArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::machine::apply::{Restart, save_cluster_key};
-use crate::machine::changes::Changes;
-use crate::machine::conf::Scope;
+use crate::machine::apply::{DaemonRestart, save_cluster_key};
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::ConfScope;
 use crate::machine::service::{self, DATA_DIR, data_dir};
-use crate::machine::setup::Service;
+use crate::machine::setup::ServiceId;
 use crate::machine::unit::push_filter;
-use crate::machine::{Machine, token};
+use crate::machine::{LockedMachine, token};
 use crate::show::cluster::show_left;
 use crate::steps::pushing;
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
     let scope = service::scope();
-    if matches!(scope, Scope::Generated) {
+    if matches!(scope, ConfScope::Generated) {
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     }
-    let service = context.of_service()?;
-    let changes = Changes::as_root(ui, args.dry_run)?;
+    let service = context.for_service()?;
+    let changes = ChangeReporter::as_root(ui, args.dry_run)?;
     if !args.dry_run && !args.keep_node {
         confirm(&service, args).await?;
     }
     let filter = push_filter();
     // Restore Nix's settings first, so that Nix stops using the node before the node stops.
     match clear_nix(&service, changes, scope.clone()).await {
-        Err(CliError::LeftToOwner(rest)) => {
-            return Err(CliError::LeftToOwner(format!(
+        Err(CliError::LeftToOperator(rest)) => {
+            return Err(CliError::LeftToOperator(format!(
                 "{rest}; then run this command again"
             )));
         }
@@ -42,23 +42,23 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         return Ok(());
     }
     leave_cluster(&service, changes, args.purge).await?;
-    let machine = Machine::lock(changes, scope)?;
-    let mut wanted = machine.setup();
-    wanted.service = Some(if args.purge {
-        Service::Purged
+    let machine = LockedMachine::lock(changes, scope)?;
+    let mut desired = machine.setup();
+    desired.service = Some(if args.purge {
+        ServiceId::Purged
     } else {
-        Service::Removed
+        ServiceId::Removed
     });
-    machine.apply(&wanted, Restart::Never)?;
+    machine.apply(&desired, DaemonRestart::Never)?;
     let data = data_dir();
     if !args.purge && data.exists() {
-        let remedy = if data.starts_with(DATA_DIR) {
+        let hint = if data.starts_with(DATA_DIR) {
             format!("; to delete them, run: sudo rm -r {DATA_DIR}")
         } else {
             String::new()
         };
         ui.note(format_args!(
-            "Paths and keys stay in {}{remedy}.",
+            "Paths and keys stay in {}{hint}.",
             data.display()
         ));
     }
@@ -74,7 +74,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
 async fn confirm(service: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &service.ui;
     let mut questions = Vec::new();
-    if ui.can_ask()
+    if ui.is_interactive()
         && let Ok(client) = service.client()
         && let Ok(cluster) = client.cluster().await
         && (args.purge || !is_last_admin(&client, &cluster).await)
@@ -105,12 +105,12 @@ async fn is_last_admin(client: &Client, cluster: &ClusterView) -> bool {
     cluster.issuer && brief.is_some_and(|cluster| cluster.admins == 1)
 }
 
-async fn clear_nix(service: &Context, changes: Changes<'_>, scope: Scope) -> Result<()> {
-    let machine = Machine::lock(changes, scope)?;
-    let present = machine.setup();
-    let mut wanted = present.clone();
-    wanted.clear_nix();
-    let mut urls = present.urls_missing_in(&wanted);
+async fn clear_nix(service: &Context, changes: ChangeReporter<'_>, scope: ConfScope) -> Result<()> {
+    let machine = LockedMachine::lock(changes, scope)?;
+    let current = machine.setup();
+    let mut desired = current.clone();
+    desired.clear_nix();
+    let mut urls = current.urls_missing_in(&desired);
     // An earlier run may have been interrupted after it removed the lines, and before it removed the token.
     urls.extend(
         service
@@ -119,13 +119,17 @@ async fn clear_nix(service: &Context, changes: Changes<'_>, scope: Scope) -> Res
             .map(|node| format!("{node}/main")),
     );
     let client = service.client().ok();
-    token::withdraw(changes, client.as_ref(), &present, &mut wanted, &urls).await?;
+    token::withdraw(changes, client.as_ref(), &current, &mut desired, &urls).await?;
     machine
-        .apply_with_tokens(&wanted, Restart::AfterBuilds, client.as_ref())
+        .apply_with_tokens(&desired, DaemonRestart::AfterBuilds, client.as_ref())
         .await
 }
 
-async fn leave_cluster(service: &Context, changes: Changes<'_>, is_purge: bool) -> Result<()> {
+async fn leave_cluster(
+    service: &Context,
+    changes: ChangeReporter<'_>,
+    is_purge: bool,
+) -> Result<()> {
     let Ok(client) = service.client() else {
         return Ok(());
     };

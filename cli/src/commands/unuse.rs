@@ -7,11 +7,11 @@ use attic_store::cache_name::CacheName;
 use crate::args::UnuseArgs;
 use crate::context::{Context, user_nix_conf};
 use crate::exit::{CliError, Result};
-use crate::machine::apply::Restart;
-use crate::machine::changes::Changes;
-use crate::machine::conf::{ConfFile, Scope, SystemConf};
-use crate::machine::{Machine, service, token};
-use crate::nix::effect::{Settings, places_of};
+use crate::machine::apply::DaemonRestart;
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::{ConfScope, DaemonConfFile, SystemConf};
+use crate::machine::{LockedMachine, service, token};
+use crate::nix::settings::{NixSettings, locations_of};
 use crate::nix_conf::is_same_cache;
 use crate::ui::Ui;
 
@@ -29,36 +29,36 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
         .ok()
         .and_then(|endpoint| endpoint.cache_url(cache));
     let (scope, changes) = if args.system {
-        (Scope::of_system(), Changes::as_root(ui, false)?)
+        (ConfScope::of_system(), ChangeReporter::as_root(ui, false)?)
     } else {
         (
-            Scope::User(user_nix_conf()?),
-            Changes { ui, dry_run: false },
+            ConfScope::User(user_nix_conf()?),
+            ChangeReporter { ui, dry_run: false },
         )
     };
-    let machine = Machine::lock(changes, scope.clone())?;
-    let present = machine.setup();
-    let mut urls = present.urls(cache);
+    let machine = LockedMachine::lock(changes, scope.clone())?;
+    let current = machine.setup();
+    let mut urls = current.urls(cache);
     if args.system {
         urls.retain(|url| named.as_ref().is_none_or(|named| is_same_cache(named, url)));
     } else {
-        urls = choose(cache, urls, named.as_deref(), own.as_deref())?;
+        urls = choose_url(cache, urls, named.as_deref(), own.as_deref())?;
     }
     let was_in_use = !urls.is_empty();
     if !was_in_use {
         urls.extend(named.or(own));
     }
-    let mut wanted = present.clone();
-    wanted.forget_lost(cache);
+    let mut desired = current.clone();
+    desired.forget_lost(cache);
     if was_in_use {
         for url in &urls {
-            wanted.unuse_cache(cache, url);
+            desired.unuse_cache(cache, url);
         }
     }
     let client = context.client().ok();
-    token::withdraw(changes, client.as_ref(), &present, &mut wanted, &urls).await?;
+    token::withdraw(changes, client.as_ref(), &current, &mut desired, &urls).await?;
     machine
-        .apply_with_tokens(&wanted, Restart::AfterBuilds, client.as_ref())
+        .apply_with_tokens(&desired, DaemonRestart::AfterBuilds, client.as_ref())
         .await?;
     let Some(path) = scope.conf_file() else {
         return Err(CliError::Incomplete(format!(
@@ -75,7 +75,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
 }
 
 /// Picks the one of the user's `urls` that the command means, if there is any.
-fn choose(
+fn choose_url(
     cache: &CacheName,
     urls: Vec<String>,
     named: Option<&str>,
@@ -84,12 +84,12 @@ fn choose(
     if urls.is_empty() || (urls.len() == 1 && named.is_none()) {
         return Ok(urls);
     }
-    if let Some(meant) = named.or(own)
+    if let Some(selected) = named.or(own)
         && urls
             .iter()
-            .any(|url| url.is_empty() || is_same_cache(url, meant))
+            .any(|url| url.is_empty() || is_same_cache(url, selected))
     {
-        return Ok(vec![meant.to_owned()]);
+        return Ok(vec![selected.to_owned()]);
     }
     let urls = urls.join(" and ");
     Err(CliError::Usage(format!(
@@ -110,7 +110,7 @@ fn generated_advice(cache: &CacheName) -> String {
 /// Prints, and returns, whether Nix still substitutes from one of `urls`.
 fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: bool) -> bool {
     let path = path.display();
-    let settings = match Settings::of_user() {
+    let settings = match NixSettings::of_user() {
         Ok(settings) => settings,
         Err(error) => {
             ui.note(format_args!(
@@ -130,11 +130,11 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
         });
         return false;
     };
-    let places = places_of(url).join(" and ");
+    let files = locations_of(url).join(" and ");
     ui.warn(format_args!(
-        "Nix still substitutes from \"{cache}\", which is named in {places}"
+        "Nix still substitutes from \"{cache}\", which is named in {files}"
     ));
-    let has_block = |file: &ConfFile| {
+    let has_block = |file: &DaemonConfFile| {
         file.read()
             .urls(cache)
             .iter()

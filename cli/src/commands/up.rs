@@ -13,15 +13,15 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
     if args.share.dry_run {
         return sharing::preview(&context, args.share);
     }
-    let mut up = RunningNode::start(&context).await?;
-    up.welcome(&context.ui)?;
-    up.print_addresses(&context.ui);
+    let mut node = RunningNode::start(&context).await?;
+    node.print_welcome(&context.ui)?;
+    node.print_addresses(&context.ui);
     tokio::select! {
         decided = sharing::decide(&context, args.share) => if let Err(error) = decided {
-            up.stop().await?;
+            node.stop().await?;
             return Err(error);
         },
-        () = up.signalled() => return up.stop_on_signal(&context.ui).await,
+        () = node.wait_for_signal() => return node.stop_on_signal(&context.ui).await,
     }
-    up.until_signalled(&context.ui).await
+    node.run_until_signal(&context.ui).await
 }

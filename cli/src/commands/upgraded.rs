@@ -2,33 +2,33 @@
 
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::machine::apply::Restart;
-use crate::machine::changes::Changes;
-use crate::machine::conf::{Scope, SystemConf};
-use crate::machine::setup::Service;
-use crate::machine::{Machine, offline};
+use crate::machine::apply::DaemonRestart;
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::{ConfScope, SystemConf};
+use crate::machine::setup::ServiceId;
+use crate::machine::{LockedMachine, offline};
 
 /// Brings the files of `install` up to date. Starts nothing, and adds no cache.
 pub(super) fn run(context: &Context) -> Result<()> {
     let SystemConf::File(file) = SystemConf::find() else {
         return Ok(());
     };
-    let changes = Changes::as_root(&context.ui, false)?;
-    let machine = Machine::lock(changes, Scope::System(file.clone()))?;
-    let mut wanted = machine.setup();
-    wanted.service = Some(Service::Updated);
-    let mut restart = Restart::Never;
-    if !wanted.caches.is_empty() {
-        if wanted.is_offline && !offline::is_offline(&file, true) {
-            wanted.is_offline = false;
-            wanted.has_upstream = false;
+    let changes = ChangeReporter::as_root(&context.ui, false)?;
+    let machine = LockedMachine::lock(changes, ConfScope::System(file.clone()))?;
+    let mut desired = machine.setup();
+    desired.service = Some(ServiceId::Updated);
+    let mut restart = DaemonRestart::Never;
+    if !desired.caches.is_empty() {
+        if desired.is_offline && !offline::is_offline(&file, true) {
+            desired.is_offline = false;
+            desired.has_upstream = false;
         }
-        wanted.has_current_defaults = true;
+        desired.has_current_defaults = true;
         // A package manager must not wait for builds.
-        restart = Restart::UnlessBuilding;
+        restart = DaemonRestart::UnlessBuilding;
     }
-    match machine.apply(&wanted, restart) {
-        Err(CliError::LeftToOwner(rest)) => context.ui.warn(rest),
+    match machine.apply(&desired, restart) {
+        Err(CliError::LeftToOperator(rest)) => context.ui.warn(rest),
         applied => applied?,
     }
     Ok(())

@@ -11,17 +11,17 @@ use crate::args::UseArgs;
 use crate::client::Client;
 use crate::context::{Context, user_nix_conf};
 use crate::doctor;
-use crate::doctor::Trial;
-use crate::doctor::in_use::{check_effect, show_success, use_for_all};
+use crate::doctor::TrialFetch;
+use crate::doctor::in_use::{check_effect, show_success, system_use_command};
 use crate::exit::{CliError, Result, fail_with};
-use crate::machine::apply::Restart;
+use crate::machine::apply::DaemonRestart;
 use crate::machine::caches::{NodeCaches, is_abandoned, substituter};
-use crate::machine::changes::Changes;
-use crate::machine::conf::{Scope, SystemConf};
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::{ConfScope, SystemConf};
 use crate::machine::setup::host_of;
-use crate::machine::{Machine, daemon, narinfo_cache, service, token};
-use crate::nix::effect::Settings;
-use crate::nix::program::RunError;
+use crate::machine::{LockedMachine, daemon, narinfo_cache, service, token};
+use crate::nix::program::NixRunError;
+use crate::nix::settings::NixSettings;
 use crate::nix_conf::{Substituter, is_same_cache, node_url};
 use crate::ui::Ui;
 
@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             substituter.url = format!("{public_url}{}", args.cache);
         }
         if !cache.public {
-            note_token(ui, &cache.name, &substituter.url);
+            explain_token_needed(ui, &cache.name, &substituter.url);
         }
         return ui.text(&if args.print {
             substituter.nix_conf_lines()
@@ -50,23 +50,23 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             substituter.nixos_module()
         });
     }
-    if let Err(error @ RunError::Failed(_)) = Settings::of_user() {
+    if let Err(error @ NixRunError::Failed(_)) = NixSettings::of_user() {
         return Err(CliError::NixSettings(error));
     }
-    let place = LinesTarget::find(args, &substituter)?;
-    let changes = if matches!(place, LinesTarget::AddTo(Scope::System(_))) {
-        Changes::as_root(ui, args.dry_run)?
+    let target = NixConfTarget::find(args, &substituter)?;
+    let changes = if matches!(target, NixConfTarget::AddTo(ConfScope::System(_))) {
+        ChangeReporter::as_root(ui, args.dry_run)?
     } else {
-        Changes {
+        ChangeReporter {
             ui,
             dry_run: args.dry_run,
         }
     };
-    let as_root = (!geteuid().is_root()).then(|| use_for_all(ui, &args.cache));
-    match add(
+    let as_root = (!geteuid().is_root()).then(|| system_use_command(ui, &args.cache));
+    match add_cache(
         changes,
         &client,
-        &place,
+        &target,
         &cache,
         &substituter,
         as_root.as_deref(),
@@ -75,24 +75,24 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     {
         // Root has given Nix a token already.
         Err(CliError::NoTokenForNix { .. })
-            if matches!(place, LinesTarget::IsIn(_))
+            if matches!(target, NixConfTarget::AlreadyIn(_))
                 && !args.dry_run
                 && doctor::prove(ui.shell(), &client, &cache).await.is_ok() => {}
         added => added?,
     }
-    let path = match place {
-        LinesTarget::AddTo(scope) => scope.conf_file().map(Path::to_owned),
-        LinesTarget::IsIn(path) => Some(path),
+    let path = match target {
+        NixConfTarget::AddTo(scope) => scope.conf_file().map(Path::to_owned),
+        NixConfTarget::AlreadyIn(path) => Some(path),
     };
     let Some(path) = path else {
-        let remedy = if client.is_of_machine() && service::is_from_module() {
+        let hint = if client.is_on_this_machine() && service::is_from_module() {
             service::follow_advice(&cache.name, cache.public)
         } else {
             ui.text(&substituter.nixos_module())?;
             "add the module above, and rebuild".to_owned()
         };
         return Err(CliError::Incomplete(format!(
-            "this system's nix.conf is built from a configuration: {remedy}"
+            "this system's nix.conf is built from a configuration: {hint}"
         )));
     };
     if args.system && !service::is_set_up() {
@@ -106,7 +106,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
         let has_forgotten = narinfo_cache::forget(&[node_url(&substituter.url).to_owned()]);
         fetches = check_effect(ui, &args.cache, &substituter, &path).await?;
         if fetches != Some(false) {
-            note_misses(ui, &cache.name, has_forgotten);
+            warn_of_cached_misses(ui, &cache.name, has_forgotten);
         }
     }
     if fetches == Some(true) {
@@ -127,19 +127,19 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
 
 /// Has Nix fetch a test path, and prints the outcome. Returns false only if the fetch has failed.
 async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> bool {
-    match doctor::try_alone(client, cache).await {
-        Trial::Fetched => show_success(ui, &cache.name, conf),
-        Trial::Failed(problem) => {
+    match doctor::try_cache_alone(client, cache).await {
+        TrialFetch::Fetched => show_success(ui, &cache.name, conf),
+        TrialFetch::Failed(problem) => {
             ui.notes(doctor::describe(&problem));
             return false;
         }
-        Trial::Undecided(reason) => ui.note(format_args!(
+        TrialFetch::Undecided(reason) => ui.note(format_args!(
             "\"{}\" is in {}, but Nix could not try it: {reason}",
             cache.name,
             conf.display()
         )),
     }
-    if let Ok(settings) = Settings::of_user()
+    if let Ok(settings) = NixSettings::of_user()
         && let Some(problem) = doctor::token_of_daemon(&settings, cache)
     {
         ui.notes(doctor::describe(&problem));
@@ -147,11 +147,11 @@ async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> 
     true
 }
 
-fn note_misses(ui: &Ui, cache: &CacheName, has_forgotten: bool) {
+fn warn_of_cached_misses(ui: &Ui, cache: &CacheName, has_forgotten: bool) {
     if daemon::is_there() && !geteuid().is_root() {
         ui.note(format_args!(
             "The Nix daemon still remembers its misses in \"{cache}\", for its narinfo-cache-negative-ttl. This makes it forget them: {}",
-            use_for_all(ui, cache)
+            system_use_command(ui, cache)
         ));
     } else if !has_forgotten {
         ui.note(format_args!(
@@ -161,11 +161,11 @@ fn note_misses(ui: &Ui, cache: &CacheName, has_forgotten: bool) {
 }
 
 /// Explains that a private cache also needs a token, which the printed lines do not contain.
-fn note_token(ui: &Ui, cache: &CacheName, url: &str) {
+fn explain_token_needed(ui: &Ui, cache: &CacheName, url: &str) {
     let host = host_of(url).unwrap_or_default();
     ui.note(format_args!(
         "\"{cache}\" is private, so Nix also needs a token in its netrc-file. Once these lines are in force, this writes one: {}",
-        use_for_all(ui, cache)
+        system_use_command(ui, cache)
     ));
     ui.note(format_args!(
         "Or set netrc-file to a secret file of your own, with the line: machine {host} password TOKEN"
@@ -173,79 +173,87 @@ fn note_token(ui: &Ui, cache: &CacheName, url: &str) {
 }
 
 /// The nix.conf that gets the lines of a cache, or that has them already.
-enum LinesTarget {
-    AddTo(Scope),
+enum NixConfTarget {
+    AddTo(ConfScope),
     /// The system's nix.conf at this path has them. A copy in the user's file would stay after a key rotation, and make
     /// the daemon warn of an untrusted user.
-    IsIn(PathBuf),
+    AlreadyIn(PathBuf),
 }
 
-impl LinesTarget {
-    fn find(args: &UseArgs, substituter: &Substituter) -> Result<LinesTarget> {
+impl NixConfTarget {
+    fn find(args: &UseArgs, substituter: &Substituter) -> Result<NixConfTarget> {
         Ok(match SystemConf::find() {
             SystemConf::Managed if is_set_for_all(substituter) => {
-                LinesTarget::IsIn(system_conf_dir().join("nix.conf"))
+                NixConfTarget::AlreadyIn(system_conf_dir().join("nix.conf"))
             }
-            SystemConf::Managed if args.system => LinesTarget::AddTo(Scope::Generated),
-            SystemConf::File(file) if args.system => LinesTarget::AddTo(Scope::System(file)),
+            SystemConf::Managed if args.system => NixConfTarget::AddTo(ConfScope::Generated),
+            SystemConf::File(file) if args.system => NixConfTarget::AddTo(ConfScope::System(file)),
             SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
-                LinesTarget::IsIn(file.path().to_owned())
+                NixConfTarget::AlreadyIn(file.path().to_owned())
             }
             SystemConf::Managed | SystemConf::File(_) => {
-                LinesTarget::AddTo(Scope::User(user_nix_conf()?))
+                NixConfTarget::AddTo(ConfScope::User(user_nix_conf()?))
             }
         })
     }
 }
 
 /// Adds the lines and the token. If there is no token for Nix, nothing is changed.
-async fn add(
-    changes: Changes<'_>,
+async fn add_cache(
+    changes: ChangeReporter<'_>,
     client: &Client,
-    place: &LinesTarget,
+    target: &NixConfTarget,
     cache: &CacheView,
     substituter: &Substituter,
     as_root: Option<&str>,
 ) -> Result<()> {
-    let scope = match place {
-        LinesTarget::AddTo(Scope::Generated) if !geteuid().is_root() => return Ok(()),
-        LinesTarget::AddTo(scope) => scope.clone(),
-        LinesTarget::IsIn(_) if cache.public => return Ok(()),
-        LinesTarget::IsIn(_) => Scope::Generated,
+    let scope = match target {
+        NixConfTarget::AddTo(ConfScope::Generated) if !geteuid().is_root() => return Ok(()),
+        NixConfTarget::AddTo(scope) => scope.clone(),
+        NixConfTarget::AlreadyIn(_) if cache.public => return Ok(()),
+        NixConfTarget::AlreadyIn(_) => ConfScope::Generated,
     };
-    let machine = Machine::lock(changes, scope.clone())?;
-    let mut wanted = machine.setup();
+    let machine = LockedMachine::lock(changes, scope.clone())?;
+    let mut desired = machine.setup();
     if scope.conf_file().is_some() {
-        wanted.use_cache(&cache.name, substituter);
-        wanted.has_current_defaults = true;
+        desired.use_cache(&cache.name, substituter);
+        desired.has_current_defaults = true;
         // The keys are read under the lock, so that they are not older than those that `follow` has written.
         if let Ok(about) = client.about().await {
-            NodeCaches::of(client.endpoint(), &about).correct(&mut wanted, is_abandoned);
+            NodeCaches::of(client.endpoint(), &about).correct(&mut desired, is_abandoned);
         }
     }
     let mut own_conf = None;
-    if let Scope::User(path) = &scope {
-        note_other_nodes(
+    if let ConfScope::User(path) = &scope {
+        mention_other_nodes(
             changes.ui,
             &cache.name,
-            &wanted.urls(&cache.name),
+            &desired.urls(&cache.name),
             substituter,
         );
         if cache.public {
-            return machine.apply(&wanted, Restart::Never);
+            return machine.apply(&desired, DaemonRestart::Never);
         }
         own_conf = Some(path.as_path());
     }
     if !cache.public {
-        token::store(changes, client, &mut wanted, &cache.name, own_conf, as_root).await?;
+        token::store(
+            changes,
+            client,
+            &mut desired,
+            &cache.name,
+            own_conf,
+            as_root,
+        )
+        .await?;
     }
     machine
-        .apply_with_tokens(&wanted, Restart::AfterBuilds, Some(client))
+        .apply_with_tokens(&desired, DaemonRestart::AfterBuilds, Some(client))
         .await
 }
 
 fn is_set_for_all(substituter: &Substituter) -> bool {
-    Settings::of_system().is_ok_and(|settings| {
+    NixSettings::of_system().is_ok_and(|settings| {
         settings.has_substituter(&substituter.url)
             && substituter
                 .public_keys
@@ -254,7 +262,7 @@ fn is_set_for_all(substituter: &Substituter) -> bool {
     })
 }
 
-fn note_other_nodes(ui: &Ui, cache: &CacheName, urls: &[String], substituter: &Substituter) {
+fn mention_other_nodes(ui: &Ui, cache: &CacheName, urls: &[String], substituter: &Substituter) {
     let others: Vec<&str> = urls
         .iter()
         .map(String::as_str)

@@ -16,7 +16,7 @@ use crate::ui::Ui;
 /// Verifies through the node, or on its data directory when none runs.
 pub(super) async fn run(context: &Context, args: &VerifyArgs) -> Result<()> {
     let ui = &context.ui;
-    let reply = match ask_node(context, args).await? {
+    let reply = match verify_on_node(context, args).await? {
         Some(reply) => reply,
         None => {
             let config = context.config()?;
@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context, args: &VerifyArgs) -> Result<()> {
 
 /// `None` if no node is running or `--rebuild-index` needs it stopped; the caller then verifies
 /// offline.
-async fn ask_node(context: &Context, args: &VerifyArgs) -> Result<Option<VerifyReply>> {
+async fn verify_on_node(context: &Context, args: &VerifyArgs) -> Result<Option<VerifyReply>> {
     if args.rebuild_index {
         return Ok(None);
     }
@@ -46,7 +46,7 @@ async fn ask_node(context: &Context, args: &VerifyArgs) -> Result<Option<VerifyR
     let verify = client.verify(&request);
     match waiting.follow(verify, || client.progress()).await {
         Err(ClientError::NotRunning(_)) => Ok(None),
-        asked => Ok(Some(asked?)),
+        result => Ok(Some(result?)),
     }
 }
 

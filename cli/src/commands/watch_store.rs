@@ -13,24 +13,24 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::args::unattended::WatchArgs;
-use crate::commands::watch_store::heartbeat::{Heartbeat, WatcherStatus};
+use crate::commands::watch_store::metrics::{MetricsFileWriter, WatcherStatus};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
-use crate::queue::backlog::{Backlog, Batch, QueueEntry};
-use crate::sending::observer;
-use crate::signals::Signals;
+use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry};
+use crate::sending::new_observer;
+use crate::signals::StopSignals;
 use crate::ui::{Ui, unix_now};
-use crate::unattended::pusher::{BatchPusher, Outcome};
-use crate::unattended::watch::{Change, DirWatch, Events, Rescan, unlocked_path};
+use crate::unattended::pusher::{BatchOutcome, BatchPusher};
+use crate::unattended::watch::{DirWatch, StoreRescan, WatchEvents, WatchedChange, unlocked_path};
 
-mod heartbeat;
+mod metrics;
 
 /// Pushes new paths until a signal arrives, and then those that still wait. A second signal ends it at once.
 pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let ui = &context.ui;
-    let mut signals = Signals::new();
-    let observer = observer(ui, args.json, false);
+    let mut signals = StopSignals::new();
+    let observer = new_observer(ui, args.json, false);
     let mut send = args.send.clone();
     args.packages.apply(&mut send.filter);
     let mut pusher = BatchPusher::new(
@@ -40,14 +40,14 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
         PushTool::StoreWatcher,
         observer,
     )?;
-    if !pusher.judge.store.is_local {
+    if !pusher.evaluator.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }
     let (stop, stopped) = watch::channel(false);
     // Start watching first, so paths added during startup are seen.
-    let mut new_paths = NewPaths::new(pusher.judge.store.physical_dir.clone(), stopped)?;
-    let heartbeat = |file| Heartbeat::new(file, args.cache.clone(), ui.clone());
-    new_paths.heartbeat = args.metrics_file.clone().map(heartbeat);
+    let mut new_paths = NewPathTracker::new(pusher.evaluator.store.physical_dir.clone(), stopped)?;
+    let new_writer = |file| MetricsFileWriter::new(file, args.cache.clone(), ui.clone());
+    new_paths.heartbeat = args.metrics_file.clone().map(new_writer);
     let second_signal = async {
         signals.next().await;
         ui.note("Stopping when the waiting paths are pushed; another signal stops at once");
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
         ended = push_all(ui, args, &mut pusher, &mut new_paths) => ended,
         () = second_signal => Err(CliError::Interrupted),
     };
-    new_paths.beat();
+    new_paths.write_metrics();
     for path in new_paths.unpushed().map(|(path, _)| path) {
         ui.note(format_args!("not pushed: {path}"));
     }
@@ -80,7 +80,7 @@ async fn push_all(
     ui: &Ui,
     args: &WatchArgs,
     pusher: &mut BatchPusher<'_>,
-    new_paths: &mut NewPaths,
+    new_paths: &mut NewPathTracker,
 ) -> Result<()> {
     pusher.check_cache_or_warn().await?;
     let cache = &args.cache;
@@ -94,21 +94,21 @@ async fn push_all(
             loop {
                 tokio::select! {
                     outcome = &mut push => break outcome,
-                    events = new_paths.watch.next() => new_paths.note(events)?,
-                    () = due(&mut new_paths.heartbeat) => new_paths.beat(),
+                    events = new_paths.watch.next() => new_paths.record_events(events)?,
+                    () = metrics_due(&mut new_paths.heartbeat) => new_paths.write_metrics(),
                 }
             }
         };
-        pusher.settle(&mut new_paths.backlog, batch, outcome);
+        pusher.record_outcome(&mut new_paths.backlog, batch, outcome);
         new_paths.in_flight.clear();
     }
     flush(pusher, new_paths).await
 }
 
 /// Makes one last attempt to push each path that has become valid so far.
-async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPaths) -> Result<()> {
+async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPathTracker) -> Result<()> {
     while let Some(events) = new_paths.watch.try_next().transpose() {
-        new_paths.note(events)?;
+        new_paths.record_events(events)?;
     }
     new_paths.backlog.reset_failures();
     loop {
@@ -120,17 +120,17 @@ async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPaths) -> Result
         let mut held_back = new_paths.backlog.held_back();
         held_back.extend(new_paths.given_up.held_back());
         let outcome = pusher.push(&new_paths.in_flight, &held_back).await;
-        let settled = match outcome {
-            Outcome::Unavailable(error) => return Err(error),
-            Outcome::Retry => &mut new_paths.backlog,
-            Outcome::Pushed(_) => &mut new_paths.given_up,
+        let backlog = match outcome {
+            BatchOutcome::Unavailable(error) => return Err(error),
+            BatchOutcome::Retry => &mut new_paths.backlog,
+            BatchOutcome::Pushed(_) => &mut new_paths.given_up,
         };
-        pusher.settle(settled, take(&mut new_paths.in_flight), outcome);
+        pusher.record_outcome(backlog, take(&mut new_paths.in_flight), outcome);
     }
 }
 
 /// Tracks new paths of the local store until they are pushed.
-struct NewPaths {
+struct NewPathTracker {
     dir: PathBuf,
     watch: DirWatch,
     watched_since: u64,
@@ -138,36 +138,36 @@ struct NewPaths {
     /// Whether a signal has arrived.
     stopped: watch::Receiver<bool>,
     /// The batch that is being pushed.
-    in_flight: Batch,
+    in_flight: QueueBatch,
     /// Paths whose last attempt, after the signal, has failed.
     given_up: Backlog,
     /// New paths since the last batch.
-    burst: Option<Burst>,
+    burst: Option<PathBurst>,
     /// Paths added since this time may be missing from the backlog.
     missed_since: Option<u64>,
     /// The running scan for missed paths.
-    rescan: Option<Rescan>,
+    rescan: Option<StoreRescan>,
     /// The writer of `--metrics-file`, if that option is given.
-    heartbeat: Option<Heartbeat>,
+    heartbeat: Option<MetricsFileWriter>,
 }
 
 /// Paths arriving in quick succession, pushed as one batch.
-struct Burst {
+struct PathBurst {
     first: Instant,
     last: Instant,
     paths: usize,
 }
 
-impl NewPaths {
-    fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<NewPaths> {
-        let watch = DirWatch::new(&dir, Change::Unlocked);
-        Ok(NewPaths {
+impl NewPathTracker {
+    fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<NewPathTracker> {
+        let watch = DirWatch::new(&dir, WatchedChange::Unlocked);
+        Ok(NewPathTracker {
             watch: watch.map_err(CliError::file("watch", &dir))?,
             watched_since: unix_now(),
             dir,
             backlog: Backlog::default(),
             stopped,
-            in_flight: Batch::new(),
+            in_flight: QueueBatch::new(),
             given_up: Backlog::default(),
             burst: None,
             missed_since: None,
@@ -177,14 +177,14 @@ impl NewPaths {
     }
 
     /// Waits until a batch is due; `None` after a signal.
-    async fn next_batch(&mut self, pusher: &BatchPusher<'_>) -> Result<Option<Batch>> {
-        let rest = Instant::now() + pusher.pause();
+    async fn next_batch(&mut self, pusher: &BatchPusher<'_>) -> Result<Option<QueueBatch>> {
+        let resume_at = Instant::now() + pusher.retry_pause();
         while !*self.stopped.borrow() {
             self.rescan().await?;
             let now = Instant::now();
             let wait = self
-                .wait(now, pusher.batch_max)
-                .map(|wait| wait.max(rest.saturating_duration_since(now)));
+                .time_to_next_batch(now, pusher.batch_max)
+                .map(|wait| wait.max(resume_at.saturating_duration_since(now)));
             if wait == Some(Duration::ZERO) {
                 let batch = self.backlog.take(unix_now(), pusher.batch_max);
                 self.burst = None;
@@ -194,8 +194,8 @@ impl NewPaths {
                 continue;
             }
             tokio::select! {
-                events = self.watch.next() => self.note(events)?,
-                () = due(&mut self.heartbeat) => self.beat(),
+                events = self.watch.next() => self.record_events(events)?,
+                () = metrics_due(&mut self.heartbeat) => self.write_metrics(),
                 () = sleep(wait.unwrap_or(Duration::MAX)) => {}
                 _ = self.stopped.changed() => {}
             }
@@ -204,7 +204,7 @@ impl NewPaths {
     }
 
     /// How long to wait for more before the next batch; `None` when there is nothing to push.
-    fn wait(&self, now: Instant, batch_max: usize) -> Option<Duration> {
+    fn time_to_next_batch(&self, now: Instant, batch_max: usize) -> Option<Duration> {
         match &self.burst {
             Some(burst) if burst.paths >= batch_max => Some(Duration::ZERO),
             Some(burst) => {
@@ -220,18 +220,18 @@ impl NewPaths {
     }
 
     /// Records events from the store directory.
-    fn note(&mut self, events: io::Result<Events>) -> Result<()> {
+    fn record_events(&mut self, events: io::Result<WatchEvents>) -> Result<()> {
         let events = events.map_err(CliError::file("watch", &self.dir))?;
-        self.miss(events.missed_since);
+        self.mark_missed(events.missed_since);
         let now = Instant::now();
         let unix_now = unix_now();
         for path in events.names.iter().filter_map(|name| unlocked_path(name)) {
             if self.backlog.len() >= WAITING_MAX {
-                self.miss(Some(unix_now));
+                self.mark_missed(Some(unix_now));
                 break;
             }
             self.backlog.add(path, QueueEntry::new(unix_now));
-            let burst = self.burst.get_or_insert(Burst {
+            let burst = self.burst.get_or_insert(PathBurst {
                 first: now,
                 last: now,
                 paths: 0,
@@ -248,7 +248,7 @@ impl NewPaths {
         [waiting, &self.in_flight, given_up].into_iter().flatten()
     }
 
-    fn beat(&mut self) {
+    fn write_metrics(&mut self) {
         let now = unix_now();
         let unpushed = self.unpushed().map(|(_, entry)| entry.since);
         let status = WatcherStatus {
@@ -256,12 +256,12 @@ impl NewPaths {
             pushed_until: unpushed.chain(self.missed_since).fold(now, u64::min),
             waiting: self.unpushed().count(),
         };
-        if let Some(heartbeat) = &mut self.heartbeat {
-            heartbeat.beat(&status);
+        if let Some(writer) = &mut self.heartbeat {
+            writer.write(&status);
         }
     }
 
-    fn miss(&mut self, since: Option<u64>) {
+    fn mark_missed(&mut self, since: Option<u64>) {
         self.missed_since = self.missed_since.into_iter().chain(since).min();
     }
 
@@ -272,7 +272,7 @@ impl NewPaths {
                 (Some(rescan), _) => Ok(rescan),
                 (None, Some(since)) => {
                     self.missed_since = None;
-                    Rescan::new(&self.dir, since, self.watched_since)
+                    StoreRescan::new(&self.dir, since, self.watched_since)
                 }
                 (None, None) => return Ok(()),
             };
@@ -296,9 +296,9 @@ impl NewPaths {
 }
 
 /// Returns when the metrics are due, or never if they are disabled. Cancel safe.
-async fn due(heartbeat: &mut Option<Heartbeat>) {
-    match heartbeat {
-        Some(heartbeat) => heartbeat.due().await,
+async fn metrics_due(metrics: &mut Option<MetricsFileWriter>) {
+    match metrics {
+        Some(writer) => writer.due().await,
         None => pending().await,
     }
 }

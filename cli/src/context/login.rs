@@ -9,7 +9,7 @@ use crate::args::login::LoginChoice;
 use crate::client::{Client, ClientError};
 use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
 use crate::exit::{CliError, Result};
-use crate::logins::{Login, LoginName, Logins, StoredLogin};
+use crate::logins::{Login, LoginLocation, LoginName, LoginsFile};
 use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 
@@ -27,7 +27,7 @@ impl Context {
                 let Some(dir) = self.logins_dir.clone().filter(is_own) else {
                     return Ok(());
                 };
-                let logins = Logins::read(&dir)?;
+                let logins = LoginsFile::read(&dir)?;
                 let Some(name) = logins.default else {
                     self.ui.unused_login = logins.logins.keys().next().map(ToString::to_string);
                     return Ok(());
@@ -40,19 +40,19 @@ impl Context {
                 (dir, name)
             }
         };
-        self.stored_login = Some(StoredLogin {
+        self.stored_login = Some(LoginLocation {
             dir: dir.clone(),
             name: name.clone(),
             ca_file: self.args.ca_file.clone(),
         });
-        self.take_login(&Logins::read(&dir)?.remove(&name)?)
+        self.apply_login(&LoginsFile::read(&dir)?.remove(&name)?)
     }
 
     /// Prints the error of a command. A user who has only a login needs no advice on starting a node.
     pub(crate) fn fail(&self, error: &CliError) {
         if matches!(error.of_client(), Some(ClientError::NotRunning(_)))
             && self.ui.unused_login.is_none()
-            && let Some(name) = self.login_in_place_of_node()
+            && let Some(name) = self.login_without_local_node()
         {
             let hint = format!(
                 "this command is for a node on this machine; to check that of your login, run `attic-node doctor {name}:`"
@@ -63,12 +63,12 @@ impl Context {
         }
     }
 
-    fn login_in_place_of_node(&self) -> Option<LoginName> {
+    fn login_without_local_node(&self) -> Option<LoginName> {
         let names_node = self.args.data_dir.is_some() || self.args.config.is_some();
         if names_node || self.config().ok()?.data_dir.exists() {
             return None;
         }
-        let logins = Logins::read(self.logins_dir.as_ref()?).ok()?;
+        let logins = LoginsFile::read(self.logins_dir.as_ref()?).ok()?;
         logins.default.or(logins.logins.into_keys().next())
     }
 
@@ -76,7 +76,7 @@ impl Context {
     fn dir_with_login(&self, name: &LoginName) -> Result<PathBuf> {
         let own = self.logins_dir()?;
         for dir in [own.clone()].into_iter().chain(self.sources.config_dir()) {
-            if Logins::read(&dir)?.logins.contains_key(name) {
+            if LoginsFile::read(&dir)?.logins.contains_key(name) {
                 return Ok(dir);
             }
         }
@@ -92,7 +92,7 @@ impl Context {
             .ok_or_else(|| CliError::Usage(unknown.to_owned()))
     }
 
-    fn take_login(&mut self, login: &Login) -> Result<()> {
+    fn apply_login(&mut self, login: &Login) -> Result<()> {
         self.args.endpoint = Some(login.endpoint.to_string());
         self.args.ca_file = self.args.ca_file.take().or(login.ca_file.clone());
         self.reads_token_variable = false;
@@ -106,11 +106,11 @@ impl Context {
     /// This context with its login as it is stored now. If that is gone or damaged, the old login stays in use.
     pub(super) fn with_current_login(&self) -> Context {
         let mut current = self.clone();
-        if let Some(StoredLogin { dir, name, ca_file }) = &self.stored_login
-            && let Ok(login) = Logins::read(dir).and_then(|mut logins| logins.remove(name))
+        if let Some(LoginLocation { dir, name, ca_file }) = &self.stored_login
+            && let Ok(login) = LoginsFile::read(dir).and_then(|mut logins| logins.remove(name))
         {
             current.args.ca_file.clone_from(ca_file);
-            if current.take_login(&login).is_err() {
+            if current.apply_login(&login).is_err() {
                 return self.clone();
             }
         }
@@ -118,9 +118,9 @@ impl Context {
     }
 
     /// A client for a login that is not stored yet.
-    pub(crate) fn client_of(&self, login: &Login) -> Result<Client> {
+    pub(crate) fn client_for_login(&self, login: &Login) -> Result<Client> {
         let mut context = self.clone();
-        context.take_login(login)?;
+        context.apply_login(login)?;
         context.client_with(context.login_token.clone())
     }
 }

@@ -28,7 +28,7 @@ impl Context {
             return ShellContext::new(NodeLocation::Service);
         }
         ShellContext {
-            location: if self.names_endpoint() {
+            location: if self.has_named_endpoint() {
                 NodeLocation::Endpoint
             } else {
                 NodeLocation::RunByUser
@@ -56,7 +56,7 @@ impl Context {
     /// The data directory has the node's address and token, so root needs no configuration.
     fn options_for_root(&self) -> String {
         let dir = self.config().ok().map(|config| config.data_dir);
-        let dir = dir.filter(|dir| !self.names_endpoint() || dir.exists());
+        let dir = dir.filter(|dir| !self.has_named_endpoint() || dir.exists());
         self.endpoint_option()
             + &file_option("--ca-file", self.args.ca_file.as_deref())
             + &file_option("--data-dir", dir.as_deref())

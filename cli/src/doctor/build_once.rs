@@ -8,32 +8,32 @@ use attic_node_core::api::sharing::ShareState;
 
 use crate::build_hook::{CHECK_PASSED, CHECK_SYSTEM};
 use crate::client::Client;
-use crate::machine::conf::Scope;
+use crate::machine::conf::ConfScope;
 use crate::machine::unit::pushed_cache;
 use crate::machine::{build_hook, service};
-use crate::nix::effect::Settings;
 use crate::nix::program::{QUERY_TIMEOUT, nix_command, run_within};
+use crate::nix::settings::NixSettings;
 
 /// Checks Nix's settings for the hook: its script may be missing, or an upgraded Nix may ignore the setting.
-pub(crate) fn misconfigured() -> Option<Problem> {
+pub(crate) fn check_settings() -> Option<Problem> {
     let script = build_hook::script_in_use()?;
     if !Path::new(&script).exists() {
         return Some(Error.of(
             "Nix fails every build, as its build hook is missing",
             script,
-            remedy(),
+            hint(),
         ));
     }
     let is_ignored = !build_hook::has_variable()
-        && matches!(service::scope(), Scope::System(_))
-        && Settings::of_system()
+        && matches!(service::scope(), ConfScope::System(_))
+        && NixSettings::of_system()
             .is_ok_and(|settings| settings.get(build_hook::SETTING) != Some(&script));
-    is_ignored.then(|| Error.of(NOT_CALLED, "it ignores that line of nix.conf", remedy()))
+    is_ignored.then(|| Error.of(NOT_CALLED, "it ignores that line of nix.conf", hint()))
 }
 
 /// Has the daemon try a derivation that no machine can build, and for which the hook prints a known message.
 pub(crate) fn check_hook() -> Result<(), Problem> {
-    misconfigured().map_or(Ok(()), Err)?;
+    check_settings().map_or(Ok(()), Err)?;
     let derivation = format!(
         r#"derivation {{ name = "{CHECK_SYSTEM}"; system = "{CHECK_SYSTEM}"; builder = "none"; allowSubstitutes = false; }}"#
     );
@@ -55,17 +55,18 @@ pub(crate) fn check_hook() -> Result<(), Problem> {
         }
         Err(error) => error.to_string(),
     };
-    Err(Error.of(NOT_CALLED, detail, remedy()))
+    Err(Error.of(NOT_CALLED, detail, hint()))
 }
 
 /// Returns a notice if this machine waits for the builds of others, but neither shares nor pushes its own.
-pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
+pub(crate) async fn check_builds_published(viewer: &Client) -> Option<Problem> {
     let offer = viewer.sharing().await.ok()?.offer;
     let is_on = !matches!(offer.state, ShareState::Undecided | ShareState::Off);
     let shares = is_on && offer.includes_builds();
-    let pushes = || Settings::of_system().is_ok_and(|settings| pushed_cache(&settings).is_some());
+    let pushes =
+        || NixSettings::of_system().is_ok_and(|settings| pushed_cache(&settings).is_some());
     let title = "Members do not wait for this machine, as they do not get its builds";
-    let remedy = match offer.cannot_sign {
+    let hint = match offer.cannot_sign {
         Some(_) => {
             "That is as it should be for a member that only reads. Otherwise an administrator runs `sudo attic-node member set NODE --write CACHE`."
         }
@@ -76,11 +77,11 @@ pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
             "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE --packages-only`."
         }
     };
-    (!shares && !pushes()).then(|| Notice.of(title, "", remedy))
+    (!shares && !pushes()).then(|| Notice.of(title, "", hint))
 }
 
-fn remedy() -> &'static str {
-    if matches!(service::scope(), Scope::Generated) {
+fn hint() -> &'static str {
+    if matches!(service::scope(), ConfScope::Generated) {
         "Set `services.attic-node.buildOnce`, rebuild, and restart nix-daemon."
     } else {
         "Run `sudo attic-node build-once on` again, or `sudo attic-node build-once off`."

@@ -8,10 +8,10 @@ use attic_store::StorePath;
 
 use crate::client::Client;
 use crate::format::count;
-use crate::show::path_facts::{expiry, places, reference_count};
+use crate::show::path_details::{expiry_text, holders_text, reference_count};
 use crate::show::pushers::by_whom_and_when;
 
-pub(super) fn pushes(served: &ServedPath) -> Vec<String> {
+pub(super) fn push_lines(served: &ServedPath) -> Vec<String> {
     if !served.is_in_cache {
         return Vec::new();
     }
@@ -26,32 +26,32 @@ pub(super) fn pushes(served: &ServedPath) -> Vec<String> {
 }
 
 /// The holders, reference count and expiry of a path, in each cache that the user may list.
-pub(super) async fn keeping(
+pub(super) async fn retention_lines(
     viewer: &Client,
     caches: &[&CacheView],
     path: &StorePath,
 ) -> Vec<String> {
     let mut lines = Vec::new();
     for CacheView { name, .. } in caches {
-        let Ok(Some(mut facts)) = viewer.path_facts(name, path.hash()).await else {
+        let Ok(Some(mut details)) = viewer.path_details(name, path.hash()).await else {
             continue;
         };
         // The names of somebody else's machines would mean nothing to a user of a login.
-        let holders = &mut facts.copies.holders;
-        if viewer.is_of_login() && !holders.is_empty() {
+        let holders = &mut details.copies.holders;
+        if viewer.is_from_login() && !holders.is_empty() {
             *holders = vec![count(holders.len() as u64, "other member")];
         }
-        let mut places = places(&facts.copies);
-        if facts.has_bucket && !facts.copies.durable {
-            places += "; it is not in the bucket";
+        let mut locations = holders_text(&details.copies);
+        if details.has_bucket && !details.copies.durable {
+            locations += "; it is not in the bucket";
         }
         lines.extend([
-            format!("In \"{name}\", {} is stored by {places}", path.name()),
+            format!("In \"{name}\", {} is stored by {locations}", path.name()),
             format!(
                 "Its reference count is {}",
-                reference_count(&facts.lifetime)
+                reference_count(&details.lifetime)
             ),
-            expiry(&facts.lifetime),
+            expiry_text(&details.lifetime),
         ]);
     }
     lines
@@ -66,8 +66,8 @@ pub(super) fn pushed_here_first(path: &StorePath) -> Problem {
 }
 
 /// `expired` is `None` if the node is too old to tell expiry from removal.
-pub(super) fn removed(what: &str, expired: Option<bool>) -> Problem {
-    let (cause, remedy) = match expired {
+pub(super) fn removed_problem(what: &str, expired: Option<bool>) -> Problem {
+    let (cause, hint) = match expired {
         Some(true) => ("it has expired", "Push it again. Pin it to prevent this."),
         Some(false) => (
             "somebody has removed it",
@@ -78,10 +78,10 @@ pub(super) fn removed(what: &str, expired: Option<bool>) -> Problem {
             "Push it again, unless it was removed for a reason.",
         ),
     };
-    Error.of(format!("The cache had {what}, but {cause}"), "", remedy)
+    Error.of(format!("The cache had {what}, but {cause}"), "", hint)
 }
 
-pub(super) fn quarantined(path: &StorePath) -> Problem {
+pub(super) fn quarantined_problem(path: &StorePath) -> Problem {
     Error.of(
         format!("{} was removed from the cache by a quarantine", path.name()),
         "",
@@ -90,27 +90,27 @@ pub(super) fn quarantined(path: &StorePath) -> Problem {
 }
 
 /// Lists the cached paths with the same name, which a user may mistake for this one. An older node lists none.
-pub(super) async fn namesakes(
+pub(super) async fn same_name_notices(
     viewer: &Client,
     caches: &[&CacheView],
     path: &StorePath,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     for cache in caches {
-        let namesakes = viewer
-            .namesakes(&cache.name, path)
+        let others = viewer
+            .same_name_paths(&cache.name, path)
             .await
             .unwrap_or_default();
-        for namesake in namesakes {
+        for other in others {
             let title = format!(
                 "\"{}\" has {}, of the same name but with other inputs",
-                cache.name, namesake.path
+                cache.name, other.path
             );
-            let pushed = match &namesake.pushed_by {
+            let pushed = match &other.pushed_by {
                 Some(pusher) => format!("pushed {}", by_whom_and_when(pusher)),
                 None => "who pushed it is unknown".to_owned(),
             };
-            let remedy = match &namesake.deriver {
+            let hint = match &other.deriver {
                 Some(deriver) => format!(
                     "Compare the checkouts, lock files and systems of the two builds. Its derivation is {deriver}."
                 ),
@@ -118,7 +118,7 @@ pub(super) async fn namesakes(
                     "Compare the checkouts, lock files and systems of the two builds.".to_owned()
                 }
             };
-            problems.push(Notice.of(title, pushed, remedy));
+            problems.push(Notice.of(title, pushed, hint));
         }
     }
     problems

@@ -12,9 +12,9 @@ use crate::client::Client;
 use crate::context::user_nix_conf;
 use crate::doctor::overrides;
 use crate::exit::Result;
-use crate::machine::conf::{Scope, SystemConf, restart_command, sudo_user};
+use crate::machine::conf::{ConfScope, SystemConf, restart_command, sudo_user};
 use crate::machine::{daemon, service};
-use crate::nix::effect::{Effect, Settings, effect};
+use crate::nix::settings::{NixSettings, SubstituterStatus, substituter_status};
 use crate::nix_conf::{Substituter, is_same_cache};
 use crate::ui::Ui;
 
@@ -28,7 +28,7 @@ pub(crate) async fn report_in_use(
     let Ok(path) = user_nix_conf() else {
         return Ok(in_use);
     };
-    for (name, listed) in Scope::User(path.clone()).read().substituters() {
+    for (name, listed) in ConfScope::User(path.clone()).read().substituters() {
         let Some(cache) = caches.get(&name) else {
             continue;
         };
@@ -50,7 +50,7 @@ pub(crate) fn show_success(ui: &Ui, cache: &CacheName, path: &Path) {
         path.display()
     ));
     if let Some(user) = sudo_user()
-        && !is_for_all(path)
+        && !is_system_conf(path)
     {
         ui.warn(format_args!(
             "that is for root alone; {user} needs the same command without sudo"
@@ -66,45 +66,50 @@ pub(crate) async fn check_effect(
     substituter: &Substituter,
     path: &Path,
 ) -> Result<Option<bool>> {
-    let asked = substituter.clone();
-    let effect = match spawn_blocking(move || effect(&Settings::of_user()?, &asked)).await? {
-        Ok(Effect::Used) if is_for_all(path) && daemon::predates(path) => Effect::Outdated,
-        Ok(effect) => effect,
-        Err(error) => {
-            ui.note(format_args!("\"{cache}\" is in {}", path.display()));
-            ui.warn(format_args!(
-                "Nix cannot be asked whether it substitutes from there: {error}"
-            ));
-            return Ok(None);
-        }
-    };
+    let expected = substituter.clone();
+    let effect =
+        match spawn_blocking(move || substituter_status(&NixSettings::of_user()?, &expected))
+            .await?
+        {
+            Ok(SubstituterStatus::Used) if is_system_conf(path) && daemon::predates(path) => {
+                SubstituterStatus::Outdated
+            }
+            Ok(effect) => effect,
+            Err(error) => {
+                ui.note(format_args!("\"{cache}\" is in {}", path.display()));
+                ui.warn(format_args!(
+                    "Nix cannot be asked whether it substitutes from there: {error}"
+                ));
+                return Ok(None);
+            }
+        };
     let path = path.display();
     match effect {
-        Effect::Used => return Ok(Some(true)),
-        Effect::Disabled(place) => {
+        SubstituterStatus::Used => return Ok(Some(true)),
+        SubstituterStatus::Disabled(location) => {
             ui.warn(format_args!(
                 "\"{cache}\" is in {path}, but Nix does not substitute from any cache"
             ));
-            ui.hint(format_args!("remove `substitute = false` from {place}"));
+            ui.hint(format_args!("remove `substitute = false` from {location}"));
         }
-        Effect::Overridden => {
+        SubstituterStatus::Overridden => {
             ui.warn(format_args!(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: another setting takes its place"
             ));
-            if let Some(edits) = overrides::edits(substituter) {
+            if let Some(edits) = overrides::suggested_edits(substituter) {
                 ui.hint(format_args!("change {edits}"));
             }
             ui.hint(override_hint());
         }
-        Effect::Untrusted => {
+        SubstituterStatus::Untrusted => {
             ui.warn(format_args!(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: its daemon ignores such settings of users \
                  who are not among its trusted-users"
             ));
-            let remedy = for_all_users(ui, cache);
-            ui.hint(format_args!("set it for all users: {remedy}"));
+            let hint = system_wide_hint(ui, cache);
+            ui.hint(format_args!("set it for all users: {hint}"));
         }
-        Effect::Outdated => {
+        SubstituterStatus::Outdated => {
             ui.warn(format_args!(
                 "Nix does not substitute from \"{cache}\" yet: its daemon was started before that was set"
             ));
@@ -115,7 +120,7 @@ pub(crate) async fn check_effect(
     Ok(Some(false))
 }
 
-fn is_for_all(path: &Path) -> bool {
+fn is_system_conf(path: &Path) -> bool {
     path.starts_with(system_conf_dir())
 }
 
@@ -132,7 +137,7 @@ fn override_hint() -> &'static str {
 }
 
 /// Instructions for adding the substituter system-wide.
-fn for_all_users(ui: &Ui, cache: &CacheName) -> String {
+fn system_wide_hint(ui: &Ui, cache: &CacheName) -> String {
     if ui.shell().location == NodeLocation::Service && service::is_from_module() {
         return service::missing_include().unwrap_or_else(|| service::follow_advice(cache, true));
     }
@@ -140,11 +145,11 @@ fn for_all_users(ui: &Ui, cache: &CacheName) -> String {
         SystemConf::Managed => format!(
             "`attic-node use {cache} --nixos` prints a module for the configuration of this machine"
         ),
-        SystemConf::File(_) => use_for_all(ui, cache),
+        SystemConf::File(_) => system_use_command(ui, cache),
     }
 }
 
 /// The command with which root makes Nix use the cache for all users.
-pub(crate) fn use_for_all(ui: &Ui, cache: &CacheName) -> String {
+pub(crate) fn system_use_command(ui: &Ui, cache: &CacheName) -> String {
     ui.command(format_args!("use {cache} --system"))
 }

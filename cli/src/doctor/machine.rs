@@ -13,7 +13,7 @@ use crate::machine::unit::push_filter;
 use crate::machine::{daemon, proxy, service};
 
 /// Checks that no proxy is set for the node: Nix downloads with curl, which uses it even for localhost.
-pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
+pub(super) fn check_proxy(endpoint: &Endpoint) -> Option<Problem> {
     let host = endpoint.host()?;
     if !endpoint.is_loopback() {
         return None;
@@ -32,7 +32,7 @@ pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
     let is_exempt = exempt
         .split([',', ' '])
         .any(|exempt| [host, "*", "127.0.0.0/8"].contains(&exempt));
-    let remedy = match of_daemon {
+    let hint = match of_daemon {
         Some(_) if is_launchd() => {
             format!("Add {host} to `no_proxy` in the Nix daemon's file in /Library/LaunchDaemons.")
         }
@@ -40,10 +40,10 @@ pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
         None => format!("Add {host} to `no_proxy` in your shell."),
     };
     let title = "Nix sends its requests for the node to a proxy";
-    (!is_exempt).then(|| Warning.of(title, format!("{name} is set"), remedy))
+    (!is_exempt).then(|| Warning.of(title, format!("{name} is set"), hint))
 }
 
-pub(super) fn store_disk() -> Option<Problem> {
+pub(super) fn check_store_disk() -> Option<Problem> {
     let disk = rustix::fs::statvfs("/nix/store").ok()?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let title = "The disk of /nix/store is nearly full";
@@ -59,16 +59,16 @@ pub(super) fn service_problems() -> Vec<Problem> {
     }
     for other in other_nodes(&service::data_dir()) {
         let title = "The service was another node before, whose paths and keys it does not use";
-        let remedy = format!(
+        let hint = format!(
             "Name that directory as `data-dir` in {}, and run `sudo attic-node install`. Or delete that node's files.",
             service::CONFIG
         );
-        problems.push(Warning.of(title, other.display().to_string(), remedy));
+        problems.push(Warning.of(title, other.display().to_string(), hint));
     }
     for pattern in push_filter().regex_like() {
         let title = "The service may push paths that were meant to be excluded";
-        let remedy = "Correct `install --push CACHE --exclude`, or the module's `pushExclude`.";
-        problems.push(Warning.of(title, pattern.to_string(), remedy));
+        let hint = "Correct `install --push CACHE --exclude`, or the module's `pushExclude`.";
+        problems.push(Warning.of(title, pattern.to_string(), hint));
     }
     problems
 }

@@ -14,19 +14,19 @@ use attic_node_core::nix_conf::{assignments, system_conf_dir};
 use crate::doctor::overrides;
 use crate::machine::conf::SystemConf;
 use crate::machine::{build_hook, daemon, hook, service};
-use crate::nix::effect::{Effect, Settings, effect};
-use crate::nix::program::{RunError, nix_command, output_within, version_text};
+use crate::nix::program::{NixRunError, nix_command, output_within, version_text};
+use crate::nix::settings::{NixSettings, SubstituterStatus, substituter_status};
 use crate::nix_conf::Substituter;
 
 /// The problems of Nix itself, and of its settings for each cache.
 pub(super) fn examine<'a>(
-    settings: &Result<Settings, RunError>,
+    settings: &Result<NixSettings, NixRunError>,
     caches: impl Iterator<Item = (&'a CacheView, Substituter)>,
 ) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(version());
+    let mut problems = Vec::from_iter(check_version());
     let settings = match settings {
         Ok(settings) => settings,
-        Err(RunError::Start(_)) => {
+        Err(NixRunError::Start(_)) => {
             return vec![Error.of(
                 "Nix is not installed",
                 "",
@@ -37,13 +37,13 @@ pub(super) fn examine<'a>(
         Err(_) if !problems.is_empty() => return problems,
         Err(error) => {
             let title = "Nix cannot read its settings";
-            let remedy = "Correct what Nix names.";
-            return vec![Error.of(title, error.to_string(), remedy)];
+            let hint = "Correct what Nix names.";
+            return vec![Error.of(title, error.to_string(), hint)];
         }
     };
     for (cache, substituter) in caches {
-        match check(settings, cache, &substituter) {
-            Err(error @ RunError::TimedOut { .. }) => {
+        match check_cache(settings, cache, &substituter) {
+            Err(error @ NixRunError::TimedOut { .. }) => {
                 let title = "The Nix daemon does not answer";
                 problems.push(Error.of(title, error.to_string(), "Restart nix-daemon."));
                 break;
@@ -57,7 +57,7 @@ pub(super) fn examine<'a>(
 }
 
 /// Checks that Nix can run its configured hooks, since it fails every build otherwise.
-pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
+pub(super) fn missing_hooks(settings: &NixSettings) -> Vec<Problem> {
     let mut problems = Vec::new();
     for setting in ["pre-build-hook", hook::SETTING, build_hook::SETTING] {
         let value = settings.get(setting).unwrap_or_default();
@@ -72,7 +72,7 @@ pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
         {
             let title = format!("Nix fails every build, as its {setting} {fault}");
             let is_own = hook::is_of_install(program) && !service::is_from_module();
-            let remedy = if is_own && !Path::new(program).exists() {
+            let hint = if is_own && !Path::new(program).exists() {
                 "Run `sudo attic-node install`.".to_owned()
             } else {
                 format!(
@@ -80,7 +80,7 @@ pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
                     line.location
                 )
             };
-            problems.push(Error.of(title, program, remedy));
+            problems.push(Error.of(title, program, hint));
         }
     }
     problems
@@ -111,63 +111,63 @@ fn why_unusable(program: &Path) -> Option<&'static str> {
     is_missing(interpreter.as_ref()).then_some("names an interpreter that is missing")
 }
 
-fn version() -> Option<Problem> {
+fn check_version() -> Option<Problem> {
     let text = version_text()?;
     let version = text.lines().next()?.rsplit(' ').next()?;
     let mut numbers = version
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|number| number.parse::<u32>().ok());
     let is_old = (numbers.next()?, numbers.next()?) < (2, 4);
-    let remedy = "Upgrade to Nix 2.4 or later, or put the cache's key into `trusted-public-keys`.";
+    let hint = "Upgrade to Nix 2.4 or later, or put the cache's key into `trusted-public-keys`.";
     let title = format!("Nix {version} is too old for extra-trusted-public-keys");
-    is_old.then(|| Warning.of(title, "", remedy))
+    is_old.then(|| Warning.of(title, "", hint))
 }
 
-fn check(
-    settings: &Settings,
+fn check_cache(
+    settings: &NixSettings,
     cache: &CacheView,
     substituter: &Substituter,
-) -> Result<Option<Problem>, RunError> {
+) -> Result<Option<Problem>, NixRunError> {
     let name = &cache.name;
-    if let Some(remedy) = substituter.key_error() {
+    if let Some(hint) = substituter.key_error() {
         let title = format!("Nix cannot trust the key of \"{name}\"");
-        return Ok(Some(Error.of(title, "", remedy)));
+        return Ok(Some(Error.of(title, "", hint)));
     }
     let mut trusted = substituter.clone();
     trusted.public_keys.retain(|key| settings.has_key(key));
     let is_stale =
         || matches!(SystemConf::find(), SystemConf::File(file) if daemon::predates(file.path()));
-    let error = |title: &str| Some(Error.of(title, "", set_up(cache)));
-    let warning = |title: &str| Some(Warning.of(title, "", set_up(cache)));
-    Ok(match effect(settings, &trusted)? {
-        Effect::Disabled(place) => {
-            let remedy = format!("Remove `substitute = false` from {place}.");
-            Some(Error.of("Nix is set to use no cache at all", "", remedy))
+    let error = |title: &str| Some(Error.of(title, "", setup_hint(cache)));
+    let warning = |title: &str| Some(Warning.of(title, "", setup_hint(cache)));
+    Ok(match substituter_status(settings, &trusted)? {
+        SubstituterStatus::Disabled(location) => {
+            let hint = format!("Remove `substitute = false` from {location}.");
+            Some(Error.of("Nix is set to use no cache at all", "", hint))
         }
-        Effect::Overridden => Some(not_set(cache, substituter)),
+        SubstituterStatus::Overridden => Some(missing_substituter(cache, substituter)),
         _ if trusted.public_keys.is_empty() && !settings.skips_signatures(&substituter.url) => {
-            distrust(settings, cache, substituter)
+            check_key_trusted(settings, cache, substituter)
         }
-        Effect::Untrusted => error(&format!(
+        SubstituterStatus::Untrusted => error(&format!(
             "The Nix daemon ignores \"{name}\", because this user is not in its trusted-users"
         )),
-        Effect::Outdated => error(STALE),
+        SubstituterStatus::Outdated => error(STALE_DAEMON_TITLE),
         _ if trusted.public_keys.first() != substituter.public_keys.first() => {
-            distrust(settings, cache, substituter)
+            check_key_trusted(settings, cache, substituter)
         }
-        _ if is_stale() => warning(STALE),
-        Effect::Used => None,
+        _ if is_stale() => warning(STALE_DAEMON_TITLE),
+        SubstituterStatus::Used => None,
     })
 }
 
-pub(super) fn not_set(cache: &CacheView, substituter: &Substituter) -> Problem {
+pub(super) fn missing_substituter(cache: &CacheView, substituter: &Substituter) -> Problem {
     let title = format!("Nix is not set to use {}", substituter.url);
-    Error.of(title, "", put_in_force(cache, substituter))
+    Error.of(title, "", enable_cache_hint(cache, substituter))
 }
 
 /// The problem if Nix does not trust the current key of a cache.
-pub(super) fn distrust(
-    settings: &Settings,
+pub(super) fn check_key_trusted(
+    settings: &NixSettings,
     cache: &CacheView,
     substituter: &Substituter,
 ) -> Option<Problem> {
@@ -185,10 +185,10 @@ pub(super) fn distrust(
         ),
         None => (
             Error,
-            format!("{DISTRUST} \"{name}\": it is missing, or has changed"),
+            format!("{UNTRUSTED_KEY_TITLE} \"{name}\": it is missing, or has changed"),
         ),
     };
-    Some(severity.of(title, "", put_in_force(cache, substituter)))
+    Some(severity.of(title, "", enable_cache_hint(cache, substituter)))
 }
 
 pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Result<(), Problem> {
@@ -203,14 +203,14 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
     };
     let name = &cache.name;
     let detail = error.to_string();
-    let lacks_daemon = detail.contains("daemon-socket")
+    let is_daemon_missing = detail.contains("daemon-socket")
         || detail.contains("not allowed to connect")
         || detail.contains("cannot open connection");
-    let remedy = if lacks_daemon {
+    let hint = if is_daemon_missing {
         "Start the Nix daemon. This user must be in its `allowed-users`, and on Debian in the group nix-users.".to_owned()
     } else if detail.contains("certificate") || detail.contains("SSL") {
         "Nix does not trust the node's certificate, and takes no --ca-file. Add it to the bundle that NIX_SSL_CERT_FILE or `ssl-cert-file` names, or to the system's. A Nix daemon has its own variables, and needs a restart.".to_owned()
-    } else if matches!(error, RunError::TimedOut { .. }) {
+    } else if matches!(error, NixRunError::TimedOut { .. }) {
         "Nix opens all of its substituters first: remove those that do not answer.".to_owned()
     } else if detail.contains("unable to download") && !detail.contains("HTTP error") {
         "Nix does not reach an address: check its proxy variables. A Nix daemon has its own."
@@ -218,7 +218,7 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
     } else if detail.contains("HTTP error 5") || detail.contains("does not exist in binary cache") {
         "The node, or a proxy in front of it, does not deliver: see their messages.".to_owned()
     } else if cache.public || detail.contains("signature") || service::is_from_module() {
-        set_up(cache)
+        setup_hint(cache)
     } else if let Some(netrc) = assignments(&["netrc-file"]).pop()
         && !Path::new(&netrc.location).starts_with(system_conf_dir())
     {
@@ -232,18 +232,18 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
         )
     };
     let title = format!("Nix did not substitute a test path from \"{name}\"");
-    Err(Error.of(title, detail, remedy))
+    Err(Error.of(title, detail, hint))
 }
 
 /// The hint for a Nix that does not have the URL or the key of a cache.
-pub(super) fn put_in_force(cache: &CacheView, substituter: &Substituter) -> String {
-    match overrides::edits(substituter) {
+pub(super) fn enable_cache_hint(cache: &CacheView, substituter: &Substituter) -> String {
+    match overrides::suggested_edits(substituter) {
         Some(edits) => format!("A later line replaces the cache's settings: change {edits}."),
-        None => set_up(cache),
+        None => setup_hint(cache),
     }
 }
 
-fn set_up(cache: &CacheView) -> String {
+fn setup_hint(cache: &CacheView) -> String {
     let name = &cache.name;
     if let Some(command) = service::missing_include() {
         return format!("Have Nix read the lines of the module: {command}");
@@ -266,8 +266,8 @@ fn set_up(cache: &CacheView) -> String {
 }
 
 /// The start of the title of [`check_key_trusted`]'s error.
-pub(super) const DISTRUST: &str = "Nix does not trust the key of";
-const STALE: &str = "The Nix daemon was not restarted after its nix.conf changed";
+pub(super) const UNTRUSTED_KEY_TITLE: &str = "Nix does not trust the key of";
+const STALE_DAEMON_TITLE: &str = "The Nix daemon was not restarted after its nix.conf changed";
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[cfg(test)]

@@ -6,10 +6,10 @@ use attic_node_core::nix_conf::{Assignment, assignments};
 use crate::nix_conf::{Substituter, is_same_cache};
 
 /// Describes the edits that restore the cache's URL and key; `None` if no line overrides them.
-pub(super) fn edits(substituter: &Substituter) -> Option<String> {
-    let mut lines = dropping(URL_SETTINGS, |url| is_same_cache(url, &substituter.url));
+pub(super) fn suggested_edits(substituter: &Substituter) -> Option<String> {
+    let mut lines = overriding_lines(URL_SETTINGS, |url| is_same_cache(url, &substituter.url));
     if let Some(current) = substituter.public_keys.first() {
-        lines.extend(dropping(KEY_SETTINGS, |key| key == current));
+        lines.extend(overriding_lines(KEY_SETTINGS, |key| key == current));
     }
     let edits: Vec<String> = lines
         .iter()
@@ -21,16 +21,16 @@ pub(super) fn edits(substituter: &Substituter) -> Option<String> {
 }
 
 /// Whether a later line overrides a substituter URL that satisfies `is_match`.
-pub(super) fn drops_url(is_wanted: impl Fn(&str) -> bool) -> bool {
-    !dropping(URL_SETTINGS, is_wanted).is_empty()
+pub(super) fn is_url_overridden(is_match: impl Fn(&str) -> bool) -> bool {
+    !overriding_lines(URL_SETTINGS, is_match).is_empty()
 }
 
 /// The lines that replace the list `names`, after the last line that has a matching word.
-fn dropping(names: &[&str], is_wanted: impl Fn(&str) -> bool) -> Vec<Assignment> {
+fn overriding_lines(names: &[&str], is_match: impl Fn(&str) -> bool) -> Vec<Assignment> {
     let lines = assignments(names);
     let Some(last) = lines
         .iter()
-        .rposition(|line| line.value.iter().any(|word| is_wanted(word)))
+        .rposition(|line| line.value.iter().any(|word| is_match(word)))
     else {
         return Vec::new();
     };

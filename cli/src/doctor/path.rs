@@ -17,32 +17,34 @@ use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath};
 
 use crate::client::Client;
-use crate::doctor::nix::put_in_force;
-use crate::doctor::verdict::{Comparison, MISS_TTL, NAMED_MAX, Needs, full, is_trusted};
+use crate::doctor::nix::enable_cache_hint;
+use crate::doctor::nix_plan::{
+    MISS_TTL, NAMED_MAX, NeededPaths, NixPlanCheck, full_path, is_trusted,
+};
 use crate::doctor::{history, shell};
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
 use crate::machine::unit::{push_filter, pusher_cache};
-use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, stdout_of};
-use crate::nix::{Extent, LocalPath, LocalStore};
+use crate::nix::settings::NixSettings;
+use crate::nix::{LocalPath, LocalStore, QueryExtent};
 use crate::path_filter::{explain, explain_no_package};
 use crate::show::own_builds;
 
 /// Explains one requested path. `client` reaches the node as Nix does; `viewer` makes this user's diagnostic requests.
-pub(crate) struct Search<'a> {
+pub(crate) struct PathDiagnoser<'a> {
     pub(crate) shell: &'a ShellContext,
     pub(crate) client: &'a Client,
     pub(crate) viewer: &'a Client,
     pub(crate) is_admin: bool,
     pub(crate) dry_run: bool,
     pub(crate) caches: &'a [&'a CacheView],
-    pub(crate) settings: Option<&'a Settings>,
+    pub(crate) settings: Option<&'a NixSettings>,
 }
 
 /// A path, or a derivation with the outputs that are requested of it.
-pub(crate) struct Wanted {
+pub(crate) struct RequestedPath {
     pub(crate) path: StorePath,
     /// Output names, as [`LocalStore::outputs_named`] takes them.
     pub(crate) outputs: Vec<String>,
@@ -50,10 +52,10 @@ pub(crate) struct Wanted {
     pub(crate) flake: Option<String>,
 }
 
-impl Wanted {
+impl RequestedPath {
     /// The requested outputs of a derivation, or else the path itself.
     fn paths(&self) -> Result<Vec<StorePath>> {
-        let Wanted { path, outputs, .. } = self;
+        let RequestedPath { path, outputs, .. } = self;
         if !is_derivation(path) {
             return Ok(vec![path.clone()]);
         }
@@ -66,65 +68,70 @@ impl Wanted {
     }
 }
 
-impl<'a> Search<'a> {
+impl<'a> PathDiagnoser<'a> {
     /// Returns the findings and the problems for all paths that `requested` stands for.
-    pub(crate) async fn explain_all(&self, wanted: &Wanted) -> Result<(Vec<String>, Vec<Problem>)> {
-        let paths = wanted.paths()?;
-        let mut needs = Needs::default();
-        let mut facts = Vec::new();
+    pub(crate) async fn explain_all(
+        &self,
+        requested: &RequestedPath,
+    ) -> Result<(Vec<String>, Vec<Problem>)> {
+        let paths = requested.paths()?;
+        let mut needed_paths = NeededPaths::default();
+        let mut findings = Vec::new();
         let mut problems = Vec::new();
         // This comes first, since the other checks read the paths, which renews them and may copy them here.
-        let mut keeping = Vec::new();
+        let mut retention = Vec::new();
         for path in &paths {
-            keeping.extend(history::keeping(self.viewer, self.caches, path).await);
+            retention.extend(history::retention_lines(self.viewer, self.caches, path).await);
         }
         for path in &paths {
-            let (more_facts, more_problems) = self.explain(&wanted.path, path, &mut needs).await?;
+            let (more_findings, more_problems) = self
+                .explain(&requested.path, path, &mut needed_paths)
+                .await?;
             problems.extend(more_problems);
-            if !more_facts.is_empty() {
-                problems.extend(self.only_here(path, Notice).await);
+            if !more_findings.is_empty() {
+                problems.extend(self.check_only_here(path, Notice).await);
             }
-            facts.extend(more_facts);
+            findings.extend(more_findings);
         }
         // Nix's dry run on the outputs would report as missing the sources that the derivation supplies.
-        let supplies_sources = is_derivation(&wanted.path)
+        let supplies_sources = is_derivation(&requested.path)
             && problems
                 .iter()
                 .any(|problem| problem.title == NEEDS_SOURCES);
         if let Some(settings) = self.settings
             && settings.get("substitute") != Some("false")
-            && !needs.roots.is_empty()
+            && !needed_paths.roots.is_empty()
             && !supplies_sources
             && problems.iter().all(|problem| problem.severity != Error)
         {
-            let comparison = Comparison {
+            let comparison = NixPlanCheck {
                 shell: self.shell,
                 client: self.client,
                 settings,
-                needs: &needs,
+                needed_paths: &needed_paths,
                 dry_run: self.dry_run,
-                flake: wanted.flake.as_deref(),
+                flake: requested.flake.as_deref(),
             };
             problems.extend(comparison.problem().await);
         }
-        if !facts.is_empty() && is_derivation(&wanted.path) {
-            problems.extend(self.other_outputs(&wanted.path, &paths).await?);
+        if !findings.is_empty() && is_derivation(&requested.path) {
+            problems.extend(self.other_outputs(&requested.path, &paths).await?);
         }
-        facts.extend(keeping);
-        if self.dry_run && !facts.is_empty() {
-            facts.push("With --dry-run, nothing was fetched and Nix was not asked for its plan, since both count as a use".to_owned());
+        findings.extend(retention);
+        if self.dry_run && !findings.is_empty() {
+            findings.push("With --dry-run, nothing was fetched and Nix was not asked for its plan, since both count as a use".to_owned());
         }
-        Ok((facts, problems))
+        Ok((findings, problems))
     }
 
     /// Reports a local path whose closure colleagues cannot get while this machine and other laptops are off.
-    async fn only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
-        if !is_here(path) || !self.client.is_of_machine() {
+    async fn check_only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
+        if !is_here(path) || !self.client.is_on_this_machine() {
             return None;
         }
         for cache in self.caches {
-            if let Ok(Some(builds)) = self.viewer.not_with_team(&cache.name, path.hash()).await {
-                let remedy = if builds.count(&[OnlyHereReason::HeldBack]) > 0 {
+            if let Ok(Some(builds)) = self.viewer.builds_only_here(&cache.name, path.hash()).await {
+                let hint = if builds.count(&[OnlyHereReason::HeldBack]) > 0 {
                     "`attic-node queue list` shows why, and the way out."
                 } else if builds.count(&[OnlyHereReason::Queued]) > 0 {
                     "`attic-node status` tells when it is. If its push fails, `attic-node queue list` shows why."
@@ -136,7 +143,7 @@ impl<'a> Search<'a> {
                 return Some(severity.of(
                     format!("{} is not with the team yet", path.name()),
                     own_builds::line(&builds),
-                    remedy,
+                    hint,
                 ));
             }
         }
@@ -147,22 +154,22 @@ impl<'a> Search<'a> {
     async fn other_outputs(
         &self,
         derivation: &StorePath,
-        wanted: &[StorePath],
+        requested: &[StorePath],
     ) -> Result<Option<Problem>> {
         let all = LocalStore::system().outputs_named(derivation, &["*".to_owned()])?;
         let mut missing = Vec::new();
         for path in all.unwrap_or_default() {
-            if !wanted.contains(&path)
-                && let Err(diagnoses) = self.find(&path).await?
+            if !requested.contains(&path)
+                && let Err(diagnoses) = self.find_serving_cache(&path).await?
                 && self.offering_cache(&diagnoses).is_none()
             {
                 missing.push(path.name().to_owned());
             }
         }
         let title = "The cache lacks other outputs of it, which were not asked for";
-        let remedy =
+        let hint =
             "A build that needs one builds them all again. To push all, end the name with `^*`.";
-        Ok((!missing.is_empty()).then(|| Notice.of(title, missing.join(", "), remedy)))
+        Ok((!missing.is_empty()).then(|| Notice.of(title, missing.join(", "), hint)))
     }
 
     /// Returns where the path is and who pushed it, if the node serves it, and all that keeps Nix from fetching it.
@@ -171,38 +178,40 @@ impl<'a> Search<'a> {
         &self,
         subject: &StorePath,
         path: &StorePath,
-        needs: &mut Needs<'a>,
+        needed_paths: &mut NeededPaths<'a>,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
         let mut derivation = derivation_of(subject);
-        let (cache, served) = match self.find(path).await? {
+        let (cache, served) = match self.find_serving_cache(path).await? {
             Ok(found) => found,
             // Any advice on how to get it offered would undo the quarantine.
             Err(diagnoses) if diagnoses.iter().any(|diagnosis| diagnosis.quarantined) => {
-                return Ok((Vec::new(), vec![history::quarantined(path)]));
+                return Ok((Vec::new(), vec![history::quarantined_problem(path)]));
             }
             Err(diagnoses) => {
                 if let Some(tools) = derivation.as_ref().and_then(shell::tools_if_left_out) {
-                    return self.explain_shell(path, tools, needs).await;
+                    return self.explain_shell(path, tools, needed_paths).await;
                 }
                 let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
                 if let Some(cache) = self.offering_cache(&diagnoses) {
                     if !is_here(path) {
-                        problems.push(kept_from_this_client(path));
+                        problems.push(not_served_to_this_client(path));
                         return Ok((Vec::new(), problems));
                     }
                     problems.extend(
-                        self.missing_references(path, references(path), needs)
+                        self.missing_references(path, references(path), needed_paths)
                             .await?,
                     );
-                    let place = format!(
+                    let finding = format!(
                         "This machine offers {} to other members, through \"{}\"",
                         path.name(),
                         cache.name
                     );
-                    return Ok((vec![place], problems));
+                    return Ok((vec![finding], problems));
                 }
-                let queued = self.only_here(path, Error).await;
-                if let Some(notice) = self.stays_here(path, &diagnoses, queued.is_some())? {
+                let queued = self.check_only_here(path, Error).await;
+                if let Some(notice) =
+                    self.check_packages_only(path, &diagnoses, queued.is_some())?
+                {
                     return Ok((Vec::new(), vec![notice]));
                 }
                 if let Some(problem) = self.excluded_from_push(path).await?.or(queued) {
@@ -212,7 +221,7 @@ impl<'a> Search<'a> {
                 } else {
                     problems.extend(why_not_offered(path, &diagnoses));
                 }
-                problems.extend(history::namesakes(self.viewer, self.caches, path).await);
+                problems.extend(history::same_name_notices(self.viewer, self.caches, path).await);
                 return Ok((Vec::new(), problems));
             }
         };
@@ -226,14 +235,14 @@ impl<'a> Search<'a> {
                 path.name(),
                 served.from
             );
-            let remedy = "Its source may have just gone offline: see `attic-node status` and `attic-node peers`. If not, push it again.";
-            return Ok((Vec::new(), vec![Error.of(title, chain(&error), remedy)]));
+            let hint = "Its source may have just gone offline: see `attic-node status` and `attic-node peers`. If not, push it again.";
+            return Ok((Vec::new(), vec![Error.of(title, chain(&error), hint)]));
         }
         derivation = derivation.or_else(|| served.info.deriver.clone());
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
-        problems.extend(self.untrusted(cache, &served.info).await);
+        problems.extend(self.check_signatures(cache, &served.info).await);
         let needed = served.info.references.iter().cloned().collect();
-        problems.extend(self.missing_references(path, needed, needs).await?);
+        problems.extend(self.missing_references(path, needed, needed_paths).await?);
         if let Some(settings) = self.settings
             && let Some(substituter) = substituter(self.client.endpoint(), cache)
             && !settings.has_substituter(&substituter.url)
@@ -241,24 +250,24 @@ impl<'a> Search<'a> {
             problems.push(Error.of(
                 format!("Nix does not ask \"{}\"", cache.name),
                 "",
-                put_in_force(cache, &substituter),
+                enable_cache_hint(cache, &substituter),
             ));
         }
-        if served.was_pushed_here_first && is_here(path) && self.client.is_of_machine() {
+        if served.was_pushed_here_first && is_here(path) && self.client.is_on_this_machine() {
             problems.push(history::pushed_here_first(path));
-            problems.extend(history::namesakes(self.viewer, self.caches, path).await);
+            problems.extend(history::same_name_notices(self.viewer, self.caches, path).await);
         } else if !is_here(path) {
-            needs.roots.push(path.clone());
-            needs.add(cache, &served);
+            needed_paths.roots.push(path.clone());
+            needed_paths.add(cache, &served);
         } else if problems.iter().all(|problem| problem.severity != Error) {
             problems.extend(self.here_already(path));
         }
         let name = path.name();
-        let mut facts = vec![format!(
+        let mut findings = vec![format!(
             "\"{}\" serves {name} from {}",
             cache.name, served.from
         )];
-        facts.extend(served.other_source.clone());
+        findings.extend(served.other_source.clone());
         if let Some(fault) = &served.other_source_fault {
             problems.push(Notice.of(
                 format!("{name} comes from the members, however slow they are"),
@@ -268,10 +277,10 @@ impl<'a> Search<'a> {
             ));
         }
         // A tenant is not told who has pushed.
-        if !(self.client.is_of_login() && served.pushers.is_empty()) {
-            facts.extend(history::pushes(&served));
+        if !(self.client.is_from_login() && served.pushers.is_empty()) {
+            findings.extend(history::push_lines(&served));
         }
-        Ok((facts, problems))
+        Ok((findings, problems))
     }
 
     /// Explains a development shell. Nix builds one in a moment, so only its tools must come from a cache.
@@ -279,22 +288,22 @@ impl<'a> Search<'a> {
         &self,
         path: &StorePath,
         tools: Vec<StorePath>,
-        needs: &mut Needs<'a>,
+        needed_paths: &mut NeededPaths<'a>,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
-        let lacking = tools.iter().filter(|tool| !is_here(tool));
-        needs.roots.extend(lacking.cloned());
-        let fact = format!(
+        let missing = tools.iter().filter(|tool| !is_here(tool));
+        needed_paths.roots.extend(missing.cloned());
+        let finding = format!(
             "Each machine makes {} itself, since a shell may hold secrets",
             path.name()
         );
         Ok((
-            vec![fact],
-            self.missing_references(path, tools, needs).await?,
+            vec![finding],
+            self.missing_references(path, tools, needed_paths).await?,
         ))
     }
 
     /// Returns the first cache that serves the path, or else each cache's diagnosis of it.
-    async fn find(
+    async fn find_serving_cache(
         &self,
         path: &StorePath,
     ) -> Result<Result<(&'a CacheView, ServedPath), Vec<PathDiagnosis>>> {
@@ -307,7 +316,7 @@ impl<'a> Search<'a> {
                         && (error.is(ErrorKind::Forbidden)
                             || error.is(ErrorKind::Unauthorized)) =>
                 {
-                    let served = self.served_to_anybody(cache, path).await;
+                    let served = self.served_publicly(cache, path).await;
                     PathDiagnosis {
                         served,
                         ..PathDiagnosis::default()
@@ -325,7 +334,7 @@ impl<'a> Search<'a> {
                 diagnosis.own_store = PathOfferStatus::NotShared;
             }
         }
-        if !self.client.is_of_machine() {
+        if !self.client.is_on_this_machine() {
             for diagnosis in &mut diagnoses {
                 if why_withheld(&diagnosis.own_store).is_some() {
                     let offer = mem::take(&mut diagnosis.own_store);
@@ -336,7 +345,7 @@ impl<'a> Search<'a> {
         Ok(Err(diagnoses))
     }
 
-    async fn served_to_anybody(&self, cache: &CacheView, path: &StorePath) -> Option<ServedPath> {
+    async fn served_publicly(&self, cache: &CacheView, path: &StorePath) -> Option<ServedPath> {
         let text = self.client.narinfo(&cache.name, path.hash()).await.ok()?;
         let narinfo = NarInfo::parse(text.as_bytes(), &StoreDir::default()).ok()?;
         Some(ServedPath::new("the node", narinfo.info))
@@ -345,10 +354,10 @@ impl<'a> Search<'a> {
     /// The cache through which members get a path from the Nix store of the node's machine. The node
     /// does not serve that store to its own Nix.
     fn offering_cache(&self, diagnoses: &[PathDiagnosis]) -> Option<&CacheView> {
-        let place = diagnoses
+        let index = diagnoses
             .iter()
             .position(|diagnosis| matches!(diagnosis.own_store, PathOfferStatus::Offered(_)))?;
-        self.caches.get(place).copied()
+        self.caches.get(index).copied()
     }
 
     /// Whether the user is a guest and sharing is not on. The node then does not say what its store has.
@@ -366,7 +375,7 @@ impl<'a> Search<'a> {
         path: &StorePath,
         derivation: Option<StorePath>,
     ) -> Option<Problem> {
-        let text = fs::read(full(&derivation?)).ok()?;
+        let text = fs::read(full_path(&derivation?)).ok()?;
         let is_overruled = self
             .settings
             .is_some_and(|settings| settings.get("always-allow-substitutes") == Some("true"));
@@ -381,35 +390,35 @@ impl<'a> Search<'a> {
     }
 
     /// A notice if `--packages-only` keeps a build on this machine, as its operator intends.
-    fn stays_here(
+    fn check_packages_only(
         &self,
         path: &StorePath,
         diagnoses: &[PathDiagnosis],
         is_queued: bool,
     ) -> Result<Option<Problem>> {
         let packages_only = push_filter().packages_only
-            || (self.client.is_of_machine()
+            || (self.client.is_on_this_machine()
                 && diagnoses.iter().any(|diagnosis| diagnosis.packages_only));
         // If the cache once had the path, it did leave this machine: with a package, or in a manual push.
         let was_sent = diagnoses.iter().any(|diagnosis| diagnosis.removed);
         if !packages_only || was_sent || !is_here(path) {
             return Ok(None);
         }
-        let Some(facts) = shell::facts_if_no_package(path)? else {
+        let Some(attributes) = shell::attributes_if_no_package(path)? else {
             return Ok(None);
         };
         // An empty output is sent although it is no package.
-        if facts.is_empty && is_queued {
+        if attributes.is_empty && is_queued {
             return Ok(None);
         }
         let cache = pusher_cache().or_else(|| Some(self.caches.first()?.name.clone()));
         let cache = cache.map_or_else(|| "CACHE".to_owned(), |name| name.to_string());
         Ok(Some(Notice.of(
             format!("{} stays on this machine", path.name()),
-            format!("--packages-only leaves it out: {}", explain_no_package(&facts)),
+            format!("--packages-only leaves it out: {}", explain_no_package(&attributes)),
             format!(
                 "It may hold passwords. If all readers of the cache may see it and all that it refers to, run `attic-node push {cache} {}`.",
-                full(path)
+                full_path(path)
             ),
         )))
     }
@@ -417,7 +426,7 @@ impl<'a> Search<'a> {
     /// Whether the filter of `install --push` keeps a path of this machine out of the cache.
     async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
         let title = format!("This machine has {}, but does not push it", path.name());
-        let remedy = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
+        let hint = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
         let filter = push_filter().to_filter();
         if filter.is_empty() || !is_here(path) {
             return Ok(None);
@@ -428,32 +437,32 @@ impl<'a> Search<'a> {
             .iter()
             .find(|cache| Some(&cache.name) == name.as_ref());
         // Without the cache, it is not known which references it has.
-        let extent = cache.map_or(Extent::Paths, |_| Extent::Closure);
+        let extent = cache.map_or(QueryExtent::Paths, |_| QueryExtent::Closure);
         let closure = LocalStore::system().query(&BTreeSet::from([path.clone()]), extent)?;
         let upstream = cache
             .map(|cache| UpstreamKeys::for_cache(cache))
             .unwrap_or_default();
-        let mut placed = Vec::new();
+        let mut availabilities = Vec::new();
         for LocalPath { info, .. } in &closure.paths {
-            let mut place = PathAvailability::Nowhere;
+            let mut index = PathAvailability::Nowhere;
             if upstream.key_name(info, &closure.store_dir).is_some() {
-                place = PathAvailability::Upstream;
+                index = PathAvailability::Upstream;
             } else if let Some(cache) = cache
                 // Only the availability of a path that the filter matches can affect other paths.
                 && filter.find_match(info).is_some()
             {
                 let diagnosis = self.viewer.diagnosis(&cache.name, info.path.hash()).await?;
                 if diagnosis.served.is_some_and(|served| served.is_in_cache) {
-                    place = PathAvailability::Cluster;
+                    index = PathAvailability::Cluster;
                 }
             }
-            placed.push((info, place));
+            availabilities.push((info, index));
         }
-        let Some(exclusion) = filter.find_exclusions(placed).remove(path) else {
+        let Some(exclusion) = filter.find_exclusions(availabilities).remove(path) else {
             return Ok(None);
         };
         let why = explain(&exclusion, |needed| needed.name().to_owned());
-        Ok(Some(Error.of(title, why, remedy)))
+        Ok(Some(Error.of(title, why, hint)))
     }
 
     /// Why this machine does not offer `what`, although its operator has turned sharing on.
@@ -471,17 +480,17 @@ impl<'a> Search<'a> {
         let title = format!("This machine has {what}, but does not offer it now");
         match offer.state {
             ShareState::Paused { .. } => {
-                let remedy = "Run `attic-node share resume`, or push it with `attic-node push`.";
-                Some(Error.of(title, "sharing is paused", remedy))
+                let hint = "Run `attic-node share resume`, or push it with `attic-node push`.";
+                Some(Error.of(title, "sharing is paused", hint))
             }
             ShareState::PausedByHook => {
                 let why = "`nix-store.pause-when` has paused sharing";
-                let remedy = "Wait until that ends, or push it with `attic-node push`.";
-                Some(Error.of(title, why, remedy))
+                let hint = "Wait until that ends, or push it with `attic-node push`.";
+                Some(Error.of(title, why, hint))
             }
             ShareState::On if offer.builds == Some(true) => {
-                let (why, remedy) = self.why_build_is_withheld(offer.cannot_sign);
-                Some(Error.of(title, why, remedy))
+                let (why, hint) = self.why_build_is_withheld(offer.cannot_sign);
+                Some(Error.of(title, why, hint))
             }
             ShareState::Undecided | ShareState::Off | ShareState::On => None,
         }
@@ -512,7 +521,7 @@ impl<'a> Search<'a> {
         (why.to_owned(), push)
     }
 
-    async fn untrusted(&self, cache: &CacheView, info: &PathInfo) -> Option<Problem> {
+    async fn check_signatures(&self, cache: &CacheView, info: &PathInfo) -> Option<Problem> {
         let signatures = if self.dry_run {
             // Reading the narinfo would renew the path. It may have the cache's signature besides these.
             if self.settings?.has_key(&cache.public_key) {
@@ -535,15 +544,15 @@ impl<'a> Search<'a> {
         if is_trusted(self.settings?, &url, info, signatures.clone()) {
             return None;
         }
-        let signers: Vec<&str> = signatures
+        let key_names: Vec<&str> = signatures
             .filter_map(|text| text.split(':').next())
             .collect();
         let title = format!(
             "Nix trusts none of the keys that have signed {}",
             info.path.name()
         );
-        let remedy = "Add one to `extra-trusted-public-keys`; `attic-node use` does that for the cache's own. Of two keys with one name, Nix takes the first.";
-        Some(Error.of(title, signers.join(", "), remedy))
+        let hint = "Add one to `extra-trusted-public-keys`; `attic-node use` does that for the cache's own. Of two keys with one name, Nix takes the first.";
+        Some(Error.of(title, key_names.join(", "), hint))
     }
 
     /// Checks the references in `todo` and their closures: Nix substitutes a path only if it can get all of them.
@@ -551,7 +560,7 @@ impl<'a> Search<'a> {
         &self,
         root: &StorePath,
         mut todo: Vec<StorePath>,
-        needs: &mut Needs<'a>,
+        needed_paths: &mut NeededPaths<'a>,
     ) -> Result<Vec<Problem>> {
         let mut seen = BTreeSet::from([root.clone()]);
         let mut problems = Vec::new();
@@ -563,25 +572,25 @@ impl<'a> Search<'a> {
             if !seen.insert(path.clone()) || !is_needed(&path) {
                 continue;
             }
-            let found = self.find(&path).await?;
+            let found = self.find_serving_cache(&path).await?;
             if found.is_err() && !is_here(&path) {
-                needs.unserved.push(path.clone());
+                needed_paths.unserved.push(path.clone());
             }
             match found {
                 Ok((cache, served)) => {
                     todo.extend(served.info.references.iter().cloned());
                     if !is_here(&path) {
                         if problems.len() < NAMED_MAX {
-                            problems.extend(self.untrusted(cache, &served.info).await);
+                            problems.extend(self.check_signatures(cache, &served.info).await);
                         }
-                        needs.add(cache, &served);
+                        needed_paths.add(cache, &served);
                     }
                 }
                 Err(diagnoses) if self.offering_cache(&diagnoses).is_some() => {
                     if is_here(&path) {
                         todo.extend(references(&path));
                     } else {
-                        problems.push(kept_from_this_client(&path));
+                        problems.push(not_served_to_this_client(&path));
                     }
                 }
                 Err(diagnoses) if diagnoses.iter().any(is_source) => sources.push(path.to_string()),
@@ -609,8 +618,8 @@ impl<'a> Search<'a> {
         }
         if !sources.is_empty() {
             sources.truncate(NAMED_MAX);
-            let remedy = "A member with the same checkout has them, or downloads them again. For others, push the path or set `nix-store.share-sources`.";
-            problems.push(Notice.of(NEEDS_SOURCES, sources.join(", "), remedy));
+            let hint = "A member with the same checkout has them, or downloads them again. For others, push the path or set `nix-store.share-sources`.";
+            problems.push(Notice.of(NEEDS_SOURCES, sources.join(", "), hint));
         }
         if !elsewhere.is_empty() {
             let title = format!(
@@ -618,8 +627,8 @@ impl<'a> Search<'a> {
                 count(elsewhere.len() as u64, "reference")
             );
             elsewhere.truncate(NAMED_MAX);
-            let remedy = "Nix builds it unless another substituter has them. `attic-node push` sends a path with its references.";
-            problems.push(Notice.of(title, elsewhere.join(", "), remedy));
+            let hint = "Nix builds it unless another substituter has them. `attic-node push` sends a path with its references.";
+            problems.push(Notice.of(title, elsewhere.join(", "), hint));
         }
         Ok(problems)
     }
@@ -627,22 +636,22 @@ impl<'a> Search<'a> {
     fn here_already(&self, path: &StorePath) -> Option<Problem> {
         let ttl = span(self.settings?.get(MISS_TTL)?.parse().ok()?);
         let title = format!("{} is in this machine's Nix store already", path.name());
-        let remedy = format!(
+        let hint = format!(
             "If Nix has built it here, then either it began before the push, or it remembered an earlier miss, as it does for {ttl}."
         );
-        Some(Notice.of(title, "", remedy))
+        Some(Notice.of(title, "", hint))
     }
 }
 
 /// The problem of a container that shares its host's network, and that the node mistakes for the host.
-fn kept_from_this_client(path: &StorePath) -> Problem {
+fn not_served_to_this_client(path: &StorePath) -> Problem {
     let title = format!(
         "The node has {} in its own Nix store, but does not serve it here",
         path.name()
     );
     let why = "it takes a client that asks for localhost to be its own machine";
-    let remedy = "Reach the node by another name or address, as \"Containers and virtual machines\" in docs/guides/store-sharing.md shows. A node of an earlier release needs an upgrade too.";
-    Error.of(title, why, remedy)
+    let hint = "Reach the node by another name or address, as \"Containers and virtual machines\" in docs/guides/store-sharing.md shows. A node of an earlier release needs an upgrade too.";
+    Error.of(title, why, hint)
 }
 
 fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
@@ -654,21 +663,21 @@ fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem
         let closed = stores
             .filter(|(_, offer)| *offer == PathOfferStatus::NotShared)
             .map(|(name, _)| format!("{name} does not share its Nix store, or has paused that"));
-        let unasked = diagnoses
+        let unqueried = diagnoses
             .iter()
             .flat_map(|diagnosis| &diagnosis.unasked)
             .map(|name| format!("{name} could not be asked"));
-        let distinct: BTreeSet<_> = closed.chain(unasked).collect();
+        let distinct: BTreeSet<_> = closed.chain(unqueried).collect();
         let doubts = Vec::from_iter(distinct).join("; ");
-        let mut remedy = "Unless Nix finds it in another cache, such as cache.nixos.org, somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
+        let mut hint = "Unless Nix finds it in another cache, such as cache.nixos.org, somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
         if diagnoses
             .iter()
             .any(|diagnosis| !diagnosis.unasked.is_empty())
         {
-            remedy.insert_str(0, "A member that is off may have it: turn that on first. ");
+            hint.insert_str(0, "A member that is off may have it: turn that on first. ");
         }
         let title = format!("Nobody offers {}", path.name());
-        problems.insert(0, Error.of(title, doubts, remedy));
+        problems.insert(0, Error.of(title, doubts, hint));
     }
     problems
 }
@@ -710,11 +719,11 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
             ));
         } else if !diagnosis.absent_holders.is_empty() {
             let title = format!("The members that have {what} are away");
-            let remedy = match diagnosis.bucket_readers {
+            let hint = match diagnosis.bucket_readers {
                 Some(_) => "Start one of them.",
                 None => "Start one of them. A higher `mesh.replicas`, or a bucket, prevents this.",
             };
-            found.push(Error.of(title, diagnosis.absent_holders.join(", "), remedy));
+            found.push(Error.of(title, diagnosis.absent_holders.join(", "), hint));
         }
         if let Some(readers) = &diagnosis.bucket_readers {
             found.push(Error.of(
@@ -724,7 +733,7 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
             ));
         }
         if diagnosis.removed {
-            found.push(history::removed(what, diagnosis.expired));
+            found.push(history::removed_problem(what, diagnosis.expired));
         }
         found.retain(|problem| !problems.contains(problem));
         problems.extend(found);
@@ -805,13 +814,13 @@ fn withheld_by_member(member: &str, what: &str, offer: &PathOfferStatus) -> Opti
 }
 
 fn withheld(machine: &str, lead: &str, what: &str, offer: &PathOfferStatus) -> Option<Problem> {
-    let (why, remedy) = why_withheld(offer)?;
+    let (why, hint) = why_withheld(offer)?;
     let title = format!("{machine} has {what}, but does not offer it");
-    let remedy = match offer {
-        PathOfferStatus::Damaged => format!("{lead}, {remedy}."),
-        _ => format!("{lead}, push it with `attic-node push CACHE PATH`, or {remedy}."),
+    let hint = match offer {
+        PathOfferStatus::Damaged => format!("{lead}, {hint}."),
+        _ => format!("{lead}, push it with `attic-node push CACHE PATH`, or {hint}."),
     };
-    Some(Error.of(title, why, remedy))
+    Some(Error.of(title, why, hint))
 }
 
 fn is_derivation(path: &StorePath) -> bool {
@@ -826,16 +835,16 @@ fn derivation_of(path: &StorePath) -> Option<StorePath> {
     if !is_here(path) {
         return None;
     }
-    query("--deriver", path).pop()
+    query_nix_store("--deriver", path).pop()
 }
 
 fn references(path: &StorePath) -> Vec<StorePath> {
-    query("--references", path)
+    query_nix_store("--references", path)
 }
 
 /// The paths that `nix-store --query` prints; none if it fails.
-fn query(option: &str, path: &StorePath) -> Vec<StorePath> {
-    let printed = stdout_of(nix_command("nix-store").args(["--query", option, &full(path)]));
+fn query_nix_store(option: &str, path: &StorePath) -> Vec<StorePath> {
+    let printed = stdout_of(nix_command("nix-store").args(["--query", option, &full_path(path)]));
     let lines = printed.iter().flat_map(|text| text.lines());
     lines
         .filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok())
@@ -843,7 +852,7 @@ fn query(option: &str, path: &StorePath) -> Vec<StorePath> {
 }
 
 fn is_here(path: &StorePath) -> bool {
-    Path::new(&full(path)).symlink_metadata().is_ok()
+    Path::new(&full_path(path)).symlink_metadata().is_ok()
 }
 
 const NODES_MACHINE: &str = "the node's machine";

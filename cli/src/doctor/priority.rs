@@ -10,31 +10,31 @@ use reqwest::Url;
 use crate::client::Endpoint;
 
 /// Warns of each such substituter. Nix queries by priority, the lowest first, and then in the order of `urls`.
-pub(super) fn asked_first(urls: &[&str], endpoint: &Endpoint, about: &NodeSummary) -> Vec<Problem> {
-    let own = urls.iter().enumerate().filter_map(|(place, url)| {
+pub(super) fn check_order(urls: &[&str], endpoint: &Endpoint, about: &NodeSummary) -> Vec<Problem> {
+    let own = urls.iter().enumerate().filter_map(|(index, url)| {
         let mut caches = about.caches.iter().map(|cache| &cache.view);
         let cache = caches.find(|cache| endpoint.is_url_of(&cache.name, url))?;
-        Some((priority_in(url).unwrap_or(cache.priority), place))
+        Some((priority_in(url).unwrap_or(cache.priority), index))
     });
-    let Some((own_priority, own_place)) = own.min() else {
+    let Some((own_priority, own_index)) = own.min() else {
         return Vec::new();
     };
-    let own_url = urls[own_place];
+    let own_url = urls[own_index];
     let mut problems = Vec::new();
-    for (place, url) in urls.iter().enumerate() {
+    for (index, url) in urls.iter().enumerate() {
         let priority = priority_in(url).unwrap_or(USUAL_PRIORITY);
-        if !is_remote(url) || (priority, place) >= (own_priority, own_place) {
+        if !is_remote(url) || (priority, index) >= (own_priority, own_index) {
             continue;
         }
-        let remedy = if priority_in(url).is_some() {
+        let hint = if priority_in(url).is_some() {
             format!(
                 "Give it a priority above {own_priority} in {}",
-                line_of(url)
+                location_of(url)
             )
         } else if priority_in(own_url).is_some() {
             format!(
                 "Give the node a priority below {priority} in {}",
-                line_of(own_url)
+                location_of(own_url)
             )
         } else {
             // The cache's owner has chosen this order.
@@ -46,7 +46,7 @@ pub(super) fn asked_first(urls: &[&str], endpoint: &Endpoint, about: &NodeSummar
                 redact_url(url)
             ),
             format!("priority {priority}, and the node has {own_priority}"),
-            format!("{remedy}, and restart nix-daemon."),
+            format!("{hint}, and restart nix-daemon."),
         ));
     }
     problems
@@ -66,7 +66,7 @@ fn is_remote(url: &str) -> bool {
     })
 }
 
-fn line_of(url: &str) -> String {
+fn location_of(url: &str) -> String {
     let line = assignments(&["substituters", "binary-caches"])
         .into_iter()
         .rfind(|line| line.value.iter().any(|word| word == url));

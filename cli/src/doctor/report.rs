@@ -7,21 +7,21 @@ use attic_store::cache_name::CacheName;
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::doctor::nix::DISTRUST;
-use crate::doctor::path::{Search, Wanted};
+use crate::doctor::nix::UNTRUSTED_KEY_TITLE;
+use crate::doctor::path::{PathDiagnoser, RequestedPath};
 use crate::doctor::settings::out_of_date;
 use crate::doctor::{
-    build_once, describe, examine, is_callers, is_tenant, prove, remembered_misses,
-    token_of_daemon, trusted_tenants, unchecked, unreachable, unused, unused_private,
+    build_once, check_negative_ttl, describe, examine, is_callers_cache, is_tenant, prove,
+    token_of_daemon, trusted_tenants, unchecked, unreachable, unused, unused_private_caches,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
 use crate::machine::{build_hook, service};
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 use crate::ui::Ui;
 
 #[derive(Clone, Default, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct DoctorReport {
     #[serde(skip)]
     pub(crate) is_of_path: bool,
     #[serde(skip)]
@@ -32,15 +32,15 @@ pub(crate) struct Report {
     in_cluster: Option<bool>,
 }
 
-impl Report {
+impl DoctorReport {
     /// Checks the node and the cache `name`. Without a name, checks the caches that Nix is set to use, or else all.
-    pub(crate) async fn make(
+    pub(crate) async fn check_caches(
         shell: &ShellContext,
         client: &Client,
         name: Option<&CacheName>,
         dry_run: bool,
-    ) -> Report {
-        let mut report = Report::default();
+    ) -> DoctorReport {
+        let mut report = DoctorReport::default();
         let about = match client.about_with_clocks().await {
             Ok(about) => about,
             Err(error) => {
@@ -49,19 +49,19 @@ impl Report {
             }
         };
         report.is_for_tenant = is_tenant(client, &about);
-        let settings = Settings::of_user();
+        let settings = NixSettings::of_user();
         let mut caches: Vec<_> = settings
             .iter()
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
             .collect();
         if name.is_some() || caches.is_empty() {
             let has_token = report.is_for_tenant && client.token_text().is_some();
-            let meant = about.caches.iter().filter(|cache| match name {
+            let selected = about.caches.iter().filter(|cache| match name {
                 Some(name) => *name == cache.view.name,
-                None if cache.view.tenant => has_token && is_callers(&about, &cache.view),
+                None if cache.view.tenant => has_token && is_callers_cache(&about, &cache.view),
                 None => !has_token || cache.rights.has_any(),
             });
-            caches = meant.map(|cache| &cache.view).collect();
+            caches = selected.map(|cache| &cache.view).collect();
         }
         report.passed = vec![format!("The node answers at {}", client.endpoint())];
         report.in_cluster = about.in_cluster;
@@ -71,18 +71,18 @@ impl Report {
             .extend(out_of_date(&NodeCaches::of(client.endpoint(), &about)));
         if caches.is_empty() && name.is_none() && report.is_for_tenant {
             let title = "You have no cache on this node yet";
-            let remedy =
+            let hint =
                 "Make one with `attic-node cache create NAME`, or ask the node's operator for one.";
-            report.problems.push(Severity::Notice.of(title, "", remedy));
+            report.problems.push(Severity::Notice.of(title, "", hint));
         } else if caches.is_empty() {
             let title = "The node has no such cache that you may read";
-            let remedy = "See `attic-node cache list`. A private cache needs a token.";
-            report.problems.push(Severity::Error.of(title, "", remedy));
+            let hint = "See `attic-node cache list`. A private cache needs a token.";
+            report.problems.push(Severity::Error.of(title, "", hint));
         }
-        if !dry_run && report.outcome().is_ok() {
+        if !dry_run && report.to_result().is_ok() {
             report.prove(shell, client, &caches).await;
         }
-        if !dry_run && client.is_of_machine() && build_hook::is_on() {
+        if !dry_run && client.is_on_this_machine() && build_hook::is_on() {
             match build_once::check_hook() {
                 Ok(()) => report.passed.push(
                     "Nix calls the build hook, so it waits for builds that members run".to_owned(),
@@ -98,34 +98,34 @@ impl Report {
                 report.problems.extend(unused(client, &about, settings));
                 report
                     .problems
-                    .extend(unused_private(client, &about, settings));
+                    .extend(unused_private_caches(client, &about, settings));
             }
             if !report.is_for_tenant {
                 report.problems.extend(trusted_tenants(&about, settings));
             }
             let of_daemon = |cache: &&CacheView| token_of_daemon(settings, cache);
             report.problems.extend(caches.iter().find_map(of_daemon));
-            report.problems.extend(remembered_misses(settings));
+            report.problems.extend(check_negative_ttl(settings));
         }
         report
     }
 
     /// Checks the node and Nix's settings, and then explains each requested path.
-    pub(crate) async fn of_paths(
+    pub(crate) async fn check_paths(
         shell: &ShellContext,
         client: &Client,
         viewer: &Client,
-        subjects: &[Wanted],
+        subjects: &[RequestedPath],
         dry_run: bool,
-    ) -> Result<Report> {
-        let mut report = Report::make(shell, client, None, true).await;
+    ) -> Result<DoctorReport> {
+        let mut report = DoctorReport::check_caches(shell, client, None, true).await;
         report.is_of_path = true;
         report
             .problems
             .retain(|problem| problem.severity != Severity::Notice);
         // A path may have a content address or another signature, so each is checked by itself.
         for problem in &mut report.problems {
-            if problem.title.starts_with(DISTRUST) {
+            if problem.title.starts_with(UNTRUSTED_KEY_TITLE) {
                 problem.severity = Severity::Warning;
             }
         }
@@ -133,7 +133,7 @@ impl Report {
             return Ok(report);
         }
         let about = client.about().await?;
-        let settings = Settings::of_user().ok();
+        let settings = NixSettings::of_user().ok();
         let used: Vec<_> = settings
             .iter()
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
@@ -143,13 +143,13 @@ impl Report {
             .caches
             .iter()
             .filter(|cache| {
-                let is_own = report.is_for_tenant && is_callers(&about, &cache.view);
+                let is_own = report.is_for_tenant && is_callers_cache(&about, &cache.view);
                 !cache.view.tenant || is_own || used.contains(&&cache.view)
             })
             .map(|cache| &cache.view)
             .collect();
         caches.sort_by_key(|cache| !used.contains(cache));
-        let search = Search {
+        let diagnoser = PathDiagnoser {
             shell,
             client,
             viewer,
@@ -159,8 +159,8 @@ impl Report {
             settings: settings.as_ref(),
         };
         for subject in subjects {
-            let (facts, problems) = search.explain_all(subject).await?;
-            report.passed.extend(facts);
+            let (findings, problems) = diagnoser.explain_all(subject).await?;
+            report.passed.extend(findings);
             report.problems.extend(problems);
         }
         Ok(report)
@@ -168,8 +168,9 @@ impl Report {
 
     /// Checks that members get this machine's builds, if it has the build hook. Skipped if the node has not responded.
     pub(crate) async fn check_publishing(&mut self, viewer: &Client) {
-        if !self.passed.is_empty() && viewer.is_of_machine() && build_hook::is_on() {
-            self.problems.extend(build_once::unpublished(viewer).await);
+        if !self.passed.is_empty() && viewer.is_on_this_machine() && build_hook::is_on() {
+            self.problems
+                .extend(build_once::check_builds_published(viewer).await);
         }
     }
 
@@ -192,13 +193,13 @@ impl Report {
             let is_installed =
                 ui.shell().location == NodeLocation::Service && !service::is_from_module();
             let join = if is_installed { "install" } else { "join" };
-            let remedy = ui.advice(&format!(
+            let hint = ui.advice(&format!(
                 "Join one with `attic-node {join} TICKET`, or start one with `attic-node invite`."
             ));
             ui.lines(describe(&Severity::Notice.of(
                 "The node is in no cluster",
                 "",
-                remedy,
+                hint,
             )))?;
         }
         let mut problems = self.problems.clone();
@@ -212,7 +213,7 @@ impl Report {
         ui.json(&report)
     }
 
-    pub(crate) fn outcome(&self) -> Result<()> {
+    pub(crate) fn to_result(&self) -> Result<()> {
         let is_broken = self
             .problems
             .iter()

@@ -8,7 +8,7 @@ use attic_node_core::nix_store::push_policy::kind::PathClassifier;
 use attic_node_core::nix_store::reader::{NixStoreReader, ValidPath};
 use attic_store::StorePath;
 
-use crate::nix::{Extent, LocalStore, NixError};
+use crate::nix::{LocalStore, NixError, QueryExtent};
 
 /// The packages that a development shell's derivation depends on. `None` for any other derivation.
 pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>> {
@@ -47,15 +47,17 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
 }
 
 /// The attributes of a path that was built on this machine and is not a package. `None` for any other path.
-pub(super) fn facts_if_no_package(path: &StorePath) -> Result<Option<PathAttributes>, NixError> {
+pub(super) fn attributes_if_no_package(
+    path: &StorePath,
+) -> Result<Option<PathAttributes>, NixError> {
     let store = LocalStore::system();
-    let mut found = store.query(&BTreeSet::from([path.clone()]), Extent::Paths)?;
+    let mut found = store.query(&BTreeSet::from([path.clone()]), QueryExtent::Paths)?;
     let Some(valid) = found.paths.pop().map(ValidPath::from) else {
         return Ok(None);
     };
     if valid.built_at().is_none() {
         return Ok(None);
     }
-    let facts = PathClassifier::new(&store).attributes_of(valid);
-    Ok(matches!(facts.kind, PathKind::OtherBuild(_) | PathKind::Shell).then_some(facts))
+    let attributes = PathClassifier::new(&store).attributes_of(valid);
+    Ok(matches!(attributes.kind, PathKind::OtherBuild(_) | PathKind::Shell).then_some(attributes))
 }

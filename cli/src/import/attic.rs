@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
-use self::database::{CacheRow, Database, ObjectRow};
+use self::database::{AtticDatabase, CacheRow, ObjectRow};
 use self::storage::StoredChunk;
 use attic_node_core::api::{AtticNarKinds, CachePatch, RetentionPeriod};
 use attic_node_core::sys::decode::Decoder;
@@ -21,19 +21,19 @@ use attic_store::signature::{PublicKey, SecretKey};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 
 use crate::import::{
-    Entries, ImportError, NarSource, Result, Sink, Unusable, copy_to_sink, unreadable,
+    ImportError, NarSink, NarSource, Result, SourcePaths, UnusableEntry, copy_to_sink, read_error,
 };
 use crate::nix::LocalPath;
 
-pub(crate) use self::storage::Storage;
+pub(crate) use self::storage::AtticStorage;
 
 mod database;
 mod storage;
 
 #[derive(Debug)]
-pub(crate) struct Attic {
-    database: Database,
-    storage: Storage,
+pub(crate) struct AtticSource {
+    database: AtticDatabase,
+    storage: AtticStorage,
 }
 
 #[derive(Debug)]
@@ -73,20 +73,20 @@ impl AtticCache {
     }
 }
 
-impl Attic {
+impl AtticSource {
     /// Opens the database file. Blocks, like all methods of this type.
-    pub(crate) fn open(database: &Path, storage: Storage) -> Result<Attic> {
-        let database = Database::open(database)?;
-        Ok(Attic { database, storage })
+    pub(crate) fn open(database: &Path, storage: AtticStorage) -> Result<AtticSource> {
+        let database = AtticDatabase::open(database)?;
+        Ok(AtticSource { database, storage })
     }
 
     /// The usable caches, ordered by name, and the unusable caches with reasons.
-    pub(crate) fn caches(&self) -> Result<(Vec<AtticCache>, Vec<Unusable>)> {
+    pub(crate) fn caches(&self) -> Result<(Vec<AtticCache>, Vec<UnusableEntry>)> {
         let mut caches = Vec::new();
         let mut unusable = Vec::new();
         for row in self.database.caches()? {
             let name = row.name.clone();
-            match cache(row) {
+            match parse_cache(row) {
                 Ok(cache) => caches.push(cache),
                 Err(reason) => unusable.push((name, reason)),
             }
@@ -105,11 +105,11 @@ impl Attic {
         &self,
         cache: &AtticCache,
         objects: &[i64],
-    ) -> Result<(Entries, AtticNarKinds)> {
-        let mut found = Entries::default();
+    ) -> Result<(SourcePaths, AtticNarKinds)> {
+        let mut found = SourcePaths::default();
         let mut nars = AtticNarKinds::default();
         for row in self.database.paths(objects)? {
-            match path(cache, &row) {
+            match parse_object(cache, &row) {
                 Ok(path) => {
                     if let Some(Ok(compression)) = row.compression.as_deref().map(str::parse) {
                         let hash = *path.info.path.hash();
@@ -144,7 +144,7 @@ impl Attic {
             let row = row.ok_or(missing)?;
             let chunk = match self.storage.find(&row)? {
                 // The same chunk may have been uploaded twice at the same time.
-                None => self.other(&row.hash)?,
+                None => self.find_other_copy(&row.hash)?,
                 found => found,
             };
             chunks.push(chunk.ok_or(ImportError::ChunkMissing { number, count })?);
@@ -153,7 +153,7 @@ impl Attic {
     }
 
     /// Any stored chunk with this hash.
-    fn other(&self, hash: &str) -> Result<Option<StoredChunk>> {
+    fn find_other_copy(&self, hash: &str) -> Result<Option<StoredChunk>> {
         for row in self.database.chunks_by_hash(hash)? {
             if let Some(found) = self.storage.find(&row)? {
                 return Ok(Some(found));
@@ -163,12 +163,12 @@ impl Attic {
     }
 }
 
-impl NarSource for Attic {
+impl NarSource for AtticSource {
     fn check_exists(&self, path: &LocalPath) -> Result<()> {
         self.chunks(&path.info.nar_hash).map(drop)
     }
 
-    fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<()> {
+    fn read(&self, path: &LocalPath, sink: &mut NarSink<'_>) -> Result<()> {
         let mut chunks = self.chunks(&path.info.nar_hash)?.into_iter();
         let mut open = VecDeque::new();
         loop {
@@ -180,7 +180,7 @@ impl NarSource for Attic {
             let Some((file, chunk)) = open.pop_front() else {
                 return Ok(());
             };
-            let broken = unreadable(Path::new(&chunk.name));
+            let broken = read_error(Path::new(&chunk.name));
             let plain = Decoder::new(chunk.encoding, file).map_err(broken)?;
             if copy_to_sink(plain, sink).map_err(broken)?.is_break() {
                 return Ok(());
@@ -189,7 +189,7 @@ impl NarSource for Attic {
     }
 }
 
-fn cache(row: CacheRow) -> Result<AtticCache, String> {
+fn parse_cache(row: CacheRow) -> Result<AtticCache, String> {
     let names = serde_json::from_str(&row.upstream_key_names);
     let seconds = |seconds: i64| RetentionPeriod::Period(seconds.try_into().unwrap_or(0));
     Ok(AtticCache {
@@ -206,14 +206,14 @@ fn cache(row: CacheRow) -> Result<AtticCache, String> {
     })
 }
 
-fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
+fn parse_object(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
     let store_dir = &cache.store_dir;
     let path =
         StorePath::parse_full(store_dir, &row.store_path).map_err(|error| error.to_string())?;
     let references = json_list(&row.references).map_err(|error| format!("references: {error}"))?;
     let references = references
         .iter()
-        .map(|name| base_name(store_dir, name))
+        .map(|name| parse_store_path(store_dir, name))
         .collect::<Result<_, _>>();
     let nar_hash = row.nar_hash.as_deref().ok_or("its NAR is gone")?;
     let deriver = row.deriver.as_deref();
@@ -222,13 +222,13 @@ fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
         nar_size: row.nar_size.try_into().map_err(|_| "its size is wrong")?,
         references: references.map_err(|error| format!("references: {error}"))?,
         // Attic stores `deriver` and `ca` from clients without validation.
-        deriver: deriver.and_then(|name| base_name(store_dir, name).ok()),
+        deriver: deriver.and_then(|name| parse_store_path(store_dir, name).ok()),
         ca: row.ca.as_deref().and_then(|ca| ca.parse().ok()),
         signatures: Vec::new(),
         other_lines: Default::default(),
         path,
     };
-    for text in signatures(&row.signatures, cache.key.name()) {
+    for text in foreign_signatures(&row.signatures, cache.key.name()) {
         // Attic does not validate signatures.
         let _ = info.add_signature_text(&text);
     }
@@ -239,7 +239,7 @@ fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
 }
 
 /// The signatures that a path was uploaded with, without those that bear the name of the cache's own key.
-fn signatures(json: &str, own: &str) -> Vec<String> {
+fn foreign_signatures(json: &str, own: &str) -> Vec<String> {
     let mut texts = json_list(json).unwrap_or_default();
     texts.retain(|text| text.split(':').next() != Some(own));
     texts.sort();
@@ -253,7 +253,7 @@ fn json_list(json: &str) -> serde_json::Result<Vec<String>> {
 }
 
 /// A store path that is written in full or by its base name.
-fn base_name(store_dir: &StoreDir, text: &str) -> Result<StorePath, StorePathError> {
+fn parse_store_path(store_dir: &StoreDir, text: &str) -> Result<StorePath, StorePathError> {
     if text.starts_with('/') {
         StorePath::parse_full(store_dir, text)
     } else {

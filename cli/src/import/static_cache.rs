@@ -15,18 +15,18 @@ use reqwest::Url;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::import::{
-    Entries, ImportError, NarSource, Result, Sink, copy_to_sink, directory, unreadable,
+    ImportError, NarSink, NarSource, Result, SourcePaths, copy_to_sink, open_directory, read_error,
 };
 use crate::nix::LocalPath;
 
 #[derive(Clone, Debug)]
 pub(crate) struct StaticCache {
-    place: Location,
+    location: CacheLocation,
     pub(crate) store_dir: StoreDir,
 }
 
 #[derive(Clone, Debug)]
-enum Location {
+enum CacheLocation {
     Directory(PathBuf),
     /// Its URL ends in a slash.
     Web(Box<WebClient>, Url),
@@ -35,38 +35,41 @@ enum Location {
 impl StaticCache {
     /// The cache in a directory, or at an `http://`, `https://` or `file://` URL.
     pub(crate) async fn open(location: &str, web: WebClient) -> Result<StaticCache> {
-        let place = match Url::parse(location) {
+        let cache_location = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
-                Location::Web(Box::new(web), with_slash(url))
+                CacheLocation::Web(Box::new(web), with_slash(url))
             }
-            _ => Location::Directory(directory(location)?),
+            _ => CacheLocation::Directory(open_directory(location)?),
         };
         let store_dir = StoreDir::default();
-        let mut cache = StaticCache { place, store_dir };
+        let mut cache = StaticCache {
+            location: cache_location,
+            store_dir,
+        };
         if let Some(text) = cache.small(CACHE_INFO, NixCacheInfo::LEN_MAX).await? {
             let info = NixCacheInfo::parse(&text, &cache.store_dir)
                 .map_err(|error| ImportError::Malformed(error.to_string()))?;
             cache.store_dir = info.store_dir;
-        } else if let Location::Directory(dir) = &cache.place
-            && cache.all()?.is_empty()
+        } else if let CacheLocation::Directory(dir) = &cache.location
+            && cache.all_hashes()?.is_empty()
         {
-            return Err(no_cache(dir));
+            return Err(not_a_cache_error(dir));
         }
         Ok(cache)
     }
 
     pub(crate) fn is_listable(&self) -> bool {
-        matches!(self.place, Location::Directory(_))
+        matches!(self.location, CacheLocation::Directory(_))
     }
 
     /// The hash parts of all paths in a directory; empty for an HTTP cache.
-    pub(crate) fn all(&self) -> Result<BTreeSet<StorePathHash>> {
-        let Location::Directory(dir) = &self.place else {
+    pub(crate) fn all_hashes(&self) -> Result<BTreeSet<StorePathHash>> {
+        let CacheLocation::Directory(dir) = &self.location else {
             return Ok(BTreeSet::new());
         };
         let mut hashes = BTreeSet::new();
-        for entry in dir.read_dir().map_err(unreadable(dir))? {
-            let name = entry.map_err(unreadable(dir))?.file_name();
+        for entry in dir.read_dir().map_err(read_error(dir))? {
+            let name = entry.map_err(read_error(dir))?.file_name();
             let hash = name.to_str().and_then(|name| name.strip_suffix(".narinfo"));
             hashes.extend(hash.and_then(|hash| hash.parse::<StorePathHash>().ok()));
         }
@@ -82,7 +85,7 @@ impl StaticCache {
         roots: &[StorePathHash],
         seen: &mut BTreeSet<StorePathHash>,
         trusted: &TrustedKeys,
-    ) -> Result<(Entries, BTreeSet<StorePathHash>)> {
+    ) -> Result<(SourcePaths, BTreeSet<StorePathHash>)> {
         let mut found = BTreeMap::new();
         let mut absent = BTreeSet::new();
         let mut unusable = Vec::new();
@@ -99,11 +102,11 @@ impl StaticCache {
                 let cache = self.clone();
                 requests.spawn(async move { (hash, cache.narinfo(&hash).await) });
             }
-            let Some(answer) = requests.join_next().await else {
+            let Some(result) = requests.join_next().await else {
                 break;
             };
-            let (hash, answer) = answer.map_err(|_| stopping())?;
-            let narinfo = match answer {
+            let (hash, result) = result.map_err(|_| stopping_error())?;
+            let narinfo = match result {
                 Ok(Some(narinfo)) => narinfo,
                 Ok(None) => {
                     absent.insert(hash);
@@ -134,7 +137,7 @@ impl StaticCache {
             }
         }
         let paths = found.into_values().collect();
-        Ok((Entries { paths, unusable }, absent))
+        Ok((SourcePaths { paths, unusable }, absent))
     }
 
     async fn narinfo(&self, hash: &StorePathHash) -> Result<Option<NarInfo>> {
@@ -146,19 +149,19 @@ impl StaticCache {
 
     /// Reads a small file of the cache into memory. Returns `None` if it does not exist.
     async fn small(&self, name: &str, len_max: usize) -> Result<Option<Vec<u8>>> {
-        match &self.place {
-            Location::Directory(dir) => {
+        match &self.location {
+            CacheLocation::Directory(dir) => {
                 let path = dir.join(name);
                 let read = spawn_blocking(move || read_small(&path, len_max)).await;
-                read.map_err(|_| stopping())?
+                read.map_err(|_| stopping_error())?
             }
-            Location::Web(web, base) => {
+            CacheLocation::Web(web, base) => {
                 let url = join(base, name)?;
-                let answer = web
+                let result = web
                     .small(&url, len_max)
                     .await
                     .map_err(|source| ImportError::Web(url.to_string(), source))?;
-                Ok(answer.map(|bytes| bytes.to_vec()))
+                Ok(result.map(|bytes| bytes.to_vec()))
             }
         }
     }
@@ -166,8 +169,8 @@ impl StaticCache {
     /// Opens the file of a NAR, as its narinfo names it.
     fn open_nar(&self, url: &Path) -> Result<Box<dyn Read>> {
         let url = url.to_str().unwrap_or_default();
-        match &self.place {
-            Location::Directory(dir) => {
+        match &self.location {
+            CacheLocation::Directory(dir) => {
                 let name = Path::new(url.split('?').next().unwrap_or(url));
                 let is_name = |part| matches!(part, Component::Normal(_));
                 if !name.components().all(is_name) {
@@ -175,9 +178,9 @@ impl StaticCache {
                     return Err(ImportError::Malformed(message));
                 }
                 let path = dir.join(name);
-                Ok(Box::new(File::open(&path).map_err(unreadable(&path))?))
+                Ok(Box::new(File::open(&path).map_err(read_error(&path))?))
             }
-            Location::Web(web, base) => Ok(Box::new(web.open(&join(base, url)?))),
+            CacheLocation::Web(web, base) => Ok(Box::new(web.open(&join(base, url)?))),
         }
     }
 }
@@ -185,21 +188,21 @@ impl StaticCache {
 impl NarSource for StaticCache {
     fn check_exists(&self, path: &LocalPath) -> Result<()> {
         // Over HTTP, existence is only checked on read.
-        match &self.place {
-            Location::Directory(_) => self.open_nar(&path.location).map(drop),
-            Location::Web(..) => Ok(()),
+        match &self.location {
+            CacheLocation::Directory(_) => self.open_nar(&path.location).map(drop),
+            CacheLocation::Web(..) => Ok(()),
         }
     }
 
-    fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<()> {
-        let broken = unreadable(&path.location);
+    fn read(&self, path: &LocalPath, sink: &mut NarSink<'_>) -> Result<()> {
+        let broken = read_error(&path.location);
         let mut file = self.open_nar(&path.location)?;
         let mut start = Vec::new();
         let begun = (&mut file).take(START_LEN as u64).read_to_end(&mut start);
         begun.map_err(broken)?;
         let encoding = detect_encoding(&start);
-        let whole = BufReader::with_capacity(BUFFER_LEN, Cursor::new(start).chain(file));
-        let plain = Decoder::new(encoding, whole).map_err(broken)?;
+        let reader = BufReader::with_capacity(BUFFER_LEN, Cursor::new(start).chain(file));
+        let plain = Decoder::new(encoding, reader).map_err(broken)?;
         copy_to_sink(plain, sink).map(drop).map_err(broken)
     }
 }
@@ -215,7 +218,7 @@ fn detect_encoding(start: &[u8]) -> CompressionFormat {
     }
 }
 
-fn no_cache(dir: &Path) -> ImportError {
+fn not_a_cache_error(dir: &Path) -> ImportError {
     let entries = dir.read_dir().into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
     ImportError::NoCache {
@@ -227,11 +230,11 @@ fn no_cache(dir: &Path) -> ImportError {
 fn read_small(path: &Path, len_max: usize) -> Result<Option<Vec<u8>>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(unreadable(path))?,
+        opened => opened.map_err(read_error(path))?,
     };
     let mut bytes = Vec::new();
     let read = file.take(len_max as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(unreadable(path))?;
+    read.map_err(read_error(path))?;
     // The parser reports oversized input.
     Ok(Some(bytes))
 }
@@ -249,7 +252,7 @@ fn with_slash(mut url: Url) -> Url {
     url
 }
 
-fn stopping() -> ImportError {
+fn stopping_error() -> ImportError {
     ImportError::Malformed("the program is stopping".to_owned())
 }
 

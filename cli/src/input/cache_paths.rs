@@ -3,15 +3,15 @@
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::StorePathHash;
 
-use crate::args::PathName;
+use crate::args::StorePathArg;
 use crate::exit::{CliError, Result};
 
-pub(crate) fn all_found(
+pub(crate) fn check_all_found(
     cache: &CacheName,
-    asked: &[PathName],
-    found: impl Fn(&StorePathHash) -> bool,
+    requested: &[StorePathArg],
+    is_found: impl Fn(&StorePathHash) -> bool,
 ) -> Result<()> {
-    let absent = asked.iter().filter(|path| !found(&path.hash));
+    let absent = requested.iter().filter(|path| !is_found(&path.hash));
     let paths: Vec<_> = absent.map(|path| path.text.clone()).collect();
     if !paths.is_empty() {
         return Err(CliError::Incomplete(format!(

@@ -25,15 +25,15 @@ pub(crate) async fn require_cluster(
 }
 
 /// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
-pub(crate) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
+pub(crate) fn find_member(peers: &[PeerView], text: &str) -> Result<NodeId> {
     // Current members win over nodes that have left: each CI job on a runner leaves one with the runner's name.
     let has_left = |peer: &PeerView| matches!(peer.state, PeerState::Left { .. });
-    let means_a_member = peers
+    let matches_a_member = peers
         .iter()
-        .any(|peer| !has_left(peer) && means(text, peer.node, peer.name.as_deref()));
+        .any(|peer| !has_left(peer) && is_match(text, peer.node, peer.name.as_deref()));
     let known = peers
         .iter()
-        .filter(|peer| !(means_a_member && has_left(peer)))
+        .filter(|peer| !(matches_a_member && has_left(peer)))
         .map(|peer| KnownNode {
             node: peer.node,
             name: peer.name.clone(),
@@ -47,23 +47,25 @@ pub(crate) fn find_known(known: &[KnownNode], text: &str) -> Result<NodeId> {
         return Ok(node);
     }
     let begins = |known: &KnownNode| known.node.to_string().starts_with(text);
-    let meant: BTreeSet<NodeId> = known
+    let matching: BTreeSet<NodeId> = known
         .iter()
-        .filter(|known| means(text, known.node, known.name.as_deref()))
+        .filter(|known| is_match(text, known.node, known.name.as_deref()))
         .map(|known| known.node)
         .collect();
-    let ids: Vec<_> = meant.iter().map(ToString::to_string).collect();
-    Err(CliError::WhichPeer(match Vec::from_iter(meant)[..] {
-        [node] => return Ok(node),
-        [] if known.iter().any(begins) => format!(
-            "no member is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
-        ),
-        [] => format!("no member is called {text}"),
-        _ => format!("{text} could be {}", ids.join(" or ")),
-    }))
+    let ids: Vec<_> = matching.iter().map(ToString::to_string).collect();
+    Err(CliError::PeerNotIdentified(
+        match Vec::from_iter(matching)[..] {
+            [node] => return Ok(node),
+            [] if known.iter().any(begins) => format!(
+                "no member is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
+            ),
+            [] => format!("no member is called {text}"),
+            _ => format!("{text} could be {}", ids.join(" or ")),
+        },
+    ))
 }
 
-fn means(text: &str, node: NodeId, name: Option<&str>) -> bool {
+fn is_match(text: &str, node: NodeId, name: Option<&str>) -> bool {
     let by_id = text.len() >= ID_PREFIX_LEN_MIN && node.to_string().starts_with(text);
     by_id || name == Some(text)
 }

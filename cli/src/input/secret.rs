@@ -16,7 +16,7 @@ use crate::ui::Ui;
 
 /// Returns `given` itself, the text of the file or pipe that it names, or standard input for `-`.
 pub(crate) fn read(given: &str) -> io::Result<String> {
-    if is_named(given) {
+    if is_file_or_stdin(given) {
         return pasted::read(Path::new(given));
     }
     Ok(given.to_owned())
@@ -31,7 +31,7 @@ pub(crate) fn is_input_redirected() -> bool {
 /// Removes `secret` from the command line, which every account can read. Unless `arguments` name a file, the process
 /// executes the program again with the secret in a pipe, and this function does not return.
 pub(crate) fn hide(ui: &Ui, noun: &str, secret: &str, arguments: &[String]) {
-    if !is_named(&arguments.join(" "))
+    if !is_file_or_stdin(&arguments.join(" "))
         && let Err(error) = restart(secret, arguments)
     {
         ui.warn(format_args!(
@@ -40,7 +40,7 @@ pub(crate) fn hide(ui: &Ui, noun: &str, secret: &str, arguments: &[String]) {
     }
 }
 
-fn is_named(given: &str) -> bool {
+fn is_file_or_stdin(given: &str) -> bool {
     given == "-" || Path::new(given).metadata().is_ok_and(|file| !file.is_dir())
 }
 
@@ -59,12 +59,12 @@ fn restart(secret: &str, arguments: &[String]) -> io::Result<()> {
     let name = all.next().unwrap_or_default();
     Err(Command::new(env::current_exe()?)
         .arg0(name)
-        .args(replaced(all.collect(), arguments, pipe.into()))
+        .args(replace_arguments(all.collect(), arguments, pipe.into()))
         .exec())
 }
 
 /// Replaces the `old` arguments in the command line by `new`. Options may stand between the old ones.
-fn replaced(mut all: Vec<OsString>, old: &[String], new: OsString) -> Vec<OsString> {
+fn replace_arguments(mut all: Vec<OsString>, old: &[String], new: OsString) -> Vec<OsString> {
     // Search from the end, since pasted text may repeat the subcommand's name.
     let mut end = all.len();
     for argument in old.iter().rev() {
@@ -85,8 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pipe_takes_the_place_of_all_words_of_the_ticket() {
-        for (line, ticket, wanted) in [
+    fn the_pipe_replaces_all_words_of_the_ticket() {
+        for (line, ticket, expected) in [
             ("join T", "T", "join pipe"),
             (
                 "--data-dir d join A --json B",
@@ -101,8 +101,8 @@ mod tests {
         ] {
             let all = line.split(' ').map(OsString::from).collect();
             let old: Vec<String> = ticket.split(' ').map(str::to_owned).collect();
-            let wanted: Vec<&str> = wanted.split(' ').collect();
-            assert_eq!(replaced(all, &old, "pipe".into()), wanted);
+            let expected: Vec<&str> = expected.split(' ').collect();
+            assert_eq!(replace_arguments(all, &old, "pipe".into()), expected);
         }
     }
 }

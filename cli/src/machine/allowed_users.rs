@@ -5,11 +5,11 @@ use attic_node_core::nix_conf::assignments;
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
 use crate::machine::service::account;
-use crate::nix::effect::Settings;
-use crate::nix_conf::{NixConf, SettingsBlock};
+use crate::nix::settings::NixSettings;
+use crate::nix_conf::{NixConf, SettingsBlockKind};
 
 /// Whether a daemon with these settings refuses connections from the service's account.
-pub(super) fn excludes_service(settings: &Settings) -> bool {
+pub(super) fn is_service_excluded(settings: &NixSettings) -> bool {
     if settings.get(SETTING).is_none() {
         return false;
     }
@@ -35,21 +35,21 @@ pub(super) fn remove_service(conf: &mut NixConf) {
 
 /// Fails if the service is still excluded, because a file that Nix reads after ours replaces the list.
 pub(crate) fn confirm() -> Result<()> {
-    if !excludes_service(&Settings::of_system().map_err(CliError::NixSettings)?) {
+    if !is_service_excluded(&NixSettings::of_system().map_err(CliError::NixSettings)?) {
         return Ok(());
     }
-    let place = assignments(&[SETTING])
+    let location = assignments(&[SETTING])
         .pop()
         .map_or("nix.conf".to_owned(), |last| last.location);
     Err(CliError::Incomplete(format!(
-        "the Nix daemon does not let the service in: add {} to `{SETTING}` in {place}, and restart nix-daemon",
+        "the Nix daemon does not let the service in: add {} to `{SETTING}` in {location}, and restart nix-daemon",
         account()
     )))
 }
 
 const SETTING: &str = "allowed-users";
 const LINE: &str = "extra-allowed-users = ";
-const BLOCK: SettingsBlock = SettingsBlock {
+const BLOCK: SettingsBlockKind = SettingsBlockKind {
     name: "(user of the service)",
     is_ours: |line| line.strip_prefix(LINE) == Some(account()),
 };

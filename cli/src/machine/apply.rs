@@ -9,21 +9,21 @@ use std::{env, fs, io};
 use attic_node_core::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
-use crate::files::{self, Readers};
-use crate::machine::changes::{Changes, command, output_of};
-use crate::machine::lock::Lock;
+use crate::files::{self, SecretReaders};
+use crate::machine::changes::{ChangeReporter, command, output_of};
+use crate::machine::lock::MachineLock;
 use crate::machine::netrc::Netrc;
 use crate::machine::service::{DATA_DIR, USER, data_dir};
 use crate::machine::service_manager::ServiceManager;
-use crate::machine::step::{ConfEdit, Step};
+use crate::machine::step::{ConfEdit, SetupStep};
 use crate::machine::{daemon, data, narinfo_cache, unit};
-use crate::nix::effect::Settings;
-use crate::nix::program::RunError;
+use crate::nix::program::NixRunError;
+use crate::nix::settings::NixSettings;
 use crate::ui::unix_now;
 
 /// When the Nix daemon may be restarted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Restart {
+pub(crate) enum DaemonRestart {
     /// After the builds that a restart would end.
     AfterBuilds,
     /// Only if no build is running, for callers that must not wait.
@@ -32,43 +32,48 @@ pub(crate) enum Restart {
     Never,
 }
 
-pub(super) fn apply(changes: Changes, lock: Lock, steps: &[Step], restart: Restart) -> Result<()> {
-    let mut run = Run {
+pub(super) fn apply(
+    changes: ChangeReporter,
+    lock: MachineLock,
+    steps: &[SetupStep],
+    restart: DaemonRestart,
+) -> Result<()> {
+    let mut runner = StepRunner {
         changes,
         lock,
         restart,
-        left_to_owner: Vec::new(),
+        left_to_operator: Vec::new(),
     };
     for step in steps {
-        run.take(step)?;
+        runner.run_step(step)?;
     }
-    if run.left_to_owner.is_empty() {
+    if runner.left_to_operator.is_empty() {
         return Ok(());
     }
-    let left = run.left_to_owner.join("; ");
+    let left = runner.left_to_operator.join("; ");
     if changes.dry_run {
         changes.ui.warn(left);
         return Ok(());
     }
-    Err(CliError::LeftToOwner(left))
+    Err(CliError::LeftToOperator(left))
 }
 
-struct Run<'a> {
-    changes: Changes<'a>,
-    lock: Lock,
-    restart: Restart,
-    left_to_owner: Vec<String>,
+struct StepRunner<'a> {
+    changes: ChangeReporter<'a>,
+    lock: MachineLock,
+    restart: DaemonRestart,
+    left_to_operator: Vec<String>,
 }
 
-impl Run<'_> {
-    fn take(&mut self, step: &Step) -> Result<()> {
+impl StepRunner<'_> {
+    fn run_step(&mut self, step: &SetupStep) -> Result<()> {
         let changes = self.changes;
         match step {
-            Step::Write { path, text, mode } => change_file(changes, "write", path, || {
+            SetupStep::Write { path, text, mode } => change_file(changes, "write", path, || {
                 files::write(path, text.as_bytes(), *mode)
             })?,
-            Step::EditConf(edit) => edit_conf(changes, edit)?,
-            Step::EditNetrc {
+            SetupStep::EditConf(edit) => edit_conf(changes, edit)?,
+            SetupStep::EditNetrc {
                 path,
                 contents,
                 summary,
@@ -78,10 +83,10 @@ impl Run<'_> {
                         .map_err(CliError::file("write", path))?;
                 }
             }
-            Step::Link { path, target } => {
+            SetupStep::Link { path, target } => {
                 change_file(changes, "link", path, || files::link(path, target))?;
             }
-            Step::CopyProgram(path) => change_file(changes, "write", path, || {
+            SetupStep::CopyProgram(path) => change_file(changes, "write", path, || {
                 let program = fs::read(env::current_exe()?)?;
                 match path.metadata() {
                     // A user could change the old file, and `write` would keep its owner and its mode.
@@ -89,52 +94,54 @@ impl Run<'_> {
                     Ok(_) | Err(_) => files::write(path, &program, 0o755),
                 }
             })?,
-            Step::Remove(path) => remove(changes, path)?,
-            Step::RemoveIfEmpty(dir) => {
+            SetupStep::Remove(path) => remove(changes, path)?,
+            SetupStep::RemoveIfEmpty(dir) => {
                 if !changes.dry_run {
                     let _ = fs::remove_dir(dir);
                 }
             }
-            Step::CreateDataDir(dir) => change_file(changes, "create", dir, || data::create(dir))?,
-            Step::Purge { kept } => purge(changes, kept)?,
-            Step::SaveClusterKey => save_cluster_key(changes)?,
-            Step::Run(line) => run_minor(changes, line)?,
-            Step::Restart(name) => restart_unit(changes, name)?,
-            Step::Unload(job) => unload(changes, job)?,
-            Step::ForgetNarinfos(nodes) => {
+            SetupStep::CreateDataDir(dir) => {
+                change_file(changes, "create", dir, || data::create(dir))?
+            }
+            SetupStep::Purge { kept } => purge(changes, kept)?,
+            SetupStep::SaveClusterKey => save_cluster_key(changes)?,
+            SetupStep::Run(line) => run_minor(changes, line)?,
+            SetupStep::Restart(name) => restart_unit(changes, name)?,
+            SetupStep::Unload(job) => unload(changes, job)?,
+            SetupStep::ForgetNarinfos(nodes) => {
                 if !changes.dry_run {
                     narinfo_cache::forget(nodes);
                 }
             }
-            Step::RestartDaemon(line) => self.restart_daemon(line.as_deref())?,
-            Step::RemoveScript { path, setting } => self.remove_script(path, setting)?,
-            Step::Explain(text) => drop(changes.step(text)),
-            Step::Warn(text) => changes.ui.warn(text),
-            Step::LeaveToOwner(text) => self.left_to_owner.push(text.clone()),
+            SetupStep::RestartDaemon(line) => self.restart_daemon(line.as_deref())?,
+            SetupStep::RemoveScript { path, setting } => self.remove_script(path, setting)?,
+            SetupStep::Explain(text) => drop(changes.step(text)),
+            SetupStep::Warn(text) => changes.ui.warn(text),
+            SetupStep::LeaveToOperator(text) => self.left_to_operator.push(text.clone()),
         }
         Ok(())
     }
 
     fn restart_daemon(&mut self, line: Option<&str>) -> Result<()> {
         let changes = self.changes;
-        if self.restart == Restart::Never {
+        if self.restart == DaemonRestart::Never {
             return Ok(());
         }
         let Some(line) = line else {
-            self.left_to_owner.push(RESTART_BY_HAND.to_owned());
+            self.left_to_operator.push(RESTART_BY_HAND.to_owned());
             return Ok(());
         };
-        if daemon::restart_ends_builds() {
-            if self.restart == Restart::UnlessBuilding {
-                self.left_to_owner.push(RESTART_LATER.to_owned());
+        if daemon::would_restart_end_builds() {
+            if self.restart == DaemonRestart::UnlessBuilding {
+                self.left_to_operator.push(RESTART_LATER.to_owned());
                 return Ok(());
             }
             if changes.step(WAIT_FOR_BUILDS) {
-                self.lock.pause(changes.ui, daemon::await_no_builds);
+                self.lock.unlock_during(changes.ui, daemon::await_no_builds);
             }
         }
-        if let Err(error @ RunError::Failed(_)) = Settings::of_system() {
-            self.left_to_owner.push(format!(
+        if let Err(error @ NixRunError::Failed(_)) = NixSettings::of_system() {
+            self.left_to_operator.push(format!(
                 "the Nix daemon was not restarted, as it would not start again: {error}"
             ));
             return Ok(());
@@ -143,8 +150,8 @@ impl Run<'_> {
         if ServiceManager::find() == Some(ServiceManager::Systemd) {
             run_minor(changes, "systemctl reset-failed nix-daemon")?;
         }
-        run(changes, line)?;
-        if !changes.dry_run && !daemon::await_answer() {
+        run_command(changes, line)?;
+        if !changes.dry_run && !daemon::await_response() {
             return Err(CliError::Incomplete(format!(
                 "the Nix daemon does not answer after `{line}`: see its log"
             )));
@@ -159,10 +166,10 @@ impl Run<'_> {
         if self.changes.dry_run {
             return remove(self.changes, script);
         }
-        let mut is_unused = self.left_to_owner.is_empty();
+        let mut is_unused = self.left_to_operator.is_empty();
         if is_unused {
             self.lock
-                .pause(ui, || is_unused = daemon::await_no_commands(self.changes));
+                .unlock_during(ui, || is_unused = daemon::await_no_commands(self.changes));
         }
         let script_name = script.display().to_string();
         let named = assignments(&[setting])
@@ -185,7 +192,7 @@ impl Run<'_> {
 }
 
 /// Copies the node's backup, or else its cluster key, to where `debian/postrm` puts it too.
-pub(crate) fn save_cluster_key(changes: Changes) -> Result<()> {
+pub(crate) fn save_cluster_key(changes: ChangeReporter) -> Result<()> {
     let read = |name| fs::read(data_dir().join("cluster").join(name));
     let Ok(key) = read("cluster.key") else {
         return Ok(());
@@ -193,7 +200,7 @@ pub(crate) fn save_cluster_key(changes: Changes) -> Result<()> {
     let backup = read("backup").unwrap_or(key);
     let file = format!("/var/backups/attic-node-cluster-{}", unix_now());
     change_file(changes, "write", file.as_ref(), || {
-        files::write_secret(file.as_ref(), &backup, Readers::Owner)
+        files::write_secret(file.as_ref(), &backup, SecretReaders::Owner)
     })?;
     changes.ui.note(format_args!(
         "The cluster's key is kept in {file}, for `attic-node cluster restore`."
@@ -202,7 +209,7 @@ pub(crate) fn save_cluster_key(changes: Changes) -> Result<()> {
 }
 
 fn change_file(
-    changes: Changes,
+    changes: ChangeReporter,
     action: &'static str,
     path: &Path,
     change: impl FnOnce() -> io::Result<()>,
@@ -213,7 +220,7 @@ fn change_file(
     Ok(())
 }
 
-fn edit_conf(changes: Changes, edit: &ConfEdit) -> Result<()> {
+fn edit_conf(changes: ChangeReporter, edit: &ConfEdit) -> Result<()> {
     if changes.dry_run || !edit.is_of_user {
         changes.step(edit);
         changes.ui.notes(edit.lines());
@@ -238,7 +245,7 @@ fn edit_conf(changes: Changes, edit: &ConfEdit) -> Result<()> {
 }
 
 /// Writes or removes a netrc. If a group may read the file, that is taken to be intended, and is kept.
-fn edit_netrc(changes: Changes, path: &Path, contents: Option<&[u8]>) -> io::Result<()> {
+fn edit_netrc(changes: ChangeReporter, path: &Path, contents: Option<&[u8]>) -> io::Result<()> {
     let Some(contents) = contents else {
         return files::remove(path);
     };
@@ -248,7 +255,7 @@ fn edit_netrc(changes: Changes, path: &Path, contents: Option<&[u8]>) -> io::Res
     let was_open = path
         .metadata()
         .is_ok_and(|file| file.permissions().mode() & 0o007 != 0);
-    files::write_secret(path, contents, Readers::OwnerAndGroup)?;
+    files::write_secret(path, contents, SecretReaders::OwnerAndGroup)?;
     if was_open {
         changes.ui.warn(format_args!(
             "from now on only its owner can read {}",
@@ -258,7 +265,7 @@ fn edit_netrc(changes: Changes, path: &Path, contents: Option<&[u8]>) -> io::Res
     Ok(())
 }
 
-fn remove(changes: Changes, path: &Path) -> Result<()> {
+fn remove(changes: ChangeReporter, path: &Path) -> Result<()> {
     let Ok(found) = fs::symlink_metadata(path) else {
         return Ok(());
     };
@@ -271,7 +278,7 @@ fn remove(changes: Changes, path: &Path) -> Result<()> {
     })
 }
 
-fn purge(changes: Changes, kept: &[PathBuf]) -> Result<()> {
+fn purge(changes: ChangeReporter, kept: &[PathBuf]) -> Result<()> {
     let home = Path::new(DATA_DIR);
     if home.symlink_metadata().is_ok() {
         change_file(changes, "remove", home, || data::remove_except(home, kept))?;
@@ -286,14 +293,14 @@ fn purge(changes: Changes, kept: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-fn run(changes: Changes, line: &str) -> Result<()> {
+fn run_command(changes: ChangeReporter, line: &str) -> Result<()> {
     if changes.step(format_args!("run {line}")) {
         execute(line)?;
     }
     Ok(())
 }
 
-fn run_minor(changes: Changes, line: &str) -> Result<()> {
+fn run_minor(changes: ChangeReporter, line: &str) -> Result<()> {
     if changes.minor_step(format_args!("run {line}")) {
         execute(line)?;
     }
@@ -311,8 +318,8 @@ fn execute(line: &str) -> Result<()> {
     Ok(())
 }
 
-fn restart_unit(changes: Changes, name: &str) -> Result<()> {
-    run(changes, &format!("systemctl restart {name}")).inspect_err(|_| {
+fn restart_unit(changes: ChangeReporter, name: &str) -> Result<()> {
+    run_command(changes, &format!("systemctl restart {name}")).inspect_err(|_| {
         let log = output_of("journalctl --identifier attic-node --lines=2 --output=cat");
         changes.ui.notes(log.unwrap_or_default().lines());
     })
@@ -320,7 +327,7 @@ fn restart_unit(changes: Changes, name: &str) -> Result<()> {
 
 /// `bootout` returns before the job is gone, and until then `bootstrap` fails. It may even fail with
 /// "Operation now in progress", so only the job's absence counts.
-fn unload(changes: Changes, job: &str) -> Result<()> {
+fn unload(changes: ChangeReporter, job: &str) -> Result<()> {
     let line = format!("launchctl bootout system/{job}");
     if !changes.step(format_args!("run {line}")) {
         return Ok(());

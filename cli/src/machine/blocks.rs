@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use attic_node_core::nix_conf::syntax::lines;
 
 use crate::machine::offline;
-use crate::nix_conf::{KEYS, NixConf, SettingsBlock, Substituter, URLS};
+use crate::nix_conf::{KEYS_SETTING, NixConf, SettingsBlockKind, Substituter, URLS_SETTING};
 
 /// Writes the general settings, which stay for as long as any cache does.
 pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
@@ -30,11 +30,11 @@ pub(super) fn job_caches(conf: &NixConf) -> Vec<Substituter> {
     let mut caches: Vec<Substituter> = Vec::new();
     for line in lines(conf.settings(&JOB).join("\n").as_bytes()) {
         match (line.setting(), caches.last_mut()) {
-            (Some((URLS, urls)), _) => caches.push(Substituter {
+            (Some((URLS_SETTING, urls)), _) => caches.push(Substituter {
                 url: urls.concat(),
                 public_keys: Vec::new(),
             }),
-            (Some((KEYS, keys)), Some(cache)) => cache.public_keys = keys.to_vec(),
+            (Some((KEYS_SETTING, keys)), Some(cache)) => cache.public_keys = keys.to_vec(),
             _ => {}
         }
     }
@@ -66,7 +66,7 @@ pub(super) fn set_former_link(conf: &mut NixConf, target: Option<&Path>) {
 }
 
 const DEFAULT_LINES: &str = include_str!("../../packaging/nix.conf");
-const DEFAULTS: SettingsBlock = SettingsBlock {
+const DEFAULTS: SettingsBlockKind = SettingsBlockKind {
     name: "--system (defaults)",
     is_ours: |line| {
         DEFAULT_LINES
@@ -76,7 +76,7 @@ const DEFAULTS: SettingsBlock = SettingsBlock {
     },
 };
 /// Older versions wrote these, which harm the use of other caches.
-const OLD_DEFAULTS: SettingsBlock = SettingsBlock {
+const OLD_DEFAULTS: SettingsBlockKind = SettingsBlockKind {
     name: "--system",
     is_ours: |line| {
         [
@@ -92,12 +92,12 @@ const OLD_DEFAULTS: SettingsBlock = SettingsBlock {
     },
 };
 const OF_JOB: &str = "# until `attic-node ci finish`";
-const JOB: SettingsBlock = SettingsBlock {
+const JOB: SettingsBlockKind = SettingsBlockKind {
     name: "(cache of a job)",
     is_ours: |line| line.ends_with(OF_JOB),
 };
 const WAS_LINK: &str = "# This file was a link to ";
-const LINK: SettingsBlock = SettingsBlock {
+const LINK: SettingsBlockKind = SettingsBlockKind {
     name: "(link)",
     is_ours: |line| line.starts_with(WAS_LINK),
 };

@@ -6,29 +6,29 @@ use std::path::{Path, PathBuf};
 use attic_node_core::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
-use crate::machine::hook::{Hook, HookKind};
+use crate::machine::hook::{HookKind, HookState};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::{daemon, proxy, service};
-use crate::nix::effect::Settings;
 use crate::nix::program::version_text;
-use crate::nix_conf::SettingsBlock;
+use crate::nix::settings::NixSettings;
+use crate::nix_conf::SettingsBlockKind;
 use crate::shell::quote;
 
 /// The build hook's script and settings on a machine. The default value means that `build-once` is off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BuildHook {
-    pub(super) hook: Hook,
+pub(crate) struct BuildHookSetup {
+    pub(super) hook: HookState,
     /// Whether the daemon gets the setting in `NIX_CONFIG`: Nix 2.25 to 2.33 ignore it in the system's nix.conf.
     pub(super) has_variable: bool,
 }
 
-impl BuildHook {
+impl BuildHookSetup {
     pub(crate) fn is_lost(&self) -> bool {
         self.hook.is_lost
     }
 
     /// Builds the setup for the installed Nix, and changes nothing. Fails if this Nix cannot use the hook safely.
-    pub(crate) fn for_this_nix() -> Result<BuildHook> {
+    pub(crate) fn for_this_nix() -> Result<BuildHookSetup> {
         refuse_if(
             version_text().is_some_and(|text| text.contains("Lix")),
             "this is Lix, which has deprecated build hooks and changed their protocol",
@@ -42,13 +42,13 @@ impl BuildHook {
             .iter()
             .find(|assignment| is_foreign(&assignment.value))
         {
-            let place = &other.location;
+            let location = &other.location;
             return Err(refusal(&format!(
-                "Nix runs only one {SETTING}, and has another: remove it from {place}"
+                "Nix runs only one {SETTING}, and has another: remove it from {location}"
             )));
         }
-        let default = hook_with("")?;
-        let needs_variable = hook_with(&format!("{SETTING} = /bin/sh\n"))? == default;
+        let default = effective_hook("")?;
+        let needs_variable = effective_hook(&format!("{SETTING} = /bin/sh\n"))? == default;
         refuse_if(
             needs_variable && ServiceManager::find() != Some(ServiceManager::Systemd),
             "this version of Nix ignores the build-hook in nix.conf: upgrade to Nix 2.34 or later",
@@ -63,13 +63,13 @@ impl BuildHook {
             .first_mut()
             .filter(|program| Path::new(program).is_absolute() && Path::new(program).exists())
             .ok_or_else(|| refusal(&format!("Nix's own hook, `{default}`, is missing")))?;
-        *program = lasting(Path::new(program)).display().to_string();
+        *program = stable_path(Path::new(program)).display().to_string();
         let words: Vec<String> = nix_hook.iter().map(|word| quote(word)).collect();
         let script = SCRIPT
             .replace("@PROGRAM@", service::program())
             .replace("@NIX_HOOK@", &words.join(" "));
-        Ok(BuildHook {
-            hook: Hook::running(script),
+        Ok(BuildHookSetup {
+            hook: HookState::running(script),
             has_variable: needs_variable,
         })
     }
@@ -103,11 +103,11 @@ fn is_ours(script: &str) -> bool {
 }
 
 /// The hook that Nix runs if the system's nix.conf is `text`.
-fn hook_with(text: &str) -> Result<String> {
+fn effective_hook(text: &str) -> Result<String> {
     let dir = tempfile::tempdir().map_err(CliError::file("make", "a temporary directory"))?;
     let file = dir.path().join("nix.conf");
     fs::write(&file, text).map_err(CliError::file("write", &file))?;
-    let settings = Settings::of_conf_dir(&dir.path().display().to_string());
+    let settings = NixSettings::of_conf_dir(&dir.path().display().to_string());
     Ok(settings
         .map_err(CliError::NixSettings)?
         .get(SETTING)
@@ -116,7 +116,7 @@ fn hook_with(text: &str) -> Result<String> {
 }
 
 /// Prefers a program's link in the default profile, since the program itself is collected after Nix is upgraded.
-fn lasting(program: &Path) -> PathBuf {
+fn stable_path(program: &Path) -> PathBuf {
     let in_package = program
         .strip_prefix("/nix/store")
         .map(|in_store| in_store.iter().skip(1).collect::<PathBuf>());
@@ -136,7 +136,7 @@ fn refuse_if(condition: bool, reason: &str) -> Result<()> {
 }
 
 fn refusal(reason: &str) -> CliError {
-    CliError::NoBuildOnce(reason.to_owned())
+    CliError::BuildOnceUnsupported(reason.to_owned())
 }
 
 pub(crate) const SETTING: &str = "build-hook";
@@ -150,7 +150,7 @@ const POLL_LINE: &str = "build-poll-interval = 1\n";
 pub(super) const KIND: HookKind = HookKind {
     setting: SETTING,
     script_name: SCRIPT_NAME,
-    block: SettingsBlock {
+    block: SettingsBlockKind {
         name: "--build-once",
         is_ours: |line| {
             line == POLL_LINE.trim_end() || (line.starts_with(SETTING) && is_ours(line))

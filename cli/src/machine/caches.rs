@@ -11,10 +11,10 @@ use reqwest::Url;
 
 use crate::client::{Client, Endpoint};
 use crate::exit::Result;
-use crate::machine::new_caches::NewCaches;
+use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::setup::{Setup, UsedCache};
 use crate::nix::LocalStore;
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
 use crate::ui::unix_now;
 
@@ -34,7 +34,7 @@ pub(crate) struct NodeCache {
     pub(crate) substituter: Substituter,
     pub(crate) is_public: bool,
     pub(crate) is_shared: bool,
-    pub(super) is_tenants: bool,
+    pub(super) is_tenant_cache: bool,
     pub(super) store_dir: String,
     /// Former keys, by which the cache's lines in nix.conf are still recognised.
     pub(super) ended_keys: Vec<String>,
@@ -42,7 +42,7 @@ pub(crate) struct NodeCache {
 
 impl NodeCaches {
     /// Fetches all caches, with a client that has the admin token.
-    pub(crate) async fn ask(admin: &Client) -> Result<NodeCaches> {
+    pub(crate) async fn fetch(admin: &Client) -> Result<NodeCaches> {
         Ok(NodeCaches::new(
             admin.endpoint(),
             &admin.caches().await?,
@@ -67,7 +67,7 @@ impl NodeCaches {
                 substituter: substituter(endpoint, view)?,
                 is_public: view.public,
                 is_shared: view.shared,
-                is_tenants: view.tenant,
+                is_tenant_cache: view.tenant,
                 store_dir: view.store_dir.clone(),
                 ended_keys: [&view.ended_keys[..], &view.old_public_keys].concat(),
             })
@@ -102,7 +102,7 @@ impl NodeCaches {
                     match self.get(name) {
                         // A tenant has taken the name of a destroyed cache.
                         Some(cache)
-                            if cache.is_tenants
+                            if cache.is_tenant_cache
                                 && !cache.has_had_any(&used.substituter.public_keys) =>
                         {
                             setup.remove_cache(name, url);
@@ -134,7 +134,7 @@ impl NodeCaches {
     }
 
     /// Adds the cluster's new caches if the operator has agreed to that, and records that they were seen.
-    pub(crate) fn follow(&self, setup: &mut Setup, store_dir: &str) {
+    pub(crate) fn add_new_caches(&self, setup: &mut Setup, store_dir: &str) {
         let Some(mut new_caches) = setup.new_caches.take() else {
             return;
         };
@@ -167,7 +167,7 @@ impl NodeCaches {
             }
         }
         // A changed answer applies only to the caches that appear after it.
-        let new_caches = setup.new_caches.get_or_insert_with(NewCaches::default);
+        let new_caches = setup.new_caches.get_or_insert_with(NewCachePolicy::default);
         if answer.is_some() && answer != new_caches.is_agreed {
             new_caches.is_agreed = answer;
             let shared = self.caches.iter().filter(|cache| cache.is_shared);
@@ -175,12 +175,12 @@ impl NodeCaches {
                 .known
                 .extend(shared.map(|cache| cache.name.clone()));
         }
-        self.follow(setup, store_dir);
+        self.add_new_caches(setup, store_dir);
         setup.has_current_defaults = true;
     }
 
     /// Whether a cache that `setup` has from this node, or has seen there, is missing.
-    pub(crate) fn lacks_any_of(&self, setup: &Setup) -> bool {
+    pub(crate) fn is_missing_any_of(&self, setup: &Setup) -> bool {
         let used = setup.caches.iter().filter(|used| self.is_here(used));
         let known = setup.new_caches.iter().flat_map(|new| &new.known);
         used.map(|used| &used.name)
@@ -201,7 +201,7 @@ impl NodeCache {
     /// Whether Nix may be set to use the cache for all users, without anybody naming it. A private cache would become
     /// readable to them all, and a tenant's would let the tenant run code here.
     pub(crate) fn is_for_all(&self, store_dir: &str) -> bool {
-        self.is_public && !self.is_tenants && self.store_dir == store_dir
+        self.is_public && !self.is_tenant_cache && self.store_dir == store_dir
     }
 
     /// The keys that were retired or have run out.
@@ -260,7 +260,7 @@ pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Subs
 
 /// The caches of the node at `endpoint` that Nix is set to use.
 pub(crate) fn in_use<'a>(
-    settings: &Settings,
+    settings: &NixSettings,
     endpoint: &Endpoint,
     about: &'a NodeSummary,
 ) -> Vec<&'a CacheView> {
@@ -274,7 +274,7 @@ pub(crate) fn in_use<'a>(
 
 /// The substituter in Nix's settings that is this cache of the node, as it is spelled there.
 pub(crate) fn url_in_use<'a>(
-    settings: &'a Settings,
+    settings: &'a NixSettings,
     endpoint: &Endpoint,
     cache: &CacheName,
 ) -> Option<&'a str> {

@@ -11,14 +11,14 @@ use crate::nix::program::stdout_of;
 use crate::ui::Ui;
 
 #[derive(Clone, Copy)]
-pub(crate) struct Changes<'a> {
+pub(crate) struct ChangeReporter<'a> {
     pub(crate) ui: &'a Ui,
     pub(crate) dry_run: bool,
 }
 
-impl Changes<'_> {
+impl ChangeReporter<'_> {
     /// Fails at once if the user is not root, unless this is a dry run.
-    pub(crate) fn as_root(ui: &Ui, dry_run: bool) -> Result<Changes<'_>> {
+    pub(crate) fn as_root(ui: &Ui, dry_run: bool) -> Result<ChangeReporter<'_>> {
         if !dry_run && !geteuid().is_root() {
             let hint = "run the same command with sudo, or with --dry-run to see what it changes";
             return Err(CliError::OnlyRoot {
@@ -28,7 +28,7 @@ impl Changes<'_> {
         }
         // All users must be able to read the files, whatever umask sudo has passed on.
         umask(Mode::WGRP | Mode::WOTH);
-        Ok(Changes { ui, dry_run })
+        Ok(ChangeReporter { ui, dry_run })
     }
 
     /// Prints a step, and returns whether to take it.

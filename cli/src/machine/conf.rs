@@ -14,9 +14,9 @@ use crate::shell::quote;
 
 /// The settings that a command changes.
 #[derive(Clone, Debug)]
-pub(crate) enum Scope {
+pub(crate) enum ConfScope {
     /// The system's nix.conf, with hooks and services.
-    System(ConfFile),
+    System(DaemonConfFile),
     /// A system whose nix.conf is generated, so that only tokens can change.
     Generated,
     /// A file that a generated nix.conf includes.
@@ -25,19 +25,19 @@ pub(crate) enum Scope {
     User(PathBuf),
 }
 
-impl Scope {
-    pub(crate) fn of_system() -> Scope {
+impl ConfScope {
+    pub(crate) fn of_system() -> ConfScope {
         match SystemConf::find() {
-            SystemConf::Managed => Scope::Generated,
-            SystemConf::File(file) => Scope::System(file),
+            SystemConf::Managed => ConfScope::Generated,
+            SystemConf::File(file) => ConfScope::System(file),
         }
     }
 
     pub(crate) fn conf_file(&self) -> Option<&Path> {
         match self {
-            Scope::System(file) => Some(file.path()),
-            Scope::Included(path) | Scope::User(path) => Some(path),
-            Scope::Generated => None,
+            ConfScope::System(file) => Some(file.path()),
+            ConfScope::Included(path) | ConfScope::User(path) => Some(path),
+            ConfScope::Generated => None,
         }
     }
 
@@ -51,12 +51,12 @@ impl Scope {
 pub(crate) enum SystemConf {
     /// Generated from a system configuration, as on NixOS.
     Managed,
-    File(ConfFile),
+    File(DaemonConfFile),
 }
 
 /// A file of settings that the daemon reads when it starts.
 #[derive(Clone, Debug)]
-pub(crate) struct ConfFile(pub(super) PathBuf);
+pub(crate) struct DaemonConfFile(pub(super) PathBuf);
 
 impl SystemConf {
     pub(crate) fn find() -> SystemConf {
@@ -77,12 +77,12 @@ impl SystemConf {
         if is_generated(&file) {
             SystemConf::Managed
         } else {
-            SystemConf::File(ConfFile(file))
+            SystemConf::File(DaemonConfFile(file))
         }
     }
 }
 
-impl ConfFile {
+impl DaemonConfFile {
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
@@ -109,12 +109,12 @@ pub(super) fn is_generated(file: &Path) -> bool {
     let is_in_store = file
         .canonicalize()
         .is_ok_and(|real| real.starts_with("/nix/store"));
-    is_in_store && link_of_image(file).is_none()
+    is_in_store && container_image_link(file).is_none()
 }
 
 /// The link's target, if `file` is a link into the store as in container images of Nix. Their root consists of links to
 /// the same paths below a store path, and nothing regenerates those links.
-pub(super) fn link_of_image(file: &Path) -> Option<PathBuf> {
+pub(super) fn container_image_link(file: &Path) -> Option<PathBuf> {
     let target = file.read_link().ok()?;
     let is_of_image = target.starts_with("/nix/store") && target.ends_with("etc/nix/nix.conf");
     is_of_image.then_some(target)

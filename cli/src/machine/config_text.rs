@@ -27,8 +27,8 @@ pub(super) fn strings(text: &str) -> Vec<String> {
 
 /// Sets `table.key` to the string `value`, and leaves all other text as it was. `None` if no simple edit does that.
 pub(super) fn with_setting(text: &str, (table, key): (&str, &str), value: &str) -> Option<String> {
-    let mut wanted: Table = text.parse().ok()?;
-    let section = wanted.entry(table).or_insert_with(|| Table::new().into());
+    let mut expected: Table = text.parse().ok()?;
+    let section = expected.entry(table).or_insert_with(|| Table::new().into());
     let old = section.as_table_mut()?.insert(key.to_owned(), value.into());
     // TOML has many ways to write a table, so several edits are tried, and each result is parsed and compared.
     let mut edits = Vec::new();
@@ -37,20 +37,20 @@ pub(super) fn with_setting(text: &str, (table, key): (&str, &str), value: &str) 
             Value::String(old) => (old, value.to_owned()),
             number => (number.to_string(), format!("\"{value}\"")),
         };
-        for (at, old) in text.match_indices(&old) {
-            edits.push((at..at + old.len(), new.clone()));
+        for (offset, old) in text.match_indices(&old) {
+            edits.push((offset..offset + old.len(), new.clone()));
         }
     } else {
         let line = format!("{key} = \"{value}\"");
         let end = text.len();
         edits.push((end..end, format!("\n[{table}]\n{line}\n")));
-        for (at, found) in text.match_indices(['\n', '{']) {
+        for (offset, found) in text.match_indices(['\n', '{']) {
             let new = if found == "{" {
                 format!(" {line},")
             } else {
                 format!("{line}\n")
             };
-            edits.push((at + 1..at + 1, new));
+            edits.push((offset + 1..offset + 1, new));
         }
         edits.push((end..end, format!("\n{line}\n")));
         edits.push((0..0, format!("{table}.{line}\n")));
@@ -58,7 +58,7 @@ pub(super) fn with_setting(text: &str, (table, key): (&str, &str), value: &str) 
     edits
         .into_iter()
         .map(|(range, new)| [&text[..range.start], &new, &text[range.end..]].concat())
-        .find(|edited| edited.parse::<Table>().is_ok_and(|table| table == wanted))
+        .find(|edited| edited.parse::<Table>().is_ok_and(|table| table == expected))
 }
 
 #[cfg(test)]

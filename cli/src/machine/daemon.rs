@@ -8,23 +8,23 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::files::{is_locked, is_newer};
-use crate::machine::changes::Changes;
+use crate::machine::changes::ChangeReporter;
 use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
-use crate::nix::program::{QUERY_TIMEOUT, RunError, nix, output_within};
+use crate::nix::program::{NixRunError, QUERY_TIMEOUT, nix, output_within};
 
-pub(super) struct Daemon {
+pub(super) struct RunningDaemon {
     /// `None` if no service manager runs it.
     pub(super) restart_command: Option<String>,
     pub(super) started: Option<SystemTime>,
 }
 
-impl Daemon {
+impl RunningDaemon {
     /// Returns `None` if no daemon runs, even if its first client would start one.
-    pub(super) fn find() -> Option<Daemon> {
+    pub(super) fn find() -> Option<RunningDaemon> {
         if !is_there() {
             return None;
         }
-        let managed = |started| Daemon {
+        let managed = |started| RunningDaemon {
             restart_command: restart_command(),
             started,
         };
@@ -42,7 +42,7 @@ impl Daemon {
         }
         // A daemon that was stopped leaves its socket behind. One that starts creates it anew, which dates the start.
         UnixStream::connect(socket()).ok()?;
-        Some(Daemon {
+        Some(RunningDaemon {
             restart_command: None,
             started: socket().metadata().and_then(|file| file.modified()).ok(),
         })
@@ -66,12 +66,12 @@ pub(crate) fn is_there() -> bool {
 
 /// Whether a daemon runs that is known to have started before `conf` was last changed.
 pub(crate) fn predates(conf: &Path) -> bool {
-    Daemon::find().is_some_and(|daemon| daemon.predates(conf))
+    RunningDaemon::find().is_some_and(|daemon| daemon.predates(conf))
 }
 
 /// Whether a daemon runs that no service manager can restart.
 pub(crate) fn is_run_by_hand() -> bool {
-    Daemon::find().is_some_and(|daemon| daemon.restart_command.is_none())
+    RunningDaemon::find().is_some_and(|daemon| daemon.restart_command.is_none())
 }
 
 /// A property of the daemon's systemd unit.
@@ -101,7 +101,7 @@ pub(super) fn restart_command() -> Option<String> {
 }
 
 /// Whether a restart now would end a build.
-pub(super) fn restart_ends_builds() -> bool {
+pub(super) fn would_restart_end_builds() -> bool {
     // In this mode, which Nix's own unit has, builds outlive the daemon.
     property("KillMode").as_deref() != Some("process") && is_building()
 }
@@ -116,14 +116,14 @@ pub(super) fn await_no_builds() {
 }
 
 /// Returns whether the daemon responds in time. Service managers return before it has created its socket.
-pub(super) fn await_answer() -> bool {
+pub(super) fn await_response() -> bool {
     let started = Instant::now();
     loop {
         let mut ping = nix("nix-command");
         ping.args(["store", "ping", "--store", "daemon"]);
         match output_within(&mut ping, QUERY_TIMEOUT) {
             // If `nix` cannot be started, there is no client that needs the daemon.
-            Ok(_) | Err(RunError::Start(_)) => return true,
+            Ok(_) | Err(NixRunError::Start(_)) => return true,
             Err(_) if started.elapsed() > START_MAX => return false,
             Err(_) => sleep(Duration::from_millis(50)),
         }
@@ -143,7 +143,7 @@ fn is_building() -> bool {
 /// itself keeps a connection to the daemon.
 ///
 /// **Source**: every process that has the store open shares `big-lock`; see `local-store.cc` of Nix.
-pub(super) fn await_no_commands(changes: Changes) -> bool {
+pub(super) fn await_no_commands(changes: ChangeReporter) -> bool {
     let started = Instant::now();
     let mut has_said = false;
     while File::open(BIG_LOCK).is_ok_and(|lock| lock.try_lock().is_err()) {

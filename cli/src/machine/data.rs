@@ -19,7 +19,7 @@ use crate::shell::quote;
 use crate::ui::Ui;
 
 #[derive(Clone, Debug)]
-pub(super) struct DataFacts {
+pub(super) struct DataDirState {
     pub(super) queue: PathBuf,
     /// Where the data really is, if a setting or a link leads out of [`DATA_DIR`].
     pub(super) moved_to: Option<PathBuf>,
@@ -33,9 +33,9 @@ pub(super) struct DataFacts {
     pub(super) named_files: Vec<PathBuf>,
 }
 
-impl Default for DataFacts {
-    fn default() -> DataFacts {
-        DataFacts {
+impl Default for DataDirState {
+    fn default() -> DataDirState {
+        DataDirState {
             queue: DataDir::new(DATA_DIR).queue(),
             moved_to: None,
             foreign_parent: None,
@@ -46,11 +46,11 @@ impl Default for DataFacts {
     }
 }
 
-impl DataFacts {
-    pub(super) fn gather() -> DataFacts {
+impl DataDirState {
+    pub(super) fn gather() -> DataDirState {
         let moved_to = moved_to();
         let config = fs::read_to_string(CONFIG).unwrap_or_default();
-        DataFacts {
+        DataDirState {
             queue: service::queue(),
             is_link: Path::new(DATA_DIR).is_symlink(),
             is_empty: moved_to.as_deref().is_some_and(is_empty),
@@ -67,7 +67,7 @@ impl DataFacts {
 
 /// Fails with instructions if this process is the service, and cannot write a data directory that was moved.
 pub(crate) fn check_access(dir: &Path) -> Result<()> {
-    if !service::owns(dir) || moved_to().is_none() || service::is_from_module() {
+    if !service::is_service_data_dir(dir) || moved_to().is_none() || service::is_from_module() {
         return Ok(());
     }
     let user = account_id("-u");
@@ -78,13 +78,13 @@ pub(crate) fn check_access(dir: &Path) -> Result<()> {
     let name = quote(&dir.display().to_string());
     let is_foreign = dir.metadata().is_ok_and(|dir| Some(dir.uid()) != user);
     let account = account();
-    let remedy = if is_foreign && !is_empty(dir) {
+    let hint = if is_foreign && !is_empty(dir) {
         format!("if all in it is the node's, run `sudo chown -R {account} {name}`, and then")
     } else {
         format!("let the user {account} enter the directories above it, and run")
     };
     Err(CliError::Incomplete(format!(
-        "the service cannot write {name}: {remedy} `sudo attic-node install`, which adds it to the unit's ReadWritePaths"
+        "the service cannot write {name}: {hint} `sudo attic-node install`, which adds it to the unit's ReadWritePaths"
     )))
 }
 

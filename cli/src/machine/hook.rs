@@ -10,14 +10,14 @@ use attic_node_core::nix_conf::installed::{JOB_HOOK, hook_fills_queue};
 
 use crate::files;
 use crate::machine::service;
-use crate::nix::effect::Settings;
-use crate::nix_conf::SettingsBlock;
+use crate::nix::settings::NixSettings;
+use crate::nix_conf::SettingsBlockKind;
 use crate::shell::quote;
 use crate::ui::Ui;
 
 /// The script and setting of one hook. The default value is a hook that is not installed at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Hook {
+pub(crate) struct HookState {
     pub(crate) script: Option<String>,
     /// Whether nix.conf names the script.
     pub(super) is_set: bool,
@@ -25,9 +25,9 @@ pub(crate) struct Hook {
     pub(crate) is_lost: bool,
 }
 
-impl Hook {
-    pub(crate) fn running(script: String) -> Hook {
-        Hook {
+impl HookState {
+    pub(crate) fn running(script: String) -> HookState {
+        HookState {
             script: Some(script),
             is_set: true,
             is_lost: false,
@@ -35,8 +35,8 @@ impl Hook {
     }
 
     /// This hook with a new script, but without new lines in nix.conf, which names the operator's own hook.
-    pub(crate) fn behind_other(&self, script: String) -> Hook {
-        Hook {
+    pub(crate) fn behind_other(&self, script: String) -> HookState {
+        HookState {
             script: Some(script),
             is_set: self.is_set,
             is_lost: !self.is_set,
@@ -44,7 +44,7 @@ impl Hook {
     }
 
     /// Whether the operator wants Nix to run the hook.
-    pub(crate) fn is_wanted(&self) -> bool {
+    pub(crate) fn is_desired(&self) -> bool {
         self.is_set || self.is_lost
     }
 }
@@ -53,13 +53,13 @@ impl Hook {
 pub(super) struct HookKind {
     pub(super) setting: &'static str,
     pub(super) script_name: &'static str,
-    pub(super) block: SettingsBlock,
+    pub(super) block: SettingsBlockKind,
     /// Other settings in the block, each with its line break.
     pub(super) more_lines: &'static str,
 }
 
 impl HookKind {
-    pub(super) fn script_beside(&self, conf: &Path) -> PathBuf {
+    pub(super) fn script_path(&self, conf: &Path) -> PathBuf {
         conf.with_file_name(self.script_name)
     }
 }
@@ -91,7 +91,7 @@ pub(super) fn with_queue(script: &str, queue: &Path) -> String {
 }
 
 /// The parameters of the post-build-hook script for one `exec` or CI job.
-pub(crate) struct RunHook<'a> {
+pub(crate) struct RunHookScript<'a> {
     pub(crate) program: &'a Path,
     pub(crate) queue: PathBuf,
     pub(crate) gcroots: PathBuf,
@@ -101,7 +101,7 @@ pub(crate) struct RunHook<'a> {
     pub(crate) is_exclusive: bool,
 }
 
-impl RunHook<'_> {
+impl RunHookScript<'_> {
     /// The script, which ends by running `next`, the hook that Nix would otherwise have run.
     pub(crate) fn script(&self, next: Option<&str>) -> String {
         let [program, queue, gcroots] = [self.program, &self.queue, &self.gcroots].map(quote_path);
@@ -115,21 +115,21 @@ impl RunHook<'_> {
     }
 
     /// The script for after the run, which only calls `next`: a build of an interrupted command may end later.
-    pub(crate) fn passing_script(&self, next: Option<&str>) -> String {
+    pub(crate) fn pass_through_script(&self, next: Option<&str>) -> String {
         format!("#!/bin/sh\n{}", self.pass_on(next))
     }
 
     fn pass_on(&self, next: Option<&str>) -> String {
         if self.is_exclusive {
-            format!("export {RESERVED}=1\n{}", go_on_to(next))
+            format!("export {RESERVED_VARIABLE}=1\n{}", exec_next_hook(next))
         } else {
-            go_on_to(next)
+            exec_next_hook(next)
         }
     }
 }
 
 /// The shell lines that run the next hook if it exists. It may be one of ours that has been removed since.
-fn go_on_to(next: Option<&str>) -> String {
+fn exec_next_hook(next: Option<&str>) -> String {
     match next.map(quote) {
         Some(next) => format!("command -v {next} > /dev/null || exit 0\nexec {next}\n"),
         None => "exit 0\n".to_owned(),
@@ -141,7 +141,7 @@ fn quote_path(path: &Path) -> String {
 }
 
 /// The hook that Nix runs with these settings.
-pub(crate) fn configured(settings: &Settings) -> Option<&str> {
+pub(crate) fn configured(settings: &NixSettings) -> Option<&str> {
     settings.get(SETTING).filter(|path| !path.is_empty())
 }
 
@@ -161,27 +161,27 @@ pub(crate) fn write_script(file: &Path, script: &str) -> io::Result<()> {
 }
 
 /// A post-build-hook that this program did not write. Nix runs only one.
-pub(crate) struct OtherHook {
+pub(crate) struct ForeignHook {
     pub(super) path: String,
     /// Whether it passes the builds on to the service's queue.
     pub(crate) is_chained: bool,
     ours: String,
 }
 
-impl OtherHook {
+impl ForeignHook {
     /// `conf` is the nix.conf in whose directory our script is.
-    pub(crate) fn find(settings: &Settings, conf: &Path) -> Option<OtherHook> {
+    pub(crate) fn find(settings: &NixSettings, conf: &Path) -> Option<ForeignHook> {
         let path = configured(settings).filter(|path| !is_ours(path) && !is_of_install(path))?;
-        let ours = PUSH.script_beside(conf).display().to_string();
-        Some(OtherHook {
+        let ours = PUSH.script_path(conf).display().to_string();
+        Some(ForeignHook {
             path: path.to_owned(),
             is_chained: hook_fills_queue(path, &ours, &service::queue()) == Some(true),
             ours,
         })
     }
 
-    pub(crate) fn how_to_chain(&self) -> String {
-        let OtherHook { path, ours, .. } = self;
+    pub(crate) fn chaining_hint(&self) -> String {
+        let ForeignHook { path, ours, .. } = self;
         format!(
             "Nix runs only one {SETTING}, and has {path}: remove that setting, or add the line `[ ! -x {ours} ] || {ours}` to that script; then run this command again"
         )
@@ -189,14 +189,14 @@ impl OtherHook {
 }
 
 /// The hook that Nix runs with these settings, if it is a [`script`].
-pub(crate) fn in_use(settings: &Settings) -> Option<&str> {
+pub(crate) fn in_use(settings: &NixSettings) -> Option<&str> {
     settings.get(SETTING).filter(|path| is_ours(path))
 }
 
 /// Whether the hook that Nix runs with these settings keeps the builds from the service.
-pub(crate) fn is_exclusive(settings: &Settings) -> bool {
+pub(crate) fn is_exclusive(settings: &NixSettings) -> bool {
     let script = configured(settings).and_then(|path| fs::read_to_string(path).ok());
-    script.is_some_and(|script| script.contains(RESERVED))
+    script.is_some_and(|script| script.contains(RESERVED_VARIABLE))
 }
 
 fn is_ours(script: &str) -> bool {
@@ -205,7 +205,7 @@ fn is_ours(script: &str) -> bool {
 
 /// Warns if Nix still runs our hook, because a file that this program does not edit sets it.
 pub(crate) fn warn_if_in_use(ui: &Ui) {
-    if let Some(script) = in_use(&Settings::of_system().unwrap_or_default())
+    if let Some(script) = in_use(&NixSettings::of_system().unwrap_or_default())
         && let Some(set) = assignments(&[SETTING]).pop()
     {
         ui.warn(format_args!(
@@ -217,14 +217,14 @@ pub(crate) fn warn_if_in_use(ui: &Ui) {
 
 pub(crate) const SETTING: &str = "post-build-hook";
 /// The environment variable that the hook of an `exec` for a private cache sets for the hooks that run after it.
-pub(crate) const RESERVED: &str = "ATTIC_NODE_RESERVED";
+pub(crate) const RESERVED_VARIABLE: &str = "ATTIC_NODE_RESERVED";
 const SIGNATURE: &str = "Written by `attic-node queue hook`.";
 
 /// The hook of `install --push`.
 pub(super) const PUSH: HookKind = HookKind {
     setting: SETTING,
     script_name: "attic-node-push-hook",
-    block: SettingsBlock {
+    block: SettingsBlockKind {
         name: "--push",
         is_ours: |line| line.starts_with(SETTING) && line.ends_with(PUSH.script_name),
     },
@@ -235,7 +235,7 @@ pub(super) const PUSH: HookKind = HookKind {
 pub(super) const JOB: HookKind = HookKind {
     setting: SETTING,
     script_name: JOB_HOOK,
-    block: SettingsBlock {
+    block: SettingsBlockKind {
         name: "(hook of a job)",
         is_ours: |line| line.starts_with(SETTING) && line.ends_with(JOB.script_name),
     },

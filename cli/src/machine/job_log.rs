@@ -30,8 +30,8 @@ pub(crate) fn start_rotating() {
 }
 
 /// The log of the `follow` service and its rotated copy. The other logs are in the service's home.
-pub(super) fn of_follower() -> [PathBuf; 2] {
-    [FOLLOWER_LOG.into(), older(FOLLOWER_LOG.as_ref())]
+pub(super) fn follower_logs() -> [PathBuf; 2] {
+    [FOLLOWER_LOG.into(), rotated_path(FOLLOWER_LOG.as_ref())]
 }
 
 fn own_log() -> Option<(File, PathBuf)> {
@@ -57,12 +57,12 @@ fn rotate(log: &File, path: &Path) {
         // Other threads wait, so none of their lines is lost.
         let _stderr = io::stderr().lock();
         // On a full disk the copy fails. The log is still emptied, since the space is needed all the more.
-        let _ = fs::copy(path, older(path));
+        let _ = fs::copy(path, rotated_path(path));
         let _ = log.set_len(0);
     }
 }
 
-fn older(log: &Path) -> PathBuf {
+fn rotated_path(log: &Path) -> PathBuf {
     PathBuf::from(format!("{}.old", log.display()))
 }
 

@@ -11,16 +11,16 @@ use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::files::is_writable;
-use crate::machine::changes::Changes;
-use crate::machine::conf::Scope;
+use crate::machine::changes::ChangeReporter;
+use crate::machine::conf::ConfScope;
 use crate::ui::Ui;
 
 /// Locks nothing in a dry run, or where the file system has no locks.
-pub(super) struct Lock(Option<File>);
+pub(super) struct MachineLock(Option<File>);
 
-impl Lock {
-    pub(super) fn take(changes: Changes, scope: &Scope) -> Result<Lock> {
-        let lock = Lock(if changes.dry_run {
+impl MachineLock {
+    pub(super) fn take(changes: ChangeReporter, scope: &ConfScope) -> Result<MachineLock> {
+        let lock = MachineLock(if changes.dry_run {
             None
         } else if geteuid().is_root() {
             open_for_root().map_err(CliError::file("create", FILE))?
@@ -32,7 +32,7 @@ impl Lock {
     }
 
     /// Lets other commands run during `slow`.
-    pub(super) fn pause(&self, ui: &Ui, slow: impl FnOnce()) {
+    pub(super) fn unlock_during(&self, ui: &Ui, slow: impl FnOnce()) {
         if let Some(file) = &self.0 {
             let _ = file.unlock();
         }
@@ -45,7 +45,7 @@ impl Lock {
         let started = Instant::now();
         let mut waiting = None;
         while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-            if started.elapsed() >= QUIET_FOR {
+            if started.elapsed() >= SILENT_WAIT_MAX {
                 waiting.get_or_insert_with(|| ui.wait("Another command is changing this machine"));
             }
             sleep(Duration::from_millis(20));
@@ -66,12 +66,12 @@ fn open_for_root() -> io::Result<Option<File>> {
 }
 
 /// A directory serves as the lock, so that `unuse` leaves no file.
-fn open_for_user(scope: &Scope) -> Option<File> {
+fn open_for_user(scope: &ConfScope) -> Option<File> {
     let is_own = |dir: &&Path| is_writable(dir) && dir.is_dir();
     File::open(scope.conf_file()?.ancestors().find(is_own)?).ok()
 }
 
 /// A shorter wait prints no message: the `follow` service takes the lock briefly whenever the node starts or joins.
-const QUIET_FOR: Duration = Duration::from_secs(3);
+const SILENT_WAIT_MAX: Duration = Duration::from_secs(3);
 const DIR: &str = "/var/run";
 const FILE: &str = "/var/run/attic-node.lock";

@@ -15,7 +15,7 @@ use rustix::process::geteuid;
 
 use crate::machine::daemon;
 use crate::machine::service::home_of;
-use crate::nix::place::user_dir;
+use crate::nix::store_location::user_dir;
 use crate::nix_conf::{cache_name, is_same_cache};
 
 /// Forgets the caches of the nodes at these URLs, in Nix's files of all formats. Returns whether
@@ -29,10 +29,10 @@ pub(crate) fn forget(nodes: &[String]) -> bool {
 }
 
 /// The narinfo databases of the Nix process that downloads for this user.
-pub(crate) struct NixMemory(Vec<Connection>);
+pub(crate) struct NarinfoCache(Vec<Connection>);
 
 /// What Nix has cached of one substituter's response for one path.
-pub(crate) struct Remembered {
+pub(crate) struct CachedNarinfo {
     /// In seconds since 1970.
     pub(crate) at: u64,
     /// `None` for a miss.
@@ -40,9 +40,9 @@ pub(crate) struct Remembered {
     pub(crate) signatures: String,
 }
 
-impl NixMemory {
+impl NarinfoCache {
     /// Returns `None` if the databases are the daemon's, which only root can read.
-    pub(crate) fn open() -> Option<NixMemory> {
+    pub(crate) fn open() -> Option<NarinfoCache> {
         let dirs = if !daemon::is_there() {
             Vec::from_iter(user_dir("CACHE", ".cache"))
         } else if geteuid().is_root() {
@@ -55,15 +55,15 @@ impl NixMemory {
         let files = dirs
             .iter()
             .filter_map(|dir| databases(dir).max_by_key(changed_at));
-        Some(NixMemory(
+        Some(NarinfoCache(
             files.filter_map(|file| open(&file).ok()).collect(),
         ))
     }
 
-    pub(crate) fn answers(&self, cache_url: &str, hash: &StorePathHash) -> Vec<Remembered> {
+    pub(crate) fn entries(&self, cache_url: &str, hash: &StorePathHash) -> Vec<CachedNarinfo> {
         self.0
             .iter()
-            .flat_map(|database| answers_in(database, cache_url, hash).unwrap_or_default())
+            .flat_map(|database| entries_in(database, cache_url, hash).unwrap_or_default())
             .collect()
     }
 
@@ -77,35 +77,35 @@ impl NixMemory {
     }
 }
 
-fn answers_in(
+fn entries_in(
     database: &Connection,
     cache_url: &str,
     hash: &StorePathHash,
-) -> rusqlite::Result<Vec<Remembered>> {
+) -> rusqlite::Result<Vec<CachedNarinfo>> {
     let mut query = database.prepare(
         "SELECT c.url, n.timestamp, iif(n.present, n.url, NULL), ifnull(n.sigs, '') \
          FROM BinaryCaches c CROSS JOIN NARs n ON n.cache = c.id \
          WHERE n.hashPart = ? AND c.url NOT LIKE '%#%'",
     )?;
     let mut rows = query.query([hash.to_string()])?;
-    let mut answers = Vec::new();
+    let mut entries = Vec::new();
     while let Some(row) = rows.next()? {
         if is_same_cache(&row.get::<_, String>(0)?, cache_url) {
-            answers.push(Remembered {
+            entries.push(CachedNarinfo {
                 at: row.get::<_, i64>(1)?.cast_unsigned(),
                 nar_url: row.get(2)?,
                 signatures: row.get(3)?,
             });
         }
     }
-    Ok(answers)
+    Ok(entries)
 }
 
 fn databases(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let is_wanted = |name: &str| name.starts_with("binary-cache-") && name.ends_with(".sqlite");
+    let is_database = |name: &str| name.starts_with("binary-cache-") && name.ends_with(".sqlite");
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files
-        .filter(move |file| file.file_name().to_str().is_some_and(is_wanted))
+        .filter(move |file| file.file_name().to_str().is_some_and(is_database))
         .map(|file| file.path())
 }
 

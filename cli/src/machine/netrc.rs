@@ -12,17 +12,17 @@ pub(super) struct Netrc(pub(super) Option<Vec<u8>>);
 
 /// The netrc login name of one of our entries. A CI job's entry comes before the machine's, which stays in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Login {
+pub(super) enum TokenUser {
     Job,
     Machine,
 }
 
 /// Our tokens by login and host, in the order in which they are written.
-pub(super) type Entries = BTreeMap<(Login, String), String>;
+pub(super) type TokenEntries = BTreeMap<(TokenUser, String), String>;
 
 impl Netrc {
-    pub(super) fn entries(&self) -> Entries {
-        let mut entries = Entries::new();
+    pub(super) fn entries(&self) -> TokenEntries {
+        let mut entries = TokenEntries::new();
         for (key, token) in self.lines().filter_map(|line| entry_in(&line)) {
             entries.entry(key).or_insert(token);
         }
@@ -34,7 +34,7 @@ impl Netrc {
     }
 
     /// The same file with these entries in place of ours.
-    pub(super) fn with(&self, entries: &Entries) -> Netrc {
+    pub(super) fn with_entries(&self, entries: &TokenEntries) -> Netrc {
         let mut text = Vec::new();
         for ((login, host), token) in entries {
             text.extend(
@@ -65,21 +65,21 @@ impl Netrc {
     }
 }
 
-impl Login {
+impl TokenUser {
     fn name(self) -> &'static str {
         match self {
-            Login::Job => "attic-node-ci",
-            Login::Machine => "attic-node",
+            TokenUser::Job => "attic-node-ci",
+            TokenUser::Machine => "attic-node",
         }
     }
 }
 
-fn entry_in(line: &NetrcLine) -> Option<((Login, String), String)> {
+fn entry_in(line: &NetrcLine) -> Option<((TokenUser, String), String)> {
     let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
     let ["machine", host, "login", name, "password", token] = words[..] else {
         return None;
     };
-    let login = [Login::Job, Login::Machine]
+    let login = [TokenUser::Job, TokenUser::Machine]
         .into_iter()
         .find(|login| login.name() == name)?;
     Some(((login, host.to_owned()), token.to_owned()))
@@ -98,17 +98,18 @@ mod tests {
 
     impl Netrc {
         fn token(&self, host: &str) -> Option<String> {
-            self.entries().remove(&(Login::Machine, host.to_owned()))
+            self.entries()
+                .remove(&(TokenUser::Machine, host.to_owned()))
         }
 
         fn with_token(&self, host: &str, token: Option<&str>) -> Netrc {
             let mut entries = self.entries();
-            let key = (Login::Machine, host.to_owned());
+            let key = (TokenUser::Machine, host.to_owned());
             match token {
                 Some(token) => entries.insert(key, token.to_owned()),
                 None => entries.remove(&key),
             };
-            self.with(&entries)
+            self.with_entries(&entries)
         }
     }
 

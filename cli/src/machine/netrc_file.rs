@@ -10,26 +10,26 @@ use serde_json::{Value, json};
 use crate::files;
 use crate::machine::home;
 use crate::machine::netrc::Netrc;
-use crate::nix::effect::Settings;
-use crate::nix_conf::SettingsBlock;
+use crate::nix::settings::NixSettings;
+use crate::nix_conf::SettingsBlockKind;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NetrcFile {
     /// The file that `netrc-file` names.
     Named(PathBuf),
     /// A file next to this user's nix.conf, which names it for as long as it contains a token.
-    Beside(PathBuf),
+    BesideUserConf(PathBuf),
     /// Determinate Nix rewrites its netrc, and merges the files that its configuration lists into it.
     Determinate,
 }
 
 impl NetrcFile {
-    pub(super) fn of(settings: &Settings) -> NetrcFile {
+    pub(super) fn of(settings: &NixSettings) -> NetrcFile {
         let default = || system_conf_dir().join("netrc");
         let path = settings
             .get("netrc-file")
             .map_or_else(default, PathBuf::from);
-        let own = home::nix_conf().map(NetrcFile::Beside);
+        let own = home::nix_conf().map(NetrcFile::BesideUserConf);
         match own.filter(|own| own.path() == path) {
             Some(own) => own,
             None if path == Path::new(DETERMINATE_NETRC) => NetrcFile::Determinate,
@@ -46,21 +46,21 @@ impl NetrcFile {
         if !is_missing {
             return None;
         }
-        let own = NetrcFile::Beside(own_conf?.to_owned());
+        let own = NetrcFile::BesideUserConf(own_conf?.to_owned());
         own.path().to_str().is_some_and(is_value).then_some(own)
     }
 
     pub(super) fn path(&self) -> PathBuf {
         match self {
             NetrcFile::Named(path) => path.clone(),
-            NetrcFile::Beside(conf) => conf.with_file_name(OWN_NAME),
+            NetrcFile::BesideUserConf(conf) => conf.with_file_name(OWN_NAME),
             NetrcFile::Determinate => Path::new(DETERMINATE_CONFIG).with_file_name(OWN_NAME),
         }
     }
 }
 
 /// Whether Determinate Nix has yet to merge one of our tokens into its netrc.
-pub(crate) fn awaits_merge(settings: &Settings) -> bool {
+pub(crate) fn is_merge_pending(settings: &NixSettings) -> bool {
     if NetrcFile::of(settings) != NetrcFile::Determinate {
         return false;
     }
@@ -101,7 +101,7 @@ pub(super) fn with_source(config: Option<&[u8]>, is_source: bool) -> Option<Stri
 
 const OWN_NAME: &str = "attic-node.netrc";
 /// The block of nix.conf that names a [`NetrcFile::BesideUserConf`] file.
-pub(super) const BLOCK: SettingsBlock = SettingsBlock {
+pub(super) const BLOCK: SettingsBlockKind = SettingsBlockKind {
     name: "(token)",
     is_ours: |line| line.starts_with("netrc-file = ") && line.ends_with(OWN_NAME),
 };

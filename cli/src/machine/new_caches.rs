@@ -9,24 +9,24 @@ use std::fs;
 use attic_store::CacheName;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NewCaches {
+pub(crate) struct NewCachePolicy {
     pub(crate) is_agreed: Option<bool>,
     pub(super) known: BTreeSet<CacheName>,
 }
 
-impl NewCaches {
+impl NewCachePolicy {
     /// The operator's answer; `None` if the question was never asked.
     pub(crate) fn saved_answer() -> Option<bool> {
-        NewCaches::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
+        NewCachePolicy::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
     }
 
-    pub(super) fn parse(text: &str) -> Option<NewCaches> {
+    pub(super) fn parse(text: &str) -> Option<NewCachePolicy> {
         let mut words = text.split_whitespace();
         let is_agreed = match words.next()? {
             "unasked" => None,
             answer => Some(answer == "yes"),
         };
-        Some(NewCaches {
+        Some(NewCachePolicy {
             is_agreed,
             known: words.filter_map(|word| word.parse().ok()).collect(),
         })

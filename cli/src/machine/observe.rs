@@ -9,40 +9,40 @@ use attic_node_core::nix_conf::syntax::lines;
 
 use crate::exit::{CliError, Result};
 use crate::files;
-use crate::machine::build_hook::{self, BuildHook};
-use crate::machine::conf::Scope;
-use crate::machine::facts::Facts;
-use crate::machine::hook::{self, Hook, HookKind};
+use crate::machine::build_hook::{self, BuildHookSetup};
+use crate::machine::conf::ConfScope;
+use crate::machine::hook::{self, HookKind, HookState};
 use crate::machine::netrc::Netrc;
 use crate::machine::netrc_file::{self, DETERMINATE_CONFIG, NetrcFile};
-use crate::machine::new_caches::{self, NewCaches};
+use crate::machine::new_caches::{self, NewCachePolicy};
 use crate::machine::service::{CONFIG, DATA_DROP_IN};
-use crate::machine::setup::{Setup, Tokens, UsedCache};
+use crate::machine::setup::{NetrcTokens, Setup, UsedCache};
+use crate::machine::system_state::SystemState;
 use crate::machine::{blocks, offline, unit};
 use crate::nix_conf::NixConf;
 
 /// All that a plan depends on.
-pub(super) struct Observed {
-    pub(super) scope: Scope,
-    pub(super) facts: Facts,
+pub(super) struct MachineState {
+    pub(super) scope: ConfScope,
+    pub(super) system: SystemState,
     /// The contents of our files, where they exist.
     files: BTreeMap<PathBuf, Vec<u8>>,
 }
 
-impl Observed {
-    pub(super) fn now(scope: Scope) -> Result<Observed> {
-        let facts = Facts::gather(&scope);
-        Observed::read(scope, facts, files::read)
+impl MachineState {
+    pub(super) fn take(scope: ConfScope) -> Result<MachineState> {
+        let system = SystemState::gather(&scope);
+        MachineState::read(scope, system, files::read)
     }
 
     pub(super) fn read(
-        scope: Scope,
-        facts: Facts,
+        scope: ConfScope,
+        system: SystemState,
         read: impl Fn(&Path) -> io::Result<Option<Vec<u8>>>,
-    ) -> Result<Observed> {
-        let mut observed = Observed {
+    ) -> Result<MachineState> {
+        let mut observed = MachineState {
             scope,
-            facts,
+            system,
             files: BTreeMap::new(),
         };
         for path in observed.paths() {
@@ -59,22 +59,22 @@ impl Observed {
     }
 
     fn paths(&self) -> Vec<PathBuf> {
-        let mut paths: Vec<PathBuf> = self.facts.netrcs.iter().map(NetrcFile::path).collect();
+        let mut paths: Vec<PathBuf> = self.system.netrcs.iter().map(NetrcFile::path).collect();
         paths.extend(self.scope.conf_file().map(Path::to_owned));
         paths.extend(
             self.scope
                 .conf_file()
-                .map(|conf| hook::JOB.script_beside(conf)),
+                .map(|conf| hook::JOB.script_path(conf)),
         );
-        if self.facts.netrcs.contains(&NetrcFile::Determinate) {
+        if self.system.netrcs.contains(&NetrcFile::Determinate) {
             paths.push(DETERMINATE_CONFIG.into());
         }
-        if let Scope::System(conf) = &self.scope {
+        if let ConfScope::System(conf) = &self.scope {
             let hooks = [hook::PUSH, build_hook::KIND];
-            paths.extend(hooks.map(|kind| kind.script_beside(conf.path())));
+            paths.extend(hooks.map(|kind| kind.script_path(conf.path())));
             paths.extend([CONFIG, build_hook::DROP_IN, DATA_DROP_IN].map(PathBuf::from));
             paths.extend([new_caches::FILE, RECORD].map(PathBuf::from));
-            if let Some(manager) = self.facts.services.manager {
+            if let Some(manager) = self.system.services.manager {
                 paths.extend(unit::ALL.map(|unit| unit.file(manager)));
             }
         }
@@ -99,7 +99,7 @@ impl Observed {
 
     pub(super) fn setup(&self) -> Setup {
         let conf = self.conf();
-        let netrcs = self.facts.netrcs.iter();
+        let netrcs = self.system.netrcs.iter();
         let setup = Setup {
             caches: caches_in(&conf),
             netrcs: netrcs.map(|file| self.tokens(file, &conf)).collect(),
@@ -107,7 +107,7 @@ impl Observed {
             job_hook: self.hook(&hook::JOB, &conf),
             ..Setup::default()
         };
-        let Scope::System(file) = &self.scope else {
+        let ConfScope::System(file) = &self.scope else {
             return setup;
         };
         let has_upstream = self
@@ -117,13 +117,13 @@ impl Observed {
         let is_offline = has_upstream || blocks::is_offline(&conf);
         let mut with_defaults = conf.clone();
         blocks::set_defaults(&mut with_defaults, is_offline);
-        let manager = self.facts.services.manager;
+        let manager = self.system.services.manager;
         let pusher = manager.and_then(|manager| self.text(unit::PUSHER.file(manager)));
         let record = NixConf::parse(self.bytes(RECORD));
         let mut lost_caches = record.substituters();
         lost_caches.retain(|(name, lost)| {
-            let mut whole = setup.caches.iter().filter(|cache| cache.is_whole());
-            !whole.any(|cache| cache.is(name, &lost.url))
+            let mut complete = setup.caches.iter().filter(|cache| cache.is_complete());
+            !complete.any(|cache| cache.matches(name, &lost.url))
         });
         let mut push_hook = self.hook(&hook::PUSH, &conf);
         // Released versions kept no record of the lines, so a lost hook is inferred from its script and its service.
@@ -137,22 +137,22 @@ impl Observed {
             push_filter: pusher.as_deref().map(unit::filter_in).unwrap_or_default(),
             pusher: pusher.and_then(|text| unit::cache_in(&text)),
             queue_hook: self.queue_hook(file.path()),
-            build_hook: BuildHook {
+            build_hook: BuildHookSetup {
                 hook: self.hook(&build_hook::KIND, &conf),
                 has_variable: self.bytes(build_hook::DROP_IN).is_some(),
             },
             new_caches: self
                 .text(new_caches::FILE)
-                .and_then(|text| NewCaches::parse(&text)),
+                .and_then(|text| NewCachePolicy::parse(&text)),
             ..setup
         }
     }
 
-    fn hook(&self, kind: &HookKind, conf: &NixConf) -> Hook {
+    fn hook(&self, kind: &HookKind, conf: &NixConf) -> HookState {
         let Some(file) = self.scope.conf_file() else {
-            return Hook::default();
+            return HookState::default();
         };
-        let script = kind.script_beside(file);
+        let script = kind.script_path(file);
         let value = script.display().to_string();
         let is_set = conf.has_setting(kind.setting, &value);
         let has_more_lines = lines(kind.more_lines.as_bytes()).all(|line| {
@@ -160,7 +160,7 @@ impl Observed {
                 .is_none_or(|(name, value)| conf.has_setting(name, &value.join(" ")))
         });
         let is_recorded = NixConf::parse(self.bytes(RECORD)).has_setting(kind.setting, &value);
-        Hook {
+        HookState {
             script: self.text(&script),
             is_set,
             is_lost: is_recorded && !(is_set && has_more_lines),
@@ -168,21 +168,21 @@ impl Observed {
     }
 
     fn queue_hook(&self, conf: &Path) -> Option<String> {
-        let script = self.facts.queue_hook.clone()?;
-        let own = [hook::PUSH, hook::JOB].map(|kind| kind.script_beside(conf));
+        let script = self.system.queue_hook.clone()?;
+        let own = [hook::PUSH, hook::JOB].map(|kind| kind.script_path(conf));
         if own.contains(&PathBuf::from(&script)) {
             return None;
         }
         Some(script)
     }
 
-    fn tokens(&self, file: &NetrcFile, conf: &NixConf) -> Tokens {
-        Tokens {
+    fn tokens(&self, file: &NetrcFile, conf: &NixConf) -> NetrcTokens {
+        NetrcTokens {
             file: file.clone(),
             entries: self.netrc(file).entries(),
             is_named: match file {
                 NetrcFile::Named(_) => true,
-                NetrcFile::Beside(_) => !conf.settings(&netrc_file::BLOCK).is_empty(),
+                NetrcFile::BesideUserConf(_) => !conf.settings(&netrc_file::BLOCK).is_empty(),
                 NetrcFile::Determinate => netrc_file::is_source_in(self.bytes(DETERMINATE_CONFIG)),
             },
         }

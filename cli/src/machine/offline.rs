@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use attic_node_core::config::keys::NIXOS_KEY;
 
-use crate::machine::conf::ConfFile;
+use crate::machine::conf::DaemonConfFile;
 use crate::machine::proxy;
-use crate::nix::effect::{Settings, places_of};
-use crate::nix::program::{RunError, nix_command, output_within};
+use crate::nix::program::{NixRunError, nix_command, output_within};
+use crate::nix::settings::{NixSettings, locations_of};
 use crate::nix_conf::is_same_cache;
 
 /// These lines go first in nix.conf, where they replace only Nix's default substituter.
@@ -21,31 +21,35 @@ pub(crate) const NO_SUBSTITUTERS: &str = "substituters =";
 
 /// Whether Nix is set to use cache.nixos.org, and has neither cached its settings nor can reach it. The check then
 /// takes seconds. In doubt the machine counts as online, which changes nothing.
-pub(crate) fn is_offline(file: &ConfFile, was_offline: bool) -> bool {
-    let Ok(settings) = Settings::of_system() else {
+pub(crate) fn is_offline(file: &DaemonConfFile, was_offline: bool) -> bool {
+    let Ok(settings) = NixSettings::of_system() else {
         return false;
     };
     // At the top of an included file, our line would also replace what the including file lists.
     let own = format!("{}:", file.path().display());
-    let survives = |url: &str| places_of(url).iter().any(|place| place.starts_with(&own));
+    let survives = |url: &str| {
+        locations_of(url)
+            .iter()
+            .any(|location| location.starts_with(&own))
+    };
     let mut others = settings
         .substituters()
         .filter(|url| !is_same_cache(url, URL));
     (was_offline || settings.has_substituter(URL))
         && others.all(survives)
         && !proxy::is_set_anywhere()
-        && download_fails()
+        && is_upstream_unreachable()
 }
 
-fn download_fails() -> bool {
+fn is_upstream_unreachable() -> bool {
     let mut open = nix_command("nix-store");
     open.args(["--store", URL, "--check-validity"]);
     // Unlike a flag, an option that this Nix does not know is no error. A silent name server costs 5 s.
     open.args(["--option", "download-attempts", "2"]);
     open.args(["--option", "connect-timeout", "15"]);
     match output_within(&mut open, PROBE_TIMEOUT) {
-        Err(RunError::Failed(message)) => is_unreachable(&message),
-        Ok(_) | Err(RunError::Start(_) | RunError::TimedOut { .. }) => false,
+        Err(NixRunError::Failed(message)) => is_unreachable(&message),
+        Ok(_) | Err(NixRunError::Start(_) | NixRunError::TimedOut { .. }) => false,
     }
 }
 

@@ -7,7 +7,7 @@ use crate::machine::changes::output_of;
 use crate::machine::daemon;
 use crate::machine::service_manager::ServiceManager;
 
-pub(crate) type Environment = BTreeMap<String, String>;
+pub(crate) type ProcessEnvironment = BTreeMap<String, String>;
 
 /// Whether this process, the person who started it or the Nix daemon has a proxy for https.
 pub(crate) fn is_set_anywhere() -> bool {
@@ -21,14 +21,14 @@ pub(crate) fn is_set_anywhere() -> bool {
 }
 
 /// The variables of this process, and then of each of its ancestors. sudo removes variables, but has them itself.
-pub(crate) fn environments() -> impl Iterator<Item = Environment> {
+pub(crate) fn environments() -> impl Iterator<Item = ProcessEnvironment> {
     let own = env::vars_os()
         .map(|(name, value)| (name.display().to_string(), value.display().to_string()));
     iter::once(own.collect()).chain(ancestors().map(environment_of))
 }
 
 /// The variables that the service manager gives the daemon; `None` if there is no such manager.
-pub(crate) fn daemon_environment() -> Option<Environment> {
+pub(crate) fn daemon_environment() -> Option<ProcessEnvironment> {
     if ServiceManager::find()? == ServiceManager::Launchd {
         let job = output_of(&format!("launchctl print system/{}", daemon::launchd_job()))?;
         return Some(pairs(job.lines(), " => "));
@@ -44,7 +44,7 @@ pub(crate) fn daemon_environment() -> Option<Environment> {
     Some(environment)
 }
 
-fn pairs<'a>(assignments: impl Iterator<Item = &'a str>, separator: &str) -> Environment {
+fn pairs<'a>(assignments: impl Iterator<Item = &'a str>, separator: &str) -> ProcessEnvironment {
     let bare = |text: &str| text.trim().trim_matches(['"', '\'']).to_owned();
     let pairs = assignments.filter_map(|assignment| assignment.split_once(separator));
     pairs
@@ -70,7 +70,7 @@ fn nix_daemons() -> impl Iterator<Item = String> {
     })
 }
 
-fn environment_of(process: String) -> Environment {
+fn environment_of(process: String) -> ProcessEnvironment {
     let text = fs::read(format!("/proc/{process}/environ")).unwrap_or_default();
     pairs(String::from_utf8_lossy(&text).split('\0'), "=")
 }

@@ -16,7 +16,7 @@ use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
-use crate::machine::conf::{Scope, SystemConf, is_generated};
+use crate::machine::conf::{ConfScope, SystemConf, is_generated};
 use crate::machine::config_text;
 use crate::nix::roots::QUEUE_ROOTS;
 
@@ -25,7 +25,7 @@ pub(crate) fn program() -> &'static str {
     if is_packaged() {
         PACKAGED_PROGRAM
     } else {
-        COPY
+        COPIED_PROGRAM
     }
 }
 
@@ -42,11 +42,11 @@ pub(crate) fn is_from_module() -> bool {
 
 /// The settings for commands that set the service or its hooks up. These are the module's, if there
 /// is one, even where nix.conf can be edited.
-pub(crate) fn scope() -> Scope {
+pub(crate) fn scope() -> ConfScope {
     if is_from_module() {
-        return Scope::Generated;
+        return ConfScope::Generated;
     }
-    Scope::of_system()
+    ConfScope::of_system()
 }
 
 pub(crate) fn is_set_up() -> bool {
@@ -128,7 +128,7 @@ pub(crate) fn has_node(dir: &Path) -> bool {
 }
 
 /// Whether this user may not look into the directory.
-pub(crate) fn is_closed(dir: &Path) -> bool {
+pub(crate) fn is_unreadable(dir: &Path) -> bool {
     dir.read_dir()
         .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
@@ -146,17 +146,17 @@ pub(crate) fn queue() -> PathBuf {
 
 /// The links through which Nix finds the roots of a queue.
 pub(super) fn queue_roots() -> PathBuf {
-    Path::new(ROOTS).with_file_name(QUEUE_ROOTS)
+    Path::new(GC_ROOTS).with_file_name(QUEUE_ROOTS)
 }
 
-pub(crate) fn owns(dir: &Path) -> bool {
+pub(crate) fn is_service_data_dir(dir: &Path) -> bool {
     is_installed() && dir == data_dir()
 }
 
 /// Refuses to run as root in the service's data directory: files of root would keep the service from starting.
 pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
     let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
-    if geteuid().is_root() && owns(data_dir) && !is_roots {
+    if geteuid().is_root() && is_service_data_dir(data_dir) && !is_roots {
         Err(CliError::Incomplete(format!(
             "{} belongs to the service: start it with `attic-node install`, or use `sudo -u {}`",
             data_dir.display(),
@@ -212,9 +212,9 @@ pub(super) const USER: &str = "attic-node";
 pub(super) const NIX_GROUP: &str = "nix-users";
 pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";
 /// Where `install` copies the program if there is no package. The service cannot run one in a home directory.
-pub(super) const COPY: &str = "/usr/local/bin/attic-node";
+pub(super) const COPIED_PROGRAM: &str = "/usr/local/bin/attic-node";
 /// Links that keep the libraries of [`COPIED_PROGRAM`] from Nix's garbage collector.
-pub(super) const ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
+pub(super) const GC_ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
 /// The drop-in for a moved data directory. It is not part of the node's unit, since that may be the package's.
 pub(super) const DATA_DROP_IN: &str =
     "/etc/systemd/system/attic-node.service.d/attic-node-data.conf";

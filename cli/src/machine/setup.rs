@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use attic_store::CacheName;
 use reqwest::Url;
 
-use crate::machine::build_hook::BuildHook;
-use crate::machine::hook::Hook;
-use crate::machine::netrc::{Entries, Login};
+use crate::machine::build_hook::BuildHookSetup;
+use crate::machine::hook::HookState;
+use crate::machine::netrc::{TokenEntries, TokenUser};
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::new_caches::NewCaches;
+use crate::machine::new_caches::NewCachePolicy;
 use crate::nix_conf::{Substituter, is_same_cache};
 use crate::path_filter::FilterArgs;
 
@@ -29,24 +29,24 @@ pub(crate) struct Setup {
     pub(crate) copies: Option<String>,
     /// The same for `store.size-cap`.
     pub(crate) size_cap: Option<String>,
-    pub(super) netrcs: Vec<Tokens>,
-    pub(crate) push_hook: Hook,
+    pub(super) netrcs: Vec<NetrcTokens>,
+    pub(crate) push_hook: HookState,
     /// The cache to which a service pushes what that hook queues.
     pub(crate) pusher: Option<CacheName>,
     /// The paths that this service leaves out.
     pub(crate) push_filter: FilterArgs,
     /// A script of `queue hook` that the operator has named in nix.conf. A plan can only remove it.
     pub(crate) queue_hook: Option<String>,
-    pub(crate) build_hook: BuildHook,
+    pub(crate) build_hook: BuildHookSetup,
     /// The caches of a CI job. They have lines of their own, so that ending the job leaves those of the machine.
     pub(crate) job_caches: Vec<Substituter>,
-    pub(crate) job_hook: Hook,
+    pub(crate) job_hook: HookState,
     /// `None` until `install` has finished.
-    pub(crate) new_caches: Option<NewCaches>,
+    pub(crate) new_caches: Option<NewCachePolicy>,
     /// Whether the Nix daemon has to admit the services. `None` leaves `allowed-users` as it is.
     pub(crate) needs_daemon: Option<bool>,
     /// `None` leaves the service as it is.
-    pub(crate) service: Option<Service>,
+    pub(crate) service: Option<ServiceId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub(crate) struct UsedCache {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Service {
+pub(crate) enum ServiceId {
     /// The service's files are up to date, and it is started now and at each boot.
     Running,
     /// The service's files are up to date, but nothing is started.
@@ -71,9 +71,9 @@ pub(crate) enum Service {
 
 /// This program's entries in one netrc file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Tokens {
+pub(super) struct NetrcTokens {
     pub(super) file: NetrcFile,
-    pub(super) entries: Entries,
+    pub(super) entries: TokenEntries,
     /// Whether Nix's settings lead to the file.
     pub(super) is_named: bool,
 }
@@ -85,7 +85,7 @@ impl Setup {
         match self
             .caches
             .iter_mut()
-            .find(|cache| cache.is(name, &substituter.url))
+            .find(|cache| cache.matches(name, &substituter.url))
         {
             Some(cache) => {
                 // A URL that is there may have parameters which a person added.
@@ -104,7 +104,7 @@ impl Setup {
     }
 
     pub(super) fn remove_cache(&mut self, name: &CacheName, url: &str) {
-        self.caches.retain(|cache| !cache.is(name, url));
+        self.caches.retain(|cache| !cache.matches(name, url));
         self.lost_caches
             .retain(|(lost, cache)| lost != name || !is_same_cache(&cache.url, url));
     }
@@ -144,7 +144,7 @@ impl Setup {
     /// Whether this setup has the cache, with whatever keys.
     pub(super) fn has(&self, cache: &UsedCache) -> bool {
         let mut caches = self.caches.iter();
-        caches.any(|own| cache.is(&own.name, &own.substituter.url))
+        caches.any(|own| cache.matches(&own.name, &own.substituter.url))
     }
 
     /// Removes all that `install`, `use --system` and `build-once` have added to Nix, except tokens.
@@ -152,26 +152,26 @@ impl Setup {
         self.caches.clear();
         self.lost_caches.clear();
         self.has_current_defaults = true;
-        self.push_hook = Hook::default();
+        self.push_hook = HookState::default();
         self.pusher = None;
         self.push_filter = FilterArgs::default();
         self.queue_hook = None;
-        self.build_hook = BuildHook::default();
+        self.build_hook = BuildHookSetup::default();
         self.new_caches = None;
         self.needs_daemon = Some(false);
     }
 
     /// Whether a hook of ours queues what Nix builds.
-    pub(super) fn queues_builds(&self) -> bool {
-        self.push_hook != Hook::default() || self.queue_hook.is_some()
+    pub(super) fn is_queueing_builds(&self) -> bool {
+        self.push_hook != HookState::default() || self.queue_hook.is_some()
     }
 
     /// Takes out the lines and the token of a job.
     pub(crate) fn end_job(&mut self) {
         self.job_caches.clear();
-        self.job_hook = Hook::default();
+        self.job_hook = HookState::default();
         for tokens in &mut self.netrcs {
-            tokens.remove(|login, _| login == Login::Job);
+            tokens.remove(|login, _| login == TokenUser::Job);
         }
     }
 
@@ -184,7 +184,7 @@ impl Setup {
     /// The tokens that are not a job's.
     pub(super) fn machine_tokens(&self) -> BTreeSet<&str> {
         let entries = self.netrcs.iter().flat_map(|tokens| &tokens.entries);
-        let of_machine = entries.filter(|((login, _), _)| *login == Login::Machine);
+        let of_machine = entries.filter(|((login, _), _)| *login == TokenUser::Machine);
         of_machine.map(|(_, token)| token.as_str()).collect()
     }
 
@@ -194,47 +194,47 @@ impl Setup {
             return;
         };
         for tokens in &mut self.netrcs {
-            let token = tokens.of_machine(&from).map(str::to_owned);
-            if token.is_some() && tokens.of_machine(&to).is_none() {
-                tokens.set(Login::Machine, &to, token.as_deref());
+            let token = tokens.machine_token(&from).map(str::to_owned);
+            if token.is_some() && tokens.machine_token(&to).is_none() {
+                tokens.set(TokenUser::Machine, &to, token.as_deref());
             }
         }
     }
 
     /// `None` if the file cannot be read.
-    pub(super) fn tokens_in(&mut self, file: &NetrcFile) -> Option<&mut Tokens> {
+    pub(super) fn tokens_in(&mut self, file: &NetrcFile) -> Option<&mut NetrcTokens> {
         self.netrcs.iter_mut().find(|tokens| tokens.file == *file)
     }
 }
 
 impl UsedCache {
     /// Whether its block has a URL and a key.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         !self.substituter.url.is_empty() && !self.substituter.public_keys.is_empty()
     }
 
     /// Whether this is the cache `name` at `url`. A block that has lost its URL matches any URL.
-    pub(super) fn is(&self, name: &CacheName, url: &str) -> bool {
+    pub(super) fn matches(&self, name: &CacheName, url: &str) -> bool {
         let own = &self.substituter.url;
         self.name == *name && (own.is_empty() || is_same_cache(own, url))
     }
 }
 
-impl Tokens {
-    pub(super) fn of_machine(&self, host: &str) -> Option<&str> {
-        let token = self.entries.get(&(Login::Machine, host.to_owned()));
+impl NetrcTokens {
+    pub(super) fn machine_token(&self, host: &str) -> Option<&str> {
+        let token = self.entries.get(&(TokenUser::Machine, host.to_owned()));
         token.map(String::as_str)
     }
 
-    fn remove(&mut self, is_meant: impl Fn(Login, &str) -> bool) {
+    fn remove(&mut self, should_remove: impl Fn(TokenUser, &str) -> bool) {
         for ((login, host), token) in self.entries.clone() {
-            if is_meant(login, &token) {
+            if should_remove(login, &token) {
                 self.set(login, &host, None);
             }
         }
     }
 
-    pub(super) fn set(&mut self, login: Login, host: &str, token: Option<&str>) {
+    pub(super) fn set(&mut self, login: TokenUser, host: &str, token: Option<&str>) {
         let key = (login, host.to_owned());
         match token {
             Some(token) => self.entries.insert(key, token.to_owned()),

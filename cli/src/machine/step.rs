@@ -8,7 +8,7 @@ use attic_node_core::nix_conf::syntax::lines;
 use crate::nix_conf::MARKER;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum SetupStep {
     /// Writes a file. Only a new file gets `mode`.
     Write {
         path: PathBuf,
@@ -58,7 +58,7 @@ pub(crate) enum Step {
     Explain(&'static str),
     Warn(String),
     /// Describes work that this program cannot do. The command fails with this text, after all other steps.
-    LeaveToOwner(String),
+    LeaveToOperator(String),
 }
 
 /// A change to a nix.conf. `None` stands for a missing file.
@@ -73,17 +73,17 @@ pub(crate) struct ConfEdit {
     pub(crate) is_of_user: bool,
 }
 
-impl Step {
-    pub(super) fn write(path: impl Into<PathBuf>, text: impl Into<String>, mode: u32) -> Step {
-        Step::Write {
+impl SetupStep {
+    pub(super) fn write(path: impl Into<PathBuf>, text: impl Into<String>, mode: u32) -> SetupStep {
+        SetupStep::Write {
             path: path.into(),
             text: text.into(),
             mode,
         }
     }
 
-    pub(super) fn run(line: impl Into<String>) -> Step {
-        Step::Run(line.into())
+    pub(super) fn run(line: impl Into<String>) -> SetupStep {
+        SetupStep::Run(line.into())
     }
 }
 

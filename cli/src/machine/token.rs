@@ -13,55 +13,55 @@ use serde::Deserialize;
 
 use crate::client::Client;
 use crate::exit::{CliError, Result};
-use crate::machine::changes::Changes;
-use crate::machine::netrc::Login;
+use crate::machine::changes::ChangeReporter;
+use crate::machine::netrc::TokenUser;
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::setup::{Setup, Tokens, host_of};
-use crate::nix::effect::{Settings, daemon_ignores_netrc, places_of};
+use crate::machine::setup::{NetrcTokens, Setup, host_of};
+use crate::nix::settings::{NixSettings, is_netrc_ignored_by_daemon, locations_of};
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::ui::Ui;
 
 /// Puts a token for `cache` into `desired`. The cache is for the user's `own_conf`, or else for the system's nix.conf.
 /// `as_root` is the same command with sudo, to suggest to a user who is not root.
 pub(crate) async fn store(
-    changes: Changes<'_>,
+    changes: ChangeReporter<'_>,
     client: &Client,
-    wanted: &mut Setup,
+    desired: &mut Setup,
     cache: &CacheName,
     own_conf: Option<&Path>,
     as_root: Option<&str>,
 ) -> Result<()> {
-    let refuse = |cause: &str, remedy: &str| {
+    let refuse = |cause: &str, hint: &str| {
         Err(CliError::NoTokenForNix {
             cache: cache.clone(),
             cause: cause.to_owned(),
-            remedy: remedy.to_owned(),
+            hint: hint.to_owned(),
         })
     };
     let settings = if own_conf.is_some() {
-        Settings::of_user()
+        NixSettings::of_user()
     } else {
-        Settings::of_system()
+        NixSettings::of_system()
     };
     let (Ok(settings), Some(host)) = (settings, client.endpoint().host()) else {
         return refuse("Nix cannot be asked for its netrc-file", "put Nix on PATH");
     };
-    let remedy = match as_root {
+    let hint = match as_root {
         Some(command) => format!("if all users of this machine may read it, run: {command}"),
         None => "set Nix's netrc-file to a file that root can write".to_owned(),
     };
-    if own_conf.is_some() && daemon_ignores_netrc() {
+    if own_conf.is_some() && is_netrc_ignored_by_daemon() {
         return refuse(
             "the Nix daemon takes none from a user who is not in its trusted-users",
-            &remedy,
+            &hint,
         );
     }
-    let used = Used::after(&Setup::default(), wanted);
+    let used = SubstituterUrls::after(&Setup::default(), desired);
     let file = NetrcFile::of(&settings);
     let writable = file.clone().writable(own_conf);
-    let Some(tokens) = writable.and_then(|file| wanted.tokens_in(&file)) else {
+    let Some(tokens) = writable.and_then(|file| desired.tokens_in(&file)) else {
         let cause = format!("this user cannot write {}", file.path().display());
-        return refuse(&cause, &remedy);
+        return refuse(&cause, &hint);
     };
     let about = client.about().await?;
     if about.admin {
@@ -82,31 +82,31 @@ pub(crate) async fn store(
         Some(token) => token.to_owned(),
         None => match client.pull_only_token().await {
             Err(error) if error.is_token_insufficient() => {
-                let remedy = format!(
+                let hint = format!(
                     "ask the node's operator to upgrade it, or for a token from `sudo attic-node token create --sub NAME --validity 1y --pull {cache}`; pass that with --token-file"
                 );
                 return refuse(
                     "yours allows more than to pull, and the node is too old to narrow it",
-                    &remedy,
+                    &hint,
                 );
             }
             derived => derived?.token,
         },
     };
-    if let Some(old) = tokens.of_machine(host) {
+    if let Some(old) = tokens.machine_token(host) {
         warn_of_replaced(changes.ui, &used, host, old, &token);
     }
-    tokens.set(Login::Machine, host, Some(&token));
+    tokens.set(TokenUser::Machine, host, Some(&token));
     Ok(())
 }
 
-fn warn_of_replaced(ui: &Ui, used: &Used, host: &str, old: &str, new: &str) {
+fn warn_of_replaced(ui: &Ui, used: &SubstituterUrls, host: &str, old: &str, new: &str) {
     let subject = |token| claims(token).and_then(|claims| claims.sub);
-    if let Some(holder) = subject(old)
-        && subject(new).as_ref() != Some(&holder)
+    if let Some(old_subject) = subject(old)
+        && subject(new).as_ref() != Some(&old_subject)
     {
         ui.warn(format_args!(
-            "Nix has one token for {host}, so this one replaces that of \"{holder}\""
+            "Nix has one token for {host}, so this one replaces that of \"{old_subject}\""
         ));
     }
     for lost in used.readable_with(old, host) {
@@ -120,11 +120,11 @@ fn warn_of_replaced(ui: &Ui, used: &Used, host: &str, old: &str, new: &str) {
 
 /// Gives Nix the client's own token for the duration of a CI job, whatever it allows. It would hide the machine's
 /// token, so it is left out if that one reads the cache from the same node.
-pub(crate) fn lend(
+pub(crate) fn store_for_job(
     client: &Client,
-    settings: &Settings,
+    settings: &NixSettings,
     own_conf: Option<&Path>,
-    wanted: &mut Setup,
+    desired: &mut Setup,
     cache: &CacheName,
 ) -> Result<()> {
     let Some(host) = client.endpoint().host() else {
@@ -132,7 +132,7 @@ pub(crate) fn lend(
     };
     let file = NetrcFile::of(settings);
     let writable = file.clone().writable(own_conf);
-    let Some(tokens) = writable.and_then(|file| wanted.tokens_in(&file)) else {
+    let Some(tokens) = writable.and_then(|file| desired.tokens_in(&file)) else {
         return Err(CliError::Incomplete(format!(
             "\"{cache}\" is private, and this user cannot write {}: set Nix's netrc-file to another file",
             file.path().display()
@@ -142,10 +142,10 @@ pub(crate) fn lend(
         .substituters()
         .any(|url| client.endpoint().is_url_of(cache, url));
     let has_token = tokens
-        .of_machine(host)
+        .machine_token(host)
         .is_some_and(|token| may_pull(token, cache));
     if !(is_used && has_token) {
-        tokens.set(Login::Job, host, client.token_text());
+        tokens.set(TokenUser::Job, host, client.token_text());
     }
     Ok(())
 }
@@ -153,18 +153,23 @@ pub(crate) fn lend(
 /// Removes the right to read the caches at `urls` from Nix's tokens, unless Nix still uses them once `desired` has
 /// replaced `current`. With the last cache the token is removed, even if the node does not respond.
 pub(crate) async fn withdraw(
-    changes: Changes<'_>,
+    changes: ChangeReporter<'_>,
     client: Option<&Client>,
-    present: &Setup,
-    wanted: &mut Setup,
+    current: &Setup,
+    desired: &mut Setup,
     urls: &[String],
 ) -> Result<()> {
-    if urls.is_empty() || wanted.netrcs.iter().all(|tokens| tokens.entries.is_empty()) {
+    if urls.is_empty()
+        || desired
+            .netrcs
+            .iter()
+            .all(|tokens| tokens.entries.is_empty())
+    {
         return Ok(());
     }
-    let used = Used::after(present, wanted);
+    let used = SubstituterUrls::after(current, desired);
     for url in urls {
-        for tokens in &mut wanted.netrcs {
+        for tokens in &mut desired.netrcs {
             withdraw_from(changes, client, tokens, url, &used).await?;
         }
     }
@@ -172,16 +177,16 @@ pub(crate) async fn withdraw(
 }
 
 async fn withdraw_from(
-    changes: Changes<'_>,
+    changes: ChangeReporter<'_>,
     client: Option<&Client>,
-    tokens: &mut Tokens,
+    tokens: &mut NetrcTokens,
     url: &str,
-    used: &Used,
+    used: &SubstituterUrls,
 ) -> Result<()> {
     let (Some(host), Ok(cache)) = (host_of(url), cache_name(url).parse()) else {
         return Ok(());
     };
-    let Some(token) = tokens.of_machine(&host) else {
+    let Some(token) = tokens.machine_token(&host) else {
         return Ok(());
     };
     let mut rest = used.readable_with(token, &host);
@@ -204,7 +209,7 @@ async fn withdraw_from(
         admin = about.admin.then_some(client);
     }
     if rest.is_empty() {
-        tokens.set(Login::Machine, &host, None);
+        tokens.set(TokenUser::Machine, &host, None);
     } else if let Some(admin) = admin {
         issue(changes, admin, tokens, &host, &rest, used).await?;
     } else {
@@ -218,12 +223,12 @@ async fn withdraw_from(
 
 /// Sets a token that may pull exactly `caches`.
 async fn issue(
-    changes: Changes<'_>,
+    changes: ChangeReporter<'_>,
     admin: &Client,
-    tokens: &mut Tokens,
+    tokens: &mut NetrcTokens,
     host: &str,
     caches: &BTreeSet<CacheName>,
-    used: &Used,
+    used: &SubstituterUrls,
 ) -> Result<()> {
     let patterns = caches
         .iter()
@@ -235,7 +240,7 @@ async fn issue(
             CacheRights::LEN_MAX
         )));
     };
-    if let Some(old) = tokens.of_machine(host).map(str::to_owned) {
+    if let Some(old) = tokens.machine_token(host).map(str::to_owned) {
         let report = admin.inspect_token(old.clone()).await?;
         if report.refused_because.is_some() {
             for lost in used.readable_with(&old, host).difference(caches) {
@@ -244,7 +249,7 @@ async fn issue(
                 ));
             }
         } else if report.caches == rights {
-            tokens.set(Login::Machine, host, Some(&old));
+            tokens.set(TokenUser::Machine, host, Some(&old));
             return Ok(());
         }
     }
@@ -261,13 +266,13 @@ async fn issue(
         };
         token = admin.create_token(&create).await?.token;
     }
-    tokens.set(Login::Machine, host, Some(&token));
+    tokens.set(TokenUser::Machine, host, Some(&token));
     Ok(())
 }
 
 /// Revokes the tokens that Nix has lost, if they were made here: any other may be in use elsewhere.
 pub(super) async fn revoke_dropped(
-    changes: Changes<'_>,
+    changes: ChangeReporter<'_>,
     client: &Client,
     before: &Setup,
     after: &Setup,
@@ -290,23 +295,23 @@ pub(super) async fn revoke_dropped(
 }
 
 /// The URLs that Nix substitutes from.
-struct Used(Vec<String>);
+struct SubstituterUrls(Vec<String>);
 
-impl Used {
+impl SubstituterUrls {
     /// The URLs that Nix will use once `desired` has replaced `current`.
-    fn after(present: &Setup, wanted: &Setup) -> Used {
+    fn after(current: &Setup, desired: &Setup) -> SubstituterUrls {
         let is_only_ours = |url: &str| {
-            let mut blocks = present.caches.iter();
+            let mut blocks = current.caches.iter();
             blocks.any(|cache| is_same_cache(&cache.substituter.url, url))
-                && places_of(url).len() <= 1
+                && locations_of(url).len() <= 1
         };
-        let settings = Settings::of_user().unwrap_or_default();
+        let settings = NixSettings::of_user().unwrap_or_default();
         let others = settings.substituters().filter(|url| !is_only_ours(url));
-        let ours = wanted
+        let ours = desired
             .caches
             .iter()
             .map(|cache| cache.substituter.url.as_str());
-        Used(others.chain(ours).map(str::to_owned).collect())
+        SubstituterUrls(others.chain(ours).map(str::to_owned).collect())
     }
 
     /// The caches at `host` that the token may read.

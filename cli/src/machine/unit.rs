@@ -7,20 +7,20 @@ use attic_node_core::nix_conf::system_conf_dir;
 use attic_store::CacheName;
 
 use crate::machine::changes::output_of;
-use crate::machine::data::DataFacts;
-use crate::machine::hook::{self, OtherHook};
-use crate::machine::service::{COPY, PACKAGED_PROGRAM};
+use crate::machine::data::DataDirState;
+use crate::machine::hook::{self, ForeignHook};
+use crate::machine::service::{COPIED_PROGRAM, PACKAGED_PROGRAM};
 use crate::machine::service_manager::ServiceManager;
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 use crate::path_filter::FilterArgs;
 
-pub(super) struct Unit {
+pub(super) struct ServiceUnit {
     pub(super) name: &'static str,
     for_systemd: &'static str,
     for_launchd: &'static str,
 }
 
-impl Unit {
+impl ServiceUnit {
     /// Where `install` writes it.
     pub(super) fn file(&self, manager: ServiceManager) -> PathBuf {
         let name = self.name;
@@ -50,7 +50,7 @@ pub(super) fn pusher_text(
     program: &str,
     cache: &CacheName,
     filter: &FilterArgs,
-    data: &DataFacts,
+    data: &DataDirState,
 ) -> String {
     let mut words = vec![cache.to_string()];
     words.extend(filter.to_words());
@@ -64,7 +64,7 @@ pub(super) fn pusher_text(
     match manager {
         ServiceManager::Systemd => {
             let access = data.moved_to.as_deref().map(access_to).unwrap_or_default();
-            text.replace(USUAL_QUEUE, &word(&data.queue).replace('$', "$$")) + &access
+            text.replace(USUAL_QUEUE, &quote_for_unit(&data.queue).replace('$', "$$")) + &access
         }
         ServiceManager::Launchd => {
             let queue = data.queue.display().to_string();
@@ -77,7 +77,7 @@ pub(super) fn pusher_text(
 }
 
 /// The text of [`DATA_DROP_IN`](super::service::DATA_DROP_IN), if the node needs one.
-pub(super) fn data_drop_in(data: &DataFacts) -> Option<String> {
+pub(super) fn data_drop_in(data: &DataDirState) -> Option<String> {
     let access = access_to(data.moved_to.as_ref()?);
     let mut text = format!("{MARK} It follows `data-dir`.\n{access}");
     if data.is_link {
@@ -89,10 +89,10 @@ pub(super) fn data_drop_in(data: &DataFacts) -> Option<String> {
 
 /// The sections that let a unit wait for this directory and write it, and nothing more.
 fn access_to(dir: &Path) -> String {
-    let name = word(dir);
+    let name = quote_for_unit(dir);
     let mut text =
         format!("\n[Unit]\nRequiresMountsFor={name}\n\n[Service]\nReadWritePaths={name}\n");
-    if HIDDEN.iter().any(|hidden| dir.starts_with(hidden)) {
+    if HIDDEN_DIRS.iter().any(|hidden| dir.starts_with(hidden)) {
         // Unlike `true`, this lets a mount through. All else in the homes stays hidden.
         text += &format!("ProtectHome=tmpfs\nBindPaths={name}\n");
     }
@@ -100,7 +100,7 @@ fn access_to(dir: &Path) -> String {
 }
 
 /// A path as one word of a unit. **Source**: systemd.syntax(7), and "Specifiers" in systemd.unit(5).
-fn word(path: &Path) -> String {
+fn quote_for_unit(path: &Path) -> String {
     let text = path.display().to_string();
     if text
         .chars()
@@ -119,14 +119,14 @@ fn word(path: &Path) -> String {
 pub(super) fn is_ours(manager: ServiceManager, text: &str) -> bool {
     match manager {
         ServiceManager::Systemd => text.starts_with(MARK),
-        ServiceManager::Launchd => text.contains(COPY),
+        ServiceManager::Launchd => text.contains(COPIED_PROGRAM),
     }
 }
 
 /// The cache that a Nix with these settings has its builds pushed to.
-pub(crate) fn pushed_cache(settings: &Settings) -> Option<CacheName> {
+pub(crate) fn pushed_cache(settings: &NixSettings) -> Option<CacheName> {
     if hook::in_use(settings).is_none() {
-        OtherHook::find(settings, &system_conf_dir().join("nix.conf"))
+        ForeignHook::find(settings, &system_conf_dir().join("nix.conf"))
             .filter(|other| other.is_chained)?;
     }
     pusher_cache()
@@ -167,24 +167,24 @@ pub(super) fn is_job_loaded(job: &str) -> bool {
 }
 
 /// What `ProtectHome` and `PrivateTmp` hide.
-const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// The queue's path as it appears in the templates of [`PUSHER`].
 const USUAL_QUEUE: &str = "/var/lib/attic-node/queue";
 const MARK: &str = "# Written by `attic-node install`.";
 
-pub(super) const NODE: Unit = Unit {
+pub(super) const NODE: ServiceUnit = ServiceUnit {
     name: "attic-node",
     for_systemd: include_str!("../../packaging/attic-node.service"),
     for_launchd: include_str!("../../packaging/attic-node.plist"),
 };
-pub(super) const FOLLOWER: Unit = Unit {
+pub(super) const FOLLOWER: ServiceUnit = ServiceUnit {
     name: "attic-node-follow",
     for_systemd: include_str!("../../packaging/attic-node-follow.service"),
     for_launchd: include_str!("../../packaging/attic-node-follow.plist"),
 };
-pub(super) const PUSHER: Unit = Unit {
+pub(super) const PUSHER: ServiceUnit = ServiceUnit {
     name: "attic-node-push",
     for_systemd: include_str!("../../packaging/attic-node-push.service.in"),
     for_launchd: include_str!("../../packaging/attic-node-push.plist.in"),
 };
-pub(super) const ALL: [Unit; 3] = [NODE, FOLLOWER, PUSHER];
+pub(super) const ALL: [ServiceUnit; 3] = [NODE, FOLLOWER, PUSHER];

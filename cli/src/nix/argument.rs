@@ -14,11 +14,11 @@ use std::path::{Component, Path, PathBuf};
 /// **Errors**: the argument does not exist, or its links lead nowhere.
 ///
 /// **Source**: `Store::followLinksToStore` in Nix's `store-api.cc`.
-pub(crate) fn follow<T>(
+pub(crate) fn follow_links<T>(
     argument: &Path,
     find: impl Fn(&Path) -> Option<T>,
 ) -> io::Result<Option<T>> {
-    let mut path = normal(&std::path::absolute(argument)?);
+    let mut path = normalize(&std::path::absolute(argument)?);
     for _ in 0..LINKS_MAX {
         if let Some(found) = find(&path) {
             return Ok(Some(found));
@@ -26,7 +26,7 @@ pub(crate) fn follow<T>(
         let Ok(target) = path.read_link() else {
             break;
         };
-        path = normal(&path.parent().unwrap_or(&path).join(target));
+        path = normalize(&path.parent().unwrap_or(&path).join(target));
     }
     // A relative link inside a symlinked directory only resolves from its real location.
     let real = path.canonicalize().or_else(|_| argument.canonicalize())?;
@@ -42,7 +42,7 @@ pub(crate) fn below(path: &Path, dir: &Path) -> Option<OsString> {
 }
 
 /// Removes `.` and `..` from an absolute path lexically, as Nix does.
-fn normal(path: &Path) -> PathBuf {
+fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for part in path.components() {
         match part {

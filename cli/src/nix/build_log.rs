@@ -48,7 +48,10 @@ impl BuildLogs {
 
     /// Reads a derivation's log as one zstd frame; `None` if it was not built here. Blocks on the disk. Never has the
     /// uncompressed log in memory.
-    pub(crate) fn zstd(&self, derivation: &StorePath) -> Result<Option<Vec<u8>>, BuildLogError> {
+    pub(crate) fn read_as_zstd(
+        &self,
+        derivation: &StorePath,
+    ) -> Result<Option<Vec<u8>>, BuildLogError> {
         let Some((path, bzip2)) = self.find(derivation) else {
             return Ok(None);
         };
@@ -81,14 +84,14 @@ impl BuildLogs {
         let name = derivation.to_string();
         let (start, rest) = name.split_at_checked(2)?;
         let dir = self.dir.join("drvs");
-        let spread = dir.join(start);
-        let places = [
-            (spread.join(rest), false),
-            (spread.join(format!("{rest}.bz2")), true),
+        let shard_dir = dir.join(start);
+        let candidates = [
+            (shard_dir.join(rest), false),
+            (shard_dir.join(format!("{rest}.bz2")), true),
             (dir.join(&name), false),
             (dir.join(format!("{name}.bz2")), true),
         ];
-        places.into_iter().find(|(path, _)| path.is_file())
+        candidates.into_iter().find(|(path, _)| path.is_file())
     }
 }
 
@@ -130,7 +133,7 @@ mod tests {
         let file = dir.path().join("drvs").join(name);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, bytes).unwrap();
-        let log = BuildLogs::at(dir.path()).zstd(&DRV.parse().unwrap())?;
+        let log = BuildLogs::at(dir.path()).read_as_zstd(&DRV.parse().unwrap())?;
         Ok(log.map(|frame| zstd::decode_all(&frame[..]).unwrap()))
     }
 
@@ -155,8 +158,8 @@ mod tests {
     #[test]
     fn a_log_that_is_damaged_or_too_long_is_an_error() {
         let name = format!("0c/{REST}.bz2");
-        let whole = bzip2(b"line\n");
-        for damaged in [b"line\n".as_slice(), &whole[..whole.len() - 3]] {
+        let intact = bzip2(b"line\n");
+        for damaged in [b"line\n".as_slice(), &intact[..intact.len() - 3]] {
             let error = read(&name, damaged).unwrap_err();
             assert!(matches!(error, BuildLogError::Read { .. }), "{error}");
         }

@@ -11,7 +11,7 @@ use attic_store::StorePath;
 use crate::nix::build_log::BuildLogs;
 
 /// The build's duration. `None` without a log, after an earlier attempt, and on a system without `/proc`.
-pub(crate) fn seconds_of(derivation: &StorePath, logs: &BuildLogs) -> Option<u32> {
+pub(crate) fn build_seconds(derivation: &StorePath, logs: &BuildLogs) -> Option<u32> {
     let took = logs.age(derivation)?;
     let is_of_this_attempt = took <= age_of_nix()? + CLOCK_TICKS;
     is_of_this_attempt.then(|| took.as_secs_f64().round() as u32)
@@ -21,7 +21,7 @@ pub(crate) fn seconds_of(derivation: &StorePath, logs: &BuildLogs) -> Option<u32
 fn age_of_nix() -> Option<Duration> {
     let mut id = std::os::unix::process::parent_id();
     for _ in 0..ANCESTORS_MAX {
-        let process = Process::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)?;
+        let process = ProcessStat::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)?;
         if process.is_nix {
             let uptime = fs::read_to_string("/proc/uptime").ok()?;
             let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?);
@@ -33,19 +33,19 @@ fn age_of_nix() -> Option<Duration> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Process {
+struct ProcessStat {
     is_nix: bool,
     parent: u32,
     /// The start time, counted from the boot.
     started: Duration,
 }
 
-impl Process {
+impl ProcessStat {
     /// **Source**: proc_pid_stat(5). Its times are in hundredths of a second.
-    fn parse(stat: &str) -> Option<Process> {
+    fn parse(stat: &str) -> Option<ProcessStat> {
         let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
         let fields: Vec<&str> = fields.split(' ').collect();
-        Some(Process {
+        Some(ProcessStat {
             is_nix: name.contains("nix"),
             parent: fields.get(1)?.parse().ok()?,
             started: Duration::from_millis(fields.get(19)?.parse::<u64>().ok()?.checked_mul(10)?),
@@ -64,11 +64,11 @@ mod tests {
     #[test]
     fn the_name_of_a_process_may_have_spaces_and_parentheses() {
         let stat = "71 (nix) (a b) S 7 71 71 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 12345 9 2";
-        let expected = Process {
+        let expected = ProcessStat {
             is_nix: true,
             parent: 7,
             started: Duration::from_millis(123_450),
         };
-        assert_eq!(Process::parse(stat), Some(expected));
+        assert_eq!(ProcessStat::parse(stat), Some(expected));
     }
 }

@@ -18,7 +18,7 @@ use crate::format::chain;
 
 /// A moment in the history of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mark {
+pub(crate) struct StoreMark {
     /// The last id that Nix has given to a path.
     id: i64,
     /// In seconds since 1970.
@@ -27,9 +27,9 @@ pub(crate) struct Mark {
     nanos: u32,
 }
 
-impl Mark {
-    pub(crate) fn at_time_of(self, other: Mark) -> Mark {
-        Mark {
+impl StoreMark {
+    pub(crate) fn with_time_of(self, other: StoreMark) -> StoreMark {
+        StoreMark {
             id: self.id,
             ..other
         }
@@ -37,14 +37,14 @@ impl Mark {
 }
 
 /// Built paths, each with its derivation.
-pub(crate) type Built = BTreeMap<StorePath, Option<StorePath>>;
+pub(crate) type BuiltPaths = BTreeMap<StorePath, Option<StorePath>>;
 
 impl LocalStore {
-    pub(crate) fn mark(&self) -> Result<Mark, NixError> {
+    pub(crate) fn mark(&self) -> Result<StoreMark, NixError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let query = "SELECT ifnull(max(seq), 0) FROM sqlite_sequence WHERE name = 'ValidPaths'";
-        let id = self.ask_database(|database| database.query_row(query, [], |row| row.get(0)))?;
-        Ok(Mark {
+        let id = self.query_database(|database| database.query_row(query, [], |row| row.get(0)))?;
+        Ok(StoreMark {
             id: id.unwrap_or(0),
             time: now.as_secs(),
             nanos: now.subsec_nanos(),
@@ -52,16 +52,20 @@ impl LocalStore {
     }
 
     /// Whether a path that became valid between two marks is gone again.
-    pub(crate) fn has_deleted_between(&self, first: Mark, last: Mark) -> Result<bool, NixError> {
+    pub(crate) fn has_deleted_between(
+        &self,
+        first: StoreMark,
+        last: StoreMark,
+    ) -> Result<bool, NixError> {
         let query = "SELECT count(*) FROM ValidPaths WHERE id > ?1 AND id <= ?2";
-        let left: Option<i64> = self.ask_database(|database| {
+        let left: Option<i64> = self.query_database(|database| {
             database.query_row(query, [first.id, last.id], |row| row.get(0))
         })?;
         Ok(left.unwrap_or(0) < last.id - first.id)
     }
 
     /// The derivations that have run since `mark`, successfully or not. Their logs survive a garbage collection.
-    pub(crate) fn logged_since(&self, mark: Mark) -> BTreeSet<StorePath> {
+    pub(crate) fn logged_since(&self, mark: StoreMark) -> BTreeSet<StorePath> {
         let since = UNIX_EPOCH + Duration::new(mark.time, mark.nanos);
         let mut derivations = BTreeSet::new();
         for dir in fs::read_dir(self.log_dir.join("drvs"))
@@ -101,7 +105,11 @@ impl LocalStore {
 
     /// The valid paths that were built since `mark`, here or by a remote builder: no sources, and none that were
     /// substituted. `is_thorough` reads all rows, and so also works for a database that was replaced.
-    pub(crate) fn built_since(&self, mark: Mark, is_thorough: bool) -> Result<Built, NixError> {
+    pub(crate) fn built_since(
+        &self,
+        mark: StoreMark,
+        is_thorough: bool,
+    ) -> Result<BuiltPaths, NixError> {
         let is_new = if is_thorough {
             "(id > ?1 OR registrationTime BETWEEN ?2 + 1 AND unixepoch())"
         } else {
@@ -110,14 +118,14 @@ impl LocalStore {
         let query = format!(
             "SELECT path, deriver, ifnull(ultimate, 0) FROM ValidPaths WHERE {is_new} AND ifnull(deriver, '') <> ''"
         );
-        let rows = self.ask_database(|database| {
+        let rows = self.query_database(|database| {
             let mut query = database.prepare(&query)?;
             let rows = query.query_map([mark.id, mark.time.cast_signed()], |row| {
                 Ok((row.get(0)?, row.get(1)?, row.get(2)?))
             })?;
             rows.collect::<rusqlite::Result<Vec<(String, String, bool)>>>()
         })?;
-        let mut built = Built::new();
+        let mut built = BuiltPaths::new();
         for (path, deriver, is_ultimate) in rows.unwrap_or_default() {
             if (is_ultimate || self.has_log_since(base_name(&deriver), mark.time))
                 && let Ok(path) = base_name(&path).parse()
@@ -129,7 +137,7 @@ impl LocalStore {
     }
 
     /// The paths that have become valid since a mark and come from no cache: builds and sources.
-    pub(crate) fn made_since(&self, mark: Mark) -> Result<BTreeSet<StorePath>, NixError> {
+    pub(crate) fn made_since(&self, mark: StoreMark) -> Result<BTreeSet<StorePath>, NixError> {
         let query =
             "SELECT path FROM ValidPaths WHERE id > ?1 AND (ultimate = 1 OR ifnull(sigs, '') = '')";
         Ok(self.select_paths(query, [mark.id])?.into_iter().collect())
@@ -140,7 +148,7 @@ impl LocalStore {
         query: &str,
         params: impl Params + Copy,
     ) -> Result<Vec<StorePath>, NixError> {
-        let paths = self.ask_database(|database| {
+        let paths = self.query_database(|database| {
             let mut query = database.prepare(query)?;
             let rows = query.query_map(params, |row| row.get(0))?;
             rows.collect::<rusqlite::Result<Vec<String>>>()
@@ -166,9 +174,9 @@ impl LocalStore {
     }
 
     /// Opens the database and runs `run_query`, with retries. Returns `None` for a store that has never been used.
-    fn ask_database<T>(
+    fn query_database<T>(
         &self,
-        ask: impl Fn(&Connection) -> rusqlite::Result<T>,
+        run_query: impl Fn(&Connection) -> rusqlite::Result<T>,
     ) -> Result<Option<T>, NixError> {
         let file = self.state_dir.join("db/db.sqlite");
         let mut entries = self.physical_dir.read_dir().into_iter().flatten();
@@ -177,13 +185,13 @@ impl LocalStore {
         }
         let mut attempts = 0;
         loop {
-            let answer = match sqlite::open(&file) {
-                Ok(database) => ask(&database).map_err(|error| error.to_string()),
+            let result = match sqlite::open(&file) {
+                Ok(database) => run_query(&database).map_err(|error| error.to_string()),
                 Err(error) => Err(chain(&error)),
             };
             attempts += 1;
-            match answer {
-                Ok(answer) => return Ok(Some(answer)),
+            match result {
+                Ok(result) => return Ok(Some(result)),
                 // Nix may have begun or ended a write-ahead log meanwhile.
                 Err(_) if attempts < ATTEMPTS_MAX => sleep(Duration::from_millis(20) * attempts),
                 Err(cause) => return Err(NixError::Database(file, cause)),

@@ -36,7 +36,7 @@ impl EndedBuild {
 
 /// The channels through which the proxy reports builds.
 #[derive(Clone)]
-pub(crate) struct Reports {
+pub(crate) struct BuildReportChannels {
     /// Gets each derivation as soon as its build is seen.
     pub(crate) begun: Option<UnboundedSender<String>>,
     pub(crate) ended: UnboundedSender<EndedBuild>,
@@ -45,7 +45,11 @@ pub(crate) struct Reports {
 }
 
 /// Accepts connections and relays each to `daemon`. The relays outlive this future.
-pub(crate) async fn serve(listener: UnixListener, daemon: PathBuf, reports: Reports) -> io::Error {
+pub(crate) async fn serve(
+    listener: UnixListener,
+    daemon: PathBuf,
+    reports: BuildReportChannels,
+) -> io::Error {
     loop {
         match listener.accept().await {
             // The client reports a broken connection itself.
@@ -55,7 +59,11 @@ pub(crate) async fn serve(listener: UnixListener, daemon: PathBuf, reports: Repo
     }
 }
 
-async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io::Result<()> {
+async fn relay(
+    mut client: UnixStream,
+    daemon: PathBuf,
+    reports: BuildReportChannels,
+) -> io::Result<()> {
     let mut daemon = UnixStream::connect(daemon).await?;
     let connection = Arc::new(daemon.as_fd().try_clone_to_owned()?);
     let report = |derivation| {
@@ -67,9 +75,9 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
         });
         handled
     };
-    let mut builds = Builds::default();
+    let mut builds = BuildScanner::default();
     // Builds that have ended without valid outputs so far.
-    let mut unsettled = BTreeSet::new();
+    let mut awaiting_outputs = BTreeSet::new();
     let mut counted = 0;
     let mut begun = BTreeSet::new();
     let (mut from_client, mut to_client) = client.split();
@@ -90,17 +98,17 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
                 }
             }
             if is_finished {
-                ended.append(&mut unsettled);
+                ended.append(&mut awaiting_outputs);
             }
             let handled: Vec<_> = ended.into_iter().map(report).collect();
             for handled in handled {
                 if let Ok(derivation) = handled.await
                     && !is_finished
                 {
-                    unsettled.insert(derivation);
+                    awaiting_outputs.insert(derivation);
                 }
             }
-            let open = builds.running.len() + unsettled.len();
+            let open = builds.running.len() + awaiting_outputs.len();
             let before = mem::replace(&mut counted, open);
             if open != before {
                 reports
@@ -116,7 +124,7 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
         sent = copy(&mut from_client, &mut to_daemon) => sent.map(drop),
         received = replies => received,
     };
-    for derivation in builds.running.into_values().chain(unsettled) {
+    for derivation in builds.running.into_values().chain(awaiting_outputs) {
         drop(report(derivation));
     }
     reports.running.send_modify(|count| *count -= counted);
@@ -127,13 +135,13 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
 ///
 /// **Source**: `TunnelLogger` in Nix's `daemon.cc`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Builds {
+pub(crate) struct BuildScanner {
     unread: Vec<u8>,
     /// Derivations by the id of their activity.
     running: BTreeMap<u64, String>,
 }
 
-impl Builds {
+impl BuildScanner {
     /// Scans further bytes, and calls `ended` for each build that ends. Returns whether a request has finished.
     pub(crate) fn scan(&mut self, bytes: &[u8], mut ended: impl FnMut(String)) -> bool {
         self.unread.extend(bytes);
@@ -141,23 +149,23 @@ impl Builds {
         let mut is_finished = false;
         loop {
             match read_message(&self.unread[done..]) {
-                Ok(Message::Started(id, path)) => drop(self.running.insert(id, path)),
-                Ok(Message::Stopped(id)) => {
+                Ok(DaemonMessage::Started(id, path)) => drop(self.running.insert(id, path)),
+                Ok(DaemonMessage::Stopped(id)) => {
                     if let Some(path) = self.running.remove(&id) {
                         ended(path);
                     }
                 }
                 // Nix may end the activity only with the request, but the outputs are valid by now.
-                Ok(Message::HookStarted(path)) => {
+                Ok(DaemonMessage::HookStarted(path)) => {
                     let before = self.running.len();
                     self.running.retain(|_, running| *running != path);
                     if self.running.len() < before {
                         ended(path);
                     }
                 }
-                Ok(Message::Finished) => is_finished = true,
+                Ok(DaemonMessage::Finished) => is_finished = true,
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
-                Ok(Message::Other) | Err(_) => {}
+                Ok(DaemonMessage::Other) | Err(_) => {}
             }
             // Other data may look like the start of a message, so the scan advances by only one word.
             done += size_of::<u64>();
@@ -167,7 +175,7 @@ impl Builds {
     }
 }
 
-enum Message {
+enum DaemonMessage {
     /// The id of an activity, and the derivation that it builds.
     Started(u64, String),
     Stopped(u64),
@@ -178,28 +186,28 @@ enum Message {
     Other,
 }
 
-fn read_message(bytes: &[u8]) -> io::Result<Message> {
+fn read_message(bytes: &[u8]) -> io::Result<DaemonMessage> {
     let mut reader = NixWireReader::new(bytes, TEXT_LEN_MAX);
     match reader.read_number()? {
         START_ACTIVITY => {}
-        STOP_ACTIVITY => return Ok(Message::Stopped(reader.read_number()?)),
-        LAST | ERROR => return Ok(Message::Finished),
-        _ => return Ok(Message::Other),
+        STOP_ACTIVITY => return Ok(DaemonMessage::Stopped(reader.read_number()?)),
+        LAST | ERROR => return Ok(DaemonMessage::Finished),
+        _ => return Ok(DaemonMessage::Other),
     }
     let id = reader.read_number()?;
     let _level = reader.read_number()?;
     let kind = reader.read_number()?;
     if kind != BUILD && kind != POST_BUILD_HOOK {
-        return Ok(Message::Other);
+        return Ok(DaemonMessage::Other);
     }
     let _message = reader.read_text()?;
     let _fields = reader.read_number()?;
     let _field_type = reader.read_number()?;
     let path = reader.read_text()?;
     Ok(match kind {
-        _ if !path.ends_with(".drv") => Message::Other,
-        BUILD => Message::Started(id, path),
-        _ => Message::HookStarted(path),
+        _ if !path.ends_with(".drv") => DaemonMessage::Other,
+        BUILD => DaemonMessage::Started(id, path),
+        _ => DaemonMessage::HookStarted(path),
     })
 }
 
@@ -245,7 +253,7 @@ mod tests {
         ]
         .concat();
         for len in 1..stream.len() {
-            let mut builds = Builds::default();
+            let mut builds = BuildScanner::default();
             let mut ended = Vec::new();
             for bytes in stream.chunks(len) {
                 builds.scan(bytes, |path| ended.push(path));
@@ -257,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_build_ends_once_when_its_post_build_hook_starts() {
-        let mut builds = Builds::default();
+        let mut builds = BuildScanner::default();
         let mut ended = Vec::new();
         for (id, kind) in [(1, BUILD), (2, POST_BUILD_HOOK)] {
             builds.scan(&start(id, kind, b"/a.drv\0\0"), |path| ended.push(path));
@@ -279,7 +287,7 @@ mod tests {
             tokio::spawn(relay(
                 ours,
                 socket,
-                Reports {
+                BuildReportChannels {
                     begun: None,
                     ended,
                     running,
@@ -309,7 +317,7 @@ mod tests {
         #[test]
         fn builds_are_found_among_any_log_lines(
             builds in prop::collection::vec((".{0,40}", "/[a-z]{1,40}\\.drv"), 0..5),
-            piece_len in 1..100usize,
+            part_len in 1..100usize,
         ) {
             let mut message = WireMessage::default();
             for (id, (line, path)) in (0..).zip(&builds) {
@@ -317,13 +325,13 @@ mod tests {
                 message = message.text(line).number(1).number(1).text(path).number(0);
                 message = message.number(0x6f6c_6d67).text(line).number(STOP_ACTIVITY).number(id);
             }
-            let mut scanner = Builds::default();
+            let mut scanner = BuildScanner::default();
             let mut ended = Vec::new();
-            for piece in message.bytes.chunks(piece_len) {
-                scanner.scan(piece, |path| ended.push(path));
+            for part in message.bytes.chunks(part_len) {
+                scanner.scan(part, |path| ended.push(path));
             }
             prop_assert!(ended.iter().eq(builds.iter().map(|(_, path)| path)));
-            prop_assert_eq!(scanner, Builds::default());
+            prop_assert_eq!(scanner, BuildScanner::default());
         }
 
         #[test]

@@ -9,7 +9,8 @@ use attic_store::{NarHash, StorePath};
 
 use super::program::nix_command;
 use super::{
-    ARGUMENTS_MAX, Closure, Extent, LocalPath, LocalStore, NixError, parse_paths, printed_by,
+    ARGUMENTS_MAX, Closure, LocalPath, LocalStore, NixError, QueryExtent, parse_paths,
+    stdout_or_error,
 };
 
 impl LocalStore {
@@ -17,7 +18,7 @@ impl LocalStore {
     /// read, changes meanwhile, has unknown columns or is missing one of the paths.
     pub(crate) fn read_closure(&self, named: &BTreeSet<StorePath>) -> Result<Closure, NixError> {
         if !self.is_local {
-            return self.query(named, Extent::Closure);
+            return self.query(named, QueryExtent::Closure);
         }
         let local = |ValidPath { info, registration }| LocalPath {
             location: self.location(&info.path),
@@ -28,7 +29,7 @@ impl LocalStore {
         let valid = read_closure(&self.state_dir.join("db/db.sqlite"), named);
         let mut paths: Vec<LocalPath> = valid.into_iter().flatten().map(local).collect();
         if paths.iter().filter(|path| path.is_named).count() < named.len() {
-            return self.query(named, Extent::Closure);
+            return self.query(named, QueryExtent::Closure);
         }
         paths.sort_by(|a, b| a.info.path.cmp(&b.info.path));
         Ok(Closure::new(self.store_dir.clone(), paths))
@@ -56,7 +57,7 @@ impl LocalStore {
                 .args(["--query", "--referrers"])
                 .args(&self.options)
                 .args(group);
-            let printed = printed_by(&mut command, |message| {
+            let printed = stdout_or_error(&mut command, |message| {
                 NixError::Command("nix-store --query", message)
             })?;
             referrers.extend(parse_paths(String::from_utf8_lossy(&printed).lines())?);
@@ -66,7 +67,7 @@ impl LocalStore {
 
     /// Whether the paths of `closure` are in these directories. Another store may have the same
     /// paths with other contents, so their hashes are compared if the database is readable.
-    pub(crate) fn holds(&self, closure: &Closure) -> bool {
+    pub(crate) fn contains_closure(&self, closure: &Closure) -> bool {
         let exists = |path: &LocalPath| path.location.symlink_metadata().is_ok();
         let is_there = closure.store_dir == self.store_dir && closure.paths.iter().all(exists);
         is_there && self.has_registered(&closure.paths).unwrap_or(true)

@@ -10,7 +10,7 @@ use attic_store::StorePath;
 use serde_json::Value;
 
 use crate::nix::program::{nix, nix_command};
-use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, parse_paths, printed_by};
+use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, parse_paths, stdout_or_error};
 
 /// A flake's URL or directory, with an attribute after `#` unless the default package is meant.
 #[derive(Clone, Copy)]
@@ -116,7 +116,7 @@ impl LocalStore {
     }
 
     /// The derivations that `nix build` or `nix develop` would realise, each with the names of the requested outputs.
-    pub(crate) fn wanted_outputs(
+    pub(crate) fn requested_outputs(
         &self,
         output: FlakeOutput<'_>,
     ) -> Result<Vec<(StorePath, Vec<String>)>, NixError> {
@@ -131,17 +131,17 @@ impl LocalStore {
             let names = plan["outputs"].as_object()?.keys().cloned().collect();
             Some((derivation.ok()?, names))
         };
-        let mut wanted: Vec<(StorePath, Vec<String>)> = plans
+        let mut requested: Vec<(StorePath, Vec<String>)> = plans
             .as_array()
             .and_then(|plans| plans.iter().map(parse).collect())
             .ok_or_else(|| unknown_shape("nix build"))?;
         if output.is_shell() {
-            for (derivation, outputs) in &mut wanted {
+            for (derivation, outputs) in &mut requested {
                 *derivation = self.environment_of(output, derivation)?;
                 *outputs = vec!["*".to_owned()];
             }
         }
-        Ok(wanted)
+        Ok(requested)
     }
 
     /// The derivation that `nix develop` makes from that of a shell. No command prints it, so Nix is made to attempt it
@@ -170,8 +170,8 @@ impl LocalStore {
 
     /// The `nixConfig` of a flake; `None` if it has none.
     pub(crate) fn flake_settings(&self, output: FlakeOutput<'_>) -> Option<Value> {
-        let mut ask = self.flake_command(&["flake", "metadata", "--json"], output.flake);
-        let metadata = run_json("nix flake metadata", &mut ask).ok()?;
+        let mut command = self.flake_command(&["flake", "metadata", "--json"], output.flake);
+        let metadata = run_json("nix flake metadata", &mut command).ok()?;
         // With lazy trees, a flake has no path in the store.
         let dir = match metadata["path"]
             .as_str()
@@ -213,13 +213,13 @@ impl LocalStore {
         dry_run: bool,
     ) -> Result<Vec<StorePath>, NixError> {
         if !dry_run {
-            let mut wanted = Vec::new();
+            let mut requested = Vec::new();
             for derivation in derivations {
                 for (input, outputs) in inputs(&self.read_derivation(derivation)?) {
-                    wanted.push(format!("{input}!{}", outputs.join(",")));
+                    requested.push(format!("{input}!{}", outputs.join(",")));
                 }
             }
-            self.nix_store_with(&["--realise"], &wanted)?;
+            self.nix_store_with(&["--realise"], &requested)?;
         }
         let mut paths = self.nix_store(
             &["--query", "--requisites", "--include-outputs"],
@@ -324,7 +324,7 @@ fn is_derivation(path: &StorePath) -> bool {
 }
 
 fn run(name: &'static str, command: &mut Command) -> Result<String, NixError> {
-    let printed = printed_by(command, |message| NixError::Command(name, message))?;
+    let printed = stdout_or_error(command, |message| NixError::Command(name, message))?;
     Ok(String::from_utf8_lossy(&printed).into_owned())
 }
 

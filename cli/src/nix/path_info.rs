@@ -25,7 +25,7 @@ mod tests;
 type Result<T, E = PathInfoError> = std::result::Result<T, E>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PathInfos {
+pub(crate) struct PathInfoOutput {
     pub(crate) store_dir: StoreDir,
     /// The valid paths, ordered by path, each once.
     pub(crate) valid: Vec<PathInfo>,
@@ -53,10 +53,10 @@ pub enum PathInfoError {
 
 /// A malformed signature is left out, as Nix itself ignores it; everything else that is malformed
 /// is an error.
-pub(crate) fn parse(output: &[u8]) -> Result<PathInfos> {
+pub(crate) fn parse(output: &[u8]) -> Result<PathInfoOutput> {
     let document: Value = serde_json::from_slice(output)?;
-    let mut reader = Reader::default();
-    reader.agree_on(document["storeDir"].as_str())?;
+    let mut reader = PathInfoParser::default();
+    reader.check_store_dir(document["storeDir"].as_str())?;
     match document {
         Value::Array(entries) => reader.read_list(entries)?,
         Value::Object(mut object) => match object.remove("info") {
@@ -70,14 +70,14 @@ pub(crate) fn parse(output: &[u8]) -> Result<PathInfos> {
 }
 
 #[derive(Default)]
-struct Reader {
+struct PathInfoParser {
     store_dir: Option<StoreDir>,
     valid: Vec<PathInfo>,
     registrations: BTreeMap<StorePath, PathRegistration>,
     invalid: Vec<String>,
 }
 
-impl Reader {
+impl PathInfoParser {
     fn read_list(&mut self, entries: Vec<Value>) -> Result<()> {
         for entry in entries {
             let path = entry["path"].as_str().ok_or(PathInfoError::Shape)?;
@@ -99,7 +99,7 @@ impl Reader {
             self.invalid.push(path.to_owned());
             return Ok(());
         }
-        self.agree_on(entry["storeDir"].as_str())?;
+        self.check_store_dir(entry["storeDir"].as_str())?;
         let bad = |field| PathInfoError::Field(field, path.to_owned());
         let bad_hash = |error| PathInfoError::NarHash(path.to_owned(), error);
         let nar_hash = hash_text(&entry["narHash"]).ok_or_else(|| bad("narHash"));
@@ -140,11 +140,11 @@ impl Reader {
     /// Parses a base name or a full path. A full path also sets the store directory.
     fn store_path(&mut self, text: &str) -> Result<StorePath> {
         let (dir, base_name) = text.rsplit_once('/').unzip();
-        self.agree_on(dir)?;
+        self.check_store_dir(dir)?;
         base_name.unwrap_or(text).parse().map_err(bad_path(text))
     }
 
-    fn agree_on(&mut self, dir: Option<&str>) -> Result<()> {
+    fn check_store_dir(&mut self, dir: Option<&str>) -> Result<()> {
         let Some(dir) = dir else { return Ok(()) };
         let dir: StoreDir = dir.parse().map_err(bad_path(dir))?;
         match self.store_dir.get_or_insert_with(|| dir.clone()) {
@@ -153,12 +153,12 @@ impl Reader {
         }
     }
 
-    fn finish(mut self) -> PathInfos {
+    fn finish(mut self) -> PathInfoOutput {
         self.valid.sort_by(|a, b| a.path.cmp(&b.path));
         self.valid.dedup_by(|a, b| a.path == b.path);
         self.invalid.sort();
         self.invalid.dedup();
-        PathInfos {
+        PathInfoOutput {
             store_dir: self.store_dir.unwrap_or_default(),
             valid: self.valid,
             registrations: self.registrations,

@@ -14,7 +14,7 @@ use crate::files::{is_foreign_to_root, root_home};
 
 /// Why a Nix command gave no result.
 #[derive(Debug, Error)]
-pub(crate) enum RunError {
+pub(crate) enum NixRunError {
     #[error("run nix: {0}")]
     Start(io::Error),
     /// Nix failed with this message, whose lines are shown as one.
@@ -62,22 +62,22 @@ pub(crate) fn stdout_of(command: &mut Command) -> Option<String> {
 }
 
 /// The output of a command that succeeds. Kills it after `limit`.
-pub(crate) fn output_within(command: &mut Command, limit: Duration) -> Result<Output, RunError> {
+pub(crate) fn output_within(command: &mut Command, limit: Duration) -> Result<Output, NixRunError> {
     let output = run_within(command, limit)?;
     match messages(&output) {
         _ if output.status.success() => Ok(output),
-        printed if printed.is_empty() => Err(RunError::Failed(output.status.to_string())),
-        printed => Err(RunError::Failed(printed)),
+        printed if printed.is_empty() => Err(NixRunError::Failed(output.status.to_string())),
+        printed => Err(NixRunError::Failed(printed)),
     }
 }
 
 /// Like [`output_within`], for a command that may fail.
-pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Output, RunError> {
+pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Output, NixRunError> {
     let child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(RunError::Start)?;
+        .map_err(NixRunError::Start)?;
     let pid = Pid::from_child(&child);
     let (sender, ended) = mpsc::channel();
     thread::spawn(move || sender.send(child.wait_with_output()));
@@ -87,9 +87,9 @@ pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Outpu
         let printed = output
             .map(|output| messages(&output).replace('\n', " "))
             .unwrap_or_default();
-        return Err(RunError::TimedOut { limit, printed });
+        return Err(NixRunError::TimedOut { limit, printed });
     };
-    output.map_err(RunError::Start)
+    output.map_err(NixRunError::Start)
 }
 
 /// Nix's errors in one line. The first has the cause, and later ones name what has failed for it.

@@ -41,9 +41,9 @@ fn name_for(link: &Path) -> String {
     blake3::hash(link.as_os_str().as_bytes()).to_hex()[..32].to_owned()
 }
 
-pub(crate) fn ensure_link(target: &Path, place: &Path) -> io::Result<()> {
-    fs::create_dir_all(place.parent().unwrap_or(place))?;
-    match symlink(target, place) {
+pub(crate) fn ensure_link(target: &Path, link: &Path) -> io::Result<()> {
+    fs::create_dir_all(link.parent().unwrap_or(link))?;
+    match symlink(target, link) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         linked => linked,
     }

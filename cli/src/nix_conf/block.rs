@@ -2,20 +2,20 @@
 
 use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
 
-use super::substituter::{KEYS, Substituter, URLS, cache_name, key_name};
+use super::substituter::{KEYS_SETTING, Substituter, URLS_SETTING, cache_name, key_name};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Block {
+pub(super) struct MarkedBlock {
     /// The name of a cache, or one that no cache can have.
     pub(super) name: String,
-    pub(super) adjustment: Adjustment,
+    pub(super) adjustment: AppendAdjustment,
     /// The lines between the markers, as they were saved.
     pub(super) body: Vec<u8>,
 }
 
 /// The change made to the file before appending a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Adjustment {
+pub(super) enum AppendAdjustment {
     Nothing,
     /// A line break was added.
     LineBreak,
@@ -24,7 +24,7 @@ pub(super) enum Adjustment {
 }
 
 /// The body of a cache's block, taken apart.
-pub(super) struct CacheBody {
+pub(super) struct CacheBlockBody {
     /// Empty if somebody has deleted it.
     pub(super) url: String,
     pub(super) keys: Vec<String>,
@@ -34,28 +34,28 @@ pub(super) struct CacheBody {
     pub(super) foreign: Vec<u8>,
 }
 
-impl Block {
+impl MarkedBlock {
     /// Reads the block that starts at the first of `lines`, and returns how many lines it has.
     /// Without its end marker, a block consists of the lines for a cache that follow directly.
-    pub(super) fn parse(lines: &[NixConfLine]) -> Option<(Block, usize)> {
+    pub(super) fn parse(lines: &[NixConfLine]) -> Option<(MarkedBlock, usize)> {
         let (first, rest) = lines.split_first()?;
         let first = first.normalised();
-        let (name, note) = first.strip_prefix(MARKER)?.split_once(": begin")?;
+        let (name, suffix) = first.strip_prefix(MARKER)?.split_once(": begin")?;
         let adjustments = [
-            Adjustment::Nothing,
-            Adjustment::LineBreak,
-            Adjustment::NewFile,
+            AppendAdjustment::Nothing,
+            AppendAdjustment::LineBreak,
+            AppendAdjustment::NewFile,
         ];
         let adjustment = adjustments
             .into_iter()
-            .find(|adjustment| adjustment.note() == note)?;
+            .find(|adjustment| adjustment.note() == suffix)?;
         let mut texts = rest.iter().map(NixConfLine::normalised).enumerate();
         let marker = texts.find(|(_, text)| text.starts_with(MARKER));
         let end = marker
             .filter(|(_, text)| *text == end_marker(name))
             .map(|(at, _)| at);
         let is_of_cache = |line: &&NixConfLine| {
-            matches!(line.setting(), Some((URLS | KEYS, _)))
+            matches!(line.setting(), Some((URLS_SETTING | KEYS_SETTING, _)))
                 || line.normalised().starts_with(KEY_NAMES)
         };
         let len =
@@ -70,7 +70,7 @@ impl Block {
         }
         let name = name.to_owned();
         Some((
-            Block {
+            MarkedBlock {
                 name,
                 adjustment,
                 body,
@@ -80,7 +80,7 @@ impl Block {
     }
 
     pub(super) fn write(&self, text: &mut Vec<u8>) {
-        if self.adjustment == Adjustment::LineBreak {
+        if self.adjustment == AppendAdjustment::LineBreak {
             text.push(b'\n');
         }
         text.extend(format!("{MARKER}{}: begin{}\n", self.name, self.adjustment.note()).bytes());
@@ -96,26 +96,26 @@ impl Block {
     }
 
     /// Takes a cache's block apart. The keys in `current` count as ours in any case.
-    pub(super) fn cache_body(&self, current: &[&str]) -> CacheBody {
-        let all = self.values(KEYS);
+    pub(super) fn cache_body(&self, current: &[&str]) -> CacheBlockBody {
+        let all = self.values(KEYS_SETTING);
         let is_ours = |key: &String| self.is_marked(key) || current.contains(&key.as_str());
         let mut keys: Vec<_> = all.iter().filter(|key| is_ours(key)).cloned().collect();
         if keys.is_empty() {
             keys.extend(all.into_iter().next());
         }
-        let mut urls = self.values(URLS).into_iter();
+        let mut urls = self.values(URLS_SETTING).into_iter();
         let url = urls.find(|url| cache_name(url) == self.name);
         let mut foreign = Vec::new();
         for line in lines(&self.body) {
             match line.setting() {
-                Some((URLS, _)) => foreign.extend(without(&line, url.as_slice())),
-                Some((KEYS, _)) => foreign.extend(without(&line, &keys)),
+                Some((URLS_SETTING, _)) => foreign.extend(line_without(&line, url.as_slice())),
+                Some((KEYS_SETTING, _)) => foreign.extend(line_without(&line, &keys)),
                 _ if line.raw.trim_ascii().is_empty() => {}
                 _ if line.normalised().starts_with(KEY_NAMES) => {}
                 _ => foreign.extend(line.raw),
             }
         }
-        CacheBody {
+        CacheBlockBody {
             url: url.unwrap_or_default(),
             are_keys_marked: keys.iter().all(|key| self.is_marked(key)),
             keys,
@@ -137,16 +137,16 @@ impl Block {
             .is_some_and(|suffix| suffix.is_empty() || suffix.strip_prefix('-').is_some_and(is_hex))
     }
 
-    fn values(&self, wanted: &str) -> Vec<String> {
-        let of = |line: NixConfLine| {
+    fn values(&self, setting: &str) -> Vec<String> {
+        let values_of = |line: NixConfLine| {
             Some(
                 line.setting()
-                    .filter(|(name, _)| *name == wanted)?
+                    .filter(|(name, _)| *name == setting)?
                     .1
                     .to_vec(),
             )
         };
-        lines(&self.body).filter_map(of).flatten().collect()
+        lines(&self.body).filter_map(values_of).flatten().collect()
     }
 }
 
@@ -163,7 +163,7 @@ pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
 }
 
 /// A setting's line without the words `ours`; empty if neither a value nor a comment is left.
-fn without(line: &NixConfLine, ours: &[String]) -> Vec<u8> {
+fn line_without(line: &NixConfLine, ours: &[String]) -> Vec<u8> {
     let (name, value) = line.setting().unwrap_or_default();
     let theirs: Vec<_> = value
         .iter()
@@ -185,12 +185,12 @@ fn end_marker(name: &str) -> String {
     format!("{MARKER}{name}: end")
 }
 
-impl Adjustment {
+impl AppendAdjustment {
     fn note(self) -> &'static str {
         match self {
-            Adjustment::Nothing => "",
-            Adjustment::LineBreak => " (after a line break)",
-            Adjustment::NewFile => " (in a new file)",
+            AppendAdjustment::Nothing => "",
+            AppendAdjustment::LineBreak => " (after a line break)",
+            AppendAdjustment::NewFile => " (in a new file)",
         }
     }
 }

@@ -17,7 +17,7 @@ impl Substituter {
     pub fn nix_conf_lines(&self) -> String {
         let url = &self.url;
         let keys = self.writable_keys().join(" ");
-        format!("{URLS} = {url}\n{KEYS} = {keys}\n")
+        format!("{URLS_SETTING} = {url}\n{KEYS_SETTING} = {keys}\n")
     }
 
     /// The same as a NixOS module.
@@ -26,7 +26,7 @@ impl Substituter {
         let url = nix_string(&self.url);
         let keys = keys.collect::<Vec<_>>().join(" ");
         format!(
-            "{{\n  nix.settings = {{\n    {URLS} = [ {url} ];\n    {KEYS} = [ {keys} ];\n  }};\n}}\n"
+            "{{\n  nix.settings = {{\n    {URLS_SETTING} = [ {url} ];\n    {KEYS_SETTING} = [ {keys} ];\n  }};\n}}\n"
         )
     }
 
@@ -54,14 +54,14 @@ pub(crate) fn is_same_cache(one: &str, other: &str) -> bool {
 
 /// The last part of the URL's path, which is the name of a node's cache.
 pub(crate) fn cache_name(url: &str) -> &str {
-    let place = url.split('?').next().unwrap_or(url).trim_end_matches('/');
-    place.rsplit('/').next().unwrap_or(place)
+    let base = url.split('?').next().unwrap_or(url).trim_end_matches('/');
+    base.rsplit('/').next().unwrap_or(base)
 }
 
 /// The URL without the cache's name, which is that of its node.
 pub(crate) fn node_url(url: &str) -> &str {
-    let place = url.split('?').next().unwrap_or(url).trim_end_matches('/');
-    place.rsplit_once('/').map_or(place, |(node, _)| node)
+    let base = url.split('?').next().unwrap_or(url).trim_end_matches('/');
+    base.rsplit_once('/').map_or(base, |(node, _)| node)
 }
 
 pub(super) fn key_name(key: &str) -> &str {
@@ -85,8 +85,8 @@ fn nix_string(text: &str) -> String {
     format!("\"{}\"", escaped.replace("${", r"\${"))
 }
 
-pub(crate) const URLS: &str = "extra-substituters";
-pub(crate) const KEYS: &str = "extra-trusted-public-keys";
+pub(crate) const URLS_SETTING: &str = "extra-substituters";
+pub(crate) const KEYS_SETTING: &str = "extra-trusted-public-keys";
 
 #[cfg(test)]
 mod tests {

@@ -13,7 +13,7 @@ use attic_store::topological::references_first;
 
 /// Some paths that are read, sent and committed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Batch {
+pub(crate) struct UploadBatch {
     /// Positions in the list that was batched; never empty, references before referrers.
     pub(crate) paths: Vec<usize>,
     /// Positions of the earlier batches that contain references of these paths.
@@ -21,7 +21,7 @@ pub(crate) struct Batch {
 }
 
 /// Groups `infos`, each path once, into batches.
-pub(crate) fn batches(infos: &[&PathInfo]) -> Vec<Batch> {
+pub(crate) fn into_batches(infos: &[&PathInfo]) -> Vec<UploadBatch> {
     let position: BTreeMap<_, _> = infos.iter().map(|info| &info.path).zip(0..).collect();
     let references = |at: usize| {
         let references = infos[at].references.iter();
@@ -36,7 +36,7 @@ pub(crate) fn batches(infos: &[&PathInfo]) -> Vec<Batch> {
         let references = paths.iter().flat_map(|&at| &infos[at].references);
         let batches = references.filter_map(|path| batch_of.get(path).copied());
         let after = batches.filter(|&earlier| earlier < number).collect();
-        Batch { paths, after }
+        UploadBatch { paths, after }
     };
     groups.into_iter().enumerate().map(batch).collect()
 }
@@ -45,7 +45,7 @@ pub(crate) fn batches(infos: &[&PathInfo]) -> Vec<Batch> {
 /// path in that bundle.
 fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
     let mut groups = Vec::new();
-    let mut bundle = Bundle::default();
+    let mut bundle = SmallPathBundle::default();
     for &at in order {
         let info = infos[at];
         if info.nar_size > BUNDLED_NAR_LEN_MAX {
@@ -56,7 +56,7 @@ fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
             groups.push(vec![at]);
             continue;
         }
-        if !bundle.has_room_for(info) {
+        if !bundle.has_capacity_for(info) {
             groups.push(mem::take(&mut bundle).paths);
         }
         bundle.add(at, info);
@@ -68,15 +68,15 @@ fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
 
 /// Small paths collected into one batch.
 #[derive(Default)]
-struct Bundle<'a> {
+struct SmallPathBundle<'a> {
     paths: Vec<usize>,
     names: BTreeSet<&'a StorePath>,
     nar_bytes: u64,
     references: usize,
 }
 
-impl<'a> Bundle<'a> {
-    fn has_room_for(&self, info: &PathInfo) -> bool {
+impl<'a> SmallPathBundle<'a> {
+    fn has_capacity_for(&self, info: &PathInfo) -> bool {
         self.paths.len() < BUNDLE_PATHS_MAX
             && self.nar_bytes + info.nar_size <= BUNDLE_NAR_LEN_MAX
             && self.references + info.references.len() <= BUNDLE_REFERENCES_MAX
@@ -105,18 +105,18 @@ mod tests {
     use crate::fixtures::info;
 
     /// Rows are the NAR sizes and references of paths that are numbered from 0.
-    fn batched(rows: &[(u64, &[u64])]) -> Vec<Batch> {
+    fn batched(rows: &[(u64, &[u64])]) -> Vec<UploadBatch> {
         let numbered = rows.iter().zip(0..);
         let infos: Vec<_> = numbered
             .map(|((size, refs), n)| info(n, *size, refs))
             .collect();
-        batches(&Vec::from_iter(&infos))
+        into_batches(&Vec::from_iter(&infos))
     }
 
-    fn batch(paths: &[usize], after: &[usize]) -> Batch {
+    fn batch(paths: &[usize], after: &[usize]) -> UploadBatch {
         let paths = paths.to_vec();
         let after = after.iter().copied().collect();
-        Batch { paths, after }
+        UploadBatch { paths, after }
     }
 
     const LARGE: u64 = BUNDLED_NAR_LEN_MAX + 1;
@@ -133,8 +133,8 @@ mod tests {
     fn a_large_path_goes_alone_and_before_a_bundle_it_does_not_need() {
         let found = batched(&[(1, &[]), (LARGE, &[]), (1, &[1])]);
         assert_eq!(found, [batch(&[1], &[]), batch(&[0, 2], &[0])]);
-        let wanted = [batch(&[0], &[]), batch(&[1], &[0]), batch(&[2], &[1])];
-        assert_eq!(batched(&[(1, &[]), (LARGE, &[0]), (1, &[1])]), wanted);
+        let expected = [batch(&[0], &[]), batch(&[1], &[0]), batch(&[2], &[1])];
+        assert_eq!(batched(&[(1, &[]), (LARGE, &[0]), (1, &[1])]), expected);
     }
 
     #[test]

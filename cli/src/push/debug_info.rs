@@ -43,10 +43,10 @@ pub(super) fn debug_files(root: &Path) -> Vec<DebugFile> {
     files
 }
 
-fn names(dir: &Path, is_wanted: impl Fn(&fs::Metadata) -> bool) -> Vec<String> {
+fn names(dir: &Path, is_match: impl Fn(&fs::Metadata) -> bool) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let wanted = entries.filter(|entry| entry.metadata().is_ok_and(|meta| is_wanted(&meta)));
-    wanted
+    let matching = entries.filter(|entry| entry.metadata().is_ok_and(|meta| is_match(&meta)));
+    matching
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect()
 }
@@ -76,11 +76,11 @@ mod tests {
         fs::write(ids.join("ab").join(&rest), "x").unwrap();
         let one = rest.replace('0', "1");
         symlink("elsewhere", ids.join(format!("ab/{one}.debug"))).unwrap();
-        let wanted = ["ab", "cd"].map(|start| DebugFile {
+        let matching = ["ab", "cd"].map(|start| DebugFile {
             build_id: format!("{start}{rest}"),
             member: format!("lib/debug/.build-id/{start}/{rest}.debug"),
         });
-        assert_eq!(debug_files(&root), wanted);
+        assert_eq!(debug_files(&root), matching);
 
         let link = dir.path().join("link");
         symlink(&root, &link).unwrap();

@@ -9,21 +9,21 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
-use super::window::{Piece, Window};
+use super::window::{ChunkWindow, WindowChunk};
 
 /// The compressing threads of a push.
 #[derive(Clone)]
-pub(super) struct Encoders {
+pub(super) struct EncoderPool {
     permits: Arc<Semaphore>,
     make: fn() -> FrameEncoder,
     /// Idle encoders, at most one per permit, reused because their tables are large.
     spare: Arc<Mutex<Vec<FrameEncoder>>>,
 }
 
-impl Encoders {
+impl EncoderPool {
     /// Encodes at most `threads` chunks at once, with encoders created by `make`.
-    pub(super) fn new(threads: usize, make: fn() -> FrameEncoder) -> Encoders {
-        Encoders {
+    pub(super) fn new(threads: usize, make: fn() -> FrameEncoder) -> EncoderPool {
+        EncoderPool {
             permits: Arc::new(Semaphore::new(threads)),
             make,
             spare: Arc::default(),
@@ -36,13 +36,13 @@ impl Encoders {
     /// Dropping the future stops encoding after the groups in progress.
     pub(super) async fn encode(
         &self,
-        window: &Arc<Window>,
-        pieces: Vec<Piece>,
+        window: &Arc<ChunkWindow>,
+        chunks: Vec<WindowChunk>,
         body_max: usize,
     ) -> Result<Vec<Vec<Bytes>>, JoinError> {
         let mut groups = Vec::new();
         let group_len = GROUP_LEN.min(body_max / 2);
-        for group in split(pieces, |piece| piece.len() as usize, group_len) {
+        for group in split(chunks, |chunk| chunk.len() as usize, group_len) {
             groups.push(self.spawn(Arc::clone(window), group).await);
         }
         let mut records = Vec::new();
@@ -52,7 +52,7 @@ impl Encoders {
         Ok(split(records, Bytes::len, body_max))
     }
 
-    async fn spawn(&self, window: Arc<Window>, pieces: Vec<Piece>) -> JoinHandle<Bytes> {
+    async fn spawn(&self, window: Arc<ChunkWindow>, chunks: Vec<WindowChunk>) -> JoinHandle<Bytes> {
         let permit = Arc::clone(&self.permits)
             .acquire_owned()
             .await
@@ -63,7 +63,7 @@ impl Encoders {
             let spare = || spare.lock().expect("no panic under this lock");
             let idle = spare().pop();
             let mut encoder = idle.unwrap_or_else(make);
-            let records = encode(&mut encoder, &window, &pieces);
+            let records = encode(&mut encoder, &window, &chunks);
             spare().push(encoder);
             drop(permit);
             records
@@ -71,18 +71,18 @@ impl Encoders {
     }
 }
 
-fn encode(encoder: &mut FrameEncoder, window: &Window, pieces: &[Piece]) -> Bytes {
-    let record_len_max = |piece| CHUNK_HEADER_LEN + frame_len_max(window.plain(piece).len());
-    let mut records = Vec::with_capacity(pieces.iter().map(record_len_max).sum());
-    for piece in pieces {
-        let plain = window.plain(piece);
+fn encode(encoder: &mut FrameEncoder, window: &ChunkWindow, chunks: &[WindowChunk]) -> Bytes {
+    let record_len_max = |chunk| CHUNK_HEADER_LEN + frame_len_max(window.plain(chunk).len());
+    let mut records = Vec::with_capacity(chunks.iter().map(record_len_max).sum());
+    for chunk in chunks {
+        let plain = window.plain(chunk);
         let start = records.len();
         records.resize(start + CHUNK_HEADER_LEN, 0);
         let frame_len = encoder
             .encode_into(plain, &mut records)
             .expect("the chunker keeps to a frame's bounds");
         let header = ChunkHeader {
-            id: piece.id,
+            id: chunk.id,
             raw_len: plain.len() as u32,
             frame_len: frame_len as u32,
         };
@@ -121,12 +121,12 @@ mod tests {
     use super::*;
     use crate::nix::LocalPath;
     use crate::push::window::{WINDOW_LEN, WindowPool, read};
-    use crate::push::{Event, Observer};
+    use crate::push::{PushEvent, PushObserver};
 
-    struct Ignore;
+    struct NullObserver;
 
-    impl Observer for Ignore {
-        fn event(&self, _: &Event<'_>) {}
+    impl PushObserver for NullObserver {
+        fn event(&self, _: &PushEvent<'_>) {}
     }
 
     /// An encoder is created only when none is idle, so their number is the peak concurrency.
@@ -141,17 +141,17 @@ mod tests {
         fs::write(&location, &text).unwrap();
         let info = crate::fixtures::info(0, text.len() as u64 + 112, &[]);
         let path = Arc::new(LocalPath::new(info, location));
-        let encoders = Encoders::new(threads, FrameEncoder::for_sending);
+        let encoders = EncoderPool::new(threads, FrameEncoder::for_sending);
         let params = ChunkerParams::CURRENT;
         let pool = WindowPool::new(1);
-        let mut windows = read(vec![path], None, Arc::new(Ignore), params, pool);
+        let mut windows = read(vec![path], None, Arc::new(NullObserver), params, pool);
         let mut encoding = Vec::new();
         while let Some(window) = windows.recv().await {
             let window = Arc::new(window.unwrap());
             let encoders = encoders.clone();
             encoding.push(tokio::spawn(async move {
-                let pieces = window.pieces.clone();
-                encoders.encode(&window, pieces, usize::MAX).await.unwrap()
+                let chunks = window.chunks.clone();
+                encoders.encode(&window, chunks, usize::MAX).await.unwrap()
             }));
         }
         for encoding in encoding {

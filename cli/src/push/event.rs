@@ -9,10 +9,10 @@ use attic_store::store_path::StorePath;
 
 /// A progress event. Each path ends exactly once.
 #[derive(Debug)]
-pub enum Event<'a> {
+pub enum PushEvent<'a> {
     /// How far the upload is, and the first path that it has not finished. Emitted twice a second, if the observer
     /// [requests it](PushObserver::shows_progress).
-    Advanced(Amounts, Option<&'a StorePath>),
+    Progress(PushProgress, Option<&'a StorePath>),
     /// The upload has ended, after the node took this many bytes of chunks, counted as sent.
     Ended(u64),
     /// The path is now in the cache, after sending this many uncompressed bytes in this time.
@@ -28,7 +28,7 @@ pub enum Event<'a> {
     Unannounced(&'a StorePath),
     /// Nix will refuse to unpack the path, because this file is nested too deeply or has too long a
     /// name. Emitted each time the NAR is read.
-    Refused(&'a StorePath, &'a Path),
+    RefusedByNix(&'a StorePath, &'a Path),
     /// A path that could not be pushed, and the reason.
     Failed(&'a StorePath, &'a str),
     /// An argument that names no valid path, and the reason.
@@ -39,7 +39,7 @@ pub enum Event<'a> {
 
 /// How far an upload is, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amounts {
+pub struct PushProgress {
     /// The NARs of all its paths.
     pub total: u64,
     /// The part of `total` that has been sent, or need not be.
@@ -52,9 +52,9 @@ pub struct Amounts {
 
 /// Watches a push. Called from several tasks, in the order of events for each path; must not block
 /// for long.
-pub trait Observer: Send + Sync {
+pub trait PushObserver: Send + Sync {
     /// Handles an event.
-    fn event(&self, event: &Event<'_>);
+    fn event(&self, event: &PushEvent<'_>);
 
     /// Whether the observer wants [`PushEvent::Progress`], which costs some processor time.
     fn shows_progress(&self) -> bool {

@@ -8,27 +8,27 @@ use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
 use attic_store::hash::ChunkId;
 
-use super::plan::{Planned, SendVerdict};
+use super::plan::{PlannedPushPath, SendDecision};
 use crate::nix::LocalPath;
 
 /// Changes `OverSizeCap` to `Send` for paths that fit once compressed. Blocks while reading them.
-pub(super) fn reconsider(paths: &mut [Planned], params: ChunkerParams) {
+pub(super) fn recheck_compressed_size(paths: &mut [PlannedPushPath], params: ChunkerParams) {
     for planned in paths {
-        if let SendVerdict::NoRoom { room, .. } = planned.verdict
-            && fits(&planned.path, room, params)
+        if let SendDecision::OverSizeCap { capacity, .. } = planned.decision
+            && fits_compressed(&planned.path, capacity, params)
         {
-            planned.verdict = SendVerdict::Send { unproven: None };
+            planned.decision = SendDecision::Send { unproven: None };
         }
     }
 }
 
-fn fits(path: &LocalPath, room: u64, params: ChunkerParams) -> bool {
+fn fits_compressed(path: &LocalPath, capacity: u64, params: ChunkerParams) -> bool {
     let mut len = 0;
     let mut known = BTreeSet::new();
     let mut encoder = FrameEncoder::new();
     let mut chunker = Chunker::new(params);
     let mut add = |chunk: &[u8]| {
-        if len <= room && known.insert(ChunkId::of(chunk)) {
+        if len <= capacity && known.insert(ChunkId::of(chunk)) {
             let frame = encoder.encode(chunk);
             len += frame.map_or(chunk.len(), |frame| frame.len()) as u64 + RECORD_LEN;
         }
@@ -37,7 +37,7 @@ fn fits(path: &LocalPath, room: u64, params: ChunkerParams) -> bool {
     let read = dump(&path.location, Some(path.info.nar_size), |bytes| {
         let mut len = 0;
         chunker.push(bytes, &mut |chunk| len = add(chunk));
-        if len > room {
+        if len > capacity {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
@@ -46,7 +46,7 @@ fn fits(path: &LocalPath, room: u64, params: ChunkerParams) -> bool {
     chunker.finish(&mut |chunk| {
         add(chunk);
     });
-    read.is_ok() && len <= room
+    read.is_ok() && len <= capacity
 }
 
 /// Approximate pack and index overhead per chunk, in bytes.

@@ -9,66 +9,66 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::client::Written;
+use crate::client::BytesWritten;
 use crate::client::send_queue::unacknowledged_bytes;
 use crate::nix::LocalPath;
-use crate::push::batch::Batch;
-use crate::push::event::{Amounts, Event, Observer};
+use crate::push::batch::UploadBatch;
+use crate::push::event::{PushEvent, PushObserver, PushProgress};
 
 /// Counts the bytes of an upload. Paths are identified by their position in the upload.
-pub(super) struct Meter {
+pub(super) struct ProgressMeter {
     nar_sizes: Vec<u64>,
-    counts: Mutex<Counts>,
+    counts: Mutex<ByteCounts>,
 }
 
 #[derive(Default)]
-struct Counts {
+struct ByteCounts {
     /// NAR bytes of each path, without those in `transfers`.
     done: Vec<u64>,
     /// Bytes of the bodies that the node has taken, without those in `transfers`.
     sent: u64,
-    transfers: BTreeMap<u64, Transfer>,
+    transfers: BTreeMap<u64, WindowTransfer>,
     next_id: u64,
 }
 
 /// The request bodies that were made of one window.
-pub(super) struct Transfer {
+pub(super) struct WindowTransfer {
     /// The path and the plain length of each chunk.
     pub(super) chunks: Vec<(usize, u64)>,
     /// Bytes in all bodies.
     pub(super) len: u64,
-    pub(super) bodies: Vec<Written>,
+    pub(super) bodies: Vec<BytesWritten>,
 }
 
 /// A transfer under way. Its bytes are no longer counted if it is dropped unfinished.
 pub(super) struct TransferGuard<'a> {
-    meter: &'a Meter,
+    meter: &'a ProgressMeter,
     id: u64,
 }
 
-impl Meter {
-    pub(super) fn new(nar_sizes: Vec<u64>) -> Meter {
-        let counts = Mutex::new(Counts {
+impl ProgressMeter {
+    pub(super) fn new(nar_sizes: Vec<u64>) -> ProgressMeter {
+        let counts = Mutex::new(ByteCounts {
             done: vec![0; nar_sizes.len()],
-            ..Counts::default()
+            ..ByteCounts::default()
         });
-        Meter { nar_sizes, counts }
+        ProgressMeter { nar_sizes, counts }
     }
 
     /// Emits [`PushEvent::Progress`] until the future is dropped.
     pub(super) async fn report(
         &self,
         paths: &[Arc<LocalPath>],
-        batches: &[Batch],
-        observer: &dyn Observer,
+        batches: &[UploadBatch],
+        observer: &dyn PushObserver,
     ) -> Infallible {
         let mut unacknowledged = 0;
         loop {
             let path = self
-                .busiest()
+                .busiest_path()
                 .or_else(|| self.first_unfinished(batches))
                 .map(|at| &paths[at].info.path);
-            observer.event(&Event::Advanced(self.amounts(unacknowledged), path));
+            observer.event(&PushEvent::Progress(self.progress(unacknowledged), path));
             sleep(INTERVAL).await;
             unacknowledged = spawn_blocking(unacknowledged_bytes).await.unwrap_or(0);
         }
@@ -88,7 +88,7 @@ impl Meter {
         self.lock().done[path] = self.nar_sizes[path];
     }
 
-    pub(super) fn begin(&self, transfer: Transfer) -> TransferGuard<'_> {
+    pub(super) fn begin(&self, transfer: WindowTransfer) -> TransferGuard<'_> {
         let mut counts = self.lock();
         let id = counts.next_id;
         counts.next_id += 1;
@@ -102,13 +102,13 @@ impl Meter {
     }
 
     /// The current progress, given that `unacknowledged` of the written bytes are still in their sockets.
-    fn amounts(&self, unacknowledged: u64) -> Amounts {
+    fn progress(&self, unacknowledged: u64) -> PushProgress {
         let counts = self.lock();
         let mut len = 0;
         let mut written = 0;
         let mut written_plain = 0;
         for transfer in counts.transfers.values() {
-            let part: u64 = transfer.bodies.iter().map(Written::bytes).sum();
+            let part: u64 = transfer.bodies.iter().map(BytesWritten::bytes).sum();
             let plain: u64 = transfer.chunks.iter().map(|(_, len)| len).sum();
             len += transfer.len;
             written += part;
@@ -117,7 +117,7 @@ impl Meter {
         let arrived = written.saturating_sub(unacknowledged);
         let total = self.nar_sizes.iter().sum();
         let done = counts.done.iter().sum::<u64>() + written_plain * arrived / written.max(1);
-        Amounts {
+        PushProgress {
             total,
             done: done.min(total),
             sent: counts.sent + arrived,
@@ -126,7 +126,7 @@ impl Meter {
     }
 
     /// The path with the most bytes on their way.
-    fn busiest(&self) -> Option<usize> {
+    fn busiest_path(&self) -> Option<usize> {
         let mut bytes = BTreeMap::<usize, u64>::new();
         for transfer in self.lock().transfers.values() {
             for (path, len) in &transfer.chunks {
@@ -139,13 +139,13 @@ impl Meter {
             .map(|(path, _)| path)
     }
 
-    fn first_unfinished(&self, batches: &[Batch]) -> Option<usize> {
+    fn first_unfinished(&self, batches: &[UploadBatch]) -> Option<usize> {
         let counts = self.lock();
         let mut paths = batches.iter().flat_map(|batch| &batch.paths).copied();
         paths.find(|&at| counts.done[at] < self.nar_sizes[at])
     }
 
-    fn lock(&self) -> MutexGuard<'_, Counts> {
+    fn lock(&self) -> MutexGuard<'_, ByteCounts> {
         self.counts.lock().expect("no panic under this lock")
     }
 }
@@ -177,13 +177,13 @@ mod tests {
 
     #[test]
     fn bytes_count_once_they_have_left_their_socket() {
-        let meter = Meter::new(vec![1000]);
+        let meter = ProgressMeter::new(vec![1000]);
         let read = |unacknowledged| {
-            let amounts = meter.amounts(unacknowledged);
-            [amounts.done, amounts.sent, amounts.queued]
+            let progress = meter.progress(unacknowledged);
+            [progress.done, progress.sent, progress.queued]
         };
-        let written = Written::default();
-        let transfer = || Transfer {
+        let written = BytesWritten::default();
+        let transfer = || WindowTransfer {
             chunks: vec![(0, 800)],
             len: 400,
             bodies: vec![written.clone()],

@@ -18,10 +18,10 @@ use crate::nix::LocalPath;
 use crate::nix::build_log::{BuildLogError, BuildLogs};
 use crate::nix::realisations::Realisation;
 use crate::push::debug_info::debug_files;
-use crate::push::event::{Event, Observer};
+use crate::push::event::{PushEvent, PushObserver};
 
 /// A possible source of objects, inspected at send time.
-pub(super) enum Source {
+pub(super) enum ObjectSource {
     /// A derivation that was perhaps built here.
     Derivation(BuildLogs, StorePath),
     /// A path that may contain debug information.
@@ -31,10 +31,10 @@ pub(super) enum Source {
 
 /// Sends [`SENDING_MAX`] objects at a time, until a failure would also affect the rest. Cancel safe.
 pub(super) async fn send(
-    sources: Vec<Source>,
+    sources: Vec<ObjectSource>,
     client: &Client,
     cache: &CacheName,
-    observer: &dyn Observer,
+    observer: &dyn PushObserver,
 ) {
     let mut sending = JoinSet::new();
     let mut sources = sources.into_iter();
@@ -48,41 +48,44 @@ pub(super) async fn send(
             return;
         };
         if let Err((object, cause)) = sent.expect("senders do not panic") {
-            observer.event(&Event::ObjectFailed(&object, &chain(&cause)));
-            if cause.is_lasting() {
+            observer.event(&PushEvent::ObjectFailed(&object, &chain(&cause)));
+            if cause.is_persistent() {
                 return;
             }
         }
     }
 }
 
-impl Source {
+impl ObjectSource {
     /// The debug information of `paths`, and their build logs if `logs` is given.
-    pub(super) fn of(paths: &[Arc<LocalPath>], logs: Option<&BuildLogs>) -> Vec<Source> {
+    pub(super) fn for_paths(
+        paths: &[Arc<LocalPath>],
+        logs: Option<&BuildLogs>,
+    ) -> Vec<ObjectSource> {
         let derivers: BTreeSet<_> = paths
             .iter()
             .flat_map(|path| path.info.deriver.clone())
             .collect();
-        let log = |deriver| Some(Source::Derivation(logs?.clone(), deriver));
-        let paths = paths.iter().cloned().map(Source::Path);
+        let log = |deriver| Some(ObjectSource::Derivation(logs?.clone(), deriver));
+        let paths = paths.iter().cloned().map(ObjectSource::Path);
         derivers.into_iter().filter_map(log).chain(paths).collect()
     }
 
     /// Uploads the objects of this source. An error names the object that did not arrive.
-    async fn send(self, client: Client, cache: CacheName) -> Result<(), (String, Cause)> {
+    async fn send(self, client: Client, cache: CacheName) -> Result<(), (String, ObjectError)> {
         match self {
-            Source::Derivation(logs, derivation) => {
+            ObjectSource::Derivation(logs, derivation) => {
                 let object = format!("log/{derivation}");
                 let put = async {
-                    let read = spawn_blocking(move || logs.zstd(&derivation)).await;
-                    match read.map_err(|_| Cause::Stopping)?? {
+                    let read = spawn_blocking(move || logs.read_as_zstd(&derivation)).await;
+                    match read.map_err(|_| ObjectError::Stopping)?? {
                         Some(log) => Ok(client.put_log(&cache, &object, log).await?),
                         None => Ok(()),
                     }
                 };
                 put.await.map_err(|cause| (object, cause))
             }
-            Source::Path(path) => {
+            ObjectSource::Path(path) => {
                 // The node names NARs by hash, so the URL is known before the path is pushed.
                 let archive = format!("../nar/{}.nar.zst", path.info.nar_hash.nix32());
                 let files = spawn_blocking(move || debug_files(&path.location)).await;
@@ -94,7 +97,7 @@ impl Source {
                 }
                 Ok(())
             }
-            Source::Realisation(Realisation { object, text, .. }) => {
+            ObjectSource::Realisation(Realisation { object, text, .. }) => {
                 let put = client.put_json(&cache, &object, &text).await;
                 put.map_err(|error| (object, error.into()))
             }
@@ -103,7 +106,7 @@ impl Source {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Cause {
+enum ObjectError {
     #[error(transparent)]
     Log(#[from] BuildLogError),
     #[error(transparent)]
@@ -112,13 +115,13 @@ enum Cause {
     Stopping,
 }
 
-impl Cause {
+impl ObjectError {
     /// Whether later objects would fail the same way.
-    fn is_lasting(&self) -> bool {
+    fn is_persistent(&self) -> bool {
         match self {
-            Cause::Log(_) => false,
-            Cause::Client(error) => !matches!(error.status(), Some(400 | 413)),
-            Cause::Stopping => true,
+            ObjectError::Log(_) => false,
+            ObjectError::Client(error) => !matches!(error.status(), Some(400 | 413)),
+            ObjectError::Stopping => true,
         }
     }
 }

@@ -14,14 +14,14 @@ use crate::nix::{Closure, LocalPath};
 mod tests;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Planned {
+pub(crate) struct PlannedPushPath {
     pub(crate) path: LocalPath,
-    pub(crate) verdict: SendVerdict,
+    pub(crate) decision: SendDecision,
 }
 
 /// Whether to send a path, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SendVerdict {
+pub(crate) enum SendDecision {
     /// The path is missing in the cache.
     Send {
         /// An upstream key named by a signature that does not verify. The path is therefore not
@@ -35,23 +35,26 @@ pub(crate) enum SendVerdict {
     /// The NAR exceeds the node's size limit.
     TooLarge { nar_size_max: u64 },
     /// A NAR of this size does not fit below the size cap of the node.
-    NoRoom { room: u64, because: Option<String> },
+    OverSizeCap {
+        capacity: u64,
+        because: Option<String>,
+    },
 }
 
-impl Planned {
+impl PlannedPushPath {
     /// The path as a filter sees it. `in_cluster` has the paths that other members keep.
-    pub(crate) fn placed(
+    pub(crate) fn located(
         &self,
         in_cluster: &BTreeSet<StorePathHash>,
     ) -> (&PathInfo, PathAvailability) {
         let info = &self.path.info;
-        let place = match self.verdict {
-            SendVerdict::Cached => PathAvailability::Node,
-            SendVerdict::Upstream { .. } => PathAvailability::Upstream,
+        let index = match self.decision {
+            SendDecision::Cached => PathAvailability::Node,
+            SendDecision::Upstream { .. } => PathAvailability::Upstream,
             _ if in_cluster.contains(info.path.hash()) => PathAvailability::Cluster,
             _ => PathAvailability::Nowhere,
         };
-        (info, place)
+        (info, index)
     }
 }
 
@@ -61,41 +64,44 @@ pub(crate) fn decide(
     closure: Closure,
     session: &PushPlanReply,
     ignore_upstream: bool,
-) -> Vec<Planned> {
+) -> Vec<PlannedPushPath> {
     let upstream_keys = UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names);
     let upstream = &upstream_keys.keys;
     let is_skipped_key = |name: &str| upstream.keys().iter().any(|key| key.name() == name);
     let filters = !ignore_upstream && !session.cache_everything;
     let missing: BTreeSet<_> = session.missing.iter().collect();
     let nar_size_max = session.nar_size_max;
-    let room = session.room.unwrap_or(u64::MAX);
+    let capacity = session.room.unwrap_or(u64::MAX);
 
-    let verdict = |info: &PathInfo| {
+    let decide_path = |info: &PathInfo| {
         if !missing.contains(info.path.hash()) {
-            return SendVerdict::Cached;
+            return SendDecision::Cached;
         }
-        let signer = upstream_keys.key_name(info, &closure.store_dir);
-        let is_proven = signer.is_some_and(is_skipped_key);
-        match signer {
-            Some(key) if filters => SendVerdict::Upstream { key: key.into() },
-            _ if info.nar_size > nar_size_max => SendVerdict::TooLarge { nar_size_max },
-            _ if info.nar_size > room => SendVerdict::NoRoom {
-                room,
+        let upstream_key = upstream_keys.key_name(info, &closure.store_dir);
+        let is_proven = upstream_key.is_some_and(is_skipped_key);
+        match upstream_key {
+            Some(key) if filters => SendDecision::Upstream { key: key.into() },
+            _ if info.nar_size > nar_size_max => SendDecision::TooLarge { nar_size_max },
+            _ if info.nar_size > capacity => SendDecision::OverSizeCap {
+                capacity,
                 because: session.full_because.clone(),
             },
             _ => {
                 let mut names = info.signatures.iter().map(Signature::key_name);
                 let unproven = names.find(|name| !is_proven && is_skipped_key(name));
-                SendVerdict::Send {
+                SendDecision::Send {
                     unproven: unproven.map(str::to_owned),
                 }
             }
         }
     };
     let plan = |mut path: LocalPath| {
-        let verdict = verdict(&path.info);
+        let decision = decide_path(&path.info);
         // Most paths of a closure are not sent, and verifying takes time.
-        if !matches!(verdict, SendVerdict::Cached | SendVerdict::Upstream { .. }) {
+        if !matches!(
+            decision,
+            SendDecision::Cached | SendDecision::Upstream { .. }
+        ) {
             let fingerprint = path.info.fingerprint(&closure.store_dir);
             path.info.signatures.retain(|signature| {
                 let alone = std::slice::from_ref(signature);
@@ -103,31 +109,33 @@ pub(crate) fn decide(
                     || upstream.verify(&fingerprint, alone).is_some()
             });
         }
-        Planned { path, verdict }
+        PlannedPushPath { path, decision }
     };
     closure.paths.into_iter().map(plan).collect()
 }
 
 /// The number of paths with each decision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct DecisionCounts {
     pub(crate) send: u64,
     pub(crate) cached: u64,
     pub(crate) upstream: u64,
     pub(crate) too_large: u64,
 }
 
-impl Tally {
-    pub(crate) fn of(plan: &[Planned]) -> Tally {
-        let mut tally = Tally::default();
+impl DecisionCounts {
+    pub(crate) fn from_plan(plan: &[PlannedPushPath]) -> DecisionCounts {
+        let mut counts = DecisionCounts::default();
         for planned in plan {
-            *match planned.verdict {
-                SendVerdict::Send { .. } => &mut tally.send,
-                SendVerdict::Cached => &mut tally.cached,
-                SendVerdict::Upstream { .. } => &mut tally.upstream,
-                SendVerdict::TooLarge { .. } | SendVerdict::NoRoom { .. } => &mut tally.too_large,
+            *match planned.decision {
+                SendDecision::Send { .. } => &mut counts.send,
+                SendDecision::Cached => &mut counts.cached,
+                SendDecision::Upstream { .. } => &mut counts.upstream,
+                SendDecision::TooLarge { .. } | SendDecision::OverSizeCap { .. } => {
+                    &mut counts.too_large
+                }
             } += 1;
         }
-        tally
+        counts
     }
 }

@@ -18,7 +18,7 @@ pub(crate) async fn find(
     paths: Vec<PathInfo>,
 ) -> Result<BTreeMap<StorePathHash, PathPrivacy>, ClientError> {
     let mut found = BTreeMap::new();
-    for part in parts(paths) {
+    for part in split_for_requests(paths) {
         let query = PrivateQuery {
             cache: cache.clone(),
             paths: part,
@@ -48,7 +48,7 @@ pub(crate) async fn find(
 }
 
 /// Groups of paths that each fit a request.
-fn parts(paths: Vec<PathInfo>) -> Vec<Vec<PathInfo>> {
+fn split_for_requests(paths: Vec<PathInfo>) -> Vec<Vec<PathInfo>> {
     let mut parts = Vec::new();
     let mut part = Vec::new();
     let mut part_len = 0;

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, OnceCell};
 use crate::client::{Client, ClientError};
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct UploadSession {
     /// Its name in URLs.
     pub(super) id: String,
     /// Key of its possession proofs.
@@ -35,11 +35,11 @@ pub(super) struct Session {
     pub(super) lost: AtomicBool,
 }
 
-impl Session {
-    pub(super) fn new(grant: &SessionGrant, generation: u64) -> Result<Session, ClientError> {
+impl UploadSession {
+    pub(super) fn new(grant: &SessionGrant, generation: u64) -> Result<UploadSession, ClientError> {
         let bad = || ClientError::BadResponse("challenge of push session".to_owned(), None);
         let challenge = HEXLOWER.decode(grant.challenge.as_bytes());
-        Ok(Session {
+        Ok(UploadSession {
             id: grant.id.clone(),
             challenge: challenge
                 .map_err(|_| bad())?
@@ -57,36 +57,36 @@ impl Session {
 /// The sessions of a push: one at a time, replaced when the node has lost it or when its record of
 /// sent chunks has grown large.
 #[derive(Debug)]
-pub(super) struct Sessions {
+pub(super) struct SessionSequence {
     client: Client,
     /// All paths to send.
     plan: PushPlan,
     /// The paths whose quarantine was known when the push began.
     quarantined: HashSet<StorePathHash>,
-    current: Mutex<Arc<Slot>>,
+    current: Mutex<Arc<SessionSlot>>,
 }
 
 /// A session opened lazily by its first user.
 #[derive(Debug)]
-struct Slot {
+struct SessionSlot {
     generation: u64,
     /// `None` once nothing of the plan is missing.
-    session: OnceCell<Option<Arc<Session>>>,
+    session: OnceCell<Option<Arc<UploadSession>>>,
 }
 
-impl Sessions {
+impl SessionSequence {
     pub(super) fn new(
         client: Client,
         plan: PushPlan,
         quarantined: Vec<StorePathHash>,
-        first: Session,
-    ) -> Sessions {
+        first: UploadSession,
+    ) -> SessionSequence {
         let session = OnceCell::new_with(Some(Some(Arc::new(first))));
-        let slot = Slot {
+        let slot = SessionSlot {
             generation: 0,
             session,
         };
-        Sessions {
+        SessionSequence {
             client,
             plan,
             quarantined: quarantined.into_iter().collect(),
@@ -99,7 +99,7 @@ impl Sessions {
     /// Cancel safe.
     ///
     /// **Errors**: when a new session is needed and cannot be opened. The next call tries again.
-    pub(super) async fn current(&self) -> Result<Option<Arc<Session>>, ClientError> {
+    pub(super) async fn current(&self) -> Result<Option<Arc<UploadSession>>, ClientError> {
         match self.open().await? {
             Some(session) if session.sent_chunks.lock().len() >= SENT_CHUNKS_MAX => {
                 self.replace(session.generation);
@@ -113,7 +113,7 @@ impl Sessions {
     pub(super) fn replace(&self, generation: u64) {
         let mut current = self.current.lock().expect("no panic under this lock");
         if current.generation == generation {
-            *current = Arc::new(Slot {
+            *current = Arc::new(SessionSlot {
                 generation: generation + 1,
                 session: OnceCell::new(),
             });
@@ -128,7 +128,7 @@ impl Sessions {
         }
     }
 
-    async fn open(&self) -> Result<Option<Arc<Session>>, ClientError> {
+    async fn open(&self) -> Result<Option<Arc<UploadSession>>, ClientError> {
         let slot = self.slot();
         let open = || async {
             let reply = request_session(&self.client, &self.plan).await?;
@@ -142,13 +142,13 @@ impl Sessions {
             }
             let session = reply
                 .session
-                .map(|grant| Session::new(&grant, slot.generation));
+                .map(|grant| UploadSession::new(&grant, slot.generation));
             Ok(session.transpose()?.map(Arc::new))
         };
         slot.session.get_or_try_init(open).await.cloned()
     }
 
-    fn slot(&self) -> Arc<Slot> {
+    fn slot(&self) -> Arc<SessionSlot> {
         Arc::clone(&self.current.lock().expect("no panic under this lock"))
     }
 }
@@ -211,10 +211,10 @@ pub(super) async fn request_session(
 
 /// Sends one plan request. An older node refuses the list of references, so it gets them as ordinary pushes.
 async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushPlanReply, ClientError> {
-    match client.plan(&plan).await {
+    match client.plan_push(&plan).await {
         Err(error) if error.status() == Some(400) && !plan.references.is_empty() => {
             plan.references.clear();
-            client.plan(&plan).await
+            client.plan_push(&plan).await
         }
         reply => reply,
     }
@@ -262,7 +262,7 @@ impl SentChunks {
     pub(super) fn decide<'a>(
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
-        wanted: &HashSet<ChunkId>,
+        missing: &HashSet<ChunkId>,
     ) -> (Vec<ChunkAction>, ChunkAssignment) {
         let mut chunks = self.lock();
         let mut assignment = ChunkAssignment {
@@ -271,7 +271,7 @@ impl SentChunks {
         };
         let decide = |id: &ChunkId| match chunks.get(id) {
             Some(ChunkState::InFlight | ChunkState::Received) => ChunkAction::AlreadySent,
-            None if !wanted.contains(id) => ChunkAction::Prove,
+            None if !missing.contains(id) => ChunkAction::Prove,
             None | Some(ChunkState::Unsure) => {
                 chunks.insert(*id, ChunkState::InFlight);
                 assignment.ids.push(*id);
@@ -297,7 +297,7 @@ impl SentChunks {
     /// Waits for `ids` in flight and returns whether all arrived.
     ///
     /// Cancel safe. Always finishes, because assignments are released on drop.
-    pub(super) async fn received(&self, ids: &HashSet<ChunkId>) -> bool {
+    pub(super) async fn wait_until_received(&self, ids: &HashSet<ChunkId>) -> bool {
         loop {
             let changed = self.changed.notified();
             let (in_flight, unsure) = self.outstanding(ids);
@@ -309,7 +309,7 @@ impl SentChunks {
     }
 
     /// Waits until none of `ids` is in flight, regardless of outcome. Cancel safe.
-    pub(super) async fn settled(&self, ids: &HashSet<ChunkId>) {
+    pub(super) async fn wait_until_idle(&self, ids: &HashSet<ChunkId>) {
         loop {
             let changed = self.changed.notified();
             let (in_flight, _) = self.outstanding(ids);
@@ -340,23 +340,23 @@ pub(super) struct ChunkAssignment {
 
 impl ChunkAssignment {
     /// Marks all assigned chunks as received by the node.
-    pub(super) fn received(mut self) {
-        self.settle(ChunkState::Received);
+    pub(super) fn mark_received(mut self) {
+        self.set_state(ChunkState::Received);
     }
 
-    fn settle(&mut self, state: ChunkState) {
+    fn set_state(&mut self, state: ChunkState) {
         if self.ids.is_empty() {
             return;
         }
-        let settled = self.ids.drain(..).map(|id| (id, state));
-        self.sent_chunks.lock().extend(settled);
+        let updates = self.ids.drain(..).map(|id| (id, state));
+        self.sent_chunks.lock().extend(updates);
         self.sent_chunks.changed.notify_waiters();
     }
 }
 
 impl Drop for ChunkAssignment {
     fn drop(&mut self) {
-        self.settle(ChunkState::Unsure);
+        self.set_state(ChunkState::Unsure);
     }
 }
 
@@ -375,13 +375,13 @@ mod tests {
     fn decide(
         sent_chunks: &Arc<SentChunks>,
         ids: &[ChunkId],
-        wanted: &[ChunkId],
+        missing: &[ChunkId],
     ) -> (Vec<ChunkAction>, ChunkAssignment) {
-        sent_chunks.decide(ids.iter(), &wanted.iter().copied().collect())
+        sent_chunks.decide(ids.iter(), &missing.iter().copied().collect())
     }
 
     #[test]
-    fn a_chunk_is_assigned_once_and_then_leaned_on() {
+    fn a_chunk_is_assigned_once_and_then_counts_as_sent() {
         let (sent_chunks, a, b) = empty_and_two_ids();
         let (actions, assignment) = decide(&sent_chunks, &[a, b, a], &[a]);
         assert_eq!(
@@ -397,7 +397,7 @@ mod tests {
             [ChunkAction::AlreadySent]
         );
         assert_eq!(sent_chunks.unknown([a, b, b].iter()), [b]);
-        assignment.received();
+        assignment.mark_received();
         assert_eq!(
             decide(&sent_chunks, &[a], &[a]).0,
             [ChunkAction::AlreadySent]
@@ -417,7 +417,7 @@ mod tests {
     #[test]
     fn chunks_lost_by_the_node_are_resent() {
         let (sent_chunks, a, b) = empty_and_two_ids();
-        decide(&sent_chunks, &[a], &[a]).1.received();
+        decide(&sent_chunks, &[a], &[a]).1.mark_received();
         sent_chunks.mark_missing([a, b].iter());
         assert_eq!(
             decide(&sent_chunks, &[a, b], &[]).0,
@@ -426,18 +426,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn landed_waits_for_the_sender_and_reports_the_outcome() {
+    async fn waiting_for_a_chunk_reports_whether_its_sender_succeeded() {
         let (sent_chunks, a, b) = empty_and_two_ids();
         for (id, arrives) in [(a, true), (b, false)] {
             let (_, assignment) = decide(&sent_chunks, &[id], &[id]);
             let waiting = {
                 let sent_chunks = Arc::clone(&sent_chunks);
-                tokio::spawn(async move { sent_chunks.received(&HashSet::from([id])).await })
+                tokio::spawn(
+                    async move { sent_chunks.wait_until_received(&HashSet::from([id])).await },
+                )
             };
             tokio::task::yield_now().await;
             assert!(!waiting.is_finished());
             if arrives {
-                assignment.received();
+                assignment.mark_received();
             } else {
                 drop(assignment);
             }

@@ -11,30 +11,30 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(super) struct PushState {
     next: AtomicUsize,
-    inner: Mutex<Inner>,
+    inner: Mutex<PushStateInner>,
     finished: Notify,
 }
 
 #[derive(Default)]
-struct Inner {
+struct PushStateInner {
     finished: BTreeSet<usize>,
     failed: Vec<(StorePath, String)>,
     failed_names: BTreeSet<StorePath>,
-    stopped: Option<String>,
+    stop_reason: Option<String>,
     is_node_full: bool,
 }
 
 impl PushState {
     /// Marks the paths `failed_earlier` as already failed, without listing them in `failures`.
-    pub(super) fn without(lacking: BTreeSet<StorePath>) -> PushState {
+    pub(super) fn with_failed(failed_earlier: BTreeSet<StorePath>) -> PushState {
         let state = PushState::default();
-        state.lock().failed_names = lacking;
+        state.lock().failed_names = failed_earlier;
         state
     }
 
     /// Takes the next of `count` batches. A batch only waits for earlier, already taken batches,
     /// so workers cannot deadlock.
-    pub(super) fn next(&self, count: usize) -> Option<usize> {
+    pub(super) fn take_next_batch(&self, count: usize) -> Option<usize> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         (number < count).then_some(number)
     }
@@ -68,13 +68,13 @@ impl PushState {
 
     /// Ends the push. Only the first reason is kept.
     pub(super) fn stop(&self, reason: String) {
-        self.lock().stopped.get_or_insert(reason);
+        self.lock().stop_reason.get_or_insert(reason);
     }
 
     /// Stops the push because the node is full. Fully uploaded paths are still committed.
     pub(super) fn stop_as_full(&self, reason: String) {
         let mut state = self.lock();
-        state.stopped.get_or_insert(reason);
+        state.stop_reason.get_or_insert(reason);
         state.is_node_full = true;
     }
 
@@ -83,8 +83,8 @@ impl PushState {
         self.lock().is_node_full
     }
 
-    pub(super) fn stopped(&self) -> Option<String> {
-        self.lock().stopped.clone()
+    pub(super) fn stop_reason(&self) -> Option<String> {
+        self.lock().stop_reason.clone()
     }
 
     pub(super) fn failures(&self) -> Vec<(StorePath, String)> {
@@ -93,7 +93,7 @@ impl PushState {
         failed
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, PushStateInner> {
         self.inner.lock().expect("no panic under this lock")
     }
 }

@@ -26,41 +26,41 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
-use crate::client::{Client, ClientError, Written};
+use crate::client::{BytesWritten, Client, ClientError};
 use crate::format::chain;
 use crate::import::NarSource;
 use crate::nix::LocalPath;
 use crate::nix::build_log::BuildLogs;
-use crate::push::batch::Batch;
-use crate::push::encode::Encoders;
-use crate::push::event::{Event, Observer};
-use crate::push::meter::{Meter, Transfer};
-use crate::push::objects::{self, Source};
-use crate::push::session::{ChunkAction, ChunkAssignment, Session, Sessions};
+use crate::push::batch::UploadBatch;
+use crate::push::encode::EncoderPool;
+use crate::push::event::{PushEvent, PushObserver};
+use crate::push::meter::{ProgressMeter, WindowTransfer};
+use crate::push::objects::{self, ObjectSource};
+use crate::push::session::{ChunkAction, ChunkAssignment, SessionSequence, UploadSession};
 use crate::push::state::PushState;
-use crate::push::window::{Piece, Unreadable, Window, WindowPool, read};
+use crate::push::window::{ChunkWindow, UnreadablePath, WindowChunk, WindowPool, read};
 
 /// A push in progress.
-pub(super) struct Upload {
+pub(super) struct BatchUploader {
     pub(super) client: Client,
-    pub(super) sessions: Sessions,
+    pub(super) sessions: SessionSequence,
     pub(super) paths: Vec<Arc<LocalPath>>,
     pub(super) build_seconds: BTreeMap<StorePath, u32>,
     /// The NAR source; `None` for the local store.
     pub(super) nars: Option<Arc<dyn NarSource>>,
-    pub(super) batches: Vec<Batch>,
+    pub(super) batches: Vec<UploadBatch>,
     pub(super) params: ChunkerParams,
     pub(super) body_max: usize,
     pub(super) windows: Arc<WindowPool>,
-    pub(super) encoders: Encoders,
+    pub(super) encoders: EncoderPool,
     pub(super) in_flight: InFlightLimit,
     pub(super) requests: Semaphore,
-    pub(super) observer: Arc<dyn Observer>,
-    pub(super) meter: Meter,
+    pub(super) observer: Arc<dyn PushObserver>,
+    pub(super) meter: ProgressMeter,
     pub(super) state: PushState,
 }
 
-impl Upload {
+impl BatchUploader {
     /// Sends logs and debug information, and then all batches, `jobs` at a time. Returns the failed
     /// paths with reasons.
     ///
@@ -78,13 +78,13 @@ impl Upload {
             never = report, if observer.shows_progress() => match never {},
             () = self.send_all(jobs, cache, logs) => {}
         }
-        observer.event(&Event::Ended(self.meter.sent()));
+        observer.event(&PushEvent::Ended(self.meter.sent()));
         self.state.failures()
     }
 
     async fn send_all(self: &Arc<Self>, jobs: usize, cache: &CacheName, logs: Option<&BuildLogs>) {
         if self.nars.is_none() {
-            let sources = Source::of(&self.paths, logs);
+            let sources = ObjectSource::for_paths(&self.paths, logs);
             objects::send(sources, &self.client, cache, &*self.observer).await;
         }
         let mut workers = JoinSet::new();
@@ -95,24 +95,26 @@ impl Upload {
     }
 
     async fn work(self: Arc<Self>) {
-        while let Some(number) = self.state.next(self.batches.len()) {
+        while let Some(number) = self.state.take_next_batch(self.batches.len()) {
             self.send_batch(&self.batches[number]).await;
             self.state.finish(number);
         }
     }
 
-    async fn send_batch(self: &Arc<Self>, batch: &Batch) {
+    async fn send_batch(self: &Arc<Self>, batch: &UploadBatch) {
         let mut todo = batch.paths.clone();
         let mut rounds = 0;
         while !todo.is_empty() {
-            let failure = match self.round(batch, &mut todo).await {
+            let failure = match self.run_round(batch, &mut todo).await {
                 Ok(()) => "the node keeps losing chunks".to_owned(),
-                Err(RoundError::Unreadable(Unreadable { path, source })) => {
+                Err(RoundError::Unreadable(UnreadablePath { path, source })) => {
                     self.fail(todo.remove(path), &chain(&source));
                     continue;
                 }
                 Err(RoundError::SessionLost) => SESSION_LOST.to_owned(),
-                Err(RoundError::Stale) => "chunks sent for another path did not arrive".to_owned(),
+                Err(RoundError::SharedChunkLost) => {
+                    "chunks sent for another path did not arrive".to_owned()
+                }
                 Err(RoundError::Stopped(reason)) => {
                     for at in todo.drain(..) {
                         self.fail(at, &reason);
@@ -132,7 +134,7 @@ impl Upload {
                 }
             };
             rounds += 1;
-            let stopped = self.state.stopped();
+            let stopped = self.state.stop_reason();
             if rounds >= ROUNDS_MAX || stopped.is_some() {
                 // Prefer the reason the push stopped over its effect on this batch.
                 let reason = stopped.unwrap_or(failure);
@@ -144,12 +146,12 @@ impl Upload {
     }
 
     /// Makes one attempt, removing from `todo` the paths that succeed or fail permanently.
-    async fn round(
+    async fn run_round(
         self: &Arc<Self>,
-        batch: &Batch,
+        batch: &UploadBatch,
         todo: &mut Vec<usize>,
     ) -> Result<(), RoundError> {
-        if let Some(reason) = self.state.stopped() {
+        if let Some(reason) = self.state.stop_reason() {
             return Err(RoundError::Stopped(reason));
         }
         let Some(session) = self.sessions.current().await? else {
@@ -159,24 +161,25 @@ impl Upload {
             }
             return Ok(());
         };
-        let result = self.round_in(&session, batch, todo).await;
+        let result = self.run_round_in(&session, batch, todo).await;
         if matches!(result, Err(RoundError::SessionLost)) {
             self.sessions.replace(session.generation);
         }
         result
     }
 
-    async fn round_in(
+    async fn run_round_in(
         self: &Arc<Self>,
-        session: &Arc<Session>,
-        batch: &Batch,
+        session: &Arc<UploadSession>,
+        batch: &UploadBatch,
         todo: &mut Vec<usize>,
     ) -> Result<(), RoundError> {
         let mut uploads = todo.iter().map(|_| PathUpload::new()).collect();
         self.leave_out_dangling(todo, &mut uploads);
         let transferred = self.transfer(session, todo, &mut uploads).await;
         if let Err(failure) = transferred {
-            self.salvage(failure, session, todo, &mut uploads).await?;
+            self.keep_complete_paths(failure, session, todo, &mut uploads)
+                .await?;
         }
         self.state.wait_for(&batch.after).await;
         self.leave_out_dangling(todo, &mut uploads);
@@ -191,7 +194,7 @@ impl Upload {
                     self.succeed(at, upload.sent_bytes, upload.took);
                     if untold {
                         let path = &self.paths[at].info.path;
-                        self.observer.event(&Event::Unannounced(path));
+                        self.observer.event(&PushEvent::Unannounced(path));
                     }
                 }
                 CommitOutcome::MissingChunks { missing } => {
@@ -203,7 +206,7 @@ impl Upload {
                 }
                 CommitOutcome::Rejected { message } => {
                     // A full node may have kept chunks of the last body without recording them.
-                    let reason = match self.state.stopped() {
+                    let reason = match self.state.stop_reason() {
                         Some(no_space) if self.state.is_node_full() => no_space,
                         _ => message,
                     };
@@ -217,7 +220,7 @@ impl Upload {
     /// Uploads the chunks of `todo` that are missing on the node.
     async fn transfer(
         self: &Arc<Self>,
-        session: &Arc<Session>,
+        session: &Arc<UploadSession>,
         todo: &[usize],
         uploads: &mut [PathUpload],
     ) -> Result<(), RoundError> {
@@ -239,7 +242,7 @@ impl Upload {
     async fn transfer_by(
         self: &Arc<Self>,
         sending: &mut JoinSet<Result<(), RoundError>>,
-        session: &Arc<Session>,
+        session: &Arc<UploadSession>,
         todo: &[usize],
         uploads: &mut [PathUpload],
     ) -> Result<(), RoundError> {
@@ -257,28 +260,34 @@ impl Upload {
             let middle = if self.client.endpoint().is_loopback() {
                 None
             } else {
-                window.pieces.get(window.pieces.len() / 2)
+                window.chunks.get(window.chunks.len() / 2)
             };
-            let hint = middle.map(|piece| &self.paths[todo[piece.path]].info.path);
+            let hint = middle.map(|chunk| &self.paths[todo[chunk.path]].info.path);
             let (actions, assignment) = self.decide(session, hint, &window).await?;
             self.add_window(session, todo, &window, &actions, uploads, &mut already_sent);
             if sending.len() == SENDING_MAX {
                 join(sending).await?;
             }
             if actions.contains(&ChunkAction::Send) {
-                let pieces: Vec<_> = window
-                    .pieces
+                let to_send: Vec<_> = window
+                    .chunks
                     .iter()
                     .zip(&actions)
                     .filter(|(_, action)| **action == ChunkAction::Send)
-                    .map(|(piece, _)| piece.clone())
+                    .map(|(chunk, _)| chunk.clone())
                     .collect();
-                let chunks = pieces
+                let chunks = to_send
                     .iter()
-                    .map(|piece| (todo[piece.path], piece.len()))
+                    .map(|chunk| (todo[chunk.path], chunk.len()))
                     .collect();
                 let upload = Arc::clone(self);
-                sending.spawn(upload.send(Arc::clone(session), window, pieces, chunks, assignment));
+                sending.spawn(upload.send(
+                    Arc::clone(session),
+                    window,
+                    to_send,
+                    chunks,
+                    assignment,
+                ));
             }
         }
         while !sending.is_empty() {
@@ -287,10 +296,10 @@ impl Upload {
         for upload in uploads.iter_mut() {
             upload.took = upload.begun.elapsed();
         }
-        if session.sent_chunks.received(&already_sent).await {
+        if session.sent_chunks.wait_until_received(&already_sent).await {
             Ok(())
         } else {
-            Err(RoundError::Stale)
+            Err(RoundError::SharedChunkLost)
         }
     }
 
@@ -298,25 +307,25 @@ impl Upload {
     /// have kept the start of a refused body, so only it knows which paths are complete.
     ///
     /// **Errors**: `failure` itself, if it has another cause.
-    async fn salvage(
+    async fn keep_complete_paths(
         &self,
         failure: RoundError,
-        session: &Session,
+        session: &UploadSession,
         todo: &mut Vec<usize>,
         uploads: &mut Vec<PathUpload>,
     ) -> Result<(), RoundError> {
         let no_space = self.state.is_node_full()
-            && matches!(failure, RoundError::Client(_) | RoundError::Stale);
-        let reason = match self.state.stopped() {
+            && matches!(failure, RoundError::Client(_) | RoundError::SharedChunkLost);
+        let reason = match self.state.stop_reason() {
             Some(reason) if no_space => reason,
             _ => return Err(failure),
         };
         let mut kept = Vec::new();
         for (at, mut upload) in mem::take(todo).into_iter().zip(mem::take(uploads)) {
             let chunks = upload.chunks.iter().copied().collect();
-            let whole = upload.read_bytes == self.paths[at].info.nar_size;
-            if whole {
-                session.sent_chunks.settled(&chunks).await;
+            let is_complete = upload.read_bytes == self.paths[at].info.nar_size;
+            if is_complete {
+                session.sent_chunks.wait_until_idle(&chunks).await;
                 upload.took = upload.begun.elapsed();
                 kept.push((at, upload));
             } else {
@@ -330,13 +339,13 @@ impl Upload {
     /// Queries the node for unknown chunks, then assigns every chunk an action.
     async fn decide(
         &self,
-        session: &Session,
+        session: &UploadSession,
         hint: Option<&StorePath>,
-        window: &Window,
+        window: &ChunkWindow,
     ) -> Result<(Vec<ChunkAction>, ChunkAssignment), RoundError> {
-        let ids = || window.pieces.iter().map(|piece| &piece.id);
+        let ids = || window.chunks.iter().map(|chunk| &chunk.id);
         let unknown = session.sent_chunks.unknown(ids());
-        let mut wanted = HashSet::new();
+        let mut missing_ids = HashSet::new();
         for unknown in unknown.chunks(IDS_MAX) {
             let _permit = self.permit().await;
             let body = if session.prove_chunks {
@@ -346,41 +355,41 @@ impl Upload {
             };
             let missing = self.client.missing(&session.id, hint, body, unknown.len());
             let pairs = unknown.iter().zip(missing.await?);
-            wanted.extend(pairs.filter(|(_, missing)| *missing).map(|(id, _)| *id));
+            missing_ids.extend(pairs.filter(|(_, missing)| *missing).map(|(id, _)| *id));
         }
-        Ok(session.sent_chunks.decide(ids(), &wanted))
+        Ok(session.sent_chunks.decide(ids(), &missing_ids))
     }
 
     /// Writes the window's chunks into the uploads of their paths. Hashing for the proofs takes a
     /// few milliseconds at most, as a window is small.
     fn add_window(
         &self,
-        session: &Session,
+        session: &UploadSession,
         todo: &[usize],
-        window: &Window,
+        window: &ChunkWindow,
         actions: &[ChunkAction],
         uploads: &mut [PathUpload],
         already_sent: &mut HashSet<ChunkId>,
     ) {
-        for (piece, action) in window.pieces.iter().zip(actions) {
-            let upload = &mut uploads[piece.path];
+        for (chunk, action) in window.chunks.iter().zip(actions) {
+            let upload = &mut uploads[chunk.path];
             if upload.chunks.is_empty() {
                 upload.begun = Instant::now();
             }
-            upload.chunks.push(piece.id);
-            upload.read_bytes += piece.len();
+            upload.chunks.push(chunk.id);
+            upload.read_bytes += chunk.len();
             if *action != ChunkAction::Send {
-                self.meter.skip(todo[piece.path], piece.len());
+                self.meter.skip(todo[chunk.path], chunk.len());
             }
             match action {
-                ChunkAction::Send => upload.sent_bytes += piece.len(),
+                ChunkAction::Send => upload.sent_bytes += chunk.len(),
                 ChunkAction::AlreadySent => {
-                    already_sent.insert(piece.id);
+                    already_sent.insert(chunk.id);
                 }
                 ChunkAction::Prove => {
                     let new = || PossessionHasher::new(&session.challenge);
                     let proof = upload.proof.get_or_insert_with(new);
-                    proof.update(window.plain(piece));
+                    proof.update(window.plain(chunk));
                 }
             }
         }
@@ -389,17 +398,17 @@ impl Upload {
     /// Encodes and sends the chunks `to_send` of a window. `chunks` describes them to the meter.
     async fn send(
         self: Arc<Self>,
-        session: Arc<Session>,
-        window: Arc<Window>,
-        pieces: Vec<Piece>,
+        session: Arc<UploadSession>,
+        window: Arc<ChunkWindow>,
+        to_send: Vec<WindowChunk>,
         chunks: Vec<(usize, u64)>,
         assignment: ChunkAssignment,
     ) -> Result<(), RoundError> {
-        let encoded = self.encoders.encode(&window, pieces, self.body_max).await;
+        let encoded = self.encoders.encode(&window, to_send, self.body_max).await;
         let bodies =
             encoded.map_err(|_| RoundError::Stopped("the program is stopping".to_owned()))?;
-        let written: Vec<_> = bodies.iter().map(|_| Written::default()).collect();
-        let transfer = self.meter.begin(Transfer {
+        let written: Vec<_> = bodies.iter().map(|_| BytesWritten::default()).collect();
+        let transfer = self.meter.begin(WindowTransfer {
             chunks,
             len: bodies.iter().flatten().map(|part| part.len() as u64).sum(),
             bodies: written.clone(),
@@ -408,24 +417,24 @@ impl Upload {
             self.put(&session, body, written).await?;
         }
         transfer.finish();
-        assignment.received();
+        assignment.mark_received();
         Ok(())
     }
 
     /// Sends a body once the in-flight limit allows, unless the session was lost meanwhile.
     async fn put(
         &self,
-        session: &Session,
+        session: &UploadSession,
         body: Vec<Bytes>,
-        written: Written,
+        written: BytesWritten,
     ) -> Result<(), RoundError> {
-        let _room = self.in_flight.room_for(&body).await;
+        let _reservation = self.in_flight.reserve(&body).await;
         let _permit = self.permit().await;
         if session.lost.load(Ordering::Relaxed) {
             return Err(RoundError::SessionLost);
         }
         let sent = self.client.put_chunks(&session.id, body, written).await;
-        let lost = sent.as_ref().is_err_and(ClientError::is_unknown);
+        let lost = sent.as_ref().is_err_and(ClientError::is_not_found);
         session.lost.fetch_or(lost, Ordering::Relaxed);
         sent?;
         Ok(())
@@ -433,7 +442,7 @@ impl Upload {
 
     async fn commit(
         &self,
-        session: &Session,
+        session: &UploadSession,
         todo: &[usize],
         uploads: &[PathUpload],
     ) -> Result<Vec<CommitOutcome>, RoundError> {
@@ -491,14 +500,14 @@ impl Upload {
 
     fn succeed(&self, at: usize, sent_bytes: u64, elapsed: Duration) {
         self.meter.end(at);
-        let event = Event::Pushed(&self.paths[at].info, sent_bytes, elapsed);
+        let event = PushEvent::Pushed(&self.paths[at].info, sent_bytes, elapsed);
         self.observer.event(&event);
     }
 
     fn fail(&self, at: usize, reason: &str) {
         self.meter.end(at);
         let path = &self.paths[at].info.path;
-        self.observer.event(&Event::Failed(path, reason));
+        self.observer.event(&PushEvent::Failed(path, reason));
         self.state.fail(path.clone(), reason.to_owned());
     }
 
@@ -512,7 +521,7 @@ impl Upload {
 /// side crashes.
 pub(super) struct InFlightLimit {
     len_max: u32,
-    room: Semaphore,
+    capacity: Semaphore,
 }
 
 impl InFlightLimit {
@@ -521,23 +530,23 @@ impl InFlightLimit {
         let len_max = u32::try_from(body_max).unwrap_or(u32::MAX);
         InFlightLimit {
             len_max,
-            room: Semaphore::new(len_max as usize),
+            capacity: Semaphore::new(len_max as usize),
         }
     }
 
     /// Reserves capacity for `body` until the permit is dropped. An oversized body reserves all of it.
-    async fn room_for(&self, body: &[Bytes]) -> SemaphorePermit<'_> {
+    async fn reserve(&self, body: &[Bytes]) -> SemaphorePermit<'_> {
         let len: usize = body.iter().map(Bytes::len).sum();
         let len = u32::try_from(len).unwrap_or(u32::MAX).min(self.len_max);
-        let room = self.room.acquire_many(len).await;
-        room.expect("the semaphore is never closed")
+        let permit = self.capacity.acquire_many(len).await;
+        permit.expect("the semaphore is never closed")
     }
 }
 
 /// Proves that the chunks `ids` of a window are here. Hashing them takes a few milliseconds at most.
-fn prove(session: &Session, window: &Window, ids: &[ChunkId]) -> Vec<ChunkProof> {
-    let pieces = window.pieces.iter();
-    let plain: HashMap<_, _> = pieces.map(|p| (p.id, window.plain(p))).collect();
+fn prove(session: &UploadSession, window: &ChunkWindow, ids: &[ChunkId]) -> Vec<ChunkProof> {
+    let chunks = window.chunks.iter();
+    let plain: HashMap<_, _> = chunks.map(|p| (p.id, window.plain(p))).collect();
     let prove = |id: &ChunkId| ChunkProof::new(&session.challenge, *id, plain[id]);
     ids.iter().map(prove).collect()
 }
@@ -591,11 +600,11 @@ impl PathUpload {
 /// Why a round ended early.
 enum RoundError {
     /// A path cannot be read; the others can.
-    Unreadable(Unreadable),
+    Unreadable(UnreadablePath),
     /// The node does not know the session.
     SessionLost,
     /// A chunk that another batch was sending did not arrive.
-    Stale,
+    SharedChunkLost,
     /// The push is over.
     Stopped(String),
     /// A request failed after all retries.
@@ -605,7 +614,7 @@ enum RoundError {
 impl From<ClientError> for RoundError {
     /// Every request but the plan names the session and nothing else that could be unknown.
     fn from(error: ClientError) -> RoundError {
-        if error.is_unknown() {
+        if error.is_not_found() {
             RoundError::SessionLost
         } else {
             RoundError::Client(error)

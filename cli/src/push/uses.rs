@@ -12,16 +12,16 @@ use crate::client::Client;
 use crate::nix::{Closure, LocalPath, LocalStore};
 
 /// The builds of one push.
-pub(crate) struct Builds {
+pub(crate) struct PushedBuilds {
     derivations: BTreeSet<StorePath>,
     /// All paths of the push, which renews their closures by itself.
     pushed: BTreeSet<StorePath>,
 }
 
-impl Builds {
-    pub(crate) fn of(closure: &Closure, is_built: impl Fn(&LocalPath) -> bool) -> Builds {
+impl PushedBuilds {
+    pub(crate) fn of(closure: &Closure, is_built: impl Fn(&LocalPath) -> bool) -> PushedBuilds {
         let built = closure.paths.iter().filter(|path| is_built(path));
-        Builds {
+        PushedBuilds {
             derivations: built.filter_map(|path| path.info.deriver.clone()).collect(),
             pushed: closure
                 .paths
@@ -53,7 +53,7 @@ impl Builds {
                 cache: cache.clone(),
                 paths: paths.to_vec(),
             };
-            if client.note_uses(&uses).await.is_err() {
+            if client.record_uses(&uses).await.is_err() {
                 return;
             }
         }

@@ -17,13 +17,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::import::{ImportError, NarSource};
 use crate::nix::LocalPath;
-use crate::push::event::{Event, Observer};
+use crate::push::event::{PushEvent, PushObserver};
 
 /// Some consecutive chunks of the NARs of a batch.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct ChunkWindow {
     /// In NAR order, path after path.
-    pub(super) pieces: Vec<Piece>,
+    pub(super) chunks: Vec<WindowChunk>,
     bytes: Vec<u8>,
     pool: Arc<WindowPool>,
     _permit: OwnedSemaphorePermit,
@@ -31,28 +31,28 @@ pub(super) struct Window {
 
 /// One chunk in a window.
 #[derive(Clone, Debug)]
-pub(super) struct Piece {
+pub(super) struct WindowChunk {
     /// Position of its path in the list that is read.
     pub(super) path: usize,
     pub(super) id: ChunkId,
     range: Range<usize>,
 }
 
-impl Piece {
+impl WindowChunk {
     /// Length of the plain chunk in bytes.
     pub(super) fn len(&self) -> u64 {
         self.range.len() as u64
     }
 }
 
-impl Window {
+impl ChunkWindow {
     /// The uncompressed bytes of one of its chunks.
-    pub(super) fn plain(&self, piece: &Piece) -> &[u8] {
-        &self.bytes[piece.range.clone()]
+    pub(super) fn plain(&self, chunk: &WindowChunk) -> &[u8] {
+        &self.bytes[chunk.range.clone()]
     }
 }
 
-impl Drop for Window {
+impl Drop for ChunkWindow {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.clear();
@@ -80,11 +80,11 @@ impl WindowPool {
     }
 
     /// Waits until a window is free, and returns it empty.
-    async fn window(self: &Arc<Self>) -> Window {
+    async fn take_window(self: &Arc<Self>) -> ChunkWindow {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let spare = self.spare.lock().expect("no panic under this lock").pop();
-        Window {
-            pieces: Vec::new(),
+        ChunkWindow {
+            chunks: Vec::new(),
             bytes: spare.unwrap_or_else(|| Vec::with_capacity(WINDOW_LEN)),
             pool: Arc::clone(self),
             _permit: permit.expect("the semaphore is never closed"),
@@ -94,14 +94,14 @@ impl WindowPool {
 
 /// A path that is unreadable or does not match Nix's metadata.
 #[derive(Debug)]
-pub(super) struct Unreadable {
+pub(super) struct UnreadablePath {
     /// Position of the path.
     pub(super) path: usize,
-    pub(super) source: ReadError,
+    pub(super) source: NarReadError,
 }
 
 #[derive(Debug, Error)]
-pub(crate) enum ReadError {
+pub(crate) enum NarReadError {
     #[error(transparent)]
     Dump(#[from] DumpError),
     #[error("NAR does not have the {expected} bytes that Nix knows; the path was changed")]
@@ -118,14 +118,14 @@ pub(crate) enum ReadError {
 pub(super) fn read(
     paths: Vec<Arc<LocalPath>>,
     nars: Option<Arc<dyn NarSource>>,
-    observer: Arc<dyn Observer>,
+    observer: Arc<dyn PushObserver>,
     params: ChunkerParams,
     pool: Arc<WindowPool>,
-) -> Receiver<Result<Window, Unreadable>> {
+) -> Receiver<Result<ChunkWindow, UnreadablePath>> {
     let (sender, receiver) = mpsc::channel(QUEUED_WINDOWS);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
-        let mut filler = Filler {
+        let mut filler = WindowFiller {
             window: None,
             pool,
             runtime,
@@ -135,9 +135,9 @@ pub(super) fn read(
         for (at, path) in paths.iter().enumerate() {
             match read_path(at, path, nars.as_deref(), params, &mut filler) {
                 Ok(None) => {}
-                Ok(Some(file)) => observer.event(&Event::Refused(&path.info.path, &file)),
+                Ok(Some(file)) => observer.event(&PushEvent::RefusedByNix(&path.info.path, &file)),
                 Err(source) => {
-                    filler.send(Err(Unreadable { path: at, source }));
+                    filler.send(Err(UnreadablePath { path: at, source }));
                     return;
                 }
             }
@@ -153,8 +153,8 @@ fn read_path(
     path: &LocalPath,
     nars: Option<&dyn NarSource>,
     params: ChunkerParams,
-    filler: &mut Filler,
-) -> Result<Option<PathBuf>, ReadError> {
+    filler: &mut WindowFiller,
+) -> Result<Option<PathBuf>, NarReadError> {
     let expected = path.info.nar_size;
     let mut len = 0;
     let mut chunker = Chunker::new(params);
@@ -173,50 +173,50 @@ fn read_path(
     let read = match nars {
         None => dump_and_check(&path.location, Some(expected), sink)
             .map(|dumped| dumped.refused_file)
-            .map_err(ReadError::Dump),
+            .map_err(NarReadError::Dump),
         Some(nars) => nars
             .read(path, &mut sink)
             .map(|()| None)
-            .map_err(ReadError::Import),
+            .map_err(NarReadError::Import),
     };
     let refused = match read {
-        _ if len > expected => return Err(ReadError::Length { expected }),
+        _ if len > expected => return Err(NarReadError::Length { expected }),
         // The receiver is gone.
-        Err(ReadError::Dump(DumpError::Stopped)) => return Ok(None),
+        Err(NarReadError::Dump(DumpError::Stopped)) => return Ok(None),
         read => read?,
     };
     if len < expected {
-        return Err(ReadError::Length { expected });
+        return Err(NarReadError::Length { expected });
     }
     chunker.finish(&mut |chunk| filler.add(at, chunk));
     Ok(refused)
 }
 
 /// Fills windows and sends them off.
-struct Filler {
-    window: Option<Window>,
+struct WindowFiller {
+    window: Option<ChunkWindow>,
     pool: Arc<WindowPool>,
     runtime: Handle,
-    sender: Sender<Result<Window, Unreadable>>,
+    sender: Sender<Result<ChunkWindow, UnreadablePath>>,
     /// The receiver was dropped.
     stopped: bool,
 }
 
-impl Filler {
+impl WindowFiller {
     fn add(&mut self, path: usize, chunk: &[u8]) {
         let id = ChunkId::of(chunk);
-        let is_full = |window: &Window| window.bytes.len() + chunk.len() > WINDOW_LEN;
+        let is_full = |window: &ChunkWindow| window.bytes.len() + chunk.len() > WINDOW_LEN;
         if self.window.as_ref().is_some_and(is_full) {
             self.flush();
         }
         if self.stopped {
             return;
         }
-        let new = || self.runtime.block_on(self.pool.window());
+        let new = || self.runtime.block_on(self.pool.take_window());
         let window = self.window.get_or_insert_with(new);
         let range = window.bytes.len()..window.bytes.len() + chunk.len();
         window.bytes.extend_from_slice(chunk);
-        window.pieces.push(Piece { path, id, range });
+        window.chunks.push(WindowChunk { path, id, range });
     }
 
     fn flush(&mut self) {
@@ -225,7 +225,7 @@ impl Filler {
         }
     }
 
-    fn send(&mut self, message: Result<Window, Unreadable>) {
+    fn send(&mut self, message: Result<ChunkWindow, UnreadablePath>) {
         self.stopped |= self.sender.blocking_send(message).is_err();
     }
 }

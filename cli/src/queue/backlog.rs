@@ -15,18 +15,18 @@ use attic_store::store_path::StorePath;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
-    entries: Batch,
+    entries: QueueBatch,
 }
 
 /// Paths that are pushed together, each once.
-pub(crate) type Batch = BTreeMap<StorePath, QueueEntry>;
+pub(crate) type QueueBatch = BTreeMap<StorePath, QueueEntry>;
 
 impl Backlog {
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(crate) fn entries(&self) -> &Batch {
+    pub(crate) fn entries(&self) -> &QueueBatch {
         &self.entries
     }
 
@@ -46,7 +46,7 @@ impl Backlog {
     /// Removes and returns at most `len_max` due paths, earliest due first.
     ///
     /// The caller must then [record its failures](Backlog::record_failures) or [put it back](Backlog::put_back).
-    pub(crate) fn take(&mut self, now: u64, len_max: usize) -> Batch {
+    pub(crate) fn take(&mut self, now: u64, len_max: usize) -> QueueBatch {
         let due = |(path, entry): (&StorePath, &QueueEntry)| {
             let due = due_at(entry, now);
             (due <= now).then(|| (due, path.clone()))
@@ -64,14 +64,14 @@ impl Backlog {
     }
 
     /// Requeues a batch that was not attempted.
-    pub(crate) fn put_back(&mut self, batch: Batch) {
+    pub(crate) fn put_back(&mut self, batch: QueueBatch) {
         for (path, entry) in batch {
             self.add(path, entry);
         }
     }
 
     /// Requeues a batch that failed through no fault of its paths.
-    pub(crate) fn put_back_because(&mut self, mut batch: Batch, reason: &str) {
+    pub(crate) fn put_back_because(&mut self, mut batch: QueueBatch, reason: &str) {
         for entry in batch.values_mut() {
             entry.reason = Some(reason.to_owned());
             entry.hold = None;
@@ -81,9 +81,9 @@ impl Backlog {
 
     /// Schedules the `failed` paths for retry, including closure paths that were not in `batch`.
     /// Returns the paths dropped after failing for a week.
-    pub(crate) fn settle(
+    pub(crate) fn record_failures(
         &mut self,
-        mut batch: Batch,
+        mut batch: QueueBatch,
         failed: Vec<(StorePath, String)>,
         now: u64,
     ) -> Vec<(StorePath, String)> {
@@ -95,7 +95,7 @@ impl Backlog {
                 continue;
             }
             entry.failures = entry.failures.saturating_add(1);
-            entry.due = now + pause(entry.failures);
+            entry.due = now + retry_delay(entry.failures);
             entry.reason = Some(reason);
             entry.hold = None;
             self.add(path, entry);
@@ -104,8 +104,11 @@ impl Backlog {
     }
 
     /// Marks failed paths as held back. Their bad inputs are recorded, since Nix may collect their derivations.
-    pub(crate) fn hold_back(&mut self, holds: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>) {
-        for (path, (hold, inputs)) in holds {
+    pub(crate) fn hold_back(
+        &mut self,
+        held_back: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,
+    ) {
+        for (path, (hold, inputs)) in held_back {
             if let Some(entry) = self.entries.get_mut(&path) {
                 entry.hold = Some(hold);
                 entry.held_for = inputs;
@@ -114,7 +117,7 @@ impl Backlog {
     }
 
     /// The paths that are held back. The push of another path may need one of them.
-    pub(crate) fn held_back(&self) -> Batch {
+    pub(crate) fn held_back(&self) -> QueueBatch {
         self.entries
             .iter()
             .filter(|(_, entry)| entry.hold.is_some() || !entry.held_for.is_empty())
@@ -154,7 +157,7 @@ fn due_at(entry: &QueueEntry, now: u64) -> u64 {
 }
 
 /// Seconds to wait after `failures` consecutive failures.
-pub(crate) fn pause(failures: u32) -> u64 {
+pub(crate) fn retry_delay(failures: u32) -> u64 {
     BACKOFF.pause(failures.saturating_sub(1)).as_secs()
 }
 
@@ -186,7 +189,7 @@ mod tests {
         for _ in 0..14 {
             let batch = backlog.take(now, 10);
             assert!(!batch.is_empty());
-            assert!(backlog.settle(batch, failed(&[2]), now).is_empty());
+            assert!(backlog.record_failures(batch, failed(&[2]), now).is_empty());
             assert!(backlog.take(now, 10).is_empty(), "not at once");
             let due = backlog.next_due(now).unwrap();
             pauses.push(due - now);
@@ -196,7 +199,7 @@ mod tests {
         assert_eq!(pauses, [&doubled[..], &[3600, 3600]].concat());
         assert_eq!(backlog.entries()[&path(2)].failures, 14);
         let batch = backlog.take(now, 10);
-        assert_eq!(backlog.settle(batch, Vec::new(), now), []);
+        assert_eq!(backlog.record_failures(batch, Vec::new(), now), []);
         assert_eq!(backlog.len(), 0);
     }
 
@@ -207,7 +210,7 @@ mod tests {
         let mut now = 0;
         let dropped = loop {
             let batch = backlog.take(now, 1);
-            let dropped = backlog.settle(batch, failed(&[1]), now);
+            let dropped = backlog.record_failures(batch, failed(&[1]), now);
             match backlog.next_due(now) {
                 Some(due) => now = due,
                 None => break dropped,
@@ -223,8 +226,8 @@ mod tests {
     #[test]
     fn wrong_clock_does_not_block_pushes() {
         let mut backlog = Backlog::default();
-        let batch = Batch::from([(path(1), QueueEntry::new(u64::MAX / 2))]);
-        backlog.settle(batch, failed(&[1]), u64::MAX / 2);
+        let batch = QueueBatch::from([(path(1), QueueEntry::new(u64::MAX / 2))]);
+        backlog.record_failures(batch, failed(&[1]), u64::MAX / 2);
         assert_eq!(backlog.next_due(1000), Some(1000));
         assert_eq!(backlog.take(1000, 1).len(), 1);
     }

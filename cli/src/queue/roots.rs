@@ -8,10 +8,10 @@ use attic_node_core::push_queue::roots;
 use attic_node_core::sys::clock::unix_now;
 use attic_store::StorePath;
 
-use crate::queue::Queue;
+use crate::queue::PushQueue;
 use crate::queue::backlog::QueueEntry;
 
-impl Queue {
+impl PushQueue {
     /// The location of the link that keeps a queued path in the store.
     pub(crate) fn root_of(&self, path: &StorePath) -> PathBuf {
         self.roots().join(path.to_string())
@@ -48,7 +48,7 @@ impl Queue {
     }
 
     /// Tells hooks that a worker runs, for as long as the file is open.
-    pub(crate) fn attend(&self) -> Option<File> {
+    pub(crate) fn register_worker(&self) -> Option<File> {
         let _ = fs::create_dir(self.roots());
         let roots = File::open(self.roots()).ok()?;
         roots.lock_shared().ok()?;
@@ -76,12 +76,12 @@ mod tests {
     #[test]
     fn roots_pile_up_only_while_a_worker_runs() {
         let dir = tempfile::tempdir().unwrap();
-        let queue = Queue::new(dir.path());
+        let queue = PushQueue::new(dir.path());
         for number in 0..100 {
             queue.link(STORE.as_ref(), &path(number));
         }
         assert_eq!(queue.prune_roots(), UNATTENDED_ROOTS_MAX);
-        let _worker = queue.attend();
+        let _worker = queue.register_worker();
         for number in 0..100 {
             queue.link(STORE.as_ref(), &path(number));
         }
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn a_path_that_is_pushed_held_back_or_old_loses_its_root() {
         let dir = tempfile::tempdir().unwrap();
-        let queue = Queue::new(dir.path());
+        let queue = PushQueue::new(dir.path());
         let failed = |hold| QueueEntry {
             reason: Some("no".to_owned()),
             hold,

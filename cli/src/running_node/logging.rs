@@ -20,26 +20,26 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::client::ClientError;
 use crate::client::redirect;
-use crate::client::tls::choose_cryptography;
+use crate::client::tls::install_crypto_provider;
 use crate::exit::{CliError, Result};
 use crate::ui::{Ui, inline};
 
-pub(super) struct Logging {
+pub(super) struct LoggingGuard {
     spans: Option<SdkTracerProvider>,
 }
 
-impl Logging {
-    pub(super) fn start(ui: &Ui, config: &Config) -> Result<Logging> {
+impl LoggingGuard {
+    pub(super) fn start(ui: &Ui, config: &Config) -> Result<LoggingGuard> {
         let level = &config.log.level;
         let otlp_endpoint = &config.log.otlp_endpoint;
-        let filter = filter(level)
+        let filter = log_filter(level)
             .map_err(|error| CliError::Usage(format!("log.level is {level:?}: {error}")))?;
         let log = tracing_subscriber::fmt::layer()
             .fmt_fields(EscapedFields)
             .with_writer(std::io::stderr)
             .with_ansi(ui.is_coloured())
             .with_filter(filter);
-        let spans = otlp_endpoint.as_deref().map(sender).transpose()?;
+        let spans = otlp_endpoint.as_deref().map(span_exporter).transpose()?;
         let traced =
             filter_fn(|metadata| metadata.is_span() && metadata.target() == REQUEST_SPAN_TARGET);
         let layer = spans.as_ref().map(|spans| {
@@ -51,7 +51,7 @@ impl Logging {
                 .with_filter(traced.with_max_level_hint(LevelFilter::DEBUG))
         });
         tracing_subscriber::registry().with(log).with(layer).init();
-        Ok(Logging { spans })
+        Ok(LoggingGuard { spans })
     }
 
     /// Flushes pending spans; takes a few seconds at most.
@@ -75,8 +75,8 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
 }
 
 /// Sends spans to a collector at this URL, from a thread of its own.
-fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
-    choose_cryptography();
+fn span_exporter(endpoint: &str) -> Result<SdkTracerProvider> {
+    install_crypto_provider();
     // A blocking client cannot be built on a thread of the runtime.
     let client = block_in_place(|| {
         Client::builder()
@@ -92,15 +92,15 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
         .with_endpoint(format!("{endpoint}/v1/traces"))
         .build()
         .map_err(|error| CliError::Usage(format!("log.otlp-endpoint is {endpoint:?}: {error}")))?;
-    let who = Resource::builder().with_service_name("attic-node").build();
+    let resource = Resource::builder().with_service_name("attic-node").build();
     Ok(SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
-        .with_resource(who)
+        .with_resource(resource)
         .build())
 }
 
 /// The log filter. Targets in [`QUIET_TARGETS`] stay quiet unless `level` names them.
-fn filter(level: &str) -> Result<EnvFilter, ParseError> {
+fn log_filter(level: &str) -> Result<EnvFilter, ParseError> {
     // libp2p reports routine work at the level `info`.
     let routine = if level.split(',').any(|part| part.trim() == "info") {
         "libp2p=warn,"
@@ -108,16 +108,17 @@ fn filter(level: &str) -> Result<EnvFilter, ParseError> {
         ""
     };
     // The last directive for a target wins.
-    EnvFilter::try_new(format!("{routine}{QUIET},{level}"))
+    EnvFilter::try_new(format!("{routine}{QUIET_TARGETS},{level}"))
 }
 
 /// Gossipsub logs a warning with the full message for every message a slow peer does not accept.
 /// The span exporter logs every start and stop. AWS's SDK logs an access key's ID, and whole responses.
-const QUIET: &str = "libp2p_gossipsub=error,opentelemetry=warn,opentelemetry_sdk=warn,aws_=warn";
+const QUIET_TARGETS: &str =
+    "libp2p_gossipsub=error,opentelemetry=warn,opentelemetry_sdk=warn,aws_=warn";
 
 #[cfg(test)]
 mod tests {
-    use super::filter;
+    use super::log_filter;
 
     #[test]
     fn gossip_is_logged_only_on_request() {
@@ -126,9 +127,9 @@ mod tests {
             ("trace", "libp2p_gossipsub=error"),
             ("libp2p_gossipsub=debug,info", "libp2p_gossipsub=debug"),
         ] {
-            let filter = filter(level).unwrap().to_string();
+            let filter = log_filter(level).unwrap().to_string();
             assert!(filter.split(',').any(|line| line == wanted), "{filter}");
         }
-        assert!(filter("info=loud").is_err());
+        assert!(log_filter("info=loud").is_err());
     }
 }

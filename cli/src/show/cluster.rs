@@ -82,7 +82,7 @@ fn is_loopback(multiaddr: &str) -> bool {
 }
 
 /// A member in a message: its name for a person, and also its id in a log.
-pub(crate) fn member(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
+pub(crate) fn member_label(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     match name {
         Some(name) if ui.message_screen().is_some() => name.to_owned(),
         Some(name) => format!("{name} ({node})"),
@@ -93,27 +93,27 @@ pub(crate) fn member(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
 /// Like [`member_label`], for a line from which scripts read the id.
 pub(crate) fn name_or_id(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     if ui.message_screen().is_some() {
-        member(ui, node, name)
+        member_label(ui, node, name)
     } else {
         node.to_string()
     }
 }
 
 /// `3 of 3 members connected`. This node counts, as on the web page.
-pub(crate) fn presence(other_connected: u64, members: u64) -> String {
+pub(crate) fn connected_text(other_connected: u64, members: u64) -> String {
     let connected = (other_connected + 1).min(members);
     format!("{connected} of {} connected", count(members, "member"))
 }
 
-pub(crate) fn patterns(patterns: &[String]) -> String {
-    match patterns {
+pub(crate) fn patterns_text(patterns_text: &[String]) -> String {
+    match patterns_text {
         [] => "nothing".to_owned(),
         patterns => patterns.join(" "),
     }
 }
 
 /// The suffix for the list of caches that a member or ticket may write.
-pub(crate) fn key_note(no_key: bool) -> &'static str {
+pub(crate) fn no_key_suffix(no_key: bool) -> &'static str {
     if no_key { " (no key)" } else { "" }
 }
 

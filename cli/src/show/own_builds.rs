@@ -20,7 +20,7 @@ pub(crate) fn stayed_line(builds: u64) -> String {
     format!("{builds} in the last week, by --packages-only; `attic-node doctor PATH` says why")
 }
 
-fn line_for(builds: &UnreplicatedBuilds, place: &str) -> String {
+fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {
     if builds.paths() == 0 {
         return "all that were pushed are with the team".to_owned();
     }
@@ -34,14 +34,14 @@ fn line_for(builds: &UnreplicatedBuilds, place: &str) -> String {
             size => format!(" ({})", bytes(size)),
         };
         let because = &builds.because;
-        parts.push(format!("{about}{paths}{size} only {place}: {because}"));
+        parts.push(format!("{about}{paths}{size} only {location}: {because}"));
     }
     if builds.not_on_server_paths > 0 {
         let paths = count(builds.not_on_server_paths, "path");
         let servers: Vec<String> = builds
             .servers
             .iter()
-            .map(|(name, state)| format!("{name} is {}", in_words(*state)))
+            .map(|(name, state)| format!("{name} is {}", state_text(*state)))
             .collect();
         let because = servers.join(", ");
         parts.push(format!("{about}{paths} not on a server yet: {because}"));
@@ -49,7 +49,7 @@ fn line_for(builds: &UnreplicatedBuilds, place: &str) -> String {
     parts.join("; ")
 }
 
-fn in_words(state: ServerCopyState) -> &'static str {
+fn state_text(state: ServerCopyState) -> &'static str {
     match state {
         ServerCopyState::Copying => "copying",
         ServerCopyState::Full => "full",

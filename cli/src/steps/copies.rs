@@ -14,7 +14,7 @@ use crate::ui::Ui;
 
 /// Fails if no copy of this cache's paths can ever be made.
 pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
-    ask(client, cache, Some(&[])).await.map(drop)
+    query_copies(client, cache, Some(&[])).await.map(drop)
 }
 
 /// Waits for copies of `paths`, or without them, of all that was pushed to this cache of the node.
@@ -31,10 +31,10 @@ pub(crate) async fn wait(
     let client = client.with_retries(RetryPolicy::PERSISTENT);
     let bar = ui.wait("Waiting for a copy");
     let mut total = 0;
-    let mut told = None;
+    let mut printed = None;
     loop {
-        let asked_at = Instant::now();
-        let left = ask(&client, cache, paths).await?;
+        let queried_at = Instant::now();
+        let left = query_copies(&client, cache, paths).await?;
         if left.paths() == 0 {
             return Ok(true);
         }
@@ -57,22 +57,22 @@ pub(crate) async fn wait(
         bar.show(&line, total - left.paths(), total);
         let only_here: Vec<OnlyHereReason> = left.reasons.into_keys().collect();
         let reasons = Some((only_here, left.servers));
-        if !ui.is_terminal() && reasons != told {
+        if !ui.is_terminal() && reasons != printed {
             ui.note(line);
-            told = reasons;
+            printed = reasons;
         }
-        sleep(PAUSE.max(4 * asked_at.elapsed())).await;
+        sleep(POLL_INTERVAL.max(4 * queried_at.elapsed())).await;
     }
 }
 
-async fn ask(
+async fn query_copies(
     client: &Client,
     cache: &CacheName,
     paths: Option<&[StorePathHash]>,
 ) -> Result<UnreplicatedBuilds> {
     let parts: Vec<Option<&[StorePathHash]>> = match paths {
         Some(paths) if !paths.is_empty() => paths.chunks(PLAN_PATHS_MAX).map(Some).collect(),
-        whole => vec![whole],
+        all => vec![all],
     };
     let mut left = UnreplicatedBuilds::default();
     for part in parts {
@@ -94,4 +94,4 @@ async fn ask(
     Ok(left)
 }
 
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -18,37 +18,39 @@ use crate::input::members::name_of;
 use crate::show::cluster::name_or_id;
 use crate::ui::Ui;
 
-pub(crate) enum Joined {
-    Now(JoinReply),
+pub(crate) enum JoinOutcome {
+    NewMember(JoinReply),
     /// The node was already in the ticket's cluster.
-    Before(Box<ClusterView>, RedeemReply),
+    AlreadyMember(Box<ClusterView>, RedeemReply),
 }
 
-impl Joined {
+impl JoinOutcome {
     pub(crate) fn renamed(&self) -> &[RenamedCache] {
         match self {
-            Joined::Now(reply) => &reply.renamed,
-            Joined::Before(_, redeemed) => &redeemed.renamed,
+            JoinOutcome::NewMember(reply) => &reply.renamed,
+            JoinOutcome::AlreadyMember(_, redeemed) => &redeemed.renamed,
         }
     }
 
     fn dropped(&self) -> &[CacheName] {
         match self {
-            Joined::Now(reply) => &reply.dropped,
-            Joined::Before(_, redeemed) => &redeemed.dropped,
+            JoinOutcome::NewMember(reply) => &reply.dropped,
+            JoinOutcome::AlreadyMember(_, redeemed) => &redeemed.dropped,
         }
     }
 
     fn is_shared(&self, name: &CacheName) -> bool {
         match self {
-            Joined::Now(reply) => reply.caches.iter().any(|cache| cache.name == *name),
-            Joined::Before(cluster, _) => cluster.caches.iter().any(|cache| cache.name == *name),
+            JoinOutcome::NewMember(reply) => reply.caches.iter().any(|cache| cache.name == *name),
+            JoinOutcome::AlreadyMember(cluster, _) => {
+                cluster.caches.iter().any(|cache| cache.name == *name)
+            }
         }
     }
 
     /// Fails if the node does not have the cluster's caches yet.
     pub(crate) fn check_complete(&self) -> Result<()> {
-        if matches!(self, Joined::Now(reply) if reply.incomplete) {
+        if matches!(self, JoinOutcome::NewMember(reply) if reply.incomplete) {
             return Err(CliError::Incomplete(JOIN_INCOMPLETE.to_owned()));
         }
         Ok(())
@@ -56,7 +58,7 @@ impl Joined {
 }
 
 /// Joins the ticket's cluster and shows the progress. Waits for as long as the cluster's logs keep arriving.
-pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<Joined> {
+pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<JoinOutcome> {
     let joining = ui
         .wait("Joining")
         .follow(join_or_redeem(client, request), || client.progress());
@@ -64,7 +66,7 @@ pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Res
     let print_lines = async {
         let mut step = String::new();
         loop {
-            sleep(LINE_EVERY).await;
+            sleep(LINE_INTERVAL).await;
             match client.progress().await.filter(|at| !at.step.is_empty()) {
                 Some(at) if at.total > 0 => ui.note(format_args!(
                     "{}: {} of {} segments",
@@ -84,13 +86,13 @@ pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Res
     }
 }
 
-async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<Joined> {
+async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<JoinOutcome> {
     match client.join(request).await {
         Err(error) if error.is(ErrorKind::InCluster) => {
             let cluster = client.cluster().await?;
             let is_out = cluster.revoked.is_some() || cluster.forked;
             match ticket_cluster(&request.ticket) {
-                Ok(wanted) if wanted != cluster.cluster => {
+                Ok(requested) if requested != cluster.cluster => {
                     Err(CliError::OtherCluster(cluster.name))
                 }
                 Ok(_) if !is_out => {
@@ -99,12 +101,15 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<Joined
                         Err(error) if error.status() == Some(404) => RedeemReply::default(),
                         redeemed => redeemed?,
                     };
-                    Ok(Joined::Before(Box::new(client.cluster().await?), redeemed))
+                    Ok(JoinOutcome::AlreadyMember(
+                        Box::new(client.cluster().await?),
+                        redeemed,
+                    ))
                 }
                 Ok(_) | Err(_) => Err(error.into()),
             }
         }
-        joined => Ok(Joined::Now(joined?)),
+        joined => Ok(JoinOutcome::NewMember(joined?)),
     }
 }
 
@@ -112,19 +117,19 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<Joined
 pub(crate) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<bool> {
     let mut joined = join(ui, client, request).await?;
     joined.check_complete()?;
-    if let Joined::Now(reply) = &mut joined {
+    if let JoinOutcome::NewMember(reply) = &mut joined {
         // `install` gives Nix the new key, so the user need not be told that an empty cache was replaced.
         reply.dropped.clear();
     }
     show_joined(ui, client, &joined).await;
     watch_peers(ui, client).await?;
-    Ok(matches!(joined, Joined::Now(_)))
+    Ok(matches!(joined, JoinOutcome::NewMember(_)))
 }
 
-pub(crate) async fn show_joined(ui: &Ui, client: &Client, joined: &Joined) {
+pub(crate) async fn show_joined(ui: &Ui, client: &Client, joined: &JoinOutcome) {
     match joined {
-        Joined::Now(reply) => show_admitted(ui, client, reply).await,
-        Joined::Before(cluster, redeemed) => show_redeemed(ui, &cluster.name, redeemed),
+        JoinOutcome::NewMember(reply) => show_admitted(ui, client, reply).await,
+        JoinOutcome::AlreadyMember(cluster, redeemed) => show_redeemed(ui, &cluster.name, redeemed),
     }
     for cache in joined.dropped() {
         ui.note(format_args!(
@@ -187,7 +192,7 @@ fn show_redeemed(ui: &Ui, name: &str, redeemed: &RedeemReply) {
 
 /// Waits until all members are connected, and mentions those that stay away.
 pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
-    let _waiting = ui.wait_aloud("Connecting to the other members");
+    let _waiting = ui.wait_with_notice("Connecting to the other members");
     let started = Instant::now();
     let mut newest = started;
     let mut connected = BTreeSet::new();
@@ -202,8 +207,8 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
             }
         }
         let all = !peers.is_empty() && peers.iter().all(is_connected);
-        let settled = all && newest.elapsed() >= QUIET;
-        if settled || started.elapsed() >= WATCH_MAX {
+        let is_stable = all && newest.elapsed() >= DISCOVERY_PAUSE;
+        if is_stable || started.elapsed() >= WATCH_MAX {
             let away = peers.iter().filter(|peer| !is_connected(peer)).count();
             if away > 0 || peers.is_empty() {
                 ui.note(format_args!(
@@ -226,7 +231,7 @@ const WATCH_MAX: Duration = Duration::from_secs(5);
 
 /// Members are discovered through each other, so the list only counts as complete after this long
 /// without a new peer.
-const QUIET: Duration = Duration::from_millis(500);
+const DISCOVERY_PAUSE: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const LINE_EVERY: Duration = Duration::from_secs(3);
+const LINE_INTERVAL: Duration = Duration::from_secs(3);

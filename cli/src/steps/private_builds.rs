@@ -6,19 +6,19 @@ use attic_store::CacheName;
 use crate::context::Context;
 use crate::machine::hook;
 use crate::machine::unit::pushed_cache;
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 use crate::ui::Ui;
 
 /// A queue that gets all builds of this machine, and pushes them to another cache.
-pub(crate) struct OtherPusher(Option<CacheName>);
+pub(crate) struct OtherCachePusher(Option<CacheName>);
 
-impl OtherPusher {
+impl OtherCachePusher {
     /// `None` if a Nix with these settings has its builds pushed to `cache`, or nowhere.
-    pub(crate) fn find(settings: &Settings, cache: &CacheName) -> Option<OtherPusher> {
+    pub(crate) fn find(settings: &NixSettings, cache: &CacheName) -> Option<OtherCachePusher> {
         match pushed_cache(settings) {
             Some(other) if other == *cache => None,
             None if hook::in_use(settings).is_none_or(hook::is_of_job) => None,
-            other => Some(OtherPusher(other)),
+            other => Some(OtherCachePusher(other)),
         }
     }
 
@@ -35,7 +35,7 @@ impl OtherPusher {
 }
 
 pub(crate) async fn warn_of_shared_builds(context: &Context, cache: &CacheName) {
-    let Ok(node) = context.own_node() else {
+    let Ok(node) = context.own_node_client() else {
         return;
     };
     if let Ok(sharing) = node.sharing().await

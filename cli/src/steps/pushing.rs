@@ -3,21 +3,21 @@
 use attic_store::CacheName;
 
 use crate::format::count;
-use crate::machine::changes::Changes;
+use crate::machine::changes::ChangeReporter;
 use crate::machine::unit::pushed_cache;
 use crate::machine::{hook, service};
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 use crate::path_filter::FilterArgs;
-use crate::queue::Queue;
+use crate::queue::PushQueue;
 
 /// The cache to which the service pushes this machine's builds.
 pub(crate) fn cache() -> Option<CacheName> {
-    pushed_cache(&Settings::of_system().ok()?)
+    pushed_cache(&NixSettings::of_system().ok()?)
 }
 
 /// Warns of queued builds and a remaining hook. `filter` is the one to resume with, or `None` if the queue is deleted.
-pub(crate) fn warn_of_leftovers(changes: Changes, filter: Option<&FilterArgs>) {
-    if let Ok(queue) = Queue::new(service::queue()).read()
+pub(crate) fn warn_of_leftovers(changes: ChangeReporter, filter: Option<&FilterArgs>) {
+    if let Ok(queue) = PushQueue::new(service::queue()).read()
         && queue.len() > 0
     {
         let ui = changes.ui;

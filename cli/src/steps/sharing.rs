@@ -17,7 +17,7 @@ use crate::ui::Ui;
 /// Applies `--share-store` and `--share-builds`, and asks the operator if the choice has not been made yet.
 pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()> {
     // A node of an older version has no such route.
-    if context.ui.can_ask()
+    if context.ui.is_interactive()
         && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
     {
         let ui = context.ui.clone();
@@ -28,7 +28,7 @@ pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()>
 
 /// Asks what neither `args` nor an earlier choice answers. Blocks on the terminal.
 pub(crate) fn ask(ui: &Ui, mut args: ShareArgs, offer: &OwnStoreStatus) -> ShareArgs {
-    if args.store().is_some() || offer.state != ShareState::Undecided {
+    if args.should_share_store().is_some() || offer.state != ShareState::Undecided {
         return args;
     }
     let shares = ui.ask(QUESTION);
@@ -46,7 +46,7 @@ pub(crate) async fn set(context: &Context, args: ShareArgs) -> Result<()> {
             .change_sharing(ShareChange::Builds(builds))
             .await?;
     }
-    match args.store() {
+    match args.should_share_store() {
         Some(share) => apply(context, ShareChange::Share(share)).await,
         None => Ok(()),
     }
@@ -71,14 +71,14 @@ pub(crate) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
     }
     let paths = nix_store::preview(&config, with_builds)
         .map_err(|error| CliError::Incomplete(error.to_string()))?;
-    list(&context.ui, &paths)
+    print_offered_paths(&context.ui, &paths)
 }
 
 pub(crate) async fn apply(context: &Context, change: ShareChange) -> Result<()> {
     let ui = &context.ui;
     let is_resuming = matches!(change, ShareChange::Resume);
     let status = context.client()?.change_sharing(change).await?;
-    ui.note(format_args!("The Nix store is {}", state(&status)));
+    ui.note(format_args!("The Nix store is {}", state_text(&status)));
     if status.offer.pause.is_some() {
         ui.note("Members turn to this machine only if no other can help.");
     } else if is_resuming {
@@ -96,7 +96,7 @@ pub(crate) fn hint_at_builds(ui: &Ui, SharingStatus { offer, .. }: &SharingStatu
     }
 }
 
-pub(crate) fn list(ui: &Ui, paths: &BTreeSet<StorePath>) -> Result<()> {
+pub(crate) fn print_offered_paths(ui: &Ui, paths: &BTreeSet<StorePath>) -> Result<()> {
     ui.lines(paths.iter().map(|path| format!("/nix/store/{path}")))?;
     let paths = count(paths.len() as u64, "path");
     ui.note(format!("{paths} would be offered; nothing was changed"));
@@ -108,7 +108,7 @@ pub(crate) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
         [status.served_bytes, status.reused_bytes, status.taken_bytes].map(bytes);
     ui.data(format_args!(
         "Nix store: {}; {served} sent to members, {reused} reused as chunks",
-        ui.advice(&state(status))
+        ui.advice(&state_text(status))
     ))?;
     ui.data(format_args!(
         "Members that share theirs: {}; {taken} came from them instead of the internet",
@@ -116,7 +116,7 @@ pub(crate) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
     ))
 }
 
-pub(crate) fn state(status: &SharingStatus) -> String {
+pub(crate) fn state_text(status: &SharingStatus) -> String {
     let offer = &status.offer;
     let store = describe(offer.state, offer);
     match offer.pause {

@@ -10,22 +10,22 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use crate::format::{bytes, count};
-use crate::push::{Amounts, Event, Observer};
-use crate::ui::pace::RecentRate;
+use crate::push::{PushEvent, PushObserver, PushProgress};
+use crate::ui::rate::RecentRate;
 use crate::ui::screen::{shorten, width};
-use crate::ui::{Ui, Waiting};
+use crate::ui::{Spinner, Ui};
 
 /// Lines on stderr, and a bar below them on a terminal.
 #[derive(Debug)]
-pub(crate) struct Bars {
+pub(crate) struct ProgressPrinter {
     ui: Ui,
-    shown: Mutex<Shown>,
+    state: Mutex<PrinterState>,
     /// Whether failures are listed at the end, and not as they come.
     lists_failures: bool,
 }
 
 #[derive(Debug, Default)]
-struct Shown {
+struct PrinterState {
     /// The upload under way.
     bar: Option<(ProgressBar, RecentRate)>,
     paths: u64,
@@ -33,52 +33,52 @@ struct Shown {
     sent_bytes: u64,
 }
 
-impl Bars {
-    pub(crate) fn new(ui: Ui, lists_failures: bool) -> Bars {
-        Bars {
+impl ProgressPrinter {
+    pub(crate) fn new(ui: Ui, lists_failures: bool) -> ProgressPrinter {
+        ProgressPrinter {
             ui,
-            shown: Mutex::default(),
+            state: Mutex::default(),
             lists_failures,
         }
     }
 
-    fn shown(&self) -> MutexGuard<'_, Shown> {
-        self.shown.lock().expect("no panic under this lock")
+    fn lock_state(&self) -> MutexGuard<'_, PrinterState> {
+        self.state.lock().expect("no panic under this lock")
     }
 
-    fn advance(&self, amounts: Amounts, path: Option<&StorePath>) {
-        let mut shown = self.shown();
-        let (bar, pace) = shown.bar.get_or_insert_with(|| {
-            let bar = ProgressBar::new(amounts.total).with_style(style());
+    fn advance(&self, progress: PushProgress, path: Option<&StorePath>) {
+        let mut totals = self.lock_state();
+        let (bar, rate) = totals.bar.get_or_insert_with(|| {
+            let bar = ProgressBar::new(progress.total).with_style(style());
             (self.ui.bars.add(bar), RecentRate::default())
         });
-        let mut line = pace.advance(bar.elapsed(), amounts);
+        let mut line = rate.advance(bar.elapsed(), progress);
         if let Some(path) = path {
             line.extend([": ", path.name()]);
         }
         bar.update(|state| {
-            state.set_len(amounts.total);
-            state.set_pos(amounts.done);
+            state.set_len(progress.total);
+            state.set_pos(progress.done);
         });
         bar.set_message(line);
     }
 
-    fn pushed(&self, info: &PathInfo, sent_bytes: u64, elapsed: Duration) {
+    fn print_pushed(&self, info: &PathInfo, sent_bytes: u64, elapsed: Duration) {
         let Some(screen) = self.ui.message_screen() else {
             self.ui
                 .note(pushed_line(&info.path, info.nar_size, sent_bytes, elapsed));
             return;
         };
-        let mut shown = self.shown();
-        shown.paths += 1;
-        shown.nar_bytes += info.nar_size;
+        let mut state = self.lock_state();
+        state.paths += 1;
+        state.nar_bytes += info.nar_size;
         // A path's own rate counts bytes that were never sent, and would contradict the bar.
         let size = match sent_bytes {
             0 => "deduplicated".to_owned(),
             _ => bytes(info.nar_size),
         };
-        let room = screen.columns.saturating_sub(width("✅  ()") + size.len());
-        let path = shorten(&info.path.to_string(), room);
+        let free_columns = screen.columns.saturating_sub(width("✅  ()") + size.len());
+        let path = shorten(&info.path.to_string(), free_columns);
         self.ui.note(format_args!("✅ {path} ({size})"));
     }
 
@@ -89,39 +89,41 @@ impl Bars {
     }
 
     fn end(&self, sent_bytes: u64) {
-        let mut shown = self.shown();
-        shown.sent_bytes += sent_bytes;
-        if let Some((bar, _)) = shown.bar.take() {
+        let mut state = self.lock_state();
+        state.sent_bytes += sent_bytes;
+        if let Some((bar, _)) = state.bar.take() {
             bar.finish_and_clear();
             self.ui.bars.remove(&bar);
         }
     }
 }
 
-impl Observer for Bars {
-    fn event(&self, event: &Event<'_>) {
+impl PushObserver for ProgressPrinter {
+    fn event(&self, event: &PushEvent<'_>) {
         match *event {
-            Event::Advanced(amounts, path) => self.advance(amounts, path),
-            Event::Ended(sent_bytes) => self.end(sent_bytes),
-            Event::Pushed(info, sent_bytes, elapsed) => self.pushed(info, sent_bytes, elapsed),
+            PushEvent::Progress(progress, path) => self.advance(progress, path),
+            PushEvent::Ended(sent_bytes) => self.end(sent_bytes),
+            PushEvent::Pushed(info, sent_bytes, elapsed) => {
+                self.print_pushed(info, sent_bytes, elapsed)
+            }
             // Counted in the summary line.
-            Event::Cached(_) | Event::Upstream(..) => {}
-            Event::Excluded(info, reason) => {
+            PushEvent::Cached(_) | PushEvent::Upstream(..) => {}
+            PushEvent::Excluded(info, reason) => {
                 self.ui
                     .note(format_args!("excluded: {}: {reason}", info.path));
             }
-            Event::Unannounced(path) => self.ui.warn(format_args!(
+            PushEvent::Unannounced(path) => self.ui.warn(format_args!(
                 "{path} has too many references to announce to the cluster: only this node \
                  serves it"
             )),
-            Event::Refused(path, file) => self.ui.warn(format_args!(
+            PushEvent::RefusedByNix(path, file) => self.ui.warn(format_args!(
                 "Nix 2.34.7 and later cannot fetch {path}: {} is 64 levels deep, or its name is \
                  longer than 255 bytes",
                 file.display()
             )),
-            Event::Failed(path, reason) => self.fail(&path.to_string(), reason),
-            Event::Unusable(argument, reason) => self.fail(argument, reason),
-            Event::ObjectFailed(object, reason) => {
+            PushEvent::Failed(path, reason) => self.fail(&path.to_string(), reason),
+            PushEvent::Unusable(argument, reason) => self.fail(argument, reason),
+            PushEvent::ObjectFailed(object, reason) => {
                 self.ui.warn(format_args!("not pushed: {object}: {reason}"));
             }
         }
@@ -132,52 +134,52 @@ impl Observer for Bars {
     }
 
     fn summary(&self) -> Option<String> {
-        let shown = self.shown();
-        if shown.paths == 0 {
+        let state = self.lock_state();
+        if state.paths == 0 {
             return None;
         }
-        let paths = count(shown.paths, "path");
-        let saved = shown.nar_bytes.saturating_sub(shown.sent_bytes);
-        let [size, sent, saved] = [shown.nar_bytes, shown.sent_bytes, saved].map(bytes);
+        let paths = count(state.paths, "path");
+        let saved = state.nar_bytes.saturating_sub(state.sent_bytes);
+        let [size, sent, saved] = [state.nar_bytes, state.sent_bytes, saved].map(bytes);
         Some(format!("{paths}, {size}: {sent} sent, {saved} saved"))
     }
 }
 
 /// Prints one JSON object per line to stdout as paths finish.
 #[derive(Debug)]
-pub(crate) struct JsonLines(pub Ui);
+pub(crate) struct JsonLinesObserver(pub Ui);
 
-impl Observer for JsonLines {
+impl PushObserver for JsonLinesObserver {
     /// A closed stdout does not stop the push.
-    fn event(&self, event: &Event<'_>) {
+    fn event(&self, event: &PushEvent<'_>) {
         let object = match *event {
-            Event::Advanced(..) | Event::Ended(_) => return,
-            Event::Pushed(info, sent_bytes, elapsed) => json!({
+            PushEvent::Progress(..) | PushEvent::Ended(_) => return,
+            PushEvent::Pushed(info, sent_bytes, elapsed) => json!({
                 "event": "path", "path": info.path, "status": "pushed", "nar_size": info.nar_size,
                 "sent_bytes": sent_bytes, "millis": elapsed.as_millis() as u64,
             }),
-            Event::Cached(info) => json!({
+            PushEvent::Cached(info) => json!({
                 "event": "path", "path": info.path, "status": "cached", "nar_size": info.nar_size,
             }),
-            Event::Upstream(info, key) => json!({
+            PushEvent::Upstream(info, key) => json!({
                 "event": "path", "path": info.path, "status": "upstream", "nar_size": info.nar_size,
                 "key": key,
             }),
-            Event::Excluded(info, reason) => json!({
+            PushEvent::Excluded(info, reason) => json!({
                 "event": "path", "path": info.path, "status": "excluded", "nar_size": info.nar_size,
                 "reason": reason,
             }),
-            Event::Unannounced(path) => json!({ "event": "untold", "path": path }),
-            Event::Refused(path, file) => json!({
+            PushEvent::Unannounced(path) => json!({ "event": "untold", "path": path }),
+            PushEvent::RefusedByNix(path, file) => json!({
                 "event": "refused-by-nix", "path": path, "file": file.display().to_string(),
             }),
-            Event::Failed(path, reason) => json!({
+            PushEvent::Failed(path, reason) => json!({
                 "event": "path", "path": path, "status": "failed", "reason": reason,
             }),
-            Event::Unusable(argument, reason) => json!({
+            PushEvent::Unusable(argument, reason) => json!({
                 "event": "path", "path": argument, "status": "failed", "reason": reason,
             }),
-            Event::ObjectFailed(object, reason) => json!({
+            PushEvent::ObjectFailed(object, reason) => json!({
                 "event": "object", "object": object, "status": "failed", "reason": reason,
             }),
         };
@@ -186,13 +188,13 @@ impl Observer for JsonLines {
 }
 
 /// Adds a bar that counts finished paths to another observer.
-pub(crate) struct CountingObserver(pub Arc<dyn Observer>, pub Waiting);
+pub(crate) struct CountingObserver(pub Arc<dyn PushObserver>, pub Spinner);
 
-impl Observer for CountingObserver {
-    fn event(&self, event: &Event<'_>) {
+impl PushObserver for CountingObserver {
+    fn event(&self, event: &PushEvent<'_>) {
         let CountingObserver(inner, bar) = self;
         inner.event(event);
-        if matches!(event, Event::Pushed { .. } | Event::Failed { .. }) {
+        if matches!(event, PushEvent::Pushed { .. } | PushEvent::Failed { .. }) {
             bar.advance();
         }
     }

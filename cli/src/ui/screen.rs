@@ -8,17 +8,17 @@ use unicode_width::UnicodeWidthStr;
 use crate::ui::escape::inline;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Screen {
+pub(crate) struct TerminalSize {
     pub(crate) columns: usize,
     pub(crate) rows: usize,
 }
 
-impl Screen {
+impl TerminalSize {
     /// `None` if the stream is no terminal. A serial line reports no size, and counts as 80 by 24.
-    pub(crate) fn of(stream: impl AsFd) -> Option<Screen> {
+    pub(crate) fn from_stream(stream: impl AsFd) -> Option<TerminalSize> {
         let size = tcgetwinsize(stream).ok()?;
         let or = |len: u16, usual| if len == 0 { usual } else { usize::from(len) };
-        Some(Screen {
+        Some(TerminalSize {
             columns: or(size.ws_col, 80),
             rows: or(size.ws_row, 24),
         })
@@ -28,12 +28,12 @@ impl Screen {
     /// indented as far.
     pub(crate) fn wrap(self, label: &str, text: &str) -> Vec<String> {
         let indent = " ".repeat(width(label));
-        let room = self.columns.saturating_sub(indent.len());
+        let free_columns = self.columns.saturating_sub(indent.len());
         let text = inline(text);
         let mut rest = text.trim();
         let mut lines = Vec::new();
         while let Some(first) = rest.chars().next() {
-            let mut end = head(rest, room).len().max(first.len_utf8());
+            let mut end = head(rest, free_columns).len().max(first.len_utf8());
             if end < rest.len() && !rest[end..].starts_with(' ') {
                 end = rest[..end].rfind(' ').unwrap_or(end);
             }
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn text_is_fitted_by_the_columns_that_it_takes() {
-        let screen = Screen {
+        let screen = TerminalSize {
             columns: 8,
             rows: 1,
         };

@@ -54,10 +54,10 @@ pub(crate) fn lines(columns: &[Column]) -> Vec<String> {
 }
 
 /// The first columns, as many as fit into `width_max`, and at least one.
-pub(crate) fn fitting(columns: &[Column], room: usize) -> &[Column] {
+pub(crate) fn fitting(columns: &[Column], width_max: usize) -> &[Column] {
     let mut used = 0;
     for (at, column) in columns.iter().enumerate() {
-        if at > 0 && used + column.width() > room {
+        if at > 0 && used + column.width() > width_max {
             return &columns[..at];
         }
         used += column.width() + GAP.len();

@@ -10,15 +10,15 @@ use tokio::time::sleep;
 
 /// Disappears when it is dropped, and shows only on a terminal.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct Spinner {
     bar: ProgressBar,
     /// Dropping it cancels the line of [`Spinner::announce_if_slow`].
     announcement: Option<mpsc::Sender<()>>,
 }
 
-impl Waiting {
-    pub(super) fn new(bars: &MultiProgress, step: &str) -> Waiting {
-        let waiting = Waiting {
+impl Spinner {
+    pub(super) fn new(bars: &MultiProgress, step: &str) -> Spinner {
+        let waiting = Spinner {
             bar: bars.add(ProgressBar::new_spinner()),
             announcement: None,
         };
@@ -62,12 +62,12 @@ impl Waiting {
     pub(crate) async fn follow<T>(
         self,
         work: impl Future<Output = T>,
-        ask: impl AsyncFn() -> Option<OperationProgress>,
+        poll_progress: impl AsyncFn() -> Option<OperationProgress>,
     ) -> T {
         let watch = async {
             loop {
                 sleep(3 * TICK).await;
-                if let Some(at) = ask().await.filter(|at| !at.step.is_empty()) {
+                if let Some(at) = poll_progress().await.filter(|at| !at.step.is_empty()) {
                     self.show(&at.step, at.done, at.total);
                 }
             }
@@ -79,7 +79,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Spinner {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }

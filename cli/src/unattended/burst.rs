@@ -12,15 +12,15 @@ use crate::unattended::watch::DirWatch;
 
 /// The builds that were queued since a push began.
 #[derive(Default)]
-pub(super) struct Burst {
+pub(super) struct BuildBurst {
     began_at: Option<Instant>,
 }
 
-impl Burst {
+impl BuildBurst {
     /// Records when the first build is queued, and runs until the watch fails. Cancel safe.
-    pub(super) async fn follow(&mut self, watch: &mut DirWatch) -> io::Error {
+    pub(super) async fn record_arrivals(&mut self, watch: &mut DirWatch) -> io::Error {
         loop {
-            if let Err(error) = incoming(watch).await {
+            if let Err(error) = wait_for_incoming(watch).await {
                 return error;
             }
             self.began_at.get_or_insert_with(Instant::now);
@@ -31,14 +31,14 @@ impl Burst {
     /// the push or just after it.
     pub(super) async fn gather(self, watch: &mut DirWatch) -> io::Result<bool> {
         if self.began_at.is_none() {
-            let Ok(taken) = timeout(PAUSE, incoming(watch)).await else {
+            let Ok(taken) = timeout(BURST_GAP, wait_for_incoming(watch)).await else {
                 return Ok(false);
             };
             taken?;
         }
         let began_at = self.began_at.unwrap_or_else(Instant::now);
         while began_at.elapsed() < GATHER_MAX
-            && let Ok(taken) = timeout(PAUSE, incoming(watch)).await
+            && let Ok(taken) = timeout(BURST_GAP, wait_for_incoming(watch)).await
         {
             taken?;
         }
@@ -47,7 +47,7 @@ impl Burst {
 }
 
 /// Returns when a hook has queued paths. Cancel safe.
-pub(super) async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
+pub(super) async fn wait_for_incoming(watch: &mut DirWatch) -> io::Result<()> {
     loop {
         let events = watch.next().await?;
         if events.missed_since.is_some() || events.names.iter().any(|name| name == INCOMING_FILE) {
@@ -56,6 +56,6 @@ pub(super) async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
     }
 }
 
-const PAUSE: Duration = Duration::from_millis(250);
+const BURST_GAP: Duration = Duration::from_millis(250);
 /// The longest delay of a push, which is short because a colleague's Nix may be waiting for one of the builds.
 const GATHER_MAX: Duration = Duration::from_secs(2);

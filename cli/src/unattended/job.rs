@@ -24,20 +24,20 @@ use crate::args::flags::SendArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files;
-use crate::nix::built::Mark;
+use crate::nix::built::StoreMark;
 use crate::path_filter::FilterArgs;
-use crate::push::Observer;
+use crate::push::PushObserver;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::process::Background;
+use crate::unattended::process::BackgroundProcess;
 use crate::unattended::pusher::BatchPusher;
-use crate::unattended::run::Run;
-use crate::unattended::runner::Identity;
+use crate::unattended::run::PushRun;
+use crate::unattended::runner::JobIdentity;
 
 pub(crate) mod dir;
 pub(crate) mod node;
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct CiJob {
     #[serde(skip)]
     pub(crate) dir: JobDir,
     pub(crate) cache: CacheName,
@@ -48,9 +48,9 @@ pub(crate) struct Job {
     /// The first substituter, once it is in nix.conf.
     pub(crate) url: Option<String>,
     #[serde(default)]
-    pub(crate) identity: Identity,
+    pub(crate) identity: JobIdentity,
     /// The state of Nix's store at the start. Released versions wrote none.
-    pub(crate) mark: Option<Mark>,
+    pub(crate) mark: Option<StoreMark>,
     /// The path of its [`PushRun`], relative to the job's directory.
     #[serde(default = "queue_of_released_versions")]
     pub(crate) run: PathBuf,
@@ -65,20 +65,20 @@ fn queue_of_released_versions() -> PathBuf {
 }
 
 impl JobDir {
-    pub(crate) fn job(&self) -> Result<Option<Job>> {
+    pub(crate) fn job(&self) -> Result<Option<CiJob>> {
         let file = self.0.join(JOB);
         let Some(saved) = files::read(&file).map_err(CliError::file("read", &file))? else {
             return Ok(None);
         };
         let job = serde_json::from_slice(&saved).map_err(io::Error::from);
-        Ok(Some(Job {
+        Ok(Some(CiJob {
             dir: self.clone(),
             ..job.map_err(CliError::file("read", &file))?
         }))
     }
 }
 
-impl Job {
+impl CiJob {
     /// Makes this the machine's job. Returns false if there is one already.
     pub(crate) fn register(&self) -> Result<bool> {
         let file = self.file(JOB);
@@ -124,8 +124,8 @@ impl Job {
         fs::remove_file(self.file(JOB)).map_err(CliError::file("remove", self.file(JOB)))
     }
 
-    pub(crate) fn run(&self) -> Run {
-        Run::at(&self.dir.0.join(&self.run))
+    pub(crate) fn run(&self) -> PushRun {
+        PushRun::at(&self.dir.0.join(&self.run))
     }
 
     pub(crate) fn send_args(&self) -> SendArgs {
@@ -140,11 +140,11 @@ impl Job {
         &'a self,
         context: &'a Context,
         args: &'a SendArgs,
-        observer: Arc<dyn Observer>,
+        observer: Arc<dyn PushObserver>,
     ) -> Result<BatchPusher<'a>> {
         let mut pusher = BatchPusher::new(context, &self.cache, args, PushTool::Job, observer)?;
-        pusher.judge.reservations = Some(self.dir.reservations());
-        pusher.judge.job_start = self.mark;
+        pusher.evaluator.reservations = Some(self.dir.reservations());
+        pusher.evaluator.job_start = self.mark;
         pusher.excluded = Some(self.run().excluded);
         Ok(pusher)
     }
@@ -153,12 +153,12 @@ impl Job {
         self.endpoint.is_none()
     }
 
-    pub(crate) fn node(&self) -> Background {
-        Background(self.file("node"))
+    pub(crate) fn node(&self) -> BackgroundProcess {
+        BackgroundProcess(self.file("node"))
     }
 
-    pub(crate) fn pusher(&self) -> Background {
-        Background(self.file("pusher"))
+    pub(crate) fn pusher(&self) -> BackgroundProcess {
+        BackgroundProcess(self.file("pusher"))
     }
 
     pub(crate) fn token_file(&self) -> PathBuf {
@@ -169,7 +169,7 @@ impl Job {
         self.file("ca.pem")
     }
 
-    pub(crate) fn record(&self) -> PathBuf {
+    pub(crate) fn record_file(&self) -> PathBuf {
         self.file(JOB)
     }
 

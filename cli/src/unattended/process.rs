@@ -18,9 +18,9 @@ use crate::files::is_locked;
 
 /// A process with a `.pid` and a `.log` file at this path. It holds a lock on its log, so a process id that was reused
 /// is never signalled.
-pub(crate) struct Background(pub(super) PathBuf);
+pub(crate) struct BackgroundProcess(pub(super) PathBuf);
 
-impl Background {
+impl BackgroundProcess {
     pub(crate) fn start(
         &self,
         global: &GlobalArgs,

@@ -16,26 +16,26 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::nix::{Closure, Extent};
+use crate::nix::{Closure, QueryExtent};
 use crate::path_filter::FilterArgs;
-use crate::push::plan::SendVerdict;
-use crate::push::uses::Builds;
-use crate::push::{Event, Observer, Plan, PlanOptions, PushError};
-use crate::queue::Queue;
-use crate::queue::backlog::{Backlog, Batch, QueueEntry, pause};
-use crate::sending::{empty_plan, left_out, report_private_push, report_too_large};
+use crate::push::plan::SendDecision;
+use crate::push::uses::PushedBuilds;
+use crate::push::{PlanOptions, PlannedPush, PushError, PushEvent, PushObserver};
+use crate::queue::PushQueue;
+use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry, retry_delay};
+use crate::sending::{empty_plan, report_private_push, report_too_large, upstream_skip_hint};
 use crate::ui::unix_now;
-use crate::unattended::judge::Judge;
-use crate::unattended::judgement::Judgement;
+use crate::unattended::evaluation::BatchEvaluation;
+use crate::unattended::evaluator::BatchEvaluator;
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
 pub(crate) struct BatchPusher<'a> {
     context: &'a Context,
-    pub(crate) judge: Judge<'a>,
-    observer: Arc<dyn Observer>,
+    pub(crate) evaluator: BatchEvaluator<'a>,
+    observer: Arc<dyn PushObserver>,
     /// Collects the paths that are left out, for a command that names them at its end.
-    pub(crate) excluded: Option<Queue>,
+    pub(crate) excluded: Option<PushQueue>,
     /// Size limit of the next batch.
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
@@ -46,14 +46,14 @@ pub(crate) struct BatchPusher<'a> {
     /// Whether the hint about skipped paths was shown.
     hinted_left_out: bool,
     /// Whether the warning about missing derivations was shown.
-    warned_of_unjudged: bool,
+    warned_of_missing_derivation: bool,
     /// The private tooling that the log has named.
     named_tooling: BTreeSet<StorePath>,
 }
 
-pub(crate) enum Outcome {
+pub(crate) enum BatchOutcome {
     /// The batch was pushed, except for these paths.
-    Pushed(Unsent),
+    Pushed(UnsentPaths),
     /// The batch is to be tried again, perhaps in smaller parts.
     Retry,
     /// The node is unavailable.
@@ -62,7 +62,7 @@ pub(crate) enum Outcome {
 
 /// The paths of a batch that did not reach the cache.
 #[derive(Default)]
-pub(crate) struct Unsent {
+pub(crate) struct UnsentPaths {
     /// Failed paths with reasons, including references of the batch.
     pub(crate) failed: Vec<(StorePath, String)>,
     /// Paths that are not valid in the local store, or no longer.
@@ -74,7 +74,7 @@ pub(crate) struct Unsent {
     /// How many other paths of the batch are left out.
     pub(crate) excluded: u64,
     /// The failed paths that are held back, with their bad inputs.
-    holds: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,
+    held_back: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,
 }
 
 impl<'a> BatchPusher<'a> {
@@ -83,11 +83,11 @@ impl<'a> BatchPusher<'a> {
         cache: &'a CacheName,
         args: &'a SendArgs,
         pusher: PushTool,
-        observer: Arc<dyn Observer>,
+        observer: Arc<dyn PushObserver>,
     ) -> Result<BatchPusher<'a>> {
         Ok(BatchPusher {
             context,
-            judge: Judge {
+            evaluator: BatchEvaluator {
                 cache,
                 args,
                 store: args.local_store()?,
@@ -102,17 +102,17 @@ impl<'a> BatchPusher<'a> {
             is_postponed: false,
             last_warning: None,
             hinted_left_out: false,
-            warned_of_unjudged: false,
+            warned_of_missing_derivation: false,
             named_tooling: BTreeSet::new(),
         })
     }
 
     /// Delay before the next batch.
-    pub(crate) fn pause(&self) -> Duration {
+    pub(crate) fn retry_pause(&self) -> Duration {
         match self.failures {
             0 => Duration::ZERO,
             _ if self.is_postponed => POSTPONED_PAUSE,
-            failures => Duration::from_secs(pause(failures)).min(PAUSE_MAX),
+            failures => Duration::from_secs(retry_delay(failures)).min(PAUSE_MAX),
         }
     }
 
@@ -121,15 +121,18 @@ impl<'a> BatchPusher<'a> {
         self.empty_plan().await.map(drop)
     }
 
-    async fn empty_plan(&self) -> Result<Plan> {
-        let Judge { cache, store, .. } = &self.judge;
+    async fn empty_plan(&self) -> Result<PlannedPush> {
+        let BatchEvaluator { cache, store, .. } = &self.evaluator;
         empty_plan(&self.context.client()?, cache, &store.store_dir).await
     }
 
     /// Whether the cache has this path. False if the node does not say.
     pub(crate) async fn is_cached(&self, path: &StorePath) -> bool {
         match self.context.client() {
-            Ok(client) => client.narinfo(self.judge.cache, path.hash()).await.is_ok(),
+            Ok(client) => client
+                .narinfo(self.evaluator.cache, path.hash())
+                .await
+                .is_ok(),
             Err(_) => false,
         }
     }
@@ -147,39 +150,43 @@ impl<'a> BatchPusher<'a> {
 
     /// Pushes a batch. Dropping the future cancels the push; the node keeps uploaded data for a
     /// while. `held_back` is from [`Backlog::held_back`].
-    pub(crate) async fn push(&mut self, batch: &Batch, held_back: &Batch) -> Outcome {
+    pub(crate) async fn push(
+        &mut self,
+        batch: &QueueBatch,
+        held_back: &QueueBatch,
+    ) -> BatchOutcome {
         let error = match self.try_push(batch, held_back).await {
             Ok(None) => {
                 self.failures = self.failures.saturating_add(1);
-                return Outcome::Retry;
+                return BatchOutcome::Retry;
             }
             Ok(Some(unsent)) => {
                 self.batch_max = BATCH_MAX;
                 self.failures = 0;
                 self.is_postponed = false;
                 self.last_warning = None;
-                return Outcome::Pushed(unsent);
+                return BatchOutcome::Pushed(unsent);
             }
             Err(error) => error,
         };
         self.is_postponed = matches!(error, CliError::Postponed(_));
-        let concerns_paths = !is_unavailable(&error) && !is_setup(&error);
+        let concerns_paths = !is_unavailable(&error) && !is_setup_error(&error);
         if concerns_paths && batch.len() > 1 {
             self.batch_max = batch.len() / 2;
-            return Outcome::Retry;
+            return BatchOutcome::Retry;
         }
         self.failures = self.failures.saturating_add(1);
         // Either the only path is at fault, or any path would fail.
         match batch.keys().next() {
             Some(path) if concerns_paths => {
                 let reason = chain(&error);
-                self.observer.event(&Event::Failed(path, &reason));
-                Outcome::Pushed(Unsent {
+                self.observer.event(&PushEvent::Failed(path, &reason));
+                BatchOutcome::Pushed(UnsentPaths {
                     failed: vec![(path.clone(), reason)],
-                    ..Unsent::default()
+                    ..UnsentPaths::default()
                 })
             }
-            _ => Outcome::Unavailable(error),
+            _ => BatchOutcome::Unavailable(error),
         }
     }
 
@@ -191,26 +198,26 @@ impl<'a> BatchPusher<'a> {
 
     /// Records the outcome of `batch` in the `backlog` it was taken from. Returns the paths that
     /// are given up.
-    pub(crate) fn settle(
+    pub(crate) fn record_outcome(
         &mut self,
         backlog: &mut Backlog,
-        batch: Batch,
-        outcome: Outcome,
+        batch: QueueBatch,
+        outcome: BatchOutcome,
     ) -> Vec<StorePath> {
         let mut dropped = Vec::new();
         match outcome {
-            Outcome::Pushed(unsent) => {
-                for (path, reason) in backlog.settle(batch, unsent.failed, unix_now()) {
+            BatchOutcome::Pushed(unsent) => {
+                for (path, reason) in backlog.record_failures(batch, unsent.failed, unix_now()) {
                     let ui = &self.context.ui;
                     ui.warn(format_args!(
                         "dropped after failing for a week: {path}: {reason}"
                     ));
                     dropped.push(path);
                 }
-                backlog.hold_back(unsent.holds);
+                backlog.hold_back(unsent.held_back);
             }
-            Outcome::Retry => backlog.put_back(batch),
-            Outcome::Unavailable(error) => {
+            BatchOutcome::Retry => backlog.put_back(batch),
+            BatchOutcome::Unavailable(error) => {
                 self.warn_once(&error);
                 // A later run must still see why these were held back.
                 let (held_back, others) = split_held_back(batch);
@@ -222,45 +229,52 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Evaluates and pushes a batch. Returns `None` if the cache has changed since the evaluation.
-    async fn try_push(&mut self, batch: &Batch, held_back: &Batch) -> Result<Option<Unsent>> {
+    async fn try_push(
+        &mut self,
+        batch: &QueueBatch,
+        held_back: &QueueBatch,
+    ) -> Result<Option<UnsentPaths>> {
         // A postponement may last for days, so the node is checked first, without reading the store.
         if self.is_postponed {
-            unless_postponed(self.empty_plan().await?.hindrance())?;
+            fail_if_postponed(self.empty_plan().await?.wait_reason())?;
         }
-        if let Some(reservations) = &self.judge.reservations {
+        if let Some(reservations) = &self.evaluator.reservations {
             reservations.wait_for_pending().await;
         }
         let mut closure = self.closure_of(batch).await?;
         let mut gone = std::mem::take(&mut closure.invalid);
-        if let Some(reservations) = &self.judge.reservations {
+        if let Some(reservations) = &self.evaluator.reservations {
             gone.retain(|path| !reservations.covers(path, batch[path].derivation.as_ref()));
         }
-        let mut unsent = Unsent {
+        let mut unsent = UnsentPaths {
             gone,
-            ..Unsent::default()
+            ..UnsentPaths::default()
         };
         if closure.paths.is_empty() {
             return Ok(Some(unsent));
         }
         // Use a new client: the node may have restarted with another address or token.
         let client = self.context.client()?;
-        let builds = Builds::of(&closure, |path| batch.contains_key(&path.info.path));
-        let judgement = self.judge.judge(&client, closure, batch, held_back).await?;
-        unless_postponed(judgement.reply.wait_because.as_deref())?;
-        let Some(plan) = self.plan(&client, &judgement).await? else {
+        let builds = PushedBuilds::of(&closure, |path| batch.contains_key(&path.info.path));
+        let evaluation = self
+            .evaluator
+            .evaluate(&client, closure, batch, held_back)
+            .await?;
+        fail_if_postponed(evaluation.reply.wait_because.as_deref())?;
+        let Some(plan) = self.plan(&client, &evaluation).await? else {
             return Ok(None);
         };
-        self.report(&judgement, &mut unsent);
-        self.warn_of_inputs(&judgement, batch);
+        self.report(&evaluation, &mut unsent);
+        self.warn_of_inputs(&evaluation, batch);
         unsent
             .failed
             .extend(report_too_large(&*self.observer, plan.paths()));
-        let Judge {
+        let BatchEvaluator {
             cache, args, store, ..
-        } = &self.judge;
-        let mut options = args.options(store);
+        } = &self.evaluator;
+        let mut options = args.upload_options(store);
         if args.filter.packages_only {
-            let withheld = judgement.derivations_of_other_builds();
+            let withheld = evaluation.derivations_of_other_builds();
             options.logs = options.logs.map(|logs| logs.without(withheld));
         }
         for (path, entry) in batch {
@@ -271,14 +285,14 @@ impl<'a> BatchPusher<'a> {
         let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
         unsent.failed.extend(failed);
         builds
-            .report_inputs(&client, cache, store, judgement.gatherer.inputs)
+            .report_inputs(&client, cache, store, evaluation.gatherer.inputs)
             .await;
         Ok(Some(unsent))
     }
 
-    async fn closure_of(&self, batch: &Batch) -> Result<Closure> {
+    async fn closure_of(&self, batch: &QueueBatch) -> Result<Closure> {
         let paths = batch.keys().cloned().collect();
-        let store = self.judge.store.clone();
+        let store = self.evaluator.store.clone();
         let mut closure = spawn_blocking(move || store.read_closure(&paths)).await??;
         // The queue also has paths that Nix has fetched, and references that were held back.
         for path in &mut closure.paths {
@@ -289,17 +303,21 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Plans the paths that are to be sent. `None` if another path has become missing or quarantined meanwhile.
-    async fn plan(&self, client: &Client, judgement: &Judgement) -> Result<Option<Plan>> {
-        let Judge {
+    async fn plan(
+        &self,
+        client: &Client,
+        evaluation: &BatchEvaluation,
+    ) -> Result<Option<PlannedPush>> {
+        let BatchEvaluator {
             cache, args, store, ..
-        } = &self.judge;
+        } = &self.evaluator;
         let mut paths = Vec::new();
         let mut uploads = BTreeSet::new();
-        for (place, planned) in judgement.planned.iter().enumerate() {
-            let is_renewed = planned.verdict == SendVerdict::Cached
-                && judgement.decisions[place].action == PushAction::Send
-                && (judgement.at(place).attributes.is_queued || !args.no_closure);
-            if judgement.uploads(place) {
+        for (index, planned) in evaluation.planned.iter().enumerate() {
+            let is_renewed = planned.decision == SendDecision::Cached
+                && evaluation.decisions[index].action == PushAction::Send
+                && (evaluation.at(index).attributes.is_queued || !args.no_closure);
+            if evaluation.is_uploaded(index) {
                 uploads.insert(&planned.path.info.path);
             } else if !is_renewed {
                 continue;
@@ -307,8 +325,8 @@ impl<'a> BatchPusher<'a> {
             paths.push(planned.path.clone());
         }
         let closure = Closure::new(store.store_dir.clone(), paths);
-        let plan = Plan::make(client, cache, closure, args.plan_options()).await?;
-        let quarantined = &judgement.reply.quarantined;
+        let plan = PlannedPush::make(client, cache, closure, args.plan_options()).await?;
+        let quarantined = &evaluation.reply.quarantined;
         if plan.to_send().all(|path| uploads.contains(&path.info.path))
             && plan
                 .quarantined()
@@ -321,37 +339,40 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Names the paths that are left out or held back, and adds them to `unsent`.
-    fn report(&mut self, judgement: &Judgement, unsent: &mut Unsent) {
-        if let Some(left_out) = left_out(&judgement.planned)
+    fn report(&mut self, evaluation: &BatchEvaluation, unsent: &mut UnsentPaths) {
+        if let Some(left_out) = upstream_skip_hint(&evaluation.planned)
             && !self.hinted_left_out
         {
             self.context.ui.hint(left_out);
             self.hinted_left_out = true;
         }
-        let Judge { cache, store, .. } = &self.judge;
+        let BatchEvaluator { cache, store, .. } = &self.evaluator;
         let mut excluded = Vec::new();
-        for (place, planned) in judgement.planned.iter().enumerate() {
+        for (index, planned) in evaluation.planned.iter().enumerate() {
             let info = &planned.path.info;
-            let decision = &judgement.decisions[place];
-            if let Some((hold, reason)) = judgement.explain_hold(place, cache, &store.store_dir) {
-                self.observer.event(&Event::Failed(&info.path, &reason));
+            let decision = &evaluation.decisions[index];
+            if let Some((hold, reason)) = evaluation.explain_hold(index, cache, &store.store_dir) {
+                self.observer.event(&PushEvent::Failed(&info.path, &reason));
                 unsent.failed.push((info.path.clone(), reason));
-                let inputs = decision.bad_inputs.iter().map(|input| judgement.at(*input));
+                let inputs = decision
+                    .bad_inputs
+                    .iter()
+                    .map(|input| evaluation.at(*input));
                 let inputs = inputs.map(|input| (input.path.clone(), input.derivation.clone()));
                 unsent
-                    .holds
+                    .held_back
                     .insert(info.path.clone(), (hold, inputs.collect()));
-            } else if let Some(reason) = judgement.explain_omission(place) {
-                unsent.excluded += u64::from(judgement.at(place).attributes.is_queued);
+            } else if let Some(reason) = evaluation.explain_omission(index) {
+                unsent.excluded += u64::from(evaluation.at(index).attributes.is_queued);
                 excluded.push((info.clone(), reason));
-                if self.judge.args.filter.packages_only
+                if self.evaluator.args.filter.packages_only
                     && let PushAction::LeaveOut(Omission::NoPackage | Omission::Shell) =
                         decision.action
                 {
                     unsent.stayed.push(info.path.clone());
                 }
             } else if decision.action == PushAction::LeaveOut(Omission::Reserved)
-                && judgement.at(place).attributes.kind != PathKind::Shell
+                && evaluation.at(index).attributes.kind != PathKind::Shell
             {
                 unsent.reserved.push(info.path.clone());
             }
@@ -360,26 +381,26 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Warns of uploads that may have parts of a private path.
-    fn warn_of_inputs(&mut self, judgement: &Judgement, batch: &Batch) {
-        let Judge { cache, store, .. } = &self.judge;
+    fn warn_of_inputs(&mut self, evaluation: &BatchEvaluation, batch: &QueueBatch) {
+        let BatchEvaluator { cache, store, .. } = &self.evaluator;
         let ui = &self.context.ui;
-        for tooling in judgement.private_tooling() {
+        for tooling in evaluation.private_tooling() {
             if self.named_tooling.insert(tooling.clone()) {
                 ui.note(format_args!(
                     "{tooling} is private, but as a small text it holds no build back: whatever a build copies from it is public in \"{cache}\""
                 ));
             }
         }
-        for place in (0..judgement.planned.len()).filter(|place| judgement.uploads(*place)) {
-            let path = &judgement.at(place).path;
-            if let Some(input) = judgement.decisions[place].bad_inputs.first() {
+        for index in (0..evaluation.planned.len()).filter(|index| evaluation.is_uploaded(*index)) {
+            let path = &evaluation.at(index).path;
+            if let Some(input) = evaluation.decisions[index].bad_inputs.first() {
                 ui.warn(format_args!(
                     "{path} was built with {}, which comes from a private cache: whatever it has copied from there is public in \"{cache}\"",
-                    judgement.at(*input).path
+                    evaluation.at(*input).path
                 ));
             }
-            if judgement.reply.check_private
-                && !self.warned_of_unjudged
+            if evaluation.reply.check_private
+                && !self.warned_of_missing_derivation
                 && let Some(derivation) =
                     batch.get(path).and_then(|entry| entry.derivation.as_ref())
                 && !store.location(derivation).exists()
@@ -387,7 +408,7 @@ impl<'a> BatchPusher<'a> {
                 ui.warn(format_args!(
                     "the inputs of {path} cannot be judged without its derivation, which a remote builder does not get: whatever such builds copy from a private cache is public in \"{cache}\""
                 ));
-                self.warned_of_unjudged = true;
+                self.warned_of_missing_derivation = true;
             }
         }
     }
@@ -397,7 +418,7 @@ impl<'a> BatchPusher<'a> {
             return;
         }
         if let Some(excluded) = &self.excluded {
-            let mut batch = Batch::new();
+            let mut batch = QueueBatch::new();
             for (info, reason) in paths {
                 let mut entry = QueueEntry::new(unix_now());
                 entry.reason = Some(reason.clone());
@@ -409,15 +430,19 @@ impl<'a> BatchPusher<'a> {
             }
         }
         for (info, reason) in paths {
-            self.observer.event(&Event::Excluded(info, reason));
+            self.observer.event(&PushEvent::Excluded(info, reason));
         }
     }
 
     /// Takes the paths out of `batch` that the filter of another command excludes, and names them.
-    pub(crate) async fn apply_filter(&self, filter: FilterArgs, batch: &mut Batch) -> Result<()> {
-        let Judge {
+    pub(crate) async fn apply_filter(
+        &self,
+        filter: FilterArgs,
+        batch: &mut QueueBatch,
+    ) -> Result<()> {
+        let BatchEvaluator {
             cache, args, store, ..
-        } = &self.judge;
+        } = &self.evaluator;
         if filter.is_empty() || filter == args.filter {
             return Ok(());
         }
@@ -428,7 +453,7 @@ impl<'a> BatchPusher<'a> {
         };
         let paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
         let queried = store.clone();
-        let selected = spawn_blocking(move || queried.query(&paths, Extent::Paths)).await??;
+        let selected = spawn_blocking(move || queried.query(&paths, QueryExtent::Paths)).await??;
         let options = PlanOptions {
             dry_run: true,
             ..args.plan_options()
@@ -436,7 +461,7 @@ impl<'a> BatchPusher<'a> {
         let client = self.context.client()?;
         let plan = args.plan(&client, cache, store, selected, options).await?;
         for (info, reason) in &plan.excluded {
-            self.observer.event(&Event::Excluded(info, reason));
+            self.observer.event(&PushEvent::Excluded(info, reason));
             batch.remove(&info.path);
         }
         Ok(plan.abandon().await?)
@@ -444,12 +469,12 @@ impl<'a> BatchPusher<'a> {
 
     /// Takes the paths out of `batch` that another run has held back as private, and returns them,
     /// unless this pusher would hold them back too. Its credentials may see fewer private caches.
-    pub(crate) async fn take_held_back(&self, batch: &mut Batch) -> Batch {
+    pub(crate) async fn take_held_back(&self, batch: &mut QueueBatch) -> QueueBatch {
         if batch.values().all(|entry| entry.hold.is_none()) {
-            return Batch::new();
+            return QueueBatch::new();
         }
-        if matches!(self.finds_private(batch).await, Ok(true)) {
-            return Batch::new();
+        if matches!(self.is_privacy_visible(batch).await, Ok(true)) {
+            return QueueBatch::new();
         }
         let (held_back, others) = split_held_back(std::mem::take(batch));
         *batch = others;
@@ -457,19 +482,22 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Whether the node tells this pusher of the private paths that are queued with their referrers.
-    async fn finds_private(&self, batch: &Batch) -> Result<bool> {
+    async fn is_privacy_visible(&self, batch: &QueueBatch) -> Result<bool> {
         let mut private = batch.clone();
         private.retain(|_, entry| entry.is_private());
         let closure = self.closure_of(&private).await?;
         let client = self.context.client()?;
-        let judgement = self.judge.judge(&client, closure, &private, batch).await?;
-        let discloses = |place: usize| {
-            let input = judgement.at(place);
+        let evaluation = self
+            .evaluator
+            .evaluate(&client, closure, &private, batch)
+            .await?;
+        let discloses = |index: usize| {
+            let input = evaluation.at(index);
             input.attributes.is_queued
-                && judgement.uploads(place)
-                && !judgement.reply.in_cluster.contains(input.path.hash())
+                && evaluation.is_uploaded(index)
+                && !evaluation.reply.in_cluster.contains(input.path.hash())
         };
-        Ok(judgement.reply.check_private && !(0..judgement.planned.len()).any(discloses))
+        Ok(evaluation.reply.check_private && !(0..evaluation.planned.len()).any(discloses))
     }
 
     /// Prints a warning unless it repeats the previous one.
@@ -482,15 +510,15 @@ impl<'a> BatchPusher<'a> {
     }
 }
 
-fn unless_postponed(hindrance: Option<&str>) -> Result<()> {
-    match hindrance {
+fn fail_if_postponed(wait_reason: Option<&str>) -> Result<()> {
+    match wait_reason {
         Some(why) => Err(CliError::Postponed(why.to_owned())),
         None => Ok(()),
     }
 }
 
 /// The paths that were held back at their last attempt, and the others.
-fn split_held_back(batch: Batch) -> (Batch, Batch) {
+fn split_held_back(batch: QueueBatch) -> (QueueBatch, QueueBatch) {
     batch
         .into_iter()
         .partition(|(_, entry)| entry.hold.is_some())
@@ -508,7 +536,7 @@ pub(crate) fn is_unavailable(error: &CliError) -> bool {
 }
 
 /// Whether the error comes from the local environment.
-fn is_setup(error: &CliError) -> bool {
+fn is_setup_error(error: &CliError) -> bool {
     matches!(
         error,
         CliError::Config(_)

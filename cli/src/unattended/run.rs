@@ -26,25 +26,25 @@ use tokio::time::timeout;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::{chain, count, span};
-use crate::nix::built::Built;
-use crate::nix::{Extent, LocalStore};
+use crate::nix::built::BuiltPaths;
+use crate::nix::{LocalStore, QueryExtent};
 use crate::path_filter::FilterArgs;
-use crate::queue::backlog::{Batch, QueueEntry};
-use crate::queue::{Queue, QueueError};
+use crate::queue::backlog::{QueueBatch, QueueEntry};
+use crate::queue::{PushQueue, QueueError};
 use crate::signals::interruptible;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::BatchPusher;
-use crate::unattended::worker::{Patience, push_queued};
+use crate::unattended::worker::{FlushRetryPolicy, push_queued};
 
 #[derive(Clone)]
-pub(crate) struct Run {
-    pub(crate) queue: Queue,
-    seen: Queue,
-    pub(crate) excluded: Queue,
+pub(crate) struct PushRun {
+    pub(crate) queue: PushQueue,
+    seen: PushQueue,
+    pub(crate) excluded: PushQueue,
 }
 
 /// The lock that a command holds while it works on a run.
-pub(crate) struct Owner {
+pub(crate) struct RunLock {
     _lock: File,
 }
 
@@ -65,17 +65,17 @@ impl PushLimits {
     }
 }
 
-impl Run {
-    pub(crate) fn at(dir: &Path) -> Run {
-        Run {
-            queue: Queue::new(dir),
-            seen: Queue::new(dir.join("seen")),
-            excluded: Queue::new(dir.join("excluded")),
+impl PushRun {
+    pub(crate) fn at(dir: &Path) -> PushRun {
+        PushRun {
+            queue: PushQueue::new(dir),
+            seen: PushQueue::new(dir.join("seen")),
+            excluded: PushQueue::new(dir.join("excluded")),
         }
     }
 
     /// Creates and locks a run in `runs`. The words of `destination` identify where its paths may go.
-    pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(Run, Owner)> {
+    pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(PushRun, RunLock)> {
         let hash = blake3::hash(destination.join("\n").as_bytes()).to_hex();
         let made = DirBuilder::new().recursive(true).mode(0o700).create(runs);
         made.map_err(CliError::file("create", runs))?;
@@ -85,12 +85,14 @@ impl Run {
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(runs)
             .map_err(CliError::file("create a directory in", runs))?;
-        let run = Run::at(draft.path());
+        let run = PushRun::at(draft.path());
         run.seen.create()?;
-        let owner = run.own().ok_or_else(|| QueueError::Busy(runs.to_owned()))?;
+        let run_lock = run
+            .try_lock()
+            .ok_or_else(|| QueueError::Busy(runs.to_owned()))?;
         let dir = runs.join(format!("{}-{}", &hash[..DESTINATION_LEN], &run.name()[1..]));
         fs::rename(draft.keep(), &dir).map_err(CliError::file("create", &dir))?;
-        Ok((Run::at(&dir), owner))
+        Ok((PushRun::at(&dir), run_lock))
     }
 
     pub(crate) fn name(&self) -> String {
@@ -98,16 +100,16 @@ impl Run {
         name.display().to_string()
     }
 
-    pub(crate) fn has_destination_of(&self, other: &Run) -> bool {
+    pub(crate) fn has_destination_of(&self, other: &PushRun) -> bool {
         self.name().get(..DESTINATION_LEN) == other.name().get(..DESTINATION_LEN)
     }
 
     /// Locks the run. Returns `None` while another command works on it.
-    pub(crate) fn own(&self) -> Option<Owner> {
+    pub(crate) fn try_lock(&self) -> Option<RunLock> {
         self.seen.create().ok()?;
         let lock = File::create(self.queue.dir().join("owner")).ok()?;
         lock.try_lock().ok()?;
-        Some(Owner { _lock: lock })
+        Some(RunLock { _lock: lock })
     }
 
     /// Keeps a later run with other options from pushing what this one excludes.
@@ -131,13 +133,13 @@ impl Run {
     }
 
     /// Queues paths that have their roots.
-    pub(crate) fn add_rooted(&self, batch: &Batch) -> Result<(), QueueError> {
+    pub(crate) fn add_rooted(&self, batch: &QueueBatch) -> Result<(), QueueError> {
         self.queue.add(batch)?;
         self.seen.add(batch)
     }
 
     /// Queues paths, and keeps them from Nix's collector. Blocks.
-    pub(crate) fn add(&self, store: &LocalStore, batch: &Batch) -> Result<()> {
+    pub(crate) fn add(&self, store: &LocalStore, batch: &QueueBatch) -> Result<()> {
         if batch.is_empty() {
             return Ok(());
         }
@@ -152,7 +154,7 @@ impl Run {
     }
 
     /// The `built` paths that were never queued.
-    pub(crate) fn unseen(&self, mut built: Built) -> Result<Batch> {
+    pub(crate) fn never_queued(&self, mut built: BuiltPaths) -> Result<QueueBatch> {
         if !built.is_empty() {
             let seen = self.seen.read()?;
             built.retain(|path, _| !seen.entries().contains_key(path));
@@ -197,20 +199,20 @@ impl Run {
     }
 
     /// Takes over what earlier runs for the same destination have left, and drops what is too old.
-    pub(crate) async fn inherit(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
+    pub(crate) async fn inherit_leftovers(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
         let runs = self.queue.dir().with_file_name("");
         for dir in fs::read_dir(&runs)
             .map_err(CliError::file("read", &runs))?
             .flatten()
         {
-            let earlier = Run::at(&dir.path());
+            let earlier = PushRun::at(&dir.path());
             if earlier.name().starts_with('.') || earlier.name() == self.name() {
                 continue;
             }
-            let Some(_owner) = earlier.own() else {
+            let Some(_lock) = earlier.try_lock() else {
                 continue;
             };
-            let Some(mut left) = earlier.queue.begin()? else {
+            let Some(mut left) = earlier.queue.try_lock()? else {
                 continue;
             };
             for path in left.backlog.expire(unix_now()) {
@@ -235,7 +237,7 @@ impl Run {
                         count(paths.len() as u64, "path")
                     ));
                 }
-                self.add(&pusher.judge.store, &paths)?;
+                self.add(&pusher.evaluator.store, &paths)?;
             }
             left.save()?;
             earlier.end();
@@ -245,7 +247,7 @@ impl Run {
 
     /// Pushes what is still queued, within `limits`, and returns the number of the run's paths. Fails unless all that
     /// were queued since the time `started` are in the cache or excluded, and prints the others.
-    pub(crate) async fn push_rest(
+    pub(crate) async fn push_remaining(
         &self,
         ui: &Ui,
         pusher: &mut BatchPusher<'_>,
@@ -254,7 +256,7 @@ impl Run {
     ) -> Result<u64> {
         let limit = limits.deadline.saturating_duration_since(Instant::now());
         let seen = self.seen.read()?;
-        let reservations = pusher.judge.reservations.clone();
+        let reservations = pusher.evaluator.reservations.clone();
         let is_reserved = |path: &StorePath| {
             reservations
                 .as_ref()
@@ -269,13 +271,13 @@ impl Run {
         }
         let mut pushed = Ok(());
         if queued.len() > 0 {
-            let patience = Patience {
-                waits: !own.is_empty(),
+            let retry = FlushRetryPolicy {
+                waits_for_node: !own.is_empty(),
                 outage_max: limits.outage_max,
                 retries_since: started,
             };
             pushed = interruptible(async {
-                match timeout(limit, push_queued(ui, &self.queue, pusher, patience)).await {
+                match timeout(limit, push_queued(ui, &self.queue, pusher, retry)).await {
                     Ok(ended) => ended.map(drop),
                     Err(_) => Err(CliError::Incomplete(format!(
                         "not all pushed within {}",
@@ -287,9 +289,9 @@ impl Run {
         }
         own.retain(|path| !is_reserved(path));
         let built = own.len() as u64;
-        let own = &own - &self.name_excluded(ui)?;
-        let lost = self.name_lost(ui);
-        let missing = self.name_missing(ui, pusher, &own).await? + lost;
+        let own = &own - &self.print_excluded(ui)?;
+        let lost = self.print_lost(ui);
+        let missing = self.print_missing(ui, pusher, &own).await? + lost;
         match pushed {
             Err(error) if missing > 0 => Err(error),
             Err(error) => {
@@ -298,7 +300,7 @@ impl Run {
             }
             Ok(()) if missing > 0 => Err(CliError::NotPushed {
                 failed: missing,
-                wanted: own.len() as u64 + lost,
+                total: own.len() as u64 + lost,
                 invalid: false,
             }),
             Ok(()) => Ok(built),
@@ -306,7 +308,7 @@ impl Run {
     }
 
     /// Prints the excluded paths, and returns them.
-    fn name_excluded(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
+    fn print_excluded(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
         let excluded = self.excluded.read()?;
         for (path, entry) in excluded.entries() {
             let reason = entry.reason.as_deref().unwrap_or_default();
@@ -322,7 +324,7 @@ impl Run {
     }
 
     /// Prints the lost derivations, and returns their number.
-    fn name_lost(&self, ui: &Ui) -> u64 {
+    fn print_lost(&self, ui: &Ui) -> u64 {
         let lost = fs::read_to_string(self.queue.dir().join(LOST)).unwrap_or_default();
         let lost: BTreeSet<&str> = lost.lines().collect();
         for derivation in &lost {
@@ -334,19 +336,19 @@ impl Run {
     }
 
     /// Prints the `own` paths that are not in the cache, and returns their number.
-    async fn name_missing(
+    async fn print_missing(
         &self,
         ui: &Ui,
         pusher: &BatchPusher<'_>,
         own: &BTreeSet<StorePath>,
     ) -> Result<u64> {
-        let queued = self.name_queued(ui)?;
+        let queued = self.print_queued(ui)?;
         self.hint_at_private_paths(ui, pusher)?;
         let mut missing = own.intersection(&queued).count() as u64;
         for path in pusher
-            .judge
+            .evaluator
             .store
-            .query(&(own - &queued), Extent::Paths)?
+            .query(&(own - &queued), QueryExtent::Paths)?
             .invalid
         {
             if !pusher.is_cached(&path).await {
@@ -359,18 +361,18 @@ impl Run {
 
     /// Prints one command for all private paths: a public project may need hundreds of a private one's downloads.
     fn hint_at_private_paths(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
-        let judge = &pusher.judge;
+        let evaluator = &pusher.evaluator;
         let queued = self.queue.read()?;
         let private: Vec<String> = queued
             .entries()
             .iter()
             .filter(|(_, entry)| entry.is_private())
-            .map(|(path, _)| path.full(&judge.store.store_dir))
+            .map(|(path, _)| path.full(&evaluator.store.store_dir))
             .collect();
         if private.len() > 1 {
             ui.hint(format_args!(
                 "if none of the private paths is secret, publish all with `attic-node push {} {}`",
-                judge.cache,
+                evaluator.cache,
                 private.join(" ")
             ));
         }
@@ -378,7 +380,7 @@ impl Run {
     }
 
     /// Prints the paths that stay queued, and returns them.
-    pub(crate) fn name_queued(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
+    pub(crate) fn print_queued(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
         let queued = self.queue.read()?;
         for (path, entry) in queued.entries() {
             let reason = entry

@@ -2,27 +2,27 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::machine::proxy::{Environment, environments};
+use crate::machine::proxy::{ProcessEnvironment, environments};
 
 /// Both fields are empty under an unknown CI service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct JobIdentity {
     /// The same in all steps of a job, and in no other job.
     pub(crate) job: String,
     /// The runner's slot, which is the same only for jobs that cannot run at once.
     slot: String,
 }
 
-impl Identity {
+impl JobIdentity {
     /// Also looks at the processes that have started this one, since sudo drops the variables.
-    pub(crate) fn find() -> Identity {
+    pub(crate) fn find() -> JobIdentity {
         environments()
-            .find_map(|environment| Identity::of(&environment))
+            .find_map(|environment| JobIdentity::from_environment(&environment))
             .unwrap_or_default()
     }
 
-    fn of(environment: &Environment) -> Option<Identity> {
-        let mut identity = Identity::default();
+    fn from_environment(environment: &ProcessEnvironment) -> Option<JobIdentity> {
+        let mut identity = JobIdentity::default();
         let value = |name: &&str| environment.get(*name).filter(|value| !value.is_empty());
         for (job, slot) in SERVICES {
             if value(&job[0]).is_none() {
@@ -42,12 +42,12 @@ impl Identity {
     }
 
     /// Whether this job could only begin after `other` had ended.
-    pub(crate) fn follows(&self, other: &Identity) -> bool {
+    pub(crate) fn is_successor_of(&self, other: &JobIdentity) -> bool {
         self.job != other.job && self.slot == other.slot
     }
 
     /// A step without an identity, as when a person cleans up, counts as part of any job.
-    pub(crate) fn may_finish(&self, started: &Identity) -> bool {
+    pub(crate) fn may_finish(&self, started: &JobIdentity) -> bool {
         self.job.is_empty() || started.job.is_empty() || self.job == started.job
     }
 }
@@ -73,21 +73,21 @@ const SERVICES: [(&[&str], &[&str]); 5] = [
 mod tests {
     use super::*;
 
-    fn gitlab(job: &str, slot: &str) -> Identity {
+    fn gitlab(job: &str, slot: &str) -> JobIdentity {
         let variables = [
             ("CI_JOB_ID", job),
             ("CI_RUNNER_ID", "7"),
             ("CI_CONCURRENT_ID", slot),
         ];
         let environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        Identity::of(&environment.into()).unwrap_or_default()
+        JobIdentity::from_environment(&environment.into()).unwrap_or_default()
     }
 
     #[test]
     fn only_a_job_in_the_same_slot_shows_that_another_has_ended() {
-        assert!(gitlab("2", "0").follows(&gitlab("1", "0")));
-        assert!(!gitlab("2", "1").follows(&gitlab("1", "0")));
-        assert!(!gitlab("2", "").follows(&gitlab("1", "")));
-        assert!(!gitlab("", "").follows(&gitlab("", "")));
+        assert!(gitlab("2", "0").is_successor_of(&gitlab("1", "0")));
+        assert!(!gitlab("2", "1").is_successor_of(&gitlab("1", "0")));
+        assert!(!gitlab("2", "").is_successor_of(&gitlab("1", "")));
+        assert!(!gitlab("", "").is_successor_of(&gitlab("", "")));
     }
 }

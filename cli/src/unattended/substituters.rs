@@ -12,7 +12,7 @@ use attic_store::{NarInfo, PathInfo, StoreDir};
 use reqwest::{Client, RequestBuilder, Url};
 use tokio::task::{JoinSet, spawn_blocking};
 
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 
 /// Returns the upstreams' narinfos of these builds, under the same keys. A NarSize of 0 matches any contents. A
 /// substituter that fails is not queried further.
@@ -28,17 +28,17 @@ pub(super) async fn find_signed(
     let Ok(client) = client.build() else {
         return found;
     };
-    let Ok(Ok(settings)) = spawn_blocking(Settings::of_user).await else {
+    let Ok(Ok(settings)) = spawn_blocking(NixSettings::of_user).await else {
         return found;
     };
     let bases: Vec<String> = settings.substituters().filter_map(public_url).collect();
     for base in bases {
-        let mut unasked = builds.iter();
+        let mut pending = builds.iter();
         let mut requests = JoinSet::new();
         loop {
-            for (&key, build) in unasked.by_ref().take(REQUESTS_MAX - requests.len()) {
+            for (&key, build) in pending.by_ref().take(REQUESTS_MAX - requests.len()) {
                 let request = client.get(format!("{base}/{}.narinfo", build.path.hash()));
-                requests.spawn(async move { (key, narinfo(request).await) });
+                requests.spawn(async move { (key, fetch_narinfo(request).await) });
             }
             let Some(Ok((key, Ok(text)))) = requests.join_next().await else {
                 break;
@@ -66,13 +66,13 @@ fn public_url(substituter: &str) -> Option<String> {
 }
 
 /// Empty for a miss.
-async fn narinfo(request: RequestBuilder) -> reqwest::Result<Vec<u8>> {
+async fn fetch_narinfo(request: RequestBuilder) -> reqwest::Result<Vec<u8>> {
     let mut response = request.send().await?;
     let mut text = Vec::new();
     while text.len() <= NarInfo::LEN_MAX
-        && let Some(piece) = response.chunk().await?
+        && let Some(part) = response.chunk().await?
     {
-        text.extend(piece);
+        text.extend(part);
     }
     if !response.status().is_success() {
         text.clear();

@@ -15,7 +15,7 @@ use std::path::Path;
 use attic_store::store_path::StorePath;
 
 use self::event::LOCK_SUFFIX;
-pub(crate) use self::event::{Change, Events};
+pub(crate) use self::event::{WatchEvents, WatchedChange};
 #[cfg(target_os = "linux")]
 use self::inotify::InotifyWatch;
 use self::polling::PollingWatch;
@@ -34,7 +34,7 @@ pub(crate) enum DirWatch {
 
 impl DirWatch {
     /// Watches `dir`. Polls if the system has no inotify, or this user has reached its limits. Needs a runtime.
-    pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
+    pub(crate) fn new(dir: &Path, change: WatchedChange) -> io::Result<DirWatch> {
         #[cfg(target_os = "linux")]
         if let Ok(watch) = InotifyWatch::new(dir, change) {
             return Ok(DirWatch::Inotify(watch));
@@ -45,7 +45,7 @@ impl DirWatch {
     /// Waits for events. Cancel safe: no event is lost.
     ///
     /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
-    pub(crate) async fn next(&mut self) -> io::Result<Events> {
+    pub(crate) async fn next(&mut self) -> io::Result<WatchEvents> {
         match self {
             #[cfg(target_os = "linux")]
             DirWatch::Inotify(watch) => watch.next().await,
@@ -54,7 +54,7 @@ impl DirWatch {
     }
 
     /// Events that have happened already, if any. Never waits for one.
-    pub(crate) fn try_next(&mut self) -> io::Result<Option<Events>> {
+    pub(crate) fn try_next(&mut self) -> io::Result<Option<WatchEvents>> {
         match self {
             #[cfg(target_os = "linux")]
             DirWatch::Inotify(watch) => watch.try_next(),
@@ -66,10 +66,10 @@ impl DirWatch {
 /// The store path that may have become valid when the lock file `name` was removed. Skips
 /// derivations and sources, which are not worth caching.
 pub(crate) fn unlocked_path(name: &str) -> Option<StorePath> {
-    wanted(name.strip_suffix(LOCK_SUFFIX)?)
+    parse_cacheable_path(name.strip_suffix(LOCK_SUFFIX)?)
 }
 
-fn wanted(name: &str) -> Option<StorePath> {
+fn parse_cacheable_path(name: &str) -> Option<StorePath> {
     let left_out = name.ends_with(".drv") || name.ends_with("-source");
     if left_out { None } else { name.parse().ok() }
 }
@@ -77,17 +77,17 @@ fn wanted(name: &str) -> Option<StorePath> {
 /// Scans a store directory for recently changed paths, in pages to bound memory. The paths may not
 /// be valid.
 #[derive(Debug)]
-pub(crate) struct Rescan {
+pub(crate) struct StoreRescan {
     entries: ReadDir,
     since: i64,
 }
 
-impl Rescan {
+impl StoreRescan {
     /// Starts scanning `dir` for paths that became valid after `since`, but none whose files are older than
     /// the watch. Both times are Unix seconds.
-    pub(crate) fn new(dir: &Path, since: u64, watched_since: u64) -> io::Result<Rescan> {
+    pub(crate) fn new(dir: &Path, since: u64, watched_since: u64) -> io::Result<StoreRescan> {
         let since = since.saturating_sub(VALID_AFTER_MAX).max(watched_since);
-        Ok(Rescan {
+        Ok(StoreRescan {
             entries: fs::read_dir(dir)?,
             since: i64::try_from(since).unwrap_or(i64::MAX),
         })
@@ -100,7 +100,7 @@ impl Rescan {
             && let Some(entry) = self.entries.next()
         {
             let entry = entry?;
-            let path = entry.file_name().to_str().and_then(wanted);
+            let path = entry.file_name().to_str().and_then(parse_cacheable_path);
             // Skip entries deleted in the meantime.
             let changed = || entry.metadata().map(|metadata| metadata.ctime());
             if let Some(path) = path
@@ -147,7 +147,7 @@ mod tests {
             fs::write(dir.path().join(format!("{HASH}-{number}")), "").unwrap();
         }
         let pages = |since, watched_since| -> Vec<usize> {
-            let mut rescan = Rescan::new(dir.path(), since, watched_since).unwrap();
+            let mut rescan = StoreRescan::new(dir.path(), since, watched_since).unwrap();
             (0..4)
                 .map(|_| rescan.next_page(10).unwrap().len())
                 .collect()
@@ -161,7 +161,7 @@ mod tests {
     #[tokio::test]
     async fn removed_directory_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let mut watch = DirWatch::new(dir.path(), Change::Unlocked).unwrap();
+        let mut watch = DirWatch::new(dir.path(), WatchedChange::Unlocked).unwrap();
         drop(dir);
         let gone = watch.next().await.unwrap_err();
         assert_eq!(gone.kind(), io::ErrorKind::NotFound);

@@ -10,29 +10,29 @@ use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::queue::backlog::{Backlog, Batch, QueueEntry};
-use crate::queue::{LockedQueue, Queue};
+use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry};
+use crate::queue::{LockedQueue, PushQueue};
 use crate::ui::{Ui, unix_now};
-use crate::unattended::burst::{Burst, incoming};
-use crate::unattended::pusher::{BatchPusher, Outcome, Unsent};
-use crate::unattended::watch::{Change, DirWatch};
+use crate::unattended::burst::{BuildBurst, wait_for_incoming};
+use crate::unattended::pusher::{BatchOutcome, BatchPusher, UnsentPaths};
+use crate::unattended::watch::{DirWatch, WatchedChange};
 
 /// Pushes batches as paths are queued. Calls `before_push` while the paths of a batch still have their roots. Cancel
 /// safe: paths in flight stay queued.
 pub(crate) async fn push_forever(
     context: &Context,
-    queue: &Queue,
+    queue: &PushQueue,
     pusher: &mut BatchPusher<'_>,
     before_push: impl AsyncFn(),
 ) -> Result<()> {
     let watch_failed = |error| CliError::file("watch", queue.dir())(error);
-    let mut watch = DirWatch::new(queue.dir(), Change::Written).map_err(watch_failed)?;
-    let _attending = queue.attend();
+    let mut watch = DirWatch::new(queue.dir(), WatchedChange::Written).map_err(watch_failed)?;
+    let _worker_lock = queue.register_worker();
     loop {
-        let mut burst = Burst::default();
+        let mut burst = BuildBurst::default();
         let pushed = tokio::select! {
             pushed = push_next(context, queue, pusher, &before_push) => pushed,
-            error = burst.follow(&mut watch) => return Err(watch_failed(error)),
+            error = burst.record_arrivals(&mut watch) => return Err(watch_failed(error)),
         };
         let wait = match pushed {
             // For example a full disk. The queue is left unchanged.
@@ -42,13 +42,13 @@ pub(crate) async fn push_forever(
             }
             wait => wait?,
         };
-        let rest = pusher.pause();
+        let rest = pusher.retry_pause();
         if !rest.is_zero() {
             // New paths do not cut the backoff short.
             sleep(rest).await;
         } else if !burst.gather(&mut watch).await.map_err(watch_failed)? {
             tokio::select! {
-                events = incoming(&mut watch) => events.map_err(watch_failed)?,
+                events = wait_for_incoming(&mut watch) => events.map_err(watch_failed)?,
                 () = sleep(wait.unwrap_or(Duration::MAX)) => {}
             }
         }
@@ -58,11 +58,11 @@ pub(crate) async fn push_forever(
 /// Pushes one batch. Returns the delay until the next, or `None` if the queue is empty.
 async fn push_next(
     context: &Context,
-    queue: &Queue,
+    queue: &PushQueue,
     pusher: &mut BatchPusher<'_>,
     before_push: impl AsyncFn(),
 ) -> Result<Option<Duration>> {
-    let Some(mut locked) = begin(queue).await? else {
+    let Some(mut locked) = try_lock_queue(queue).await? else {
         return Ok(Some(LOCK_POLL_INTERVAL));
     };
     let batch = locked.backlog.take(unix_now(), pusher.batch_max);
@@ -73,7 +73,7 @@ async fn push_next(
     before_push().await;
     let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
     report_gone(&context.ui, &outcome);
-    settle(pusher, queue, &mut locked, batch, outcome);
+    record_outcome(pusher, queue, &mut locked, batch, outcome);
     let wait = until_due(&locked.backlog);
     save(locked).await?;
     Ok(wait)
@@ -87,9 +87,9 @@ fn until_due(backlog: &Backlog) -> Option<Duration> {
 
 /// How long [`push_queued`] waits for the node, and which paths it retries.
 #[derive(Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct FlushRetryPolicy {
     /// Whether to wait for a node that is unavailable.
-    pub(crate) waits: bool,
+    pub(crate) waits_for_node: bool,
     /// How long the node may be down without a break.
     pub(crate) outage_max: Duration,
     /// Paths that were queued before this time get a single attempt.
@@ -97,8 +97,8 @@ pub(crate) struct Patience {
 }
 
 /// The counts of paths with which [`push_queued`] has ended.
-pub(crate) struct Pushed {
-    pub(crate) wanted: u64,
+pub(crate) struct FlushResult {
+    pub(crate) total: u64,
     pub(crate) gone: u64,
     pub(crate) excluded: u64,
     /// The paths that stay queued, with reasons.
@@ -108,22 +108,22 @@ pub(crate) struct Pushed {
 /// Pushes the paths that are queued at the start. Cancel safe.
 pub(crate) async fn push_queued(
     ui: &Ui,
-    queue: &Queue,
+    queue: &PushQueue,
     pusher: &mut BatchPusher<'_>,
-    patience: Patience,
-) -> Result<Pushed> {
+    retry: FlushRetryPolicy,
+) -> Result<FlushResult> {
     let mut locked = wait_for_lock(ui, queue).await?;
     locked.backlog.reset_failures();
-    let mut wanted: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
+    let mut targets: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
     let mut gone = 0;
     let mut excluded = 0;
     let mut down_since = None;
     loop {
-        let (open, failed) = remaining(&locked.backlog, &wanted, patience);
+        let (open, failed) = remaining(&locked.backlog, &targets, retry);
         if !open {
             save(locked).await?;
-            return Ok(Pushed {
-                wanted: wanted.len() as u64,
+            return Ok(FlushResult {
+                total: targets.len() as u64,
                 gone,
                 excluded,
                 failed,
@@ -136,32 +136,32 @@ pub(crate) async fn push_queued(
         } else {
             let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
             gone += report_gone(ui, &outcome);
-            if let Outcome::Pushed(unsent) = &outcome {
+            if let BatchOutcome::Pushed(unsent) = &outcome {
                 excluded += unsent.excluded;
                 // References that failed are now queued too.
-                wanted.extend(unsent.failed.iter().map(|(path, _)| path.clone()));
+                targets.extend(unsent.failed.iter().map(|(path, _)| path.clone()));
             }
             down_since = match &outcome {
                 // A node that postpones a push has responded, and so is not down.
-                Outcome::Unavailable(CliError::Postponed(_))
-                | Outcome::Pushed(_)
-                | Outcome::Retry => None,
-                Outcome::Unavailable(_) => down_since.or(Some(Instant::now())),
+                BatchOutcome::Unavailable(CliError::Postponed(_))
+                | BatchOutcome::Pushed(_)
+                | BatchOutcome::Retry => None,
+                BatchOutcome::Unavailable(_) => down_since.or(Some(Instant::now())),
             };
             // A long upload may break twice, although the node was up in between.
             let is_dead = down_since
-                .is_some_and(|since: Instant| since.elapsed() >= patience.outage_max)
+                .is_some_and(|since: Instant| since.elapsed() >= retry.outage_max)
                 && pusher.check_cache().await.is_err();
             match outcome {
-                Outcome::Unavailable(error) if !patience.waits || is_dead => {
+                BatchOutcome::Unavailable(error) if !retry.waits_for_node || is_dead => {
                     locked.backlog.put_back(batch);
                     save(locked).await?;
                     return Err(error);
                 }
-                outcome => settle(pusher, queue, &mut locked, batch, outcome),
+                outcome => record_outcome(pusher, queue, &mut locked, batch, outcome),
             }
             save(locked).await?;
-            sleep(pusher.pause()).await;
+            sleep(pusher.retry_pause()).await;
         }
         locked = wait_for_lock(ui, queue).await?;
     }
@@ -170,15 +170,15 @@ pub(crate) async fn push_queued(
 /// Returns whether any of the `targets` has attempts left, and the paths that ran out, with reasons.
 fn remaining(
     backlog: &Backlog,
-    wanted: &BTreeSet<StorePath>,
-    patience: Patience,
+    targets: &BTreeSet<StorePath>,
+    retry: FlushRetryPolicy,
 ) -> (bool, Vec<(StorePath, String)>) {
     let queued = backlog
         .entries()
         .iter()
-        .filter(|(path, _)| wanted.contains(path));
+        .filter(|(path, _)| targets.contains(path));
     let (failed, open): (Vec<_>, Vec<_>) = queued.partition(|(_, entry)| {
-        let is_retried = patience.waits && entry.since >= patience.retries_since;
+        let is_retried = retry.waits_for_node && entry.since >= retry.retries_since;
         entry.failures >= if is_retried { FAILURES_MAX } else { 1 }
     });
     let reason = |entry: &QueueEntry| entry.reason.clone().unwrap_or_default();
@@ -188,12 +188,12 @@ fn remaining(
     (!open.is_empty(), failed.collect())
 }
 
-fn settle(
+fn record_outcome(
     pusher: &mut BatchPusher<'_>,
-    queue: &Queue,
+    queue: &PushQueue,
     locked: &mut LockedQueue,
-    batch: Batch,
-    outcome: Outcome,
+    batch: QueueBatch,
+    outcome: BatchOutcome,
 ) {
     let tried = batch.clone();
     let builds: BTreeSet<StorePath> = batch
@@ -201,7 +201,7 @@ fn settle(
         .filter(|(_, entry)| entry.is_build())
         .map(|(path, _)| path.clone())
         .collect();
-    if let Outcome::Pushed(Unsent {
+    if let BatchOutcome::Pushed(UnsentPaths {
         gone,
         reserved,
         stayed,
@@ -214,7 +214,7 @@ fn settle(
             queue.count_reserved(build);
         }
     }
-    let mut too_old = pusher.settle(&mut locked.backlog, batch, outcome);
+    let mut too_old = pusher.record_outcome(&mut locked.backlog, batch, outcome);
     too_old.retain(|path| builds.contains(path));
     queue.count_dropped(DropCause::TooOld, too_old.len());
     for (path, QueueEntry { derivation, .. }) in &tried {
@@ -227,8 +227,8 @@ fn settle(
 }
 
 /// Prints the dropped paths and returns their count.
-fn report_gone(ui: &Ui, outcome: &Outcome) -> u64 {
-    let Outcome::Pushed(Unsent { gone, .. }) = outcome else {
+fn report_gone(ui: &Ui, outcome: &BatchOutcome) -> u64 {
+    let BatchOutcome::Pushed(UnsentPaths { gone, .. }) = outcome else {
         return 0;
     };
     for path in gone {
@@ -240,10 +240,10 @@ fn report_gone(ui: &Ui, outcome: &Outcome) -> u64 {
 }
 
 /// Waits until no other worker has its turn.
-async fn wait_for_lock(ui: &Ui, queue: &Queue) -> Result<LockedQueue> {
+async fn wait_for_lock(ui: &Ui, queue: &PushQueue) -> Result<LockedQueue> {
     let mut waiting = None;
     loop {
-        if let Some(locked) = begin(queue).await? {
+        if let Some(locked) = try_lock_queue(queue).await? {
             return Ok(locked);
         }
         waiting.get_or_insert_with(|| ui.wait("Another worker is pushing the queue"));
@@ -251,9 +251,9 @@ async fn wait_for_lock(ui: &Ui, queue: &Queue) -> Result<LockedQueue> {
     }
 }
 
-async fn begin(queue: &Queue) -> Result<Option<LockedQueue>> {
+async fn try_lock_queue(queue: &PushQueue) -> Result<Option<LockedQueue>> {
     let queue = queue.clone();
-    Ok(spawn_blocking(move || queue.begin()).await??)
+    Ok(spawn_blocking(move || queue.try_lock()).await??)
 }
 
 async fn save(locked: LockedQueue) -> Result<()> {

@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-use attic_node_cli::nix::{Extent, LocalStore, NixError};
+use attic_node_cli::nix::{LocalStore, NixError, QueryExtent};
 use attic_store::StorePath;
 use tempfile::TempDir;
 
@@ -49,7 +49,7 @@ impl Fixture {
 #[ignore = "needs Nix"]
 fn a_chroot_store_returns_path_info_and_location() {
     let fixture = Fixture::new();
-    for extent in [Extent::Paths, Extent::Closure] {
+    for extent in [QueryExtent::Paths, QueryExtent::Closure] {
         let asked = [fixture.path.clone()].into();
         let closure = fixture.store().query(&asked, extent).unwrap();
         assert_eq!(closure.store_dir.as_str(), "/nix/store");
@@ -120,7 +120,7 @@ fn paths_that_are_not_valid_are_set_apart() {
         let path = format!("00000000000000000000000000000000-{name}");
         path.parse::<StorePath>().unwrap()
     });
-    for extent in [Extent::Paths, Extent::Closure] {
+    for extent in [QueryExtent::Paths, QueryExtent::Closure] {
         let mut asked = BTreeSet::from(absent.clone());
         let none = fixture.store().query(&asked, extent).unwrap();
         assert_eq!((none.paths.len(), &none.invalid), (0, &asked));
@@ -138,6 +138,8 @@ fn paths_that_are_not_valid_are_set_apart() {
 #[ignore = "needs Nix"]
 fn an_empty_query_returns_no_paths() {
     let fixture = Fixture::new();
-    let closure = fixture.store().query(&BTreeSet::new(), Extent::Closure);
+    let closure = fixture
+        .store()
+        .query(&BTreeSet::new(), QueryExtent::Closure);
     assert!(closure.unwrap().paths.is_empty());
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use crate::args::PathName;
+use crate::args::StorePathArg;
 use crate::nix::LocalStore;
 
 const TOOL: &str = "psz32zc269jz40cx0spbf4rz4k0q39dj-tool";
@@ -54,7 +54,7 @@ fn a_program_in_a_profile_stands_for_its_own_package() {
         let resolved = store.resolve(&dir.join(argument)).unwrap();
         assert_eq!(resolved.to_string(), wanted, "{argument}");
         let text = dir.join(argument).display().to_string();
-        let named: PathName = text.parse().unwrap();
+        let named: StorePathArg = text.parse().unwrap();
         assert_eq!(named.path, Some(resolved), "{argument}");
     }
     let around = format!("/nix/store/{PROFILE}/../{TOOL}/bin/tool");
@@ -70,9 +70,9 @@ fn the_folder_around_a_file_is_not_taken_for_a_store_path() {
     fs::create_dir(&unpacked).unwrap();
     symlink(format!("/nix/store/{TOOL}"), unpacked.join("result")).unwrap();
     let text = unpacked.join("result").display().to_string();
-    let named: PathName = text.parse().unwrap();
+    let named: StorePathArg = text.parse().unwrap();
     assert_eq!(named.path.unwrap().to_string(), TOOL);
-    assert!("absent".parse::<PathName>().is_err());
+    assert!("absent".parse::<StorePathArg>().is_err());
 }
 
 #[test]

@@ -7,34 +7,34 @@ use attic_node_core::api::PeerState;
 use tokio::time::{sleep, timeout};
 
 use super::{identity, settings};
-use crate::args::Expiry;
+use crate::args::DurationArg;
 use crate::client::Client;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
-use crate::nix::built::Built;
-use crate::sending::{note_nothing_built, observer};
+use crate::nix::built::BuiltPaths;
+use crate::sending::{new_observer, print_nothing_built};
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
 use crate::ui::Ui;
-use crate::unattended::job::Job;
+use crate::unattended::job::CiJob;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::PushLimits;
-use crate::unattended::runner::Identity;
-use crate::unattended::unhooked::Unhooked;
+use crate::unattended::runner::JobIdentity;
+use crate::unattended::unhooked::MissedBuildFinder;
 
 pub(super) async fn run(
     ui: &Ui,
     dir: &JobDir,
-    limit: Option<Expiry>,
+    limit: Option<DurationArg>,
     results: &[PathBuf],
 ) -> Result<()> {
-    let identity = Identity::find();
+    let identity = JobIdentity::find();
     let job = match dir.job()? {
         Some(job) if identity.may_finish(&job.identity) => job,
         other => return explain_no_job(ui, dir, &identity, other.is_some()),
     };
-    let Some(_owner) = job.run().own() else {
+    let Some(_lock) = job.run().try_lock() else {
         return Err(CliError::Incomplete(
             "another `ci` command is at work on this job".to_owned(),
         ));
@@ -44,7 +44,7 @@ pub(super) async fn run(
     let mut pushed = Ok(0);
     if !job.is_read_only {
         let queued = queue_results(&job, results);
-        pushed = push_rest(ui, &job, limits)
+        pushed = push_remaining(ui, &job, limits)
             .await
             .and_then(|paths| queued.map(|()| paths));
     }
@@ -56,11 +56,11 @@ pub(super) async fn run(
     dir.set_failure(&job.identity, failure.as_deref())?;
     // If the settings were not restored, the job's record stays, so that the next command tries again.
     restored?;
-    delete(&job).await?;
+    delete_job(&job).await?;
     match pushed? {
         0 if job.is_read_only => {}
         _ if !results.is_empty() => ui.note("✅ All done!"),
-        0 => note_nothing_built(ui, &job.cache),
+        0 => print_nothing_built(ui, &job.cache),
         paths => ui.note(format_args!(
             "✅ All done! ({} built)",
             count(paths, "path")
@@ -69,14 +69,14 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &Identity, has_other: bool) -> Result<()> {
-    let is_elsewhere = JobDir::all().iter().any(|other| {
+fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &JobIdentity, has_other: bool) -> Result<()> {
+    let is_of_other_user = JobDir::all().iter().any(|other| {
         let job = other.job().ok().flatten();
         job.is_some_and(|job| identity.may_finish(&job.identity))
     });
     let error = if let Some(reason) = dir.failure(identity) {
         format!("this job has ended without all of its pushes: {reason}")
-    } else if is_elsewhere {
+    } else if is_of_other_user {
         "another user has started the job: run `ci start` and `ci finish` both with sudo, or both without".to_owned()
     } else if has_other {
         "this job has not started, and pushes nothing; the one that runs on this machine goes on"
@@ -89,9 +89,9 @@ fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &Identity, has_other: bool) -
 }
 
 /// Queues the results that exist, and then fails for the others.
-fn queue_results(job: &Job, results: &[PathBuf]) -> Result<()> {
+fn queue_results(job: &CiJob, results: &[PathBuf]) -> Result<()> {
     let store = LocalStore::system();
-    let mut found = Built::new();
+    let mut found = BuiltPaths::new();
     let mut missing = Vec::new();
     for result in results {
         match store.find(result) {
@@ -104,12 +104,12 @@ fn queue_results(job: &Job, results: &[PathBuf]) -> Result<()> {
         }
     }
     let run = job.run();
-    run.add(&store, &run.unseen(found)?)?;
+    run.add(&store, &run.never_queued(found)?)?;
     fail_with(missing)
 }
 
 /// Pushes all that is still queued. Returns the number of paths that the job has built.
-async fn push_rest(ui: &Ui, job: &Job, limits: PushLimits) -> Result<u64> {
+async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushLimits) -> Result<u64> {
     if job.url.is_none() {
         return Err(CliError::Incomplete(
             "`ci start` has not run to its end".to_owned(),
@@ -117,11 +117,11 @@ async fn push_rest(ui: &Ui, job: &Job, limits: PushLimits) -> Result<u64> {
     }
     let context = job.context(ui);
     let args = job.send_args();
-    let mut pusher = job.batch_pusher(&context, &args, observer(ui, false, true))?;
+    let mut pusher = job.batch_pusher(&context, &args, new_observer(ui, false, true))?;
     let run = job.run();
     if let Some(start) = job.mark {
-        let store = pusher.judge.store.clone();
-        Unhooked {
+        let store = pusher.evaluator.store.clone();
+        MissedBuildFinder {
             run: run.clone(),
             store,
             start,
@@ -136,11 +136,11 @@ async fn push_rest(ui: &Ui, job: &Job, limits: PushLimits) -> Result<u64> {
         ui.warn(error);
     }
     let started = job.mark.map_or(0, |mark| mark.time);
-    run.push_rest(ui, &mut pusher, started, limits).await
+    run.push_remaining(ui, &mut pusher, started, limits).await
 }
 
 /// Has the job's node leave the cluster. It is about to be deleted, so its paths are safe only once a member has them.
-async fn hand_over(ui: &Ui, job: &Job, deadline: Instant) -> Result<()> {
+async fn hand_over(ui: &Ui, job: &CiJob, deadline: Instant) -> Result<()> {
     if !job.has_node() {
         return Ok(());
     }
@@ -150,12 +150,12 @@ async fn hand_over(ui: &Ui, job: &Job, deadline: Instant) -> Result<()> {
         let wait = if has_builds {
             MEMBER_WAIT_MAX
         } else {
-            GOODBYE_MAX
+            DEPARTURE_WAIT_MAX
         };
         wait_for_member(ui, &client, deadline.min(Instant::now() + wait)).await?;
         let limit = deadline
             .saturating_duration_since(Instant::now())
-            .max(LEAVE_MIN);
+            .max(LEAVE_TIMEOUT_MIN);
         match timeout(limit, leave_cluster(ui, &client)).await {
             Ok(left) => left,
             Err(_) => Err(CliError::Incomplete(
@@ -167,7 +167,7 @@ async fn hand_over(ui: &Ui, job: &Job, deadline: Instant) -> Result<()> {
         Err(error) if job.is_read_only => ui.warn(chain(&error)),
         Err(error) => {
             queue_again(job, &LocalStore::system())?;
-            job.run().name_queued(ui)?;
+            job.run().print_queued(ui)?;
             return Err(error);
         }
         Ok(()) => {}
@@ -201,25 +201,25 @@ async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
         return Err(CliError::Incomplete(message.to_owned()));
     }
     if reply.only_here > 0 {
-        let remedy = if reply.take_no_copies.is_empty() {
+        let hint = if reply.take_no_copies.is_empty() {
             "check that one is up while jobs end"
         } else {
             "set `mesh.copies` to \"some\" or \"all\" on one that is up while jobs end"
         };
-        let message = format!("some paths have reached no member: {remedy}");
+        let message = format!("some paths have reached no member: {hint}");
         return Err(CliError::Incomplete(message));
     }
     Ok(())
 }
 
-fn queue_again(job: &Job, store: &LocalStore) -> Result<()> {
+fn queue_again(job: &CiJob, store: &LocalStore) -> Result<()> {
     let reservations = job.dir.reservations();
     job.run()
         .queue_again(store, |path| !reservations.contains(path))
 }
 
 /// Undoes as much of `ci start` as was done.
-pub(super) async fn undo_start(ui: &Ui, job: &Job) -> Result<()> {
+pub(super) async fn undo_start(ui: &Ui, job: &CiJob) -> Result<()> {
     settings::remove(ui, job)?;
     if job.node().is_running()
         && let Ok(client) = job.context(ui).client()
@@ -227,11 +227,11 @@ pub(super) async fn undo_start(ui: &Ui, job: &Job) -> Result<()> {
         // It may not have joined, and has nothing to hand over.
         let _ = client.leave(false).await;
     }
-    delete(job).await
+    delete_job(job).await
 }
 
 /// Ends a job that was killed. Its credentials are not used again: a later job pushes its builds.
-pub(super) async fn clear_away(ui: &Ui, job: &Job, store: &LocalStore) -> Result<()> {
+pub(super) async fn clean_up_killed_job(ui: &Ui, job: &CiJob, store: &LocalStore) -> Result<()> {
     ui.note("Clearing away a job that has not ended with `ci finish`");
     job.pusher().stop().await;
     if !job.is_read_only {
@@ -246,7 +246,7 @@ pub(super) async fn clear_away(ui: &Ui, job: &Job, store: &LocalStore) -> Result
     job.delete()
 }
 
-async fn delete(job: &Job) -> Result<()> {
+async fn delete_job(job: &CiJob) -> Result<()> {
     job.pusher().stop().await;
     job.node().stop().await;
     job.run().end();
@@ -257,5 +257,5 @@ async fn delete(job: &Job) -> Result<()> {
 
 const MEMBER_WAIT_MAX: Duration = Duration::from_secs(300);
 /// How long a node without builds waits for a member to which it can announce its departure.
-const GOODBYE_MAX: Duration = Duration::from_secs(5);
-const LEAVE_MIN: Duration = Duration::from_secs(30);
+const DEPARTURE_WAIT_MAX: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT_MIN: Duration = Duration::from_secs(30);

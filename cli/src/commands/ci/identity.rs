@@ -12,13 +12,13 @@ use crate::args::GlobalArgs;
 use crate::client::redirect;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::files::{self, Readers};
+use crate::files::{self, SecretReaders};
 use crate::format::chain;
 use crate::ui::Ui;
-use crate::unattended::job::Job;
+use crate::unattended::job::CiJob;
 
 /// Exchanges the job's identity for a token of the node, if the job has no other.
-pub(super) async fn renew_token(ui: &Ui, job: &Job) -> Result<()> {
+pub(super) async fn renew_token(ui: &Ui, job: &CiJob) -> Result<()> {
     let Some(audience) = &job.audience else {
         return Ok(());
     };
@@ -33,9 +33,9 @@ pub(super) async fn renew_token(ui: &Ui, job: &Job) -> Result<()> {
     save_token(job, &client.exchange_token(identity).await?.token)
 }
 
-pub(super) fn save_token(job: &Job, token: &str) -> Result<()> {
+pub(super) fn save_token(job: &CiJob, token: &str) -> Result<()> {
     let file = job.token_file();
-    files::write_secret(&file, token.as_bytes(), Readers::Owner)
+    files::write_secret(&file, token.as_bytes(), SecretReaders::Owner)
         .map_err(CliError::file("write", &file))
 }
 
@@ -58,14 +58,14 @@ async fn identity_token(audience: &str) -> Result<String> {
             .timeout(TIMEOUT)
             .build()?;
         let response = client.get(url).bearer_auth(bearer).send().await?;
-        if let Some(target) = redirect::elsewhere(&response) {
+        if let Some(target) = redirect::cross_origin_target(&response) {
             return Ok(Err(redirect::endpoint_of(&target, "")));
         }
         response.error_for_status()?.json().await.map(Ok)
     };
-    let reply: reqwest::Result<Result<Reply, String>> = request.await;
-    let cause = match reply {
-        Ok(Ok(reply)) => return Ok(reply.value),
+    let result: reqwest::Result<Result<IdTokenResponse, String>> = request.await;
+    let cause = match result {
+        Ok(Ok(body)) => return Ok(body.value),
         Ok(Err(target)) => format!(
             "it redirects to {target}, which gets no token; if that is right, set ACTIONS_ID_TOKEN_REQUEST_URL to it"
         ),
@@ -77,7 +77,7 @@ async fn identity_token(audience: &str) -> Result<String> {
 }
 
 #[derive(Deserialize)]
-struct Reply {
+struct IdTokenResponse {
     value: String,
 }
 

@@ -18,15 +18,15 @@ use crate::input::ticket;
 use crate::machine::caches::substituter;
 use crate::machine::conf::sudo_user;
 use crate::nix::LocalStore;
-use crate::sending::{check_cache, observer};
+use crate::sending::{check_cache, new_observer};
 use crate::signals::interruptible;
-use crate::steps::joining::{self, Joined};
+use crate::steps::joining::{self, JoinOutcome};
 use crate::steps::private_builds::warn_of_shared_builds;
 use crate::ui::{Ui, unix_now};
-use crate::unattended::job::Job;
+use crate::unattended::job::CiJob;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::run::Run;
-use crate::unattended::runner::Identity;
+use crate::unattended::run::PushRun;
+use crate::unattended::runner::JobIdentity;
 
 pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> Result<()> {
     let ui = &context.ui;
@@ -43,7 +43,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
             .named_endpoint()?
             .map(|endpoint| endpoint.to_string()),
     };
-    let place = match (&ticket, &endpoint) {
+    let destination = match (&ticket, &endpoint) {
         (Some(ticket), None) => ticket_cluster(ticket)
             .map_err(CliError::Ticket)?
             .to_string(),
@@ -57,8 +57,8 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
     };
     dir.create()?;
     let user = sudo_user().unwrap_or_default();
-    let (run, _owner) = Run::begin(&dir.runs(), &[&user, &place, args.cache.as_str()])?;
-    let mut job = Job {
+    let (run, _lock) = PushRun::begin(&dir.runs(), &[&user, &destination, args.cache.as_str()])?;
+    let mut job = CiJob {
         dir: dir.clone(),
         cache: args.cache.clone(),
         audience: endpoint
@@ -66,13 +66,13 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
             .map(|endpoint| args.audience.as_ref().unwrap_or(endpoint).clone()),
         endpoint,
         url: None,
-        identity: Identity::find(),
+        identity: JobIdentity::find(),
         mark: None,
         run: run.queue.dir().to_owned(),
         is_read_only: false,
         filter: args.filter.clone(),
     };
-    if let Err(error) = take_machine(ui, &store, &mut job).await {
+    if let Err(error) = register_job(ui, &store, &mut job).await {
         run.end();
         dir.tidy();
         return Err(error);
@@ -96,10 +96,10 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
 }
 
 /// Registers the job as the machine's only one, after cleaning up an earlier job that was killed.
-async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> {
+async fn register_job(ui: &Ui, store: &LocalStore, job: &mut CiJob) -> Result<()> {
     job.mark = Some(store.mark()?);
     if let Some(earlier) = job.dir.job()? {
-        let Some(_owner) = earlier.run().own() else {
+        let Some(_lock) = earlier.run().try_lock() else {
             return Err(CliError::Incomplete(BUSY.to_owned()));
         };
         let is_repeated = !job.identity.job.is_empty()
@@ -112,7 +112,7 @@ async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> 
         } else if !has_ended(&earlier, &job.identity) {
             return Err(CliError::Incomplete(BUSY.to_owned()));
         }
-        finish::clear_away(ui, &earlier, store).await?;
+        finish::clean_up_killed_job(ui, &earlier, store).await?;
     }
     job.run().save_filter(&job.filter)?;
     if !job.register()? {
@@ -122,39 +122,39 @@ async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> 
 }
 
 /// Whether the earlier job is over. Its processes may survive a kill, as they are outside the job's process group.
-fn has_ended(earlier: &Job, next: &Identity) -> bool {
+fn has_ended(earlier: &CiJob, next: &JobIdentity) -> bool {
     let is_old = earlier
         .mark
         .is_some_and(|mark| unix_now().saturating_sub(mark.time) > JOB_AGE_MAX);
     let has_process = earlier.pusher().is_running() || earlier.node().is_running();
-    !has_process || next.follows(&earlier.identity) || is_old
+    !has_process || next.is_successor_of(&earlier.identity) || is_old
 }
 
 async fn set_up(
-    given: &Context,
+    context: &Context,
     args: &CiStartArgs,
     store: &LocalStore,
-    job: &mut Job,
+    job: &mut CiJob,
     ticket: Option<String>,
 ) -> Result<()> {
-    let ui = &given.ui;
-    if let Some(file) = &given.global_args().ca_file {
+    let ui = &context.ui;
+    if let Some(file) = &context.global_args().ca_file {
         fs::copy(file, job.ca_file()).map_err(CliError::file("read", file))?;
     }
     let may_push = match ticket {
         Some(ticket) => join(ui, job, ticket, args).await?,
-        None => log_in(given, job).await,
+        None => log_in(context, job).await,
     };
     let may_push = match may_push {
         Ok(()) => check_push(ui, job).await,
         refused => refused,
     };
-    let why_not = match may_push {
+    let read_only_reason = match may_push {
         Ok(()) => None,
         Err(error) if args.allow_read_only => Some(chain(&error)),
         Err(error) => return Err(error),
     };
-    job.is_read_only = why_not.is_some();
+    job.is_read_only = read_only_reason.is_some();
     let (client, caches) = match readable_caches(ui, job, args).await {
         // A token that has expired must not keep the job from a public cache.
         Err(_) if job.is_read_only && fs::remove_file(job.token_file()).is_ok() => {
@@ -169,9 +169,9 @@ async fn set_up(
         .iter()
         .any(|cache| cache.is_private && cache.name == job.cache)
     {
-        warn_of_shared_builds(given, &job.cache).await;
+        warn_of_shared_builds(context, &job.cache).await;
     }
-    if !job.has_node() && given.global_args().ca_file.is_some() {
+    if !job.has_node() && context.global_args().ca_file.is_some() {
         ui.hint("Nix does not read --ca-file: it needs that certificate among the system's, or in its daemon's NIX_SSL_CERT_FILE");
     }
     let names: Vec<_> = caches
@@ -179,9 +179,9 @@ async fn set_up(
         .map(|cache| format!("\"{}\"", cache.name))
         .collect();
     let used = names.join(", ");
-    if let Some(why_not) = why_not {
+    if let Some(read_only_reason) = read_only_reason {
         ui.note(format_args!(
-            "Nix uses {used}, and this job pushes nothing: {why_not}"
+            "Nix uses {used}, and this job pushes nothing: {read_only_reason}"
         ));
         return Ok(());
     }
@@ -189,7 +189,7 @@ async fn set_up(
     reservations
         .create()
         .map_err(CliError::file("create", &reservations.0))?;
-    inherit(ui, job).await?;
+    inherit_leftovers(ui, job).await?;
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;
     ui.note(format_args!(
@@ -203,7 +203,7 @@ async fn set_up(
 /// Looks up the job's cache and those of `--pull`. With `--allow-read-only`, unreadable caches are skipped.
 async fn readable_caches(
     ui: &Ui,
-    job: &Job,
+    job: &CiJob,
     args: &CiStartArgs,
 ) -> Result<(Client, Vec<JobCache>)> {
     let client = job.context(ui).client()?;
@@ -213,7 +213,7 @@ async fn readable_caches(
         if caches.iter().any(|cache| cache.name == *name) {
             continue;
         }
-        match look_up(&client, job, name).await {
+        match look_up_cache(&client, job, name).await {
             Ok(cache) => caches.push(cache),
             Err(error) if *name == job.cache && !job.is_read_only => return Err(error),
             Err(error) if args.allow_read_only => errors.push((name, error)),
@@ -237,7 +237,7 @@ async fn readable_caches(
     Ok((client, caches))
 }
 
-async fn look_up(client: &Client, job: &Job, name: &CacheName) -> Result<JobCache> {
+async fn look_up_cache(client: &Client, job: &CiJob, name: &CacheName) -> Result<JobCache> {
     let cache = client.cache(name).await?;
     if job.has_node() && !cache.shared {
         return Err(CliError::Incomplete(format!(
@@ -257,7 +257,7 @@ async fn look_up(client: &Client, job: &Job, name: &CacheName) -> Result<JobCach
 }
 
 /// Starts the job's node and joins the cluster. The inner result says whether the job may push.
-async fn join(ui: &Ui, job: &Job, ticket: String, args: &CiStartArgs) -> Result<Result<()>> {
+async fn join(ui: &Ui, job: &CiJob, ticket: String, args: &CiStartArgs) -> Result<Result<()>> {
     let cache = &job.cache;
     let mut may_push = Ok(());
     if !ticket_may_write(&ticket, cache) {
@@ -277,30 +277,30 @@ async fn join(ui: &Ui, job: &Job, ticket: String, args: &CiStartArgs) -> Result<
     let client = job.start_node(ui).await?;
     let joined = joining::join(ui, &client, &request).await?;
     joined.check_complete()?;
-    if let Joined::Now(reply) = joined {
+    if let JoinOutcome::NewMember(reply) = joined {
         joining::show_admitted(ui, &client, &reply).await;
     }
     Ok(may_push)
 }
 
-async fn log_in(given: &Context, job: &mut Job) -> Result<()> {
-    if !given.has_named_token() {
-        return identity::renew_token(&given.ui, job).await;
+async fn log_in(context: &Context, job: &mut CiJob) -> Result<()> {
+    if !context.has_named_token() {
+        return identity::renew_token(&context.ui, job).await;
     }
     job.audience = None;
-    identity::save_token(job, given.client()?.token_text().unwrap_or_default())
+    identity::save_token(job, context.client()?.token_text().unwrap_or_default())
 }
 
-async fn check_push(ui: &Ui, job: &Job) -> Result<()> {
+async fn check_push(ui: &Ui, job: &CiJob) -> Result<()> {
     let checked = check_cache(&job.context(ui), &job.cache).await;
-    checked.map_err(|error| error.of_push_to(&job.cache))
+    checked.map_err(|error| error.for_push_to(&job.cache))
 }
 
-async fn inherit(ui: &Ui, job: &Job) -> Result<()> {
+async fn inherit_leftovers(ui: &Ui, job: &CiJob) -> Result<()> {
     let context = job.context(ui);
     let args = job.send_args();
-    let pusher = job.batch_pusher(&context, &args, observer(ui, false, false))?;
-    job.run().inherit(ui, &pusher).await
+    let pusher = job.batch_pusher(&context, &args, new_observer(ui, false, false))?;
+    job.run().inherit_leftovers(ui, &pusher).await
 }
 
 /// In seconds. A job older than this no longer blocks other jobs on the machine.

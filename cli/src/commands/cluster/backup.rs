@@ -9,7 +9,7 @@ use attic_node_core::pasted;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::files::{self, Readers};
+use crate::files::{self, SecretReaders};
 use crate::format::count;
 use crate::machine::refresh;
 
@@ -36,14 +36,14 @@ pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
                 )));
             }
         }
-        files::write_secret(file, backup.as_bytes(), Readers::Owner)
+        files::write_secret(file, backup.as_bytes(), SecretReaders::Owner)
             .map_err(CliError::file("write", file))?;
         ui.note(format_args!("✅ Wrote {}", file.display()));
     }
     ui.note(
         "Keep it away from this machine and from the bucket: whoever has it controls the cluster",
     );
-    Ok(client.note_backup().await?)
+    Ok(client.record_backup().await?)
 }
 
 /// Reads a backup, and the request that would rebuild its cluster.

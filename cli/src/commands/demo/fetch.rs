@@ -13,23 +13,23 @@ use attic_store::{NarHash, NarInfo, PathInfo, StoreDir, TrustedKeys};
 use thiserror::Error;
 use tokio::time::timeout;
 
-use super::member::Member;
-use super::process::{Process, until};
+use super::member::DemoMember;
+use super::process::{ChildGuard, poll_until};
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::Closure;
 use crate::nix::program::nix_command;
 
 /// Fetches through a member, and trusts only the key of its cache.
-pub(super) struct Fetcher<'a> {
-    member: &'a Member,
+pub(super) struct ClosureFetcher<'a> {
+    member: &'a DemoMember,
     closure: &'a Closure,
     key: String,
 }
 
 /// Why Nix did not fetch.
 #[derive(Debug, Error)]
-pub(super) enum NoNix {
+pub(super) enum NixFetchError {
     #[error("it is not installed")]
     Missing,
     #[error("it did not finish in {NIX_TIME_MAX:?}")]
@@ -40,12 +40,18 @@ pub(super) enum NoNix {
     Io(#[from] io::Error),
 }
 
-impl<'a> Fetcher<'a> {
+impl<'a> ClosureFetcher<'a> {
     /// Waits until `member` knows which members store the closure.
-    pub(super) async fn new(member: &'a Member, closure: &'a Closure) -> Result<Fetcher<'a>> {
-        until("news of the paths", async || member.finds(closure).await).await?;
+    pub(super) async fn new(
+        member: &'a DemoMember,
+        closure: &'a Closure,
+    ) -> Result<ClosureFetcher<'a>> {
+        poll_until("news of the paths", async || {
+            member.has_sources_for(closure).await
+        })
+        .await?;
         let key = member.client.cache(&member.cache).await?.public_key;
-        Ok(Fetcher {
+        Ok(ClosureFetcher {
             member,
             closure,
             key,
@@ -53,36 +59,40 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Has Nix substitute into a new store in `dir`, and compares the files with the pushed ones.
-    pub(super) async fn with_nix(&self, dir: &Path) -> Result<(), NoNix> {
+    pub(super) async fn fetch_with_nix(&self, dir: &Path) -> Result<(), NixFetchError> {
         let log = dir.join("nix.log");
-        let mut command = self.nix_store(dir);
+        let mut command = self.nix_store_command(dir);
         command.stdout(Stdio::null()).stderr(File::create(&log)?);
         command.arg("--realise");
         for path in &self.closure.paths {
             command.arg(path.info.path.full(&self.closure.store_dir));
         }
-        let mut nix = match Process::spawn(&mut command) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(NoNix::Missing),
+        let mut nix = match ChildGuard::spawn(&mut command) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(NixFetchError::Missing);
+            }
             spawned => spawned?,
         };
-        let ended = timeout(NIX_TIME_MAX, nix.ended()).await;
-        let status = ended.map_err(|_| NoNix::TimedOut)??;
+        let ended = timeout(NIX_TIME_MAX, nix.wait()).await;
+        let status = ended.map_err(|_| NixFetchError::TimedOut)??;
         if !status.success() {
             let log = fs::read_to_string(log)?;
             let last_line = log.trim().lines().last().map(|line| line.trim().to_owned());
-            return Err(NoNix::Failed(last_line.unwrap_or(status.to_string())));
+            return Err(NixFetchError::Failed(
+                last_line.unwrap_or(status.to_string()),
+            ));
         }
         for path in &self.closure.paths {
             let fetched = dir.join(format!("{NIX_ROOT}/nix/store/{}", path.info.path));
             if fs::read(fetched)? != fs::read(&path.location)? {
-                return Err(NoNix::Failed(format!("{} differs", path.info.path)));
+                return Err(NixFetchError::Failed(format!("{} differs", path.info.path)));
             }
         }
         Ok(())
     }
 
     /// A `nix-store` whose settings, caches and store are all in `dir`.
-    fn nix_store(&self, dir: &Path) -> Command {
+    fn nix_store_command(&self, dir: &Path) -> Command {
         let url = format!("{}/{}", self.member.client.endpoint(), self.member.cache);
         let mut command = nix_command("nix-store");
         command
@@ -101,7 +111,7 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Reads the URLs that Nix reads, and checks signature and NarHash.
-    pub(super) async fn without_nix(&self) -> Result<()> {
+    pub(super) async fn fetch_without_nix(&self) -> Result<()> {
         for path in &self.closure.paths {
             if let Err(error) = self.check(&path.info, &self.closure.store_dir).await {
                 let message = format!("fetch {}: {}", path.info.path, chain(&*error));
@@ -112,7 +122,7 @@ impl<'a> Fetcher<'a> {
     }
 
     async fn check(&self, pushed: &PathInfo, store_dir: &StoreDir) -> Result<(), Box<dyn Error>> {
-        let Member { client, cache, .. } = self.member;
+        let DemoMember { client, cache, .. } = self.member;
         let keys = TrustedKeys::new([self.key.parse()?]);
         let text = client.narinfo(cache, pushed.path.hash()).await?;
         let narinfo = NarInfo::parse(text.as_bytes(), store_dir)?;

@@ -11,45 +11,46 @@ use attic_node_core::api::{CopyShortageCause, GcRequest, InviteRequest, RemoveRe
 use attic_node_core::data_dir::DataDir;
 use attic_store::{CacheName, StorePath};
 
-use super::process::{Process, own_program, until};
+use super::process::{ChildGuard, own_program, poll_until};
 use crate::client::{Client, serving_address};
 use crate::context::{endpoint_at, read_token};
 use crate::exit::{CliError, Result, fail_with};
 use crate::nix::Closure;
-use crate::push::{Event, Observer, Options, Plan, PlanOptions};
+use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver, UploadOptions};
 
 /// A node process of the demo, with a client for it. Dropping it kills the node.
-pub(super) struct Member {
+pub(super) struct DemoMember {
     pub(super) client: Client,
     pub(super) cache: CacheName,
-    _process: Process,
+    _process: ChildGuard,
 }
 
 /// The uncompressed sizes of the paths that were missing on a node, and of the chunks that had to be sent.
-pub(super) struct Pushed {
+pub(super) struct PushSizes {
     pub(super) nar_bytes: u64,
     pub(super) sent_bytes: u64,
 }
 
-impl Member {
-    pub(super) async fn start(dir: &Path, name: &str) -> Result<Member> {
+impl DemoMember {
+    pub(super) async fn start(dir: &Path, name: &str) -> Result<DemoMember> {
         let program = own_program().map_err(CliError::file("find", "attic-node"))?;
         let mut command = Command::new(&program);
         command.args(["demo", "--node", name]).current_dir(dir);
         command.env_clear().stdin(Stdio::piped());
-        let mut process = Process::spawn(&mut command).map_err(CliError::file("run", program))?;
+        let mut process =
+            ChildGuard::spawn(&mut command).map_err(CliError::file("run", program))?;
 
         let data = DataDir::new(dir.join(name));
-        let serving = until("a node to start", async || {
+        let serving = poll_until("a node to start", async || {
             Ok(serving_address(&data).is_ok())
         });
         tokio::select! {
             served = serving => served?,
             // The node has printed why it exited.
-            _ = process.ended() => return Err(CliError::Incomplete(format!("{name} did not start"))),
+            _ = process.wait() => return Err(CliError::Incomplete(format!("{name} did not start"))),
         }
         let endpoint = endpoint_at(serving_address(&data)?)?;
-        Ok(Member {
+        Ok(DemoMember {
             client: Client::new(endpoint, read_token(&data.admin_token())?)?,
             cache: "main".parse().expect("it is a valid name"),
             _process: process,
@@ -69,19 +70,19 @@ impl Member {
         Ok(self.client.invite(&request).await?.ticket)
     }
 
-    pub(super) async fn push(&self, closure: &Closure) -> Result<Pushed> {
+    pub(super) async fn push(&self, closure: &Closure) -> Result<PushSizes> {
         let options = PlanOptions::default();
-        let plan = Plan::make(&self.client, &self.cache, closure.clone(), options).await?;
+        let plan = PlannedPush::make(&self.client, &self.cache, closure.clone(), options).await?;
         let nar_bytes = plan.to_send().map(|path| path.info.nar_size).sum();
-        let sent = Arc::new(SentBytes::default());
-        let options = Options::new(NonZeroUsize::MIN);
+        let sent = Arc::new(SentBytesCounter::default());
+        let options = UploadOptions::new(NonZeroUsize::MIN);
         let failed = plan.push(&options, sent.clone()).await?;
         fail_with(
             failed
                 .iter()
                 .map(|(path, why)| format!("push {path}: {why}")),
         )?;
-        Ok(Pushed {
+        Ok(PushSizes {
             nar_bytes,
             sent_bytes: sent.0.load(Ordering::Relaxed),
         })
@@ -92,7 +93,7 @@ impl Member {
         Ok(cluster.is_some_and(|cluster| cluster.connected == connected))
     }
 
-    pub(super) async fn copies_lack(&self) -> Result<Option<CopyShortageCause>> {
+    pub(super) async fn missing_copies_reason(&self) -> Result<Option<CopyShortageCause>> {
         let cluster = self.client.status().await?.cluster;
         Ok(cluster.and_then(|cluster| cluster.copies_lack_because))
     }
@@ -109,8 +110,8 @@ impl Member {
 
     /// `None` if the cache does not have the path.
     pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Option<PathLifetime>> {
-        let facts = self.client.path_facts(&self.cache, path.hash()).await?;
-        Ok(facts.map(|facts| facts.lifetime))
+        let details = self.client.path_details(&self.cache, path.hash()).await?;
+        Ok(details.map(|details| details.lifetime))
     }
 
     /// Does what `rm --closure` does. Returns the removed paths.
@@ -132,7 +133,7 @@ impl Member {
             ..GcRequest::default()
         };
         let mut freed_bytes = 0;
-        until("the space to be freed", async || {
+        poll_until("the space to be freed", async || {
             freed_bytes += self.client.gc(&request).await?.freed_bytes;
             Ok(self.client.status().await?.store.chunks == 0)
         })
@@ -141,7 +142,7 @@ impl Member {
     }
 
     /// Whether the node knows a source for each path. Downloads none.
-    pub(super) async fn finds(&self, closure: &Closure) -> Result<bool> {
+    pub(super) async fn has_sources_for(&self, closure: &Closure) -> Result<bool> {
         for path in &closure.paths {
             let hash = path.info.path.hash();
             let diagnosis = self.client.diagnosis(&self.cache, hash).await?;
@@ -154,11 +155,11 @@ impl Member {
 }
 
 #[derive(Default)]
-struct SentBytes(AtomicU64);
+struct SentBytesCounter(AtomicU64);
 
-impl Observer for SentBytes {
-    fn event(&self, event: &Event<'_>) {
-        if let Event::Pushed(_, sent, _) = event {
+impl PushObserver for SentBytesCounter {
+    fn event(&self, event: &PushEvent<'_>) {
+        if let PushEvent::Pushed(_, sent, _) = event {
             self.0.fetch_add(*sent, Ordering::Relaxed);
         }
     }

@@ -16,14 +16,14 @@ use super::process::own_program;
 use crate::nix::{Closure, LocalPath};
 
 /// Two versions of an application, with the same library.
-pub(super) struct Packages {
+pub(super) struct DemoPackages {
     pub(super) old: Closure,
     pub(super) new: Closure,
     pub(super) library: StorePath,
 }
 
-impl Packages {
-    pub(super) fn write(dir: &Path) -> io::Result<Packages> {
+impl DemoPackages {
+    pub(super) fn write(dir: &Path) -> io::Result<DemoPackages> {
         let mut contents = Vec::new();
         let program = File::open(own_program()?)?;
         program.take(CONTENTS_LEN_MAX).read_to_end(&mut contents)?;
@@ -38,7 +38,7 @@ impl Packages {
             io::Result::Ok(Closure::new(StoreDir::default(), paths))
         };
         let (head, tail) = app.split_at(app.len() / 2);
-        Ok(Packages {
+        Ok(DemoPackages {
             old: closure("app-1.0", app)?,
             new: closure("app-1.1", &[head, b"one more line\n", tail].concat())?,
             library: library.info.path,

@@ -12,16 +12,16 @@ use tokio::time::{sleep, timeout};
 use crate::exit::{CliError, Result};
 
 /// Dropping it kills the process and waits for its end, so its files can be removed next.
-pub(super) struct Process(Child);
+pub(super) struct ChildGuard(Child);
 
-impl Process {
+impl ChildGuard {
     /// The process gets a group of its own, so Ctrl-C reaches only the demo.
-    pub(super) fn spawn(command: &mut Command) -> io::Result<Process> {
-        command.process_group(0).spawn().map(Process)
+    pub(super) fn spawn(command: &mut Command) -> io::Result<ChildGuard> {
+        command.process_group(0).spawn().map(ChildGuard)
     }
 
     /// Waits for the process to exit. Cancel safe.
-    pub(super) async fn ended(&mut self) -> io::Result<ExitStatus> {
+    pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             if let Some(status) = self.0.try_wait()? {
                 return Ok(status);
@@ -31,7 +31,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // The id of a process that has exited may have been reused, so only a running one is killed.
         if let Ok(None) = self.0.try_wait() {
@@ -50,9 +50,12 @@ pub(super) fn own_program() -> io::Result<PathBuf> {
 }
 
 /// Polls until `condition` returns true. Fails after [`WAIT_MAX`]. Cancel safe.
-pub(super) async fn until(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+pub(super) async fn poll_until(
+    what: &str,
+    mut condition: impl AsyncFnMut() -> Result<bool>,
+) -> Result<()> {
     let polling = async {
-        while !holds().await? {
+        while !condition().await? {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())

@@ -10,12 +10,12 @@ use tokio::signal::unix::SignalKind;
 use tokio::time::timeout;
 
 use crate::exit::{CliError, Result};
-use crate::signals::{Signals, hangups};
+use crate::signals::{StopSignals, hangups};
 
 pub(super) async fn run(command: &mut Command) -> Result<ExitStatus> {
-    let mut signals = Signals::new();
+    let mut signals = StopSignals::new();
     let mut hangups = hangups();
-    let mut witness = Witness::start();
+    let mut probe = GroupSignalProbe::start();
     let program = command.as_std().get_program().to_owned();
     let mut child = command.spawn().map_err(CliError::file("run", &program))?;
     let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
@@ -31,14 +31,14 @@ pub(super) async fn run(command: &mut Command) -> Result<ExitStatus> {
             kind = signals.next_kind() => kind,
             _ = hangup => SignalKind::hangup(),
         };
-        let mut has_reached_it = false;
-        if let Some(hit) = &mut witness
-            && hit.has_ended().await
+        let mut has_reached_child = false;
+        if let Some(current) = &mut probe
+            && current.has_ended().await
         {
-            witness = Witness::start();
-            has_reached_it = getpgid(pid) == getpgid(None);
+            probe = GroupSignalProbe::start();
+            has_reached_child = getpgid(pid) == getpgid(None);
         }
-        if !has_reached_it
+        if !has_reached_child
             && let Some(pid) = pid
             && let Some(signal) = Signal::from_named_raw(kind.as_raw_value())
         {
@@ -49,14 +49,14 @@ pub(super) async fn run(command: &mut Command) -> Result<ExitStatus> {
 
 /// An idle process in our process group. It dies from a signal to the group, like Ctrl-C, but not from one to this
 /// process alone, and nothing else can tell the two apart.
-struct Witness {
+struct GroupSignalProbe {
     process: Child,
     /// The probe exits when this pipe is closed, in whatever way this process ends.
     _input: Option<ChildStdin>,
 }
 
-impl Witness {
-    fn start() -> Option<Witness> {
+impl GroupSignalProbe {
+    fn start() -> Option<GroupSignalProbe> {
         let mut shell = Command::new("/bin/sh");
         shell
             .args(["-c", "read -r line"])
@@ -67,7 +67,7 @@ impl Witness {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let mut process = shell.spawn().ok()?;
-        Some(Witness {
+        Some(GroupSignalProbe {
             _input: process.stdin.take(),
             process,
         })

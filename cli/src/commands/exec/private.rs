@@ -15,22 +15,22 @@ use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::format::chain;
-use crate::nix::effect::Settings;
-use crate::steps::private_builds::{OtherPusher, warn_of_shared_builds};
+use crate::nix::settings::NixSettings;
+use crate::steps::private_builds::{OtherCachePusher, warn_of_shared_builds};
 
 /// A task that tells the service's node which builds are reserved, so that the service does not push them.
-pub(super) struct Reserver {
+pub(super) struct BuildReserver {
     /// Receives the derivation of each build that begins.
     pub(super) begun: UnboundedSender<String>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
-impl Reserver {
+impl BuildReserver {
     /// Warns if the builds would still become public. Returns `None` if nothing else would push them.
-    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Reserver> {
+    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<BuildReserver> {
         warn_of_shared_builds(context, cache).await;
-        let other = OtherPusher::find(&Settings::of_user().unwrap_or_default(), cache)?;
+        let other = OtherCachePusher::find(&NixSettings::of_user().unwrap_or_default(), cache)?;
         let mut reservations = BuildReservations {
             exec: std::process::id().into(),
             ..BuildReservations::default()
@@ -50,7 +50,7 @@ impl Reserver {
             derivations,
             stopped,
         ));
-        Some(Reserver { begun, stop, task })
+        Some(BuildReserver { begun, stop, task })
     }
 
     pub(super) async fn stop(self) {
@@ -99,7 +99,7 @@ async fn send_all(
 /// Sends the reservations to the node. Derivations that it has not accepted stay in `reservations`.
 async fn send(context: &Context, reservations: &mut BuildReservations) -> Result<(), String> {
     // The node may have restarted with another address or token.
-    let node = context.own_node().map_err(|error| chain(&error))?;
+    let node = context.own_node_client().map_err(|error| chain(&error))?;
     loop {
         let later = reservations
             .derivations

@@ -17,29 +17,29 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use super::place::ExecDir;
+use super::dir::ExecDir;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::chain;
 use crate::machine::daemon;
-use crate::machine::hook::{self, RunHook};
-use crate::nix::daemon_proxy::{self, EndedBuild, Reports};
-use crate::nix::effect::Settings;
-use crate::nix::{Extent, LocalStore};
-use crate::queue::backlog::{Batch, QueueEntry};
+use crate::machine::hook::{self, RunHookScript};
+use crate::nix::daemon_proxy::{self, BuildReportChannels, EndedBuild};
+use crate::nix::settings::NixSettings;
+use crate::nix::{LocalStore, QueryExtent};
+use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::run::Run;
+use crate::unattended::run::PushRun;
 
-pub(super) struct Watcher {
-    place: ExecDir,
-    way: Way,
+pub(super) struct ExecBuildWatcher {
+    exec_dir: ExecDir,
+    method: WatchMethod,
 }
 
-enum Way {
+enum WatchMethod {
     Hook {
         /// The script for processes that outlive the command.
-        afterwards: String,
+        later_script: String,
     },
     Socket {
         daemon: PathBuf,
@@ -50,43 +50,43 @@ enum Way {
     },
 }
 
-impl Watcher {
+impl ExecBuildWatcher {
     /// Sets up `command` for watching. With `begun`, the builds are also kept from the machine's service.
     pub(super) fn start(
         ui: &Ui,
         command: &mut Command,
         store: &LocalStore,
-        run: &Run,
+        run: &PushRun,
         begun: Option<UnboundedSender<String>>,
-    ) -> Result<Watcher> {
-        let settings = Settings::of_user().map_err(CliError::NixSettings)?;
+    ) -> Result<ExecBuildWatcher> {
+        let settings = NixSettings::of_user().map_err(CliError::NixSettings)?;
         let reservations: Vec<ExecReservations> =
             JobDir::all().iter().map(JobDir::reservations).collect();
         for reservations in &reservations {
             reservations.announce();
         }
-        let named = settings.get("store").unwrap_or("auto");
+        let store_url = settings.get("store").unwrap_or("auto");
         let mut config = env::var("NIX_CONFIG").unwrap_or_default();
-        let watcher = if let Some(daemon) = daemon_of(named, store) {
-            let place = ExecDir::for_socket(store)?;
-            let socket = place.dir.join(SOCKET);
+        let watcher = if let Some(daemon) = daemon_socket_for(store_url, store) {
+            let exec_dir = ExecDir::for_socket(store)?;
+            let socket = exec_dir.dir.join(SOCKET);
             let listener =
                 UnixListener::bind(&socket).map_err(CliError::file("create", &socket))?;
             command.env("NIX_DAEMON_SOCKET_PATH", &socket);
-            if named.starts_with("unix://") {
+            if store_url.starts_with("unix://") {
                 config += "\nstore = daemon";
             }
-            let queuer = Queuer {
+            let queuer = BuildQueuer {
                 ui: ui.clone(),
                 store: store.clone(),
                 run: run.clone(),
                 reservations,
             };
-            let way = queuer.serve(listener, daemon, begun);
-            Watcher { place, way }
+            let method = queuer.serve(listener, daemon, begun);
+            ExecBuildWatcher { exec_dir, method }
         } else {
-            let place = ExecDir::for_hook(store)?;
-            let hook = RunHook {
+            let exec_dir = ExecDir::for_hook(store)?;
+            let hook = RunHookScript {
                 program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
                 queue: run.queue.dir().to_owned(),
                 gcroots: store.gcroots(),
@@ -97,14 +97,14 @@ impl Watcher {
                 is_exclusive: begun.is_some(),
             };
             let next = hook::configured(&settings);
-            let file = place.dir.join(HOOK);
+            let file = exec_dir.dir.join(HOOK);
             files::write(&file, hook.script(next).as_bytes(), 0o700)
                 .map_err(CliError::file("write", &file))?;
             config += &format!("\n{} = {}", hook::SETTING, file.display());
-            let afterwards = hook.passing_script(next);
-            Watcher {
-                place,
-                way: Way::Hook { afterwards },
+            let later_script = hook.pass_through_script(next);
+            ExecBuildWatcher {
+                exec_dir,
+                method: WatchMethod::Hook { later_script },
             }
         };
         command.env("NIX_CONFIG", config);
@@ -116,11 +116,13 @@ impl Watcher {
     /// **Errors**: a build may not have been queued.
     pub(super) async fn stop(self) -> Result<()> {
         let mut is_complete = true;
-        let replaced = match self.way {
-            Way::Hook { afterwards } => {
-                files::write(&self.place.dir.join(HOOK), afterwards.as_bytes(), 0o700)
-            }
-            Way::Socket {
+        let replaced = match self.method {
+            WatchMethod::Hook { later_script } => files::write(
+                &self.exec_dir.dir.join(HOOK),
+                later_script.as_bytes(),
+                0o700,
+            ),
+            WatchMethod::Socket {
                 daemon,
                 mut running,
                 stop,
@@ -128,7 +130,7 @@ impl Watcher {
             } => {
                 // The socket may be a link from an earlier `exec`, which is removed when no process names it.
                 let daemon = daemon.canonicalize().unwrap_or(daemon);
-                let linked = files::link(&self.place.dir.join(SOCKET), &daemon);
+                let linked = files::link(&self.exec_dir.dir.join(SOCKET), &daemon);
                 // Our exit would end the builds of a process that the command has left behind.
                 is_complete = timeout(BUILDS_WAIT_MAX, running.wait_for(|count| *count == 0))
                     .await
@@ -138,8 +140,8 @@ impl Watcher {
                 linked
             }
         };
-        replaced.map_err(CliError::file("write in", &self.place.dir))?;
-        self.place.leave();
+        replaced.map_err(CliError::file("write in", &self.exec_dir.dir))?;
+        self.exec_dir.clean_up();
         if !is_complete {
             let message = "some builds may not be pushed: they were not queued, or a process of the command was still building";
             return Err(CliError::Incomplete(message.to_owned()));
@@ -149,8 +151,8 @@ impl Watcher {
 }
 
 /// The socket of the daemon, if Nix uses one for the store at `store_url`.
-fn daemon_of(named: &str, store: &LocalStore) -> Option<PathBuf> {
-    let name = named.split('?').next().unwrap_or(named);
+fn daemon_socket_for(store_url: &str, store: &LocalStore) -> Option<PathBuf> {
+    let name = store_url.split('?').next().unwrap_or(store_url);
     let uses_default = match name.strip_prefix("unix://") {
         Some("") => true,
         Some(socket) => return Some(socket.into()),
@@ -162,24 +164,24 @@ fn daemon_of(named: &str, store: &LocalStore) -> Option<PathBuf> {
 
 /// Queues the outputs of the builds that the proxy sees.
 #[derive(Clone)]
-struct Queuer {
+struct BuildQueuer {
     ui: Ui,
     store: LocalStore,
-    run: Run,
+    run: PushRun,
     reservations: Vec<ExecReservations>,
 }
 
-impl Queuer {
+impl BuildQueuer {
     fn serve(
         self,
         listener: UnixListener,
         daemon: PathBuf,
         begun: Option<UnboundedSender<String>>,
-    ) -> Way {
+    ) -> WatchMethod {
         let (ended, builds) = unbounded_channel();
         let (count, running) = watch::channel(0);
         let (stop, stopped) = oneshot::channel();
-        let reports = Reports {
+        let reports = BuildReportChannels {
             begun,
             ended,
             running: count,
@@ -192,7 +194,7 @@ impl Queuer {
                 "the command cannot reach the Nix daemon any more: {error}"
             ));
         });
-        Way::Socket {
+        WatchMethod::Socket {
             daemon,
             running,
             stop,
@@ -237,8 +239,12 @@ impl Queuer {
             .map(|build| outputs_of(&self.store, &build.derivation))
             .collect();
         let all: BTreeSet<StorePath> = outputs.iter().flatten().cloned().collect();
-        let valid = self.store.query(&all, Extent::Paths)?.paths.into_iter();
-        let batch: Batch = valid
+        let valid = self
+            .store
+            .query(&all, QueryExtent::Paths)?
+            .paths
+            .into_iter();
+        let batch: QueueBatch = valid
             .map(|path| (path.info.path, QueueEntry::new(unix_now())))
             .collect();
         for reservations in &self.reservations {

@@ -9,18 +9,18 @@ use tokio::task::spawn_blocking;
 
 use crate::args::import::ImportAtticArgs;
 use crate::client::ClientError;
-use crate::commands::import::target::Target;
-use crate::commands::import::{Destination, Import};
+use crate::commands::import::target::TargetCache;
+use crate::commands::import::{ImportDestination, ImportRun};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::import::attic::{Attic, AtticCache, Storage};
+use crate::import::attic::{AtticCache, AtticSource, AtticStorage};
 
 /// Imports each cache in turn. Failing to create one cache does not affect the others.
 pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> {
-    let mut import = Import::new(context, args.how)?;
+    let mut import = ImportRun::new(context, args.how)?;
     let open = move || -> Result<_> {
-        let attic = Attic::open(&args.database, Storage::open(&args.storage)?)?;
+        let attic = AtticSource::open(&args.database, AtticStorage::open(&args.storage)?)?;
         let (caches, unusable) = attic.caches()?;
         Ok((Arc::new(attic), caches, unusable))
     };
@@ -31,25 +31,29 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> 
         .chain(unusable.iter().map(|(name, _)| name.as_str()))
         .map(str::to_owned)
         .collect();
-    let mut wanted = args.caches.iter();
-    if let Some(absent) = wanted.find(|wanted| !names.contains(wanted.as_str())) {
+    let mut requested = args.caches.iter();
+    if let Some(absent) = requested.find(|requested| !names.contains(requested.as_str())) {
         let names = Vec::from_iter(names).join(", ");
         let message = format!("attic has no cache {absent}; it has: {names}");
         return Err(CliError::Usage(message));
     }
-    let is_wanted = |name: &str| {
-        args.caches.is_empty() || args.caches.iter().any(|wanted| wanted.as_str() == name)
+    let is_requested = |name: &str| {
+        args.caches.is_empty()
+            || args
+                .caches
+                .iter()
+                .any(|requested| requested.as_str() == name)
     };
-    for (name, reason) in unusable.iter().filter(|(name, _)| is_wanted(name)) {
-        import.unusable(&format!("cache {name}"), reason);
+    for (name, reason) in unusable.iter().filter(|(name, _)| is_requested(name)) {
+        import.record_unusable(&format!("cache {name}"), reason);
     }
     let known = known_keys(&caches);
     for cache in caches {
-        if is_wanted(cache.name.as_str()) {
-            import.attic_cache(&attic, cache, &known).await?;
+        if is_requested(cache.name.as_str()) {
+            import.import_attic_cache(&attic, cache, &known).await?;
         }
     }
-    import.report.conclude()
+    import.report.finish()
 }
 
 /// Keys that attic's upstream key names may refer to: the key of cache.nixos.org and the keys of
@@ -60,10 +64,10 @@ fn known_keys(caches: &[AtticCache]) -> Vec<PublicKey> {
     nixos.into_iter().chain(own).collect()
 }
 
-impl Import<'_> {
-    async fn attic_cache(
+impl ImportRun<'_> {
+    async fn import_attic_cache(
         &mut self,
-        attic: &Arc<Attic>,
+        attic: &Arc<AtticSource>,
         cache: AtticCache,
         known: &[PublicKey],
     ) -> Result<()> {
@@ -71,19 +75,19 @@ impl Import<'_> {
             // These errors affect only this cache.
             Err(error @ CliError::Client(ClientError::Refused { .. }))
             | Err(error @ CliError::Incomplete(_)) => {
-                self.unusable(&format!("cache {}", cache.name), &chain(&error));
+                self.record_unusable(&format!("cache {}", cache.name), &chain(&error));
                 return Ok(());
             }
             target => target?,
         };
         let cache = Arc::new(cache);
         let source = Arc::clone(attic);
-        let of = Arc::clone(&cache);
-        let objects = spawn_blocking(move || source.objects(&of)).await??;
-        self.announce(&cache.name, target.word(), objects.len() as u64)?;
-        let destination = Destination {
+        let attic_cache = Arc::clone(&cache);
+        let objects = spawn_blocking(move || source.objects(&attic_cache)).await??;
+        self.begin_cache(&cache.name, target.label(), objects.len() as u64)?;
+        let destination = ImportDestination {
             cache: cache.name.clone(),
-            exists: target != Target::New || !self.how.dry_run,
+            exists: target != TargetCache::New || !self.how.dry_run,
             // A public cache gets only paths that were public in attic.
             may_disclose: false,
             store_dir: cache.store_dir.clone(),
@@ -91,12 +95,13 @@ impl Import<'_> {
         };
         for group in objects.chunks(GROUP_LEN) {
             let source = Arc::clone(attic);
-            let of = Arc::clone(&cache);
+            let attic_cache = Arc::clone(&cache);
             let group = group.to_vec();
-            let (found, nars) = spawn_blocking(move || source.paths(&of, &group)).await??;
-            self.paths(&destination, found).await?;
+            let (found, nars) =
+                spawn_blocking(move || source.paths(&attic_cache, &group)).await??;
+            self.import_paths(&destination, found).await?;
             if !self.how.dry_run {
-                self.client.note_attic_nars(&cache.name, &nars).await?;
+                self.client.record_attic_nars(&cache.name, &nars).await?;
             }
         }
         Ok(())

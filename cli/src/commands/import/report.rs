@@ -7,7 +7,7 @@ use crate::args::import::ImportOptions;
 use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::LocalPath;
-use crate::sending::explain_path;
+use crate::sending::print_dry_run_line;
 use crate::ui::Ui;
 
 pub(super) struct ImportReport<'a> {
@@ -16,7 +16,7 @@ pub(super) struct ImportReport<'a> {
     /// Paths imported, or that would be in a dry run.
     pub(super) imported: u64,
     /// Paths that the source has, in the caches that were begun so far.
-    announced: u64,
+    source_paths: u64,
     /// Paths that were already cached.
     pub(super) cached: u64,
     /// Paths that are skipped, because they were removed or quarantined here.
@@ -31,15 +31,20 @@ impl<'a> ImportReport<'a> {
             ui,
             how,
             imported: 0,
-            announced: 0,
+            source_paths: 0,
             cached: 0,
             removed: 0,
             failed: Vec::new(),
         }
     }
 
-    pub(super) fn announce(&mut self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
-        self.announced += paths;
+    pub(super) fn begin_cache(
+        &mut self,
+        cache: &CacheName,
+        status: &str,
+        paths: u64,
+    ) -> Result<()> {
+        self.source_paths += paths;
         if self.how.json {
             return self.ui.json(&json!({
                 "event": "cache", "cache": cache, "status": status, "paths": paths,
@@ -59,13 +64,13 @@ impl<'a> ImportReport<'a> {
 
     /// The number of source paths that are not known to be cached or removed.
     pub(super) fn expected(&self) -> u64 {
-        self.announced.saturating_sub(self.cached + self.removed)
+        self.source_paths.saturating_sub(self.cached + self.removed)
     }
 
     /// Reports a missing path in a dry run.
     pub(super) fn explain(&mut self, info: &PathInfo, failure: Option<String>) -> Result<()> {
         let status = if failure.is_some() { "fail" } else { "import" };
-        explain_path(self.ui, self.how.json, info, status, failure.as_deref())?;
+        print_dry_run_line(self.ui, self.how.json, info, status, failure.as_deref())?;
         match failure {
             Some(reason) => self.failed.push((info.path.to_string(), reason)),
             None => self.imported += 1,
@@ -78,13 +83,13 @@ impl<'a> ImportReport<'a> {
         if self.how.dry_run || self.how.json {
             for path in paths {
                 let reason = Some("removed or quarantined");
-                explain_path(self.ui, self.how.json, &path.info, "skip", reason)?;
+                print_dry_run_line(self.ui, self.how.json, &path.info, "skip", reason)?;
             }
         }
         Ok(())
     }
 
-    pub(super) fn conclude(self) -> Result<()> {
+    pub(super) fn finish(self) -> Result<()> {
         let ui = self.ui;
         let imported = self.imported;
         let cached = self.cached;
@@ -105,8 +110,8 @@ impl<'a> ImportReport<'a> {
             ui.note(format_args!("not imported: {name}: {reason}"));
         }
         if !failed.is_empty() {
-            let wanted = imported + cached + failed.len() as u64;
-            let message = format!("{} of {wanted} not imported", failed.len());
+            let total = imported + cached + failed.len() as u64;
+            let message = format!("{} of {total} not imported", failed.len());
             return Err(CliError::Incomplete(message));
         }
         match self.how {

@@ -5,14 +5,14 @@ use attic_node_core::api::{
 };
 use attic_store::signature::PublicKey;
 
-use crate::commands::import::Import;
+use crate::commands::import::ImportRun;
 use crate::exit::{CliError, Result};
 use crate::format::span;
 use crate::import::attic::AtticCache;
 
 /// State of the node's cache that an attic cache is imported into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Target {
+pub(super) enum TargetCache {
     /// Missing; will be created.
     New,
     /// Has no paths on any member; receives attic's key and settings.
@@ -21,48 +21,52 @@ pub(super) enum Target {
     Existing,
 }
 
-impl Target {
-    pub(super) fn word(self) -> &'static str {
+impl TargetCache {
+    pub(super) fn label(self) -> &'static str {
         match self {
-            Target::New => "new",
-            Target::Empty => "empty so far",
-            Target::Existing => "there",
+            TargetCache::New => "new",
+            TargetCache::Empty => "empty so far",
+            TargetCache::Existing => "there",
         }
     }
 }
 
-impl Import<'_> {
+impl ImportRun<'_> {
     /// Ensures that the cache exists, with attic's key and settings unless it is already in use.
     ///
     /// **Errors**: [`CliError::Incomplete`] if the node's cache cannot take attic's paths.
-    pub(super) async fn prepare(&self, cache: &AtticCache, known: &[PublicKey]) -> Result<Target> {
+    pub(super) async fn prepare(
+        &self,
+        cache: &AtticCache,
+        known: &[PublicKey],
+    ) -> Result<TargetCache> {
         let mut settings = cache.settings(known);
         let target = match self.client.cache(&cache.name).await {
-            Err(error) if error.is(ErrorKind::NoSuchCache) => Target::New,
+            Err(error) if error.is(ErrorKind::NoSuchCache) => TargetCache::New,
             view => {
                 let view = view?;
                 settings.public = Some(cache.public && view.public);
                 self.choose_target(cache, &view).await?
             }
         };
-        if target != Target::Existing {
+        if target != TargetCache::Existing {
             if !self.how.dry_run {
                 self.set_up(cache, target, &settings).await?;
             }
-            self.describe(cache, &settings);
+            self.print_settings(cache, &settings);
         }
         Ok(target)
     }
 
-    async fn choose_target(&self, cache: &AtticCache, view: &CacheView) -> Result<Target> {
+    async fn choose_target(&self, cache: &AtticCache, view: &CacheView) -> Result<TargetCache> {
         let has_key = view.public_key == cache.key.public().to_string();
         let target = if !has_key && self.is_empty(view).await? {
-            Target::Empty
+            TargetCache::Empty
         } else {
-            Target::Existing
+            TargetCache::Existing
         };
         self.check_visibility(cache, view, target)?;
-        if target == Target::Existing && !has_key {
+        if target == TargetCache::Existing && !has_key {
             self.check_other_key(cache, view)?;
         }
         Ok(target)
@@ -87,7 +91,12 @@ impl Import<'_> {
         Ok(true)
     }
 
-    fn check_visibility(&self, cache: &AtticCache, view: &CacheView, target: Target) -> Result<()> {
+    fn check_visibility(
+        &self,
+        cache: &AtticCache,
+        view: &CacheView,
+        target: TargetCache,
+    ) -> Result<()> {
         let name = &cache.name;
         if cache.public == view.public {
             return Ok(());
@@ -98,9 +107,9 @@ impl Import<'_> {
             ));
             return Ok(());
         }
-        let remedy = if view.shared {
+        let hint = if view.shared {
             "a cluster's cache stays public, so import it under another name (see docs/guides/from-attic.md)".to_owned()
-        } else if target == Target::Existing {
+        } else if target == TargetCache::Existing {
             format!("first run `attic-node cache configure {name} --private`")
         } else {
             self.ui.warn(format_args!(
@@ -110,19 +119,19 @@ impl Import<'_> {
             return Ok(());
         };
         Err(CliError::Incomplete(format!(
-            "it is private in attic and public here, where everybody could read its paths; {remedy}"
+            "it is private in attic and public here, where everybody could read its paths; {hint}"
         )))
     }
 
     /// Fails if the cache has another key with the name of attic's, since attic's signatures would then look forged.
     fn check_other_key(&self, cache: &AtticCache, view: &CacheView) -> Result<()> {
-        let ours = cache.key.public().to_string();
+        let attic_key = cache.key.public().to_string();
         let name = format!("{}:", cache.key.name());
         let mut keys = view.old_public_keys.iter().chain([&view.public_key]);
-        if keys.any(|key| key.starts_with(&name) && *key != ours) {
+        if keys.any(|key| key.starts_with(&name) && *key != attic_key) {
             return Err(CliError::Incomplete(OTHER_KEY.to_owned()));
         }
-        if !view.old_public_keys.contains(&ours) {
+        if !view.old_public_keys.contains(&attic_key) {
             self.ui.warn(format_args!(
                 "cache {} has paths here and a key of its own, and keeps its settings: imported \
                  paths also carry attic's signature, but paths pushed later will not",
@@ -135,7 +144,7 @@ impl Import<'_> {
     async fn set_up(
         &self,
         cache: &AtticCache,
-        target: Target,
+        target: TargetCache,
         settings: &CachePatch,
     ) -> Result<()> {
         let name = &cache.name;
@@ -143,7 +152,7 @@ impl Import<'_> {
             secret_key: cache.key.to_text(),
             keep_old_seconds: None,
         };
-        if target == Target::Empty {
+        if target == TargetCache::Empty {
             self.client.patch_cache(name, settings).await?;
             self.client.import_key(name, &key).await?;
             return Ok(());
@@ -162,7 +171,7 @@ impl Import<'_> {
     }
 
     /// Prints the key and settings that a cache gets, and what follows from them.
-    fn describe(&self, cache: &AtticCache, settings: &CachePatch) {
+    fn print_settings(&self, cache: &AtticCache, settings: &CachePatch) {
         let AtticCache { name, priority, .. } = cache;
         let verb = if self.how.dry_run {
             "would get"

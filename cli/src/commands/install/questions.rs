@@ -9,12 +9,12 @@ use crate::args::share::ShareArgs;
 use crate::commands::install::rights::{is_keyless, may_write};
 use crate::context::Context;
 use crate::exit::Result;
-use crate::machine::new_caches::NewCaches;
+use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::service::data_dir;
 use crate::steps::sharing;
 
 /// The options, with the operator's answers in place of those that were left out.
-pub(super) struct Answers {
+pub(super) struct InstallAnswers {
     pub(super) share: ShareArgs,
     pub(super) follows: Option<bool>,
 }
@@ -23,15 +23,15 @@ pub(super) async fn ask(
     service: &Context,
     args: &InstallArgs,
     ticket: Option<&str>,
-) -> Result<Answers> {
+) -> Result<InstallAnswers> {
     let ui = &service.ui;
     let mut share = args.share;
-    let mut follows = args.follow_new_caches.or_else(NewCaches::saved_answer);
-    if ui.can_ask() && !share.dry_run {
+    let mut follows = args.follow_new_caches.or_else(NewCachePolicy::saved_answer);
+    if ui.is_interactive() && !share.dry_run {
         share = sharing::ask(ui, share, &expected_offer(service, ticket).await?);
         follows.get_or_insert_with(|| ui.ask(NEW_CACHES_QUESTION));
     }
-    Ok(Answers { share, follows })
+    Ok(InstallAnswers { share, follows })
 }
 
 /// The offer that the node will report once it runs and has joined.

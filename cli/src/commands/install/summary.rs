@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, span};
 use crate::machine::build_hook;
-use crate::machine::new_caches::NewCaches;
+use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::setup::Setup;
 use crate::steps::pushing;
 
@@ -17,12 +17,12 @@ pub(super) async fn print(service: &Context, setup: &Setup) -> Result<()> {
     let config = service.config()?;
     let mut caches = client.about().await?.caches;
     caches.retain(|cache| !setup.urls(&cache.view.name).is_empty());
-    let mut lines: Vec<String> = caches.iter().map(fetches).collect();
-    lines.push(match NewCaches::saved_answer() {
+    let mut lines: Vec<String> = caches.iter().map(fetch_line).collect();
+    lines.push(match NewCachePolicy::saved_answer() {
         Some(true) => "also uses the public caches that the cluster gains".to_owned(),
         Some(false) | None => "uses no new caches by itself (--follow-new-caches)".to_owned(),
     });
-    lines.push(shares(&client.sharing().await?.offer).to_owned());
+    lines.push(sharing_line(&client.sharing().await?.offer).to_owned());
     lines.push(match pushing::cache() {
         Some(cache) => format!("pushes its builds to \"{cache}\" (--no-push ends that)"),
         None => "pushes no builds (--push CACHE)".to_owned(),
@@ -48,7 +48,7 @@ pub(super) async fn print(service: &Context, setup: &Setup) -> Result<()> {
     Ok(())
 }
 
-fn fetches(cache: &ReadableCache) -> String {
+fn fetch_line(cache: &ReadableCache) -> String {
     let expiry = match cache.retention_seconds {
         Some(seconds) => format!("expire after {} without use", span(seconds)),
         None => "never expire".to_owned(),
@@ -56,7 +56,7 @@ fn fetches(cache: &ReadableCache) -> String {
     format!("fetches from \"{}\", whose paths {expiry}", cache.view.name)
 }
 
-fn shares(offer: &OwnStoreStatus) -> &'static str {
+fn sharing_line(offer: &OwnStoreStatus) -> &'static str {
     match offer.state {
         ShareState::Undecided | ShareState::Off => "does not share its Nix store (--share-store)",
         ShareState::Paused { .. } | ShareState::PausedByHook => {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::args::LsArgs;
 use crate::exit::Result;
 use crate::format::{bytes, date, elapsed, suffix};
-use crate::show::path_facts::places;
+use crate::show::path_details::holders_text;
 use crate::show::pushers;
 use crate::ui::{Ui, unix_now};
 
@@ -16,13 +16,13 @@ pub(super) struct ListingPrinter<'a> {
     pub(super) ui: &'a Ui,
     /// Has no entry for paths that were added after it was fetched, and none at all if the node is too old.
     pub(super) lifetimes: Lifetimes,
-    format: Format,
+    format: ListingFormat,
     lists_cluster: bool,
     store_dir: StoreDir,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Format {
+enum ListingFormat {
     Names,
     Json,
     /// Scripts rely on these columns and their order.
@@ -32,7 +32,7 @@ enum Format {
 
 /// A line of `ls --json`.
 #[derive(Serialize)]
-struct Listed<'a> {
+struct PathJsonLine<'a> {
     /// The full path, as Nix's commands take it.
     store_path: String,
     #[serde(flatten)]
@@ -44,13 +44,13 @@ struct Listed<'a> {
 impl<'a> ListingPrinter<'a> {
     pub(super) fn new(ui: &'a Ui, args: &LsArgs, store_dir: StoreDir) -> ListingPrinter<'a> {
         let format = if args.json {
-            Format::Json
+            ListingFormat::Json
         } else if !args.long {
-            Format::Names
+            ListingFormat::Names
         } else if ui.data_screen().is_some() {
-            Format::Table
+            ListingFormat::Table
         } else {
-            Format::PipedColumns
+            ListingFormat::PipedColumns
         };
         ListingPrinter {
             ui,
@@ -62,11 +62,11 @@ impl<'a> ListingPrinter<'a> {
     }
 
     pub(super) fn shows_lifetimes(&self) -> bool {
-        matches!(self.format, Format::Json | Format::Table)
+        matches!(self.format, ListingFormat::Json | ListingFormat::Table)
     }
 
     pub(super) fn print_headings(&self) -> Result<()> {
-        if self.format != Format::Table {
+        if self.format != ListingFormat::Table {
             return Ok(());
         }
         let path = if self.lists_cluster {
@@ -74,7 +74,7 @@ impl<'a> ListingPrinter<'a> {
         } else {
             "PATH"
         };
-        self.ui.data(row([
+        self.ui.data(format_row([
             "PLAIN",
             "COMPRESSED",
             "PUSHED",
@@ -100,21 +100,21 @@ impl<'a> ListingPrinter<'a> {
     pub(super) fn print<'p>(&self, views: impl IntoIterator<Item = &'p PathView>) -> Result<()> {
         let mut views = views.into_iter();
         match self.format {
-            Format::Names => self.print_names(views.map(|view| &view.info.path)),
-            Format::Json => views.try_for_each(|view| {
-                self.ui.json(&Listed {
+            ListingFormat::Names => self.print_names(views.map(|view| &view.info.path)),
+            ListingFormat::Json => views.try_for_each(|view| {
+                self.ui.json(&PathJsonLine {
                     store_path: view.info.path.full(&self.store_dir),
                     view,
                     lifetime: self.lifetimes.get(view.info.path.hash()),
                 })
             }),
-            Format::PipedColumns | Format::Table => {
-                self.ui.lines(views.map(|view| self.columns(view)))
+            ListingFormat::PipedColumns | ListingFormat::Table => {
+                self.ui.lines(views.map(|view| self.format_columns(view)))
             }
         }
     }
 
-    fn columns(&self, view: &PathView) -> String {
+    fn format_columns(&self, view: &PathView) -> String {
         let nar_size = bytes(view.info.nar_size);
         let file_size = view.file_size.map_or_else(|| "damaged".to_owned(), bytes);
         // `published_at` is when this node got its copy.
@@ -125,14 +125,14 @@ impl<'a> ListingPrinter<'a> {
         );
         let holders = view.copies.clone().map(|mut copies| {
             for name in &mut copies.holders {
-                if self.format == Format::Table && copies.holders_off.contains(name) {
+                if self.format == ListingFormat::Table && copies.holders_off.contains(name) {
                     name.push_str(" [off]");
                 }
             }
-            format!(" ({})", places(&copies))
+            format!(" ({})", holders_text(&copies))
         });
         let path = view.info.path.full(&self.store_dir) + &suffix(holders);
-        if self.format == Format::PipedColumns {
+        if self.format == ListingFormat::PipedColumns {
             return format!("{nar_size:>11} {file_size:>11}  {pushed}  {path}");
         }
         let pusher = view
@@ -143,7 +143,7 @@ impl<'a> ListingPrinter<'a> {
             Some(lifetime) => lifetime_cells(lifetime, unix_now()),
             None => [UNKNOWN; 3].map(str::to_owned),
         };
-        row([
+        format_row([
             &nar_size, &file_size, &pushed, &pusher, &count, &used, &expires, &path,
         ])
     }
@@ -166,7 +166,7 @@ fn lifetime_cells(lifetime: &LifetimeSummary, now: u64) -> [String; 3] {
 }
 
 /// The lines are printed as they come, so the widths are fixed.
-fn row(
+fn format_row(
     [
         nar_size,
         file_size,

@@ -5,19 +5,19 @@ use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
 use serde_json::json;
 
-use super::selection::Unusable;
+use super::selection::UnusableArguments;
 use crate::args::PushArgs;
 use crate::client::Endpoint;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
-use crate::push::Plan;
-use crate::push::plan::{Planned, SendVerdict, Tally};
-use crate::sending::explain_path;
+use crate::push::PlannedPush;
+use crate::push::plan::{DecisionCounts, PlannedPushPath, SendDecision};
+use crate::sending::print_dry_run_line;
 use crate::ui::Ui;
 use crate::ui::screen::width;
 
-pub(super) fn warn_of_reach(ui: &Ui, plan: &Plan, args: &PushArgs) {
-    if let Some(why) = plan.hindrance()
+pub(super) fn warn_if_not_shared(ui: &Ui, plan: &PlannedPush, args: &PushArgs) {
+    if let Some(why) = plan.wait_reason()
         && plan.to_send().next().is_some()
     {
         ui.warn(format_args!("this push may not reach the team: {why}"));
@@ -27,7 +27,12 @@ pub(super) fn warn_of_reach(ui: &Ui, plan: &Plan, args: &PushArgs) {
     }
 }
 
-pub(super) fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Result<()> {
+pub(super) fn print_plan(
+    ui: &Ui,
+    args: &PushArgs,
+    endpoint: &Endpoint,
+    tally: DecisionCounts,
+) -> Result<()> {
     let cache = &args.cache;
     let cached = tally.cached;
     let upstream = tally.upstream;
@@ -52,12 +57,12 @@ pub(super) fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tal
 }
 
 /// Prints the `--dry-run` report.
-pub(super) fn explain(
+pub(super) fn print_dry_run(
     ui: &Ui,
     args: &PushArgs,
-    plan: &[Planned],
+    plan: &[PlannedPushPath],
     excluded: &[(PathInfo, String)],
-    unusable: &Unusable,
+    unusable: &UnusableArguments,
 ) -> Result<()> {
     for (argument, reason) in &unusable.reasons {
         if args.json {
@@ -68,14 +73,14 @@ pub(super) fn explain(
             ui.data(format_args!("fail {argument}: {reason}"))?;
         }
     }
-    for Planned { path, verdict } in plan {
-        let (status, reason) = describe(verdict, &args.cache);
-        explain_path(ui, args.json, &path.info, status, Some(&reason))?;
+    for PlannedPushPath { path, decision } in plan {
+        let (status, reason) = describe(decision, &args.cache);
+        print_dry_run_line(ui, args.json, &path.info, status, Some(&reason))?;
     }
     for (info, reason) in excluded {
-        explain_path(ui, args.json, info, "skip", Some(reason))?;
+        print_dry_run_line(ui, args.json, info, "skip", Some(reason))?;
     }
-    let tally = Tally::of(plan);
+    let tally = DecisionCounts::from_plan(plan);
     let paths = count(tally.send, "path");
     let skipped = tally.cached + tally.upstream + excluded.len() as u64;
     ui.note(format_args!(
@@ -84,38 +89,38 @@ pub(super) fn explain(
     Ok(())
 }
 
-fn describe(verdict: &SendVerdict, cache: &CacheName) -> (&'static str, String) {
+fn describe(decision: &SendDecision, cache: &CacheName) -> (&'static str, String) {
     let exceeds = |len, limit| ("fail", format!("larger than the {} {limit}", bytes(len)));
-    match verdict {
-        SendVerdict::Send { unproven } => {
+    match decision {
+        SendDecision::Send { unproven } => {
             let doubt = |key| format!("; its signature by {key} does not verify");
             let doubt = suffix(unproven.as_ref().map(doubt));
             ("push", format!("not in cache {cache}{doubt}"))
         }
-        SendVerdict::Cached => ("skip", format!("already in cache {cache}")),
-        SendVerdict::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
-        SendVerdict::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
-        SendVerdict::NoRoom { room, .. } => {
-            exceeds(*room, "that fit below the size cap of the node")
+        SendDecision::Cached => ("skip", format!("already in cache {cache}")),
+        SendDecision::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
+        SendDecision::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
+        SendDecision::OverSizeCap { capacity, .. } => {
+            exceeds(*capacity, "that fit below the size cap of the node")
         }
     }
 }
 
-pub(super) fn conclude(
+pub(super) fn print_result(
     ui: &Ui,
     args: &PushArgs,
-    tally: Tally,
+    tally: DecisionCounts,
     failed: &[(StorePath, String)],
-    unusable: &Unusable,
+    unusable: &UnusableArguments,
     summary: Option<String>,
 ) -> Result<()> {
     let cached = tally.cached;
     let upstream = tally.upstream;
-    let wanted = tally.send + tally.too_large + unusable.reasons.len() as u64;
+    let total = tally.send + tally.too_large + unusable.reasons.len() as u64;
     let missed = (failed.len() + unusable.reasons.len()) as u64;
     if args.json {
         ui.json(&json!({
-            "event": "done", "pushed": wanted - missed, "failed": missed,
+            "event": "done", "pushed": total - missed, "failed": missed,
             "cached": cached, "upstream": upstream,
         }))?;
     }
@@ -138,7 +143,7 @@ pub(super) fn conclude(
     }
     Err(CliError::NotPushed {
         failed: missed,
-        wanted,
+        total,
         invalid: unusable.invalid,
     })
 }

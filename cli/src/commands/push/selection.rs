@@ -15,16 +15,16 @@ use crate::args::PushArgs;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::installable::FlakeOutput;
-use crate::nix::{Closure, Extent, LocalStore, NixError};
+use crate::nix::{Closure, LocalStore, NixError, QueryExtent};
 
-pub(super) struct Selection {
+pub(super) struct PathSelection {
     pub(super) store: LocalStore,
     pub(super) closure: Closure,
-    pub(super) unusable: Unusable,
+    pub(super) unusable: UnusableArguments,
 }
 
 /// Arguments that name no valid path of the local store.
-pub(super) struct Unusable {
+pub(super) struct UnusableArguments {
     /// Maps each argument to its error.
     pub(super) reasons: BTreeMap<String, String>,
     /// Whether any argument is a well-formed but invalid store path.
@@ -33,15 +33,15 @@ pub(super) struct Unusable {
 
 /// The options that add to the named paths.
 #[derive(Clone, Copy)]
-struct Wanted {
-    extent: Extent,
+struct SelectionOptions {
+    extent: QueryExtent,
     build_closure: bool,
     flake_inputs: bool,
     dry_run: bool,
 }
 
-impl Wanted {
-    fn find(self, store: &LocalStore, argument: &Path) -> Result<Vec<StorePath>, NixError> {
+impl SelectionOptions {
+    fn find_paths(self, store: &LocalStore, argument: &Path) -> Result<Vec<StorePath>, NixError> {
         let flake = match FlakeOutput::parse(argument) {
             Some(output) if store.resolve(argument).is_err() => Some(output),
             _ => None,
@@ -73,7 +73,7 @@ impl Wanted {
 }
 
 /// The paths from the command line and from standard input.
-pub(super) async fn arguments(args: &PushArgs) -> Result<Vec<PathBuf>> {
+pub(super) async fn path_arguments(args: &PushArgs) -> Result<Vec<PathBuf>> {
     let mut arguments = args.paths.clone();
     if args.stdin {
         arguments.extend(spawn_blocking(read_lines).await??);
@@ -92,9 +92,9 @@ fn has_flake(arguments: &[PathBuf]) -> bool {
         .any(|argument| FlakeOutput::parse(argument).is_some())
 }
 
-pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<Selection> {
+pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<PathSelection> {
     let send = args.send.clone();
-    let wanted = Wanted {
+    let options = SelectionOptions {
         extent: send.extent(),
         build_closure: args.build_closure,
         flake_inputs: args.flake_inputs,
@@ -102,64 +102,74 @@ pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<S
     };
     let selected = spawn_blocking(move || {
         let named = send.store.as_deref().map(LocalStore::named).transpose()?;
-        if wanted.flake_inputs && !has_flake(&arguments) {
+        if options.flake_inputs && !has_flake(&arguments) {
             return Err(CliError::Usage(
                 "--flake-inputs needs a flake among the paths, such as .#default".to_owned(),
             ));
         }
         match named {
-            Some(store) => Selection::of(store, &arguments, wanted),
-            None => Selection::of_system(&arguments, wanted),
+            Some(store) => PathSelection::of(store, &arguments, options),
+            None => PathSelection::from_system_store(&arguments, options),
         }
     });
     selected.await?
 }
 
-impl Selection {
+impl PathSelection {
     /// Selects from the machine's store, and tries the usual location first. Reading Nix's settings would start Nix
     /// once more, which takes about as long as the query itself.
-    fn of_system(arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
-        if wanted.build_closure || has_flake(arguments) {
+    fn from_system_store(
+        arguments: &[PathBuf],
+        options: SelectionOptions,
+    ) -> Result<PathSelection> {
+        if options.build_closure || has_flake(arguments) {
             // A build that fails must not run twice.
-            return Selection::of(LocalStore::system(), arguments, wanted);
+            return PathSelection::of(LocalStore::system(), arguments, options);
         }
         let assumed = LocalStore::assumed();
-        let selected = Selection::of(assumed.clone(), arguments, wanted);
-        if selected.as_ref().is_ok_and(Selection::confirms_store) {
+        let selected = PathSelection::of(assumed.clone(), arguments, options);
+        if selected
+            .as_ref()
+            .is_ok_and(PathSelection::is_store_confirmed)
+        {
             return selected;
         }
         let store = LocalStore::system();
         if store == assumed {
             return selected;
         }
-        Selection::of(store, arguments, wanted)
+        PathSelection::of(store, arguments, options)
     }
 
-    fn of(store: LocalStore, arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
+    fn of(
+        store: LocalStore,
+        arguments: &[PathBuf],
+        options: SelectionOptions,
+    ) -> Result<PathSelection> {
         let mut named = BTreeSet::new();
         let mut reasons = BTreeMap::new();
         for argument in arguments {
-            match wanted.find(&store, argument) {
+            match options.find_paths(&store, argument) {
                 Ok(paths) => named.extend(paths),
                 Err(error) => {
                     reasons.insert(argument.display().to_string(), chain(&error));
                 }
             }
         }
-        let closure = store.query(&named, wanted.extent)?;
+        let closure = store.query(&named, options.extent)?;
         let invalid = closure.invalid.iter();
         reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
         let invalid = !closure.invalid.is_empty();
-        Ok(Selection {
+        Ok(PathSelection {
             store,
             closure,
-            unusable: Unusable { reasons, invalid },
+            unusable: UnusableArguments { reasons, invalid },
         })
     }
 
     /// Whether Nix knows all arguments, and their files are in the store directory that was assumed.
-    fn confirms_store(&self) -> bool {
-        self.unusable.reasons.is_empty() && self.store.holds(&self.closure)
+    fn is_store_confirmed(&self) -> bool {
+        self.unusable.reasons.is_empty() && self.store.contains_closure(&self.closure)
     }
 }
 

@@ -7,10 +7,10 @@ use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
 use attic_store::{StoreDir, StorePath, StorePathHash};
 use tokio::time::sleep;
 
-use crate::args::{PushArgs, PushWait};
+use crate::args::{PushArgs, PushWaitCondition};
 use crate::client::Client;
 use crate::exit::{CliError, Result};
-use crate::push::Plan;
+use crate::push::PlannedPush;
 use crate::sending::empty_plan;
 use crate::steps::copies;
 use crate::ui::Ui;
@@ -18,8 +18,8 @@ use crate::ui::Ui;
 /// Fails if the wait that `--wait` requests could never end.
 pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
     match args.wait {
-        Some(PushWait::Copied) => copies::check(client, &args.cache).await?,
-        Some(PushWait::Durable) => {
+        Some(PushWaitCondition::Copied) => copies::check(client, &args.cache).await?,
+        Some(PushWaitCondition::Durable) => {
             let nothing = DurableRequest {
                 cache: args.cache.clone(),
                 paths: Vec::new(),
@@ -33,7 +33,7 @@ pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
 }
 
 #[derive(Default)]
-pub(super) struct Waited {
+pub(super) struct WaitResult {
     /// Whether `--wait=copied` has seen that the paths are safe without this machine.
     pub(super) is_with_team: bool,
     /// The paths that did not reach the bucket in time.
@@ -46,16 +46,16 @@ pub(super) async fn after_push(
     client: &Client,
     args: &PushArgs,
     paths: Vec<StorePath>,
-) -> Result<Waited> {
-    let mut waited = Waited::default();
+) -> Result<WaitResult> {
+    let mut waited = WaitResult::default();
     match args.wait {
-        Some(PushWait::Copied) => {
+        Some(PushWaitCondition::Copied) => {
             let hashes: Vec<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
             let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
             waited.is_with_team =
                 copies::wait(ui, client, &args.cache, Some(&hashes), deadline).await?;
         }
-        Some(PushWait::Durable) => {
+        Some(PushWaitCondition::Durable) => {
             waited.not_durable = wait_until_durable(ui, client, args, paths).await?
         }
         None => {}
@@ -66,23 +66,23 @@ pub(super) async fn after_push(
 /// Waits until a member with the cache's signing key is connected, if the push needs one to publish its paths.
 pub(super) async fn await_signer(
     ui: &Ui,
-    plan: &Plan,
+    plan: &PlannedPush,
     args: &PushArgs,
     store_dir: &StoreDir,
 ) -> Result<()> {
-    if !plan.lacks_signer() || !plan.needs_signer() {
+    if !plan.is_signer_missing() || !plan.needs_signer() {
         return Ok(());
     }
-    let patience = match args.wait {
+    let wait_max = match args.wait {
         Some(_) => Duration::from_secs(args.wait_timeout.seconds()),
-        None => SIGNER_PATIENCE,
+        None => SIGNER_WAIT_MAX,
     };
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + wait_max;
     let _waiting = ui.wait("Waiting for a signer");
     while Instant::now() < deadline {
-        sleep(SIGNER_PATIENCE / 10).await;
+        sleep(SIGNER_WAIT_MAX / 10).await;
         let now = empty_plan(&plan.client, &plan.cache, store_dir).await?;
-        if !now.lacks_signer() {
+        if !now.is_signer_missing() {
             return Ok(());
         }
     }
@@ -135,4 +135,4 @@ async fn wait_until_durable(
 /// How long one request waits.
 const WAIT_SECONDS: u64 = 20;
 /// The wait for a signer without `--wait`. A node that has just started may still be connecting.
-const SIGNER_PATIENCE: Duration = Duration::from_secs(3);
+const SIGNER_WAIT_MAX: Duration = Duration::from_secs(3);

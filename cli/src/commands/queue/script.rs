@@ -13,8 +13,8 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::machine::conf::{SystemConf, sudo_user};
 use crate::machine::hook::{self, script};
-use crate::nix::effect::Settings;
-use crate::queue::Queue;
+use crate::nix::settings::NixSettings;
+use crate::queue::PushQueue;
 use crate::shell::quote;
 
 /// Writes the script and shows how to configure Nix to call it.
@@ -28,18 +28,18 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
             "that would use root's queue, and `queue run` of {user} would not find it: run this without sudo"
         )));
     }
-    let program = program()?;
+    let program = stable_program_path()?;
     let script = script(&program, &dir);
     if args.file.as_os_str() == "-" {
         return ui.text(&script);
     }
     let file = absolute(&args.file)?;
-    let Some(wanted) = file.to_str().filter(|file| is_value(file)) else {
+    let Some(hook_path) = file.to_str().filter(|file| is_value(file)) else {
         return Err(CliError::Usage(format!(
             "nix.conf cannot hold the path {file:?}: choose one without `#`, tabs, line breaks or several spaces in a row"
         )));
     };
-    let queue = Queue::new(&dir);
+    let queue = PushQueue::new(&dir);
     // Root must not own files in another user's directory; there the hook makes the queue as that user.
     if !rustix::process::geteuid().is_root() || queue.owner()?.is_none() {
         make_parent(&dir)?;
@@ -61,16 +61,20 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
         file.display(),
         dir.display()
     ));
-    if Settings::of_user().unwrap_or_default().get(hook::SETTING) != Some(wanted) {
-        let remedy = match SystemConf::find() {
+    if NixSettings::of_user()
+        .unwrap_or_default()
+        .get(hook::SETTING)
+        != Some(hook_path)
+    {
+        let hint = match SystemConf::find() {
             SystemConf::Managed => {
                 format!(
-                    "set nix.settings.post-build-hook = \"{wanted}\" in the configuration of this machine"
+                    "set nix.settings.post-build-hook = \"{hook_path}\" in the configuration of this machine"
                 )
             }
-            SystemConf::File(conf) => conf.command(&format!("post-build-hook = {wanted}")),
+            SystemConf::File(conf) => conf.command(&format!("post-build-hook = {hook_path}")),
         };
-        ui.hint(format_args!("Nix does not call it yet: {remedy}"));
+        ui.hint(format_args!("Nix does not call it yet: {hint}"));
     }
     let run = format!("queue run CACHE{}", args.queue.for_shell());
     ui.note(format_args!(
@@ -81,17 +85,17 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
 }
 
 /// A path of this program that survives updates: for a program in the Nix store, the link to it in a profile on `PATH`.
-fn program() -> Result<PathBuf> {
+fn stable_program_path() -> Result<PathBuf> {
     let program = env::current_exe().map_err(CliError::file("find", "this program"))?;
     if !program.starts_with("/nix/store") {
         return Ok(program);
     }
     let name = program.file_name().unwrap_or_default();
     let path = env::var_os("PATH").unwrap_or_default();
-    let mut places = env::split_paths(&path).map(|dir| dir.join(name));
-    let link = places.find(|place| {
-        let is_stable = place.is_absolute() && !place.starts_with("/nix/store");
-        is_stable && place.canonicalize().is_ok_and(|real| real == program)
+    let mut candidates = env::split_paths(&path).map(|dir| dir.join(name));
+    let link = candidates.find(|candidate| {
+        let is_stable = candidate.is_absolute() && !candidate.starts_with("/nix/store");
+        is_stable && candidate.canonicalize().is_ok_and(|real| real == program)
     });
     Ok(link.unwrap_or(program))
 }

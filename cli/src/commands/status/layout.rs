@@ -3,40 +3,40 @@
 use attic_node_core::api::inspect::Problem;
 
 use crate::doctor::describe;
-use crate::ui::screen::Screen;
+use crate::ui::screen::TerminalSize;
 
-pub(super) struct Summary<'a> {
-    pub(super) verdict: String,
+pub(super) struct StatusSummary<'a> {
+    pub(super) headline: String,
     /// Sorted with the worst first.
     pub(super) problems: &'a [Problem],
     /// If the screen is too small, the last fields are left out first.
-    pub(super) facts: Vec<Fact>,
+    pub(super) fields: Vec<StatusField>,
 }
 
 /// A label and its text.
-pub(super) type Fact = (&'static str, String);
+pub(super) type StatusField = (&'static str, String);
 
-impl Summary<'_> {
+impl StatusSummary<'_> {
     /// Returns the lines to print. Leaves one row each for the command and the next prompt.
-    pub(super) fn fit(&self, screen: Screen) -> Vec<String> {
+    pub(super) fn fit(&self, screen: TerminalSize) -> Vec<String> {
         let rows = screen.rows.saturating_sub(2).max(1);
-        let mut lines = screen.wrap("", &self.verdict);
-        let mut whole = lines.clone();
+        let mut lines = screen.wrap("", &self.headline);
+        let mut full = lines.clone();
         for problem in self.problems {
-            whole.extend(problem_lines(screen, problem, usize::MAX));
+            full.extend(problem_lines(screen, problem, usize::MAX));
         }
-        whole.extend(self.fact_lines(screen, usize::MAX).concat());
-        if whole.len() <= rows {
-            return whole;
+        full.extend(self.field_lines(screen, usize::MAX).concat());
+        if full.len() <= rows {
+            return full;
         }
         let footer = screen.wrap("", "Shortened to fit the screen; add `| less` to see all.");
-        let room = rows.saturating_sub(footer.len());
-        lines.extend(self.problems_within(screen, room.saturating_sub(lines.len())));
-        for fact in self.fact_lines(screen, CLIPPED_ROWS) {
-            if lines.len() + fact.len() > room {
+        let free_rows = rows.saturating_sub(footer.len());
+        lines.extend(self.problems_within(screen, free_rows.saturating_sub(lines.len())));
+        for field in self.field_lines(screen, CLIPPED_ROWS) {
+            if lines.len() + field.len() > free_rows {
                 break;
             }
-            lines.extend(fact);
+            lines.extend(field);
         }
         lines.extend(footer);
         lines.truncate(rows);
@@ -44,14 +44,14 @@ impl Summary<'_> {
     }
 
     /// Gives each problem one line, and uses the remaining rows for the hints of the worst ones.
-    fn problems_within(&self, screen: Screen, rows: usize) -> Vec<String> {
+    fn problems_within(&self, screen: TerminalSize, rows: usize) -> Vec<String> {
         let mut blocks: Vec<_> = self
             .problems
             .iter()
             .map(|problem| problem_lines(screen, problem, CLIPPED_ROWS))
             .collect();
         for at in (1..blocks.len()).rev() {
-            if blocks.iter().map(Vec::len).sum::<usize>() + FACT_ROWS > rows {
+            if blocks.iter().map(Vec::len).sum::<usize>() + FIELD_ROWS > rows {
                 blocks[at] = screen.clip(blocks[at].clone(), 1);
             }
         }
@@ -59,32 +59,32 @@ impl Summary<'_> {
     }
 
     /// The lines of each field. The first field begins with a blank line.
-    fn fact_lines(&self, screen: Screen, rows_max: usize) -> Vec<Vec<String>> {
-        let mut facts: Vec<_> = self
-            .facts
+    fn field_lines(&self, screen: TerminalSize, rows_max: usize) -> Vec<Vec<String>> {
+        let mut fields: Vec<_> = self
+            .fields
             .iter()
             .map(|(label, text)| screen.clip(screen.wrap(&format!("{label:17}"), text), rows_max))
             .collect();
-        if let Some(first) = facts.first_mut() {
+        if let Some(first) = fields.first_mut() {
             first.insert(0, String::new());
         }
-        facts
+        fields
     }
 }
 
 /// `rows_max` limits the title and the detail. The hint is never cut.
-fn problem_lines(screen: Screen, problem: &Problem, rows_max: usize) -> Vec<String> {
-    let [finding, remedy] = describe(problem);
+fn problem_lines(screen: TerminalSize, problem: &Problem, rows_max: usize) -> Vec<String> {
+    let [finding, hint] = describe(problem);
     let (mark, finding) = finding.split_once(' ').unwrap_or_default();
     let mut lines = screen.clip(screen.wrap(&format!("{mark} "), finding), rows_max);
-    lines.extend(screen.wrap("   ", &remedy));
+    lines.extend(screen.wrap("   ", &hint));
     lines
 }
 
 /// The rows that one text may take, if the full output does not fit.
 const CLIPPED_ROWS: usize = 2;
 /// The rows of fields that take precedence over the hints of lesser problems.
-const FACT_ROWS: usize = 4;
+const FIELD_ROWS: usize = 4;
 
 #[cfg(test)]
 mod tests {
@@ -94,15 +94,15 @@ mod tests {
     use crate::ui::screen::width;
 
     #[test]
-    fn verdict_and_first_remedy_stay_in_view_however_much_is_wrong() {
+    fn headline_and_first_hint_stay_in_view_however_much_is_wrong() {
         let names = "a-laptop-with-a-long-name, ".repeat(40);
         for number in [1, 5, 15, 40] {
-            let summary = Summary {
-                verdict: "verdict".to_owned(),
+            let summary = StatusSummary {
+                headline: "verdict".to_owned(),
                 problems: &vec![Warning.of("Members are away", &names, "Start them."); number],
-                facts: vec![("Upstream", "x".repeat(200)); 12],
+                fields: vec![("Upstream", "x".repeat(200)); 12],
             };
-            let lines = summary.fit(Screen {
+            let lines = summary.fit(TerminalSize {
                 columns: 80,
                 rows: 24,
             });
@@ -114,7 +114,7 @@ mod tests {
             assert!(lines.last().unwrap().starts_with("Shortened"));
             assert_eq!(
                 summary
-                    .fit(Screen {
+                    .fit(TerminalSize {
                         columns: 1,
                         rows: 1
                     })

@@ -4,7 +4,7 @@ use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::{ClusterStatus, CopyShortageCause, NodeStatus, UpstreamStatus};
 
-use super::snapshot::Snapshot;
+use super::snapshot::StatusSnapshot;
 use crate::doctor::describe;
 use crate::exit::Result;
 use crate::format::{bytes, count, elapsed, suffix};
@@ -13,7 +13,7 @@ use crate::show::storage::{bucket_line, print_store};
 use crate::steps::sharing;
 use crate::ui::{Ui, certificate_status, unix_now};
 
-pub(super) fn print(ui: &Ui, snapshot: &Snapshot) -> Result<()> {
+pub(super) fn print(ui: &Ui, snapshot: &StatusSnapshot) -> Result<()> {
     let status = &snapshot.status;
     if snapshot.is_of_old_node() {
         return print_node(ui, status);
@@ -29,7 +29,7 @@ pub(super) fn print(ui: &Ui, snapshot: &Snapshot) -> Result<()> {
     }
     sharing::print(ui, &status.nix_store)?;
     show::builds::print(ui, snapshot.builds_once, &status.builds)?;
-    ui.field("Next collection", snapshot.collection())?;
+    ui.field("Next collection", snapshot.collection_line())?;
     let saved = status.savings.as_ref().map(show::savings::line);
     ui.extra_lines(saved.map(|saved| format!("Saved: {saved}")))
 }
@@ -211,9 +211,9 @@ mod tests {
             unknown_caches: Vec::new(),
             refused_caches: Vec::new(),
         };
-        let check = |upstream: &UpstreamStatus, wanted: &str| {
-            let wanted = format!("https://cache.example/ (priority 40): {wanted}");
-            assert_eq!(upstream_line(upstream, 1000), wanted);
+        let check = |upstream: &UpstreamStatus, expected: &str| {
+            let expected = format!("https://cache.example/ (priority 40): {expected}");
+            assert_eq!(upstream_line(upstream, 1000), expected);
         };
         check(&upstream, "no answer yet, 0 found, 0 B received");
         upstream.last_error = Some("answered 500".to_owned());
@@ -221,9 +221,9 @@ mod tests {
         check(&upstream, "answers in 12 ms, 0 found, 0 B received");
         upstream.healthy = false;
         upstream.failing_since = Some(910);
-        let wanted = "paused, 0 found, 0 B received; failing for 1 min 30 s: answered 500";
-        check(&upstream, wanted);
+        let expected = "paused, 0 found, 0 B received; failing for 1 min 30 s: answered 500";
+        check(&upstream, expected);
         upstream.unknown_caches = vec!["mian".parse().unwrap()];
-        check(&upstream, &format!("{wanted}; there is no cache mian"));
+        check(&upstream, &format!("{expected}; there is no cache mian"));
     }
 }

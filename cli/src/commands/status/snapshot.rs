@@ -15,7 +15,7 @@ use crate::machine::build_hook;
 use crate::ui::unix_now;
 
 #[derive(Serialize)]
-pub(super) struct Snapshot {
+pub(super) struct StatusSnapshot {
     #[serde(flatten)]
     pub(super) status: NodeStatus,
     /// A dry run of the next garbage collection; `None` if it took too long.
@@ -30,8 +30,11 @@ pub(super) struct Snapshot {
     pub(super) builds_once: Option<bool>,
 }
 
-impl Snapshot {
-    pub(super) async fn take(context: &Context, before: Option<Snapshot>) -> Result<Snapshot> {
+impl StatusSnapshot {
+    pub(super) async fn fetch(
+        context: &Context,
+        before: Option<StatusSnapshot>,
+    ) -> Result<StatusSnapshot> {
         let client = context.viewer()?;
         let mut status = match before {
             Some(_) => client.recent_status().await?,
@@ -40,9 +43,9 @@ impl Snapshot {
         status.problems.extend(status.now.and_then(doctor::clock));
         status
             .problems
-            .extend(doctor::keys(&context.client()?).await);
-        if !context.names_endpoint() {
-            status.problems.extend(doctor::build_once::misconfigured());
+            .extend(doctor::check_trusted_keys(&context.client()?).await);
+        if !context.has_named_endpoint() {
+            status.problems.extend(doctor::build_once::check_settings());
         }
         context.ui.shell().adapt_problems(&mut status.problems);
         status.problems.sort_by_key(|problem| problem.severity);
@@ -50,17 +53,17 @@ impl Snapshot {
         if let Some(before) = before.filter(|before| {
             before.next_collection.is_some() && before.dry_run_at.elapsed() < 30 * WATCH_INTERVAL
         }) {
-            return Ok(Snapshot { status, ..before });
+            return Ok(StatusSnapshot { status, ..before });
         }
         // A node with a large cache responds with 503 until its dry run has finished.
         let client = client.with_retries(RetryPolicy::NONE);
         let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
-        Ok(Snapshot {
+        Ok(StatusSnapshot {
             status,
             is_guest: matches!(&dry_run, Ok(Err(error)) if matches!(error.status(), Some(401 | 403))),
             next_collection: dry_run.ok().and_then(Result::ok),
             dry_run_at: Instant::now(),
-            builds_once: (!context.names_endpoint()).then(build_hook::is_on),
+            builds_once: (!context.has_named_endpoint()).then(build_hook::is_on),
         })
     }
 
@@ -69,19 +72,19 @@ impl Snapshot {
         self.status.next_collection_at == 0
     }
 
-    pub(super) fn collects_paths(&self) -> bool {
+    pub(super) fn has_paths_to_collect(&self) -> bool {
         self.next_collection
             .as_ref()
             .is_some_and(|next| removed_paths(next) > 0)
     }
 
     /// When the next collection is due, and what it would do.
-    pub(super) fn collection(&self) -> String {
+    pub(super) fn collection_line(&self) -> String {
         let now = self.status.now.unwrap_or_else(unix_now);
         let due = elapsed(self.status.next_collection_at.saturating_sub(now));
         match &self.next_collection {
             _ if self.is_guest => format!("in {due}"),
-            Some(next) => format!("in {due}; {}", removal(next)),
+            Some(next) => format!("in {due}; {}", removal_text(next)),
             None => format!("in {due}; its dry run has not finished: try again"),
         }
     }
@@ -92,7 +95,7 @@ fn removed_paths(next: &GcReply) -> u64 {
     next.evicted_paths + expired
 }
 
-fn removal(next: &GcReply) -> String {
+fn removal_text(next: &GcReply) -> String {
     let paths = count(removed_paths(next), "path");
     let freed = bytes(next.freed_bytes);
     format!("as of now it would remove {paths} and free {freed}")

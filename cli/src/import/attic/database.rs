@@ -19,7 +19,7 @@ use crate::import::{ImportError, Result};
 
 /// A read-only connection.
 #[derive(Debug)]
-pub(super) struct Database(Mutex<Connection>);
+pub(super) struct AtticDatabase(Mutex<Connection>);
 
 pub(super) struct CacheRow {
     pub(super) id: i64,
@@ -57,9 +57,9 @@ pub(super) struct ChunkRow {
     pub(super) remote_file: String,
 }
 
-impl Database {
+impl AtticDatabase {
     /// Opens a file without changing it.
-    pub(super) fn open(path: &Path) -> Result<Database> {
+    pub(super) fn open(path: &Path) -> Result<AtticDatabase> {
         let connection = sqlite::open(path).map_err(|error| match error {
             SqliteOpenError::File(source) => ImportError::File(path.to_owned(), source),
             SqliteOpenError::NotSqlite => ImportError::NotSqlite(path.to_owned()),
@@ -69,7 +69,7 @@ impl Database {
                 source,
             },
         })?;
-        Ok(Database(Mutex::new(connection)))
+        Ok(AtticDatabase(Mutex::new(connection)))
     }
 
     /// Caches that were not deleted, by name.
@@ -154,7 +154,7 @@ impl Database {
     pub(super) fn chunks(&self, nar: i64) -> Result<Vec<Option<ChunkRow>>> {
         let mut chunks = self.rows(CHUNKS, &[&nar], |row| {
             let hash: Option<String> = row.get(0)?;
-            hash.map(|_| chunk(row)).transpose()
+            hash.map(|_| chunk_from_row(row)).transpose()
         })?;
         let count: u32 = self.lock().query_row(CHUNK_COUNT, [nar], |r| r.get(0))?;
         if chunks.len() < count as usize {
@@ -165,7 +165,7 @@ impl Database {
 
     /// The valid chunks with this hash, `sha256:<hex>`.
     pub(super) fn chunks_by_hash(&self, hash: &str) -> Result<Vec<ChunkRow>> {
-        self.rows(SAME_CHUNKS, &[&hash], chunk)
+        self.rows(SAME_CHUNKS, &[&hash], chunk_from_row)
     }
 
     fn rows<T>(
@@ -187,7 +187,7 @@ impl Database {
     }
 }
 
-fn chunk(row: &Row<'_>) -> rusqlite::Result<ChunkRow> {
+fn chunk_from_row(row: &Row<'_>) -> rusqlite::Result<ChunkRow> {
     Ok(ChunkRow {
         hash: row.get(0)?,
         compression: row.get(1)?,

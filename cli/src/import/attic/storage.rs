@@ -15,10 +15,10 @@ use attic_store::narinfo::Compression;
 use serde::Deserialize;
 
 use super::database::ChunkRow;
-use crate::import::{ImportError, Result, directory, unreadable};
+use crate::import::{ImportError, Result, open_directory, read_error};
 
 #[derive(Debug)]
-pub(crate) enum Storage {
+pub(crate) enum AtticStorage {
     Directory(PathBuf),
     Bucket(ReadOnlyBucket),
 }
@@ -34,20 +34,20 @@ pub(super) struct StoredChunk {
 
 /// A file location in attic's database.
 #[derive(Deserialize)]
-enum RemoteFile {
+enum ChunkFileLocation {
     Local { name: String },
     S3 { key: String },
     Http { url: String },
 }
 
-impl Storage {
+impl AtticStorage {
     /// The directory that attic keeps files in, a copy of its bucket, or the bucket itself at an
     /// [`s3://` URL](ReadOnlyBucket::open).
-    pub(crate) fn open(location: &str) -> Result<Storage> {
+    pub(crate) fn open(location: &str) -> Result<AtticStorage> {
         if location.starts_with("s3:") {
-            return Ok(Storage::Bucket(ReadOnlyBucket::open(location)?));
+            return Ok(AtticStorage::Bucket(ReadOnlyBucket::open(location)?));
         }
-        directory(location).map(Storage::Directory)
+        open_directory(location).map(AtticStorage::Directory)
     }
 
     /// The file of a chunk, if it is there.
@@ -58,8 +58,8 @@ impl Storage {
             .map_err(|error| ImportError::Malformed(error.to_string()))?;
         let name = file_name(&row.remote_file)?;
         let path = match self {
-            Storage::Directory(dir) => find_file(dir, &name)?,
-            Storage::Bucket(_) => Some(PathBuf::new()),
+            AtticStorage::Directory(dir) => find_file(dir, &name)?,
+            AtticStorage::Bucket(_) => Some(PathBuf::new()),
         };
         Ok(path.map(|path| StoredChunk {
             name,
@@ -72,8 +72,8 @@ impl Storage {
     pub(super) fn read(&self, chunk: &StoredChunk) -> Result<BufReader<Box<dyn Read>>> {
         let StoredChunk { name, path, .. } = chunk;
         let reader: Box<dyn Read> = match self {
-            Storage::Directory(_) => Box::new(File::open(path).map_err(unreadable(path))?),
-            Storage::Bucket(objects) => Box::new(objects.read(name)),
+            AtticStorage::Directory(_) => Box::new(File::open(path).map_err(read_error(path))?),
+            AtticStorage::Bucket(objects) => Box::new(objects.read(name)),
         };
         Ok(BufReader::with_capacity(BUFFER_LEN, reader))
     }
@@ -83,7 +83,7 @@ impl Storage {
 fn find_file(dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     let nested = || Some(dir.join(name.get(..1)?).join(name.get(..2)?).join(name));
     for path in nested().into_iter().chain([dir.join(name)]) {
-        if path.try_exists().map_err(unreadable(&path))? {
+        if path.try_exists().map_err(read_error(&path))? {
             return Ok(Some(path));
         }
     }
@@ -94,8 +94,8 @@ fn find_file(dir: &Path, name: &str) -> Result<Option<PathBuf>> {
 fn file_name(json: &str) -> Result<String> {
     let malformed = |why: String| ImportError::Malformed(format!("chunk location: {why}"));
     let name = match serde_json::from_str(json).map_err(|error| malformed(error.to_string()))? {
-        RemoteFile::Local { name } | RemoteFile::S3 { key: name } => name,
-        RemoteFile::Http { url } => return Err(malformed(format!("{url} is not a file"))),
+        ChunkFileLocation::Local { name } | ChunkFileLocation::S3 { key: name } => name,
+        ChunkFileLocation::Http { url } => return Err(malformed(format!("{url} is not a file"))),
     };
     let is_name = |part| matches!(part, Component::Normal(_));
     if Path::new(&name).components().all(is_name) {

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::nix_conf::installed::RECORD;
 
-use crate::machine::conf::Scope;
-use crate::machine::hook::{self, Hook, HookKind};
+use crate::machine::conf::ConfScope;
+use crate::machine::hook::{self, HookKind, HookState};
 use crate::machine::netrc_file::{self, NetrcFile};
-use crate::machine::observe::Observed;
+use crate::machine::observe::MachineState;
 use crate::machine::setup::Setup;
-use crate::machine::step::{ConfEdit, Step};
+use crate::machine::step::{ConfEdit, SetupStep};
 use crate::machine::unit::NODE;
 use crate::machine::{allowed_users, blocks, new_caches};
 use crate::nix_conf::{NixConf, node_url};
@@ -17,8 +17,8 @@ use crate::nix_conf::{NixConf, node_url};
 pub(super) struct HookChange<'a> {
     pub(super) kind: &'static HookKind,
     pub(super) script: PathBuf,
-    pub(super) present: &'a Hook,
-    pub(super) wanted: &'a Hook,
+    pub(super) current: &'a HookState,
+    pub(super) desired: &'a HookState,
 }
 
 impl HookChange<'_> {
@@ -36,63 +36,63 @@ impl HookChange<'_> {
 /// Returns the steps for the record of the lines, and those for nix.conf. The record goes first, or a
 /// line that a killed command has taken out would count as lost.
 pub(super) fn edit(
-    observed: &Observed,
-    present: &Setup,
-    wanted: &Setup,
+    observed: &MachineState,
+    current: &Setup,
+    desired: &Setup,
     hooks: &[HookChange],
-) -> (Vec<Step>, Vec<Step>) {
+) -> (Vec<SetupStep>, Vec<SetupStep>) {
     let Some(path) = observed.scope.conf_file() else {
         return (Vec::new(), Vec::new());
     };
     let mut conf = observed.conf();
-    set_caches(&mut conf, present, wanted);
-    set_hooks(&mut conf, present, wanted, hooks);
-    name_netrc(&mut conf, present, wanted);
-    match wanted.needs_daemon {
-        Some(true) if observed.facts.is_service_excluded => allowed_users::add_service(&mut conf),
+    set_caches(&mut conf, current, desired);
+    set_hooks(&mut conf, current, desired, hooks);
+    name_netrc(&mut conf, current, desired);
+    match desired.needs_daemon {
+        Some(true) if observed.system.is_service_excluded => allowed_users::add_service(&mut conf),
         Some(false) => allowed_users::remove_service(&mut conf),
         Some(true) | None => {}
     }
     let mut recording = Vec::new();
-    if matches!(observed.scope, Scope::System(_)) {
-        set_defaults(&mut conf, present, wanted);
-        recording = write_record(observed, record(observed, &conf, wanted, hooks));
+    if matches!(observed.scope, ConfScope::System(_)) {
+        set_defaults(&mut conf, current, desired);
+        recording = write_record(observed, render_record(observed, &conf, desired, hooks));
     }
     let mut steps = Vec::new();
     if conf.render().as_deref() != observed.bytes(path) {
         // Nix caches narinfos for a month, with the signatures that they had then. They are cleared first: the node has
         // the new keys already, and after a kill behind the edit the next run would see no change.
-        steps.extend(forget_narinfos(present, wanted));
-        steps.push(write(observed, path, &mut conf));
+        steps.extend(forget_narinfos(current, desired));
+        steps.push(write_step(observed, path, &mut conf));
     }
     let warnings = conf.warnings().iter();
-    steps.extend(warnings.map(|warning| Step::Warn(format!("{}: {warning}", path.display()))));
+    steps.extend(warnings.map(|warning| SetupStep::Warn(format!("{}: {warning}", path.display()))));
     (recording, steps)
 }
 
 /// The lines that the service expects in Nix's settings; `None` if there are none.
-fn record(
-    observed: &Observed,
+fn render_record(
+    observed: &MachineState,
     conf: &NixConf,
-    wanted: &Setup,
+    desired: &Setup,
     hooks: &[HookChange],
 ) -> Option<Vec<u8>> {
-    if wanted.new_caches.is_none() && !observed.facts.services.of(&NODE).is_enabled {
+    if desired.new_caches.is_none() && !observed.system.services.of(&NODE).is_enabled {
         return None;
     }
     let mut record = NixConf::parse(Some(""));
-    let mut caches = wanted.lost_caches.clone();
-    for cache in wanted.caches.iter().filter(|cache| cache.is_whole()) {
-        caches.retain(|(name, lost)| !cache.is(name, &lost.url));
+    let mut caches = desired.lost_caches.clone();
+    for cache in desired.caches.iter().filter(|cache| cache.is_complete()) {
+        caches.retain(|(name, lost)| !cache.matches(name, &lost.url));
         caches.push((cache.name.clone(), cache.substituter.clone()));
     }
     caches.sort_by(|one, other| (&one.0, &one.1.url).cmp(&(&other.0, &other.1.url)));
     for (name, substituter) in &caches {
         record.add(name, substituter);
     }
-    blocks::set_defaults(&mut record, wanted.is_offline);
+    blocks::set_defaults(&mut record, desired.is_offline);
     for hook in hooks {
-        if hook.wanted.is_wanted() && hook.kind.script_name != hook::JOB.script_name {
+        if hook.desired.is_desired() && hook.kind.script_name != hook::JOB.script_name {
             hook.write_lines(&mut record);
         }
     }
@@ -100,81 +100,85 @@ fn record(
         allowed_users::add_service(&mut record);
     }
     let mut text = record.render().filter(|text| !text.is_empty())?;
-    if let Some(other) = &observed.facts.chained_hook
-        && wanted.push_hook.is_wanted()
+    if let Some(other) = &observed.system.chained_hook
+        && desired.push_hook.is_desired()
     {
         text.extend(format!("{} = {other}\n", hook::SETTING).into_bytes());
     }
     Some(text)
 }
 
-fn write_record(observed: &Observed, text: Option<Vec<u8>>) -> Vec<Step> {
+fn write_record(observed: &MachineState, text: Option<Vec<u8>>) -> Vec<SetupStep> {
     match text {
         _ if text.as_deref() == observed.bytes(RECORD) => Vec::new(),
-        Some(text) => vec![Step::write(RECORD, String::from_utf8_lossy(&text), 0o644)],
+        Some(text) => vec![SetupStep::write(
+            RECORD,
+            String::from_utf8_lossy(&text),
+            0o644,
+        )],
         None => vec![
-            Step::Remove(RECORD.into()),
-            Step::RemoveIfEmpty(new_caches::DIR.into()),
+            SetupStep::Remove(RECORD.into()),
+            SetupStep::RemoveIfEmpty(new_caches::DIR.into()),
         ],
     }
 }
 
-fn set_caches(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
-    for cache in &present.caches {
-        if !wanted.has(cache) {
+fn set_caches(conf: &mut NixConf, current: &Setup, desired: &Setup) {
+    for cache in &current.caches {
+        if !desired.has(cache) {
             conf.remove(&cache.name, &cache.substituter.url);
         }
     }
-    for cache in &wanted.caches {
-        if !present.caches.contains(cache) {
+    for cache in &desired.caches {
+        if !current.caches.contains(cache) {
             conf.add(&cache.name, &cache.substituter);
         }
     }
-    if wanted.job_caches != present.job_caches {
-        blocks::set_job_caches(conf, &wanted.job_caches);
+    if desired.job_caches != current.job_caches {
+        blocks::set_job_caches(conf, &desired.job_caches);
     }
 }
 
-fn set_hooks(conf: &mut NixConf, present: &Setup, wanted: &Setup, hooks: &[HookChange]) {
-    if let Some(script) = &present.queue_hook
-        && wanted.queue_hook.is_none()
+fn set_hooks(conf: &mut NixConf, current: &Setup, desired: &Setup, hooks: &[HookChange]) {
+    if let Some(script) = &current.queue_hook
+        && desired.queue_hook.is_none()
     {
         conf.remove_setting(hook::SETTING, script);
     }
-    for hook in hooks.iter().filter(|hook| hook.wanted != hook.present) {
-        if !hook.wanted.is_set {
+    for hook in hooks.iter().filter(|hook| hook.desired != hook.current) {
+        if !hook.desired.is_set {
             conf.set_settings(&hook.kind.block, None);
             conf.remove_setting(hook.kind.setting, &hook.script.display().to_string());
-        } else if !hook.present.is_set || hook.present.is_lost {
+        } else if !hook.current.is_set || hook.current.is_lost {
             hook.write_lines(conf);
         }
     }
 }
 
-fn name_netrc(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
-    for (old, new) in present.netrcs.iter().zip(&wanted.netrcs) {
-        if matches!(new.file, NetrcFile::Beside(_)) && new.is_named != old.is_named {
+fn name_netrc(conf: &mut NixConf, current: &Setup, desired: &Setup) {
+    for (old, new) in current.netrcs.iter().zip(&desired.netrcs) {
+        if matches!(new.file, NetrcFile::BesideUserConf(_)) && new.is_named != old.is_named {
             let line = format!("netrc-file = {}\n", new.file.path().display());
             conf.set_settings(&netrc_file::BLOCK, new.is_named.then_some(&line));
         }
     }
 }
 
-fn set_defaults(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
-    let is_due = (wanted.has_current_defaults && !present.has_current_defaults)
-        || wanted.is_offline != present.is_offline
-        || wanted.caches.is_empty() != present.caches.is_empty()
-        || (wanted.caches.is_empty() && wanted.job_caches != present.job_caches);
+fn set_defaults(conf: &mut NixConf, current: &Setup, desired: &Setup) {
+    let is_due = (desired.has_current_defaults && !current.has_current_defaults)
+        || desired.is_offline != current.is_offline
+        || desired.caches.is_empty() != current.caches.is_empty()
+        || (desired.caches.is_empty() && desired.job_caches != current.job_caches);
     if is_due {
-        blocks::set_defaults(conf, wanted.is_offline);
+        blocks::set_defaults(conf, desired.is_offline);
     }
 }
 
-fn forget_narinfos(present: &Setup, wanted: &Setup) -> Option<Step> {
+fn forget_narinfos(current: &Setup, desired: &Setup) -> Option<SetupStep> {
     let mut nodes = Vec::new();
-    for cache in &wanted.caches {
+    for cache in &desired.caches {
         let substituter = &cache.substituter;
-        if present
+        if current
             .caches
             .iter()
             .all(|old| old.substituter != *substituter)
@@ -183,12 +187,12 @@ fn forget_narinfos(present: &Setup, wanted: &Setup) -> Option<Step> {
         }
     }
     nodes.dedup();
-    (!nodes.is_empty()).then_some(Step::ForgetNarinfos(nodes))
+    (!nodes.is_empty()).then_some(SetupStep::ForgetNarinfos(nodes))
 }
 
 /// The step that writes `conf`. In a container image, a file replaces the link for as long as it has our lines.
-fn write(observed: &Observed, path: &Path, conf: &mut NixConf) -> Step {
-    let link = observed.facts.conf_link.as_deref();
+fn write_step(observed: &MachineState, path: &Path, conf: &mut NixConf) -> SetupStep {
+    let link = observed.system.conf_link.as_deref();
     if link.is_some() {
         blocks::set_former_link(conf, link);
     } else if let Some(target) = blocks::former_link(conf) {
@@ -196,17 +200,17 @@ fn write(observed: &Observed, path: &Path, conf: &mut NixConf) -> Step {
         blocks::set_former_link(&mut bare, None);
         if bare.render().as_deref() == observed.bytes(&target) {
             let path = path.to_owned();
-            return Step::Link { path, target };
+            return SetupStep::Link { path, target };
         }
         if !bare.has_blocks() {
             *conf = bare;
         }
     }
-    Step::EditConf(ConfEdit {
+    SetupStep::EditConf(ConfEdit {
         path: path.to_owned(),
         old: observed.bytes(path).map(<[u8]>::to_vec),
         new: conf.render(),
         replaces_link: link.is_some(),
-        is_of_user: matches!(observed.scope, Scope::User(_)),
+        is_of_user: matches!(observed.scope, ConfScope::User(_)),
     })
 }

@@ -7,17 +7,17 @@ use attic_store::CacheName;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::world::{CONF, NETRC, STORE, World};
-use crate::machine::build_hook::BuildHook;
+use super::world::{CONF, FakeMachine, NETRC, STORE};
+use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::caches::NodeCaches;
-use crate::machine::hook::Hook;
-use crate::machine::netrc::Login;
-use crate::machine::setup::{Service, Setup};
-use crate::machine::step::Step;
+use crate::machine::hook::HookState;
+use crate::machine::netrc::TokenUser;
+use crate::machine::setup::{ServiceId, Setup};
+use crate::machine::step::SetupStep;
 use crate::nix_conf::Substituter;
 
 #[derive(Clone, Copy, Debug)]
-enum Verb {
+enum SetupCommand {
     Install { push: bool, follows: Option<bool> },
     Uninstall,
     Use(usize),
@@ -29,9 +29,9 @@ enum Verb {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum MachineEvent {
     /// With a number, the first try is killed after that many steps.
-    Run(Verb, Option<usize>),
+    Run(SetupCommand, Option<usize>),
     Create,
     Destroy(usize),
     Rotate(usize),
@@ -41,59 +41,61 @@ enum Event {
     Edit(usize),
 }
 
-impl Verb {
+impl SetupCommand {
     /// The number of times that the command locks the machine.
     fn phases(self) -> usize {
-        if matches!(self, Verb::Install { .. } | Verb::Uninstall) {
+        if matches!(self, SetupCommand::Install { .. } | SetupCommand::Uninstall) {
             2
         } else {
             1
         }
     }
 
-    fn change(self, phase: usize, node: &NodeCaches, wanted: &mut Setup) {
+    fn change(self, phase: usize, node: &NodeCaches, desired: &mut Setup) {
         let cache = |index: usize| &node.caches[index % node.caches.len()];
         let is_abandoned = |_: &str| true;
         match (self, phase) {
-            (Verb::Install { .. }, 0) => wanted.service = Some(Service::Running),
-            (Verb::Install { push, follows }, _) => {
-                node.correct(wanted, is_abandoned);
-                node.install(wanted, STORE, wanted.new_caches.is_none(), follows);
+            (SetupCommand::Install { .. }, 0) => desired.service = Some(ServiceId::Running),
+            (SetupCommand::Install { push, follows }, _) => {
+                node.correct(desired, is_abandoned);
+                node.install(desired, STORE, desired.new_caches.is_none(), follows);
                 if push {
-                    wanted.push_hook = Hook::running("push".to_owned());
-                    wanted.pusher = Some(cache(0).name.clone());
+                    desired.push_hook = HookState::running("push".to_owned());
+                    desired.pusher = Some(cache(0).name.clone());
                 }
             }
-            (Verb::Uninstall, 0) => {
-                wanted.clear_nix();
-                wanted.netrcs[0].set(Login::Machine, HOST, None);
+            (SetupCommand::Uninstall, 0) => {
+                desired.clear_nix();
+                desired.netrcs[0].set(TokenUser::Machine, HOST, None);
             }
-            (Verb::Uninstall, _) => wanted.service = Some(Service::Purged),
-            (Verb::Use(index), _) => {
-                wanted.use_cache(&cache(index).name, &cache(index).substituter);
-                wanted.has_current_defaults = true;
-                node.correct(wanted, is_abandoned);
-                wanted.netrcs[0].set(Login::Machine, HOST, Some("of-the-machine"));
+            (SetupCommand::Uninstall, _) => desired.service = Some(ServiceId::Purged),
+            (SetupCommand::Use(index), _) => {
+                desired.use_cache(&cache(index).name, &cache(index).substituter);
+                desired.has_current_defaults = true;
+                node.correct(desired, is_abandoned);
+                desired.netrcs[0].set(TokenUser::Machine, HOST, Some("of-the-machine"));
             }
-            (Verb::Unuse(index), _) => {
-                for url in wanted.urls(&cache(index).name) {
-                    wanted.unuse_cache(&cache(index).name, &url);
+            (SetupCommand::Unuse(index), _) => {
+                for url in desired.urls(&cache(index).name) {
+                    desired.unuse_cache(&cache(index).name, &url);
                 }
             }
-            (Verb::BuildOnce { is_on: false, .. }, _) => wanted.build_hook = BuildHook::default(),
-            (Verb::BuildOnce { has_variable, .. }, _) => {
-                let hook = Hook::running("build".to_owned());
-                wanted.build_hook = BuildHook { hook, has_variable };
+            (SetupCommand::BuildOnce { is_on: false, .. }, _) => {
+                desired.build_hook = BuildHookSetup::default()
             }
-            (Verb::StartJob(index), _) => {
-                wanted.job_caches = job_caches(index);
-                wanted.job_hook = Hook::running("job".to_owned());
-                wanted.netrcs[0].set(Login::Job, HOST, Some("of-the-job"));
+            (SetupCommand::BuildOnce { has_variable, .. }, _) => {
+                let hook = HookState::running("build".to_owned());
+                desired.build_hook = BuildHookSetup { hook, has_variable };
             }
-            (Verb::FinishJob, _) => wanted.end_job(),
-            (Verb::Follow, _) => {
-                node.correct(wanted, is_abandoned);
-                node.follow(wanted, STORE);
+            (SetupCommand::StartJob(index), _) => {
+                desired.job_caches = job_caches(index);
+                desired.job_hook = HookState::running("job".to_owned());
+                desired.netrcs[0].set(TokenUser::Job, HOST, Some("of-the-job"));
+            }
+            (SetupCommand::FinishJob, _) => desired.end_job(),
+            (SetupCommand::Follow, _) => {
+                node.correct(desired, is_abandoned);
+                node.add_new_caches(desired, STORE);
             }
         }
     }
@@ -108,8 +110,8 @@ fn job_caches(last: usize) -> Vec<Substituter> {
 }
 
 /// A simulated machine, and what its operator expects of it.
-struct Trial {
-    world: World,
+struct SequenceRun {
+    world: FakeMachine,
     /// nix.conf as it would be without us.
     own_lines: Vec<String>,
     agreed: BTreeSet<CacheName>,
@@ -119,53 +121,53 @@ struct Trial {
     made: usize,
 }
 
-impl Trial {
-    fn happen(&mut self, event: Event) {
+impl SequenceRun {
+    fn happen(&mut self, event: MachineEvent) {
         let count = self.world.node.caches.len();
         self.made += 1;
         match event {
-            Event::Run(verb, killed_after) => {
+            MachineEvent::Run(command, killed_after) => {
                 if let Some(steps) = killed_after {
-                    self.run(verb, steps);
+                    self.run(command, steps);
                 }
-                self.run_to_end(verb);
-                self.expect(verb);
+                self.run_to_end(command);
+                self.expect(command);
             }
-            Event::Create => {
+            MachineEvent::Create => {
                 self.world.create(&format!("cache{}", self.made));
                 if self.follows {
                     self.agreed
                         .insert(self.world.node.caches[count].name.clone());
                 }
             }
-            Event::Destroy(index) if index % count != 0 => {
+            MachineEvent::Destroy(index) if index % count != 0 => {
                 self.agreed
                     .remove(&self.world.node.caches.remove(index % count).name);
             }
-            Event::Destroy(_) => {}
-            Event::Rotate(index) => self.world.rotate(index % count),
-            Event::Retire(index) => self.world.retire(index % count),
-            Event::ListenOn(port) => self.world.listen_on(port),
-            Event::Edit(position) => self.edit(position),
+            MachineEvent::Destroy(_) => {}
+            MachineEvent::Rotate(index) => self.world.rotate(index % count),
+            MachineEvent::Retire(index) => self.world.retire(index % count),
+            MachineEvent::ListenOn(port) => self.world.listen_on(port),
+            MachineEvent::Edit(position) => self.edit(position),
         }
-        self.run_to_end(Verb::Follow);
+        self.run_to_end(SetupCommand::Follow);
     }
 
     /// Returns the steps that were taken.
-    fn run(&mut self, verb: Verb, steps_max: usize) -> Vec<Step> {
+    fn run(&mut self, command: SetupCommand, steps_max: usize) -> Vec<SetupStep> {
         let mut taken = Vec::new();
-        for phase in 0..verb.phases() {
+        for phase in 0..command.phases() {
             let world = &self.world;
-            let steps = world.plan(|wanted| verb.change(phase, &world.node, wanted));
+            let steps = world.plan(|desired| command.change(phase, &world.node, desired));
             let is_of_service = matches!(
-                (verb, phase),
-                (Verb::Install { .. }, 0) | (Verb::Uninstall, 1)
+                (command, phase),
+                (SetupCommand::Install { .. }, 0) | (SetupCommand::Uninstall, 1)
             );
             for step in steps {
                 if taken.len() == steps_max {
                     return taken;
                 }
-                if !(is_of_service && matches!(step, Step::RestartDaemon(_))) {
+                if !(is_of_service && matches!(step, SetupStep::RestartDaemon(_))) {
                     self.world.take(&step);
                     taken.push(step);
                 }
@@ -174,20 +176,20 @@ impl Trial {
         taken
     }
 
-    fn run_to_end(&mut self, verb: Verb) {
-        let steps = self.run(verb, usize::MAX);
+    fn run_to_end(&mut self, command: SetupCommand) {
+        let steps = self.run(command, usize::MAX);
         let restarts = steps
             .iter()
-            .filter(|step| matches!(step, Step::RestartDaemon(_)));
+            .filter(|step| matches!(step, SetupStep::RestartDaemon(_)));
         assert!(restarts.count() <= 1, "{steps:?}");
-        assert_eq!(self.run(verb, usize::MAX), [], "a second {verb:?}");
+        assert_eq!(self.run(command, usize::MAX), [], "a second {command:?}");
     }
 
-    fn expect(&mut self, verb: Verb) {
+    fn expect(&mut self, command: SetupCommand) {
         let caches = &self.world.node.caches;
         let name = |index: usize| caches[index % caches.len()].name.clone();
-        match verb {
-            Verb::Install { follows, .. } => {
+        match command {
+            SetupCommand::Install { follows, .. } => {
                 if !self.is_installed {
                     self.agreed
                         .extend(caches.iter().map(|cache| cache.name.clone()));
@@ -195,16 +197,16 @@ impl Trial {
                 self.is_installed = true;
                 self.follows = follows.unwrap_or(self.follows);
             }
-            Verb::Uninstall => {
+            SetupCommand::Uninstall => {
                 self.agreed.clear();
                 self.is_installed = false;
                 self.follows = false;
             }
-            Verb::Use(index) => drop(self.agreed.insert(name(index))),
-            Verb::Unuse(index) => drop(self.agreed.remove(&name(index))),
-            Verb::StartJob(index) => self.job = Some(index),
-            Verb::FinishJob => self.job = None,
-            Verb::BuildOnce { .. } | Verb::Follow => {}
+            SetupCommand::Use(index) => drop(self.agreed.insert(name(index))),
+            SetupCommand::Unuse(index) => drop(self.agreed.remove(&name(index))),
+            SetupCommand::StartJob(index) => self.job = Some(index),
+            SetupCommand::FinishJob => self.job = None,
+            SetupCommand::BuildOnce { .. } | SetupCommand::Follow => {}
         }
     }
 
@@ -266,26 +268,26 @@ impl Trial {
     }
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn event() -> impl Strategy<Value = MachineEvent> {
     let index = || 0..4usize;
-    let verb = prop_oneof![
-        3 => any::<(bool, Option<bool>)>().prop_map(|(push, follows)| Verb::Install { push, follows }),
-        1 => Just(Verb::Uninstall),
-        2 => index().prop_map(Verb::Use),
-        2 => index().prop_map(Verb::Unuse),
-        2 => any::<(bool, bool)>().prop_map(|(is_on, has_variable)| Verb::BuildOnce { is_on, has_variable }),
-        1 => index().prop_map(Verb::StartJob),
-        1 => Just(Verb::FinishJob),
-        1 => Just(Verb::Follow),
+    let command = prop_oneof![
+        3 => any::<(bool, Option<bool>)>().prop_map(|(push, follows)| SetupCommand::Install { push, follows }),
+        1 => Just(SetupCommand::Uninstall),
+        2 => index().prop_map(SetupCommand::Use),
+        2 => index().prop_map(SetupCommand::Unuse),
+        2 => any::<(bool, bool)>().prop_map(|(is_on, has_variable)| SetupCommand::BuildOnce { is_on, has_variable }),
+        1 => index().prop_map(SetupCommand::StartJob),
+        1 => Just(SetupCommand::FinishJob),
+        1 => Just(SetupCommand::Follow),
     ];
     prop_oneof![
-        8 => (verb, prop::option::of(0..16usize)).prop_map(|(verb, kill)| Event::Run(verb, kill)),
-        2 => Just(Event::Create),
-        1 => index().prop_map(Event::Destroy),
-        2 => index().prop_map(Event::Rotate),
-        2 => index().prop_map(Event::Retire),
-        1 => (7000..7003u16).prop_map(Event::ListenOn),
-        2 => (0..40usize).prop_map(Event::Edit),
+        8 => (command, prop::option::of(0..16usize)).prop_map(|(command, kill)| MachineEvent::Run(command, kill)),
+        2 => Just(MachineEvent::Create),
+        1 => index().prop_map(MachineEvent::Destroy),
+        2 => index().prop_map(MachineEvent::Rotate),
+        2 => index().prop_map(MachineEvent::Retire),
+        1 => (7000..7003u16).prop_map(MachineEvent::ListenOn),
+        2 => (0..40usize).prop_map(MachineEvent::Edit),
     ]
 }
 
@@ -293,13 +295,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn nix_trusts_what_the_owner_agreed_to_and_all_can_be_undone(
+    fn nix_trusts_what_the_operator_agreed_to_and_all_can_be_undone(
         conf in prop::sample::select(&["", "sandbox = true\n", "# mine\r\nmax-jobs = 2\r\n", "max-jobs = 2"][..]),
         netrc in prop::option::of(Just("machine example.org login me password mine")),
         events in prop::collection::vec(event(), 0..24),
     ) {
-        let mut trial = Trial {
-            world: World::new(conf),
+        let mut trial = SequenceRun {
+            world: FakeMachine::new(conf),
             own_lines: conf.split_inclusive('\n').map(str::to_owned).collect(),
             agreed: BTreeSet::new(),
             is_installed: false,
@@ -313,8 +315,8 @@ proptest! {
             trial.happen(event);
             trial.check();
         }
-        trial.run_to_end(Verb::FinishJob);
-        trial.run_to_end(Verb::Uninstall);
+        trial.run_to_end(SetupCommand::FinishJob);
+        trial.run_to_end(SetupCommand::Uninstall);
         first.insert(CONF.into(), trial.own_lines.concat().into());
         prop_assert_eq!(trial.world.text(CONF), trial.own_lines.concat());
         prop_assert_eq!(trial.world.files, first);

@@ -2,27 +2,27 @@
 
 use std::path::Path;
 
-use super::world::{CONF, STORE, World};
-use crate::machine::hook::Hook;
-use crate::machine::netrc::Login;
+use super::world::{CONF, FakeMachine, STORE};
+use crate::machine::hook::HookState;
+use crate::machine::netrc::TokenUser;
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::service::COPY;
+use crate::machine::service::COPIED_PROGRAM;
 use crate::machine::service_manager::ServiceManager;
-use crate::machine::setup::{Service, Setup};
-use crate::machine::step::Step;
+use crate::machine::setup::{ServiceId, Setup};
+use crate::machine::step::SetupStep;
 use crate::path_filter::FilterArgs;
 
-fn install(world: &mut World) -> Vec<Step> {
+fn install(world: &mut FakeMachine) -> Vec<SetupStep> {
     let node = world.node.clone();
-    world.apply(|wanted| {
-        wanted.service = Some(Service::Running);
-        node.install(wanted, STORE, true, None);
+    world.apply(|desired| {
+        desired.service = Some(ServiceId::Running);
+        node.install(desired, STORE, true, None);
     })
 }
 
 #[test]
 fn a_key_that_ended_while_the_node_had_another_port_is_dropped() {
-    let mut world = World::new("");
+    let mut world = FakeMachine::new("");
     install(&mut world);
     world.listen_on(8000);
     world.rotate(0);
@@ -36,7 +36,7 @@ fn a_key_that_ended_while_the_node_had_another_port_is_dropped() {
         .collect();
     // Another member listens at the old address, and then nobody does.
     for (is_abandoned, port) in [(false, 7745), (true, 8000)] {
-        world.apply(|wanted| node.correct(wanted, |_| is_abandoned));
+        world.apply(|desired| node.correct(desired, |_| is_abandoned));
         assert_eq!(world.loaded_words("extra-trusted-public-keys"), keys);
         let url = format!("http://127.0.0.1:{port}/main");
         assert_eq!(world.loaded_words("extra-substituters"), [url].into());
@@ -45,29 +45,29 @@ fn a_key_that_ended_while_the_node_had_another_port_is_dropped() {
 
 #[test]
 fn a_tenants_cache_is_neither_installed_nor_followed() {
-    let mut world = World::new("");
-    let create_tenants = |world: &mut World, name| {
+    let mut world = FakeMachine::new("");
+    let create_tenants = |world: &mut FakeMachine, name| {
         world.create(name);
-        world.node.caches.last_mut().unwrap().is_tenants = true;
+        world.node.caches.last_mut().unwrap().is_tenant_cache = true;
         world.node.clone()
     };
     let node = create_tenants(&mut world, "earlier");
-    world.apply(|wanted| node.install(wanted, STORE, true, Some(true)));
+    world.apply(|desired| node.install(desired, STORE, true, Some(true)));
     let node = create_tenants(&mut world, "later");
-    world.apply(|wanted| node.follow(wanted, STORE));
+    world.apply(|desired| node.add_new_caches(desired, STORE));
     let main = node.caches[0].substituter.url.clone();
     assert_eq!(world.loaded_words("extra-substituters"), [main].into());
 }
 
 #[test]
 fn a_tenant_who_takes_the_name_of_a_destroyed_cache_is_not_trusted() {
-    let mut world = World::new("");
+    let mut world = FakeMachine::new("");
     world.create("scratch");
     install(&mut world);
-    let correct = |world: &mut World| {
-        world.node.caches[1].is_tenants = true;
+    let correct = |world: &mut FakeMachine| {
+        world.node.caches[1].is_tenant_cache = true;
         let node = world.node.clone();
-        world.apply(|wanted| node.correct(wanted, |_| false));
+        world.apply(|desired| node.correct(desired, |_| false));
         world.loaded_words("extra-trusted-public-keys")
     };
     assert_eq!(correct(&mut world).len(), 2, "a mark alone removes no key");
@@ -79,14 +79,14 @@ fn a_tenant_who_takes_the_name_of_a_destroyed_cache_is_not_trusted() {
 
 #[test]
 fn a_lost_cache_comes_back_only_when_asked_and_unless_it_was_given_up() {
-    let mut world = World::new("");
+    let mut world = FakeMachine::new("");
     world.create("other");
     install(&mut world);
     world.files.insert(CONF.into(), Vec::new());
     let node = world.node.clone();
-    world.apply(|wanted| node.follow(wanted, STORE));
+    world.apply(|desired| node.add_new_caches(desired, STORE));
     assert_eq!(world.text(CONF), "");
-    world.apply(|wanted| wanted.forget_lost(&node.caches[1].name));
+    world.apply(|desired| desired.forget_lost(&node.caches[1].name));
     world.apply(Setup::restore_caches);
     let main = node.caches[0].substituter.url.clone();
     assert_eq!(world.loaded_words("extra-substituters"), [main].into());
@@ -94,13 +94,13 @@ fn a_lost_cache_comes_back_only_when_asked_and_unless_it_was_given_up() {
 
 #[test]
 fn a_cache_of_the_same_name_with_other_keys_is_left_alone() {
-    let mut world = World::new("");
+    let mut world = FakeMachine::new("");
     install(&mut world);
     world.node.caches.clear();
     world.listen_on(8000);
     world.create("main");
     assert_eq!(
-        world.plan(|wanted| world.node.correct(wanted, |_| true)),
+        world.plan(|desired| world.node.correct(desired, |_| true)),
         []
     );
 }
@@ -108,99 +108,105 @@ fn a_cache_of_the_same_name_with_other_keys_is_left_alone() {
 #[test]
 fn the_link_of_a_container_image_comes_back() {
     let target = Path::new("/nix/store/0-base/etc/nix/nix.conf");
-    let mut world = World::new("sandbox = false");
+    let mut world = FakeMachine::new("sandbox = false");
     world.put(target, Some(b"sandbox = false".into()));
-    world.facts.conf_link = Some(target.to_owned());
+    world.system.conf_link = Some(target.to_owned());
     let steps = install(&mut world);
     assert!(
         steps
             .iter()
-            .any(|step| matches!(step, Step::EditConf(edit) if edit.replaces_link))
+            .any(|step| matches!(step, SetupStep::EditConf(edit) if edit.replaces_link))
     );
     world.apply(Setup::clear_nix);
-    assert_eq!(world.facts.conf_link.as_deref(), Some(target));
+    assert_eq!(world.system.conf_link.as_deref(), Some(target));
 }
 
 #[test]
 fn the_libraries_of_a_copied_program_have_roots_for_as_long_as_it_needs_them() {
-    let mut world = World::new("");
+    let mut world = FakeMachine::new("");
     for library in ["1-glibc", "2-glibc"] {
-        world.facts.services.needed_paths = [library.to_owned()].into();
+        world.system.services.needed_paths = [library.to_owned()].into();
         install(&mut world);
-        assert_eq!(world.facts.services.roots, [library.to_owned()].into());
+        assert_eq!(world.system.services.roots, [library.to_owned()].into());
     }
-    world.apply(|wanted| wanted.service = Some(Service::Removed));
-    assert!(world.facts.services.roots.is_empty());
+    world.apply(|desired| desired.service = Some(ServiceId::Removed));
+    assert!(world.system.services.roots.is_empty());
 }
 
 #[test]
 fn the_package_takes_over_from_a_copy() {
-    let mut world = World::new("");
+    let mut world = FakeMachine::new("");
     install(&mut world);
-    world.apply(|wanted| {
-        wanted.push_hook = Hook::running(format!("{COPY} hook"));
-        wanted.pusher = Some("main".parse().unwrap());
+    world.apply(|desired| {
+        desired.push_hook = HookState::running(format!("{COPIED_PROGRAM} hook"));
+        desired.pusher = Some("main".parse().unwrap());
     });
-    world.facts.services.is_packaged = true;
-    let steps = world.apply(|wanted| wanted.service = Some(Service::Updated));
+    world.system.services.is_packaged = true;
+    let steps = world.apply(|desired| desired.service = Some(ServiceId::Updated));
     assert!(
-        !steps.iter().any(|step| matches!(step, Step::Restart(_))),
+        !steps
+            .iter()
+            .any(|step| matches!(step, SetupStep::Restart(_))),
         "{steps:?}"
     );
-    assert!(!world.files.contains_key(Path::new(COPY)));
+    assert!(!world.files.contains_key(Path::new(COPIED_PROGRAM)));
     for (path, contents) in &world.files {
         assert!(
-            !String::from_utf8_lossy(contents).contains(COPY),
+            !String::from_utf8_lossy(contents).contains(COPIED_PROGRAM),
             "{path:?}"
         );
     }
 }
 
 #[test]
-fn a_hook_whose_line_the_owner_took_out_is_neither_restored_nor_deleted() {
-    let mut world = World::new("");
+fn a_hook_whose_line_the_operator_took_out_is_neither_restored_nor_deleted() {
+    let mut world = FakeMachine::new("");
     install(&mut world);
-    world.apply(|wanted| wanted.push_hook = Hook::running("push".to_owned()));
+    world.apply(|desired| desired.push_hook = HookState::running("push".to_owned()));
     let edited = world
         .text(CONF)
         .replace("post-build-hook", "# post-build-hook");
     world.put(Path::new(CONF), Some(edited.into()));
-    assert!(matches!(install(&mut world)[..], [Step::RestartDaemon(_)]));
+    assert!(matches!(
+        install(&mut world)[..],
+        [SetupStep::RestartDaemon(_)]
+    ));
 }
 
 #[test]
 fn launchd_unloads_a_job_before_it_loads_the_new_program() {
-    let mut world = World::new("");
-    world.facts.services.manager = Some(ServiceManager::Launchd);
+    let mut world = FakeMachine::new("");
+    world.system.services.manager = Some(ServiceManager::Launchd);
     install(&mut world);
-    world.facts.services.is_copy_current = Some(false);
+    world.system.services.is_copy_current = Some(false);
     world
-        .facts
+        .system
         .services
         .units
         .entry("attic-node")
         .or_default()
         .is_active = true;
     let steps = install(&mut world);
-    let bootstrap = Step::run("launchctl bootstrap system /Library/LaunchDaemons/attic-node.plist");
+    let bootstrap =
+        SetupStep::run("launchctl bootstrap system /Library/LaunchDaemons/attic-node.plist");
     assert!(
         steps
             .windows(2)
-            .any(|pair| pair == [Step::Unload("attic-node"), bootstrap.clone()]),
+            .any(|pair| pair == [SetupStep::Unload("attic-node"), bootstrap.clone()]),
         "{steps:?}"
     );
 }
 
 #[test]
 fn a_token_that_determinate_nix_does_not_read_is_reported_on_each_try() {
-    let mut world = World::new("");
-    world.facts.netrcs = vec![NetrcFile::Determinate];
-    world.facts.is_determinate_config_generated = true;
+    let mut world = FakeMachine::new("");
+    world.system.netrcs = vec![NetrcFile::Determinate];
+    world.system.is_determinate_config_generated = true;
     for _ in 0..2 {
         let steps =
-            world.apply(|wanted| wanted.netrcs[0].set(Login::Machine, "host", Some("token")));
+            world.apply(|desired| desired.netrcs[0].set(TokenUser::Machine, "host", Some("token")));
         assert!(
-            matches!(steps.last(), Some(Step::LeaveToOwner(_))),
+            matches!(steps.last(), Some(SetupStep::LeaveToOperator(_))),
             "{steps:?}"
         );
     }
@@ -208,12 +214,13 @@ fn a_token_that_determinate_nix_does_not_read_is_reported_on_each_try() {
 
 #[test]
 fn each_new_token_restarts_determinate_nix() {
-    let mut world = World::new("");
-    world.facts.netrcs = vec![NetrcFile::Determinate];
+    let mut world = FakeMachine::new("");
+    world.system.netrcs = vec![NetrcFile::Determinate];
     for token in ["first", "second"] {
-        let steps = world.apply(|wanted| wanted.netrcs[0].set(Login::Machine, "host", Some(token)));
+        let steps =
+            world.apply(|desired| desired.netrcs[0].set(TokenUser::Machine, "host", Some(token)));
         assert!(
-            matches!(steps.last(), Some(Step::RestartDaemon(_))),
+            matches!(steps.last(), Some(SetupStep::RestartDaemon(_))),
             "{steps:?}"
         );
     }
@@ -224,12 +231,12 @@ fn the_filter_of_the_pusher_is_read_back_from_its_unit_or_plist() {
     let words = ["--exclude=*", "--exclude=-g++?=.*", "--size-max=1000"];
     let filter = FilterArgs::from_words(words.into_iter());
     for manager in [ServiceManager::Systemd, ServiceManager::Launchd] {
-        let mut world = World::new("");
-        world.facts.services.manager = Some(manager);
+        let mut world = FakeMachine::new("");
+        world.system.services.manager = Some(manager);
         install(&mut world);
-        world.apply(|wanted| wanted.pusher = Some("main".parse().unwrap()));
-        world.apply(|wanted| wanted.push_filter = filter.clone());
+        world.apply(|desired| desired.pusher = Some("main".parse().unwrap()));
+        world.apply(|desired| desired.push_filter = filter.clone());
         install(&mut world);
-        world.apply(|wanted| assert_eq!(wanted.push_filter.to_words(), words));
+        world.apply(|desired| assert_eq!(desired.push_filter.to_words(), words));
     }
 }

@@ -8,15 +8,15 @@ use attic_store::CacheName;
 
 use crate::machine::build_hook::DROP_IN;
 use crate::machine::caches::{NodeCache, NodeCaches};
-use crate::machine::conf::{ConfFile, Scope};
-use crate::machine::facts::{DaemonFacts, Facts};
+use crate::machine::conf::{ConfScope, DaemonConfFile};
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::observe::Observed;
+use crate::machine::observe::MachineState;
 use crate::machine::plan::plan;
-use crate::machine::service::{COPY, ROOTS};
+use crate::machine::service::{COPIED_PROGRAM, GC_ROOTS};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::Setup;
-use crate::machine::step::Step;
+use crate::machine::step::SetupStep;
+use crate::machine::system_state::{DaemonState, SystemState};
 use crate::machine::unit;
 use crate::nix_conf::Substituter;
 
@@ -24,29 +24,29 @@ pub(super) const CONF: &str = "/etc/nix/nix.conf";
 pub(super) const NETRC: &str = "/etc/nix/netrc";
 pub(super) const STORE: &str = "/nix/store";
 
-pub(super) struct World {
+pub(super) struct FakeMachine {
     pub(super) files: BTreeMap<PathBuf, Vec<u8>>,
-    pub(super) facts: Facts,
+    pub(super) system: SystemState,
     /// The nix.conf that the daemon has read.
     pub(super) loaded: Vec<u8>,
     pub(super) node: NodeCaches,
     keys_made: u32,
 }
 
-impl World {
-    pub(super) fn new(conf: &str) -> World {
-        let mut facts = Facts {
-            daemon: Some(DaemonFacts {
+impl FakeMachine {
+    pub(super) fn new(conf: &str) -> FakeMachine {
+        let mut system = SystemState {
+            daemon: Some(DaemonState {
                 restart_command: Some("systemctl restart nix-daemon".to_owned()),
                 is_stale: false,
             }),
             netrcs: vec![NetrcFile::Named(NETRC.into())],
-            ..Facts::default()
+            ..SystemState::default()
         };
-        facts.services.manager = Some(ServiceManager::Systemd);
-        let mut world = World {
+        system.services.manager = Some(ServiceManager::Systemd);
+        let mut world = FakeMachine {
             files: BTreeMap::from([(CONF.into(), conf.into())]),
-            facts,
+            system,
             loaded: conf.into(),
             node: NodeCaches {
                 endpoint: "http://127.0.0.1:7745".parse().unwrap(),
@@ -71,7 +71,7 @@ impl World {
             substituter,
             is_public: true,
             is_shared: true,
-            is_tenants: false,
+            is_tenant_cache: false,
             store_dir: STORE.to_owned(),
             ended_keys: Vec::new(),
         });
@@ -114,16 +114,16 @@ impl World {
         words(&self.loaded, setting)
     }
 
-    pub(super) fn plan(&self, change: impl FnOnce(&mut Setup)) -> Vec<Step> {
-        let scope = Scope::System(ConfFile(CONF.into()));
+    pub(super) fn plan(&self, change: impl FnOnce(&mut Setup)) -> Vec<SetupStep> {
+        let scope = ConfScope::System(DaemonConfFile(CONF.into()));
         let read = |path: &Path| Ok(self.files.get(path).cloned());
-        let observed = Observed::read(scope, self.facts.clone(), read).unwrap();
-        let mut wanted = observed.setup();
-        change(&mut wanted);
-        plan(&observed, &wanted)
+        let observed = MachineState::read(scope, self.system.clone(), read).unwrap();
+        let mut desired = observed.setup();
+        change(&mut desired);
+        plan(&observed, &desired)
     }
 
-    pub(super) fn apply(&mut self, change: impl FnOnce(&mut Setup)) -> Vec<Step> {
+    pub(super) fn apply(&mut self, change: impl FnOnce(&mut Setup)) -> Vec<SetupStep> {
         let steps = self.plan(change);
         for step in &steps {
             self.take(step);
@@ -132,38 +132,38 @@ impl World {
     }
 
     /// Panics if Nix would then call a hook that is missing.
-    pub(super) fn take(&mut self, step: &Step) {
+    pub(super) fn take(&mut self, step: &SetupStep) {
         match step {
-            Step::Write { path, text, .. } => self.put(path, Some(text.clone().into())),
-            Step::EditConf(edit) => {
+            SetupStep::Write { path, text, .. } => self.put(path, Some(text.clone().into())),
+            SetupStep::EditConf(edit) => {
                 self.put(&edit.path, edit.new.clone());
-                self.facts.conf_link = None;
+                self.system.conf_link = None;
             }
-            Step::EditNetrc { path, contents, .. } => self.put(path, contents.clone()),
-            Step::Link { path, target } if path.starts_with(ROOTS) => {
+            SetupStep::EditNetrc { path, contents, .. } => self.put(path, contents.clone()),
+            SetupStep::Link { path, target } if path.starts_with(GC_ROOTS) => {
                 let name = target.file_name().unwrap().display().to_string();
-                self.facts.services.roots.insert(name);
+                self.system.services.roots.insert(name);
             }
-            Step::Link { path, target } => {
+            SetupStep::Link { path, target } => {
                 self.put(path, self.files.get(target).cloned());
-                self.facts.conf_link = Some(target.clone());
+                self.system.conf_link = Some(target.clone());
             }
-            Step::CopyProgram(path) => self.put(path, Some(b"program".into())),
-            Step::Remove(path) | Step::RemoveScript { path, .. } => {
+            SetupStep::CopyProgram(path) => self.put(path, Some(b"program".into())),
+            SetupStep::Remove(path) | SetupStep::RemoveScript { path, .. } => {
                 self.put(path, None);
                 self.files.retain(|file, _| !file.starts_with(path));
-                let roots = &mut self.facts.services.roots;
-                roots.retain(|name| !Path::new(ROOTS).join(name).starts_with(path));
+                let roots = &mut self.system.services.roots;
+                roots.retain(|name| !Path::new(GC_ROOTS).join(name).starts_with(path));
             }
-            Step::Run(line) => self.run(line),
-            Step::Restart(name) => {
-                let unit = self.facts.services.units.entry(name).or_default();
+            SetupStep::Run(line) => self.run(line),
+            SetupStep::Restart(name) => {
+                let unit = self.system.services.units.entry(name).or_default();
                 unit.is_active = true;
                 unit.is_stale = false;
             }
-            Step::RestartDaemon(_) => {
+            SetupStep::RestartDaemon(_) => {
                 self.loaded = self.files[Path::new(CONF)].clone();
-                self.facts.daemon.as_mut().unwrap().is_stale = false;
+                self.system.daemon.as_mut().unwrap().is_stale = false;
             }
             _ => {}
         }
@@ -183,10 +183,10 @@ impl World {
 
     pub(super) fn put(&mut self, path: &Path, contents: Option<Vec<u8>>) {
         if path == Path::new(CONF) || (path == Path::new(DROP_IN) && contents.is_some()) {
-            self.facts.daemon.as_mut().unwrap().is_stale = true;
+            self.system.daemon.as_mut().unwrap().is_stale = true;
         }
-        if path == Path::new(COPY) {
-            self.facts.services.is_copy_current = contents.as_ref().map(|_| true);
+        if path == Path::new(COPIED_PROGRAM) {
+            self.system.services.is_copy_current = contents.as_ref().map(|_| true);
         }
         match contents {
             Some(contents) => self.files.insert(path.to_owned(), contents),
@@ -195,7 +195,7 @@ impl World {
     }
 
     fn run(&mut self, line: &str) {
-        let services = &mut self.facts.services;
+        let services = &mut self.system.services;
         let words: Vec<&str> = line.split(' ').collect();
         let named = unit::ALL
             .map(|unit| unit.name)

@@ -3,7 +3,7 @@
 use attic_store::narinfo::PathInfo;
 use serde_json::{Value, json};
 
-use super::{PathInfoError, PathInfos, parse};
+use super::{PathInfoError, PathInfoOutput, parse};
 
 const FOO: &str = "n5wkd9frr45pa74if5gpz9j7mifg27fh-foo";
 const BAR: &str = "g1w7hy3qg1w7hy3qg1w7hy3qg1w7hy3q-bar";
@@ -17,7 +17,7 @@ fn full(base_name: &str) -> String {
     format!("/nix/store/{base_name}")
 }
 
-fn read(document: &Value) -> PathInfos {
+fn read(document: &Value) -> PathInfoOutput {
     parse(document.to_string().as_bytes()).unwrap()
 }
 
@@ -58,10 +58,10 @@ fn structured_entry(version: u8, nar_hash: Value, ca_hash: Value, signature: Val
 fn lists_of_nix_2_8_and_lix() {
     let mut entry = plain_entry();
     entry["path"] = full(FOO).into();
-    let answer = read(&json!([entry, {"path": full(BAR), "valid": false}]));
-    assert_eq!(answer.valid, [foo()]);
-    assert_eq!(answer.invalid, [full(BAR)]);
-    assert_eq!(answer.store_dir.as_str(), "/nix/store");
+    let parsed = read(&json!([entry, {"path": full(BAR), "valid": false}]));
+    assert_eq!(parsed.valid, [foo()]);
+    assert_eq!(parsed.invalid, [full(BAR)]);
+    assert_eq!(parsed.store_dir.as_str(), "/nix/store");
 }
 
 /// Determinate Nix has both.
@@ -70,18 +70,18 @@ fn signatures_of_other_kinds_and_provenance_are_passed_on() {
     let mut entry = plain_entry();
     entry["signatures"] = json!([format!("asdf:{SIG}"), "ecdsa:MGUCMQ=="]);
     entry["provenance"] = json!({"type": "flake", "next": null});
-    let answer = read(&json!({ full(FOO): entry }));
-    assert_eq!(answer.valid[0].signatures, foo().signatures);
-    let lines: Vec<&str> = answer.valid[0].other_lines.iter().collect();
+    let parsed = read(&json!({ full(FOO): entry }));
+    assert_eq!(parsed.valid[0].signatures, foo().signatures);
+    let lines: Vec<&str> = parsed.valid[0].other_lines.iter().collect();
     let provenance = "Provenance: {\"next\":null,\"type\":\"flake\"}";
     assert_eq!(lines, [provenance, "Sig: ecdsa:MGUCMQ=="]);
 }
 
 #[test]
 fn maps_of_nix_2_19() {
-    let answer = read(&json!({ full(FOO): plain_entry(), full(BAR): null }));
-    assert_eq!(answer.valid, [foo()]);
-    assert_eq!(answer.invalid, [full(BAR)]);
+    let parsed = read(&json!({ full(FOO): plain_entry(), full(BAR): null }));
+    assert_eq!(parsed.valid, [foo()]);
+    assert_eq!(parsed.invalid, [full(BAR)]);
 }
 
 #[test]
@@ -113,9 +113,9 @@ fn json_formats_2_and_3_have_base_names_and_structured_hashes() {
         let document = json!({
             "version": version, "storeDir": "/nix/store", "info": { FOO: entry, BAR: null },
         });
-        let answer = read(&document);
-        assert_eq!(answer.valid, [foo()], "{document}");
-        assert_eq!(answer.invalid, [BAR]);
+        let parsed = read(&document);
+        assert_eq!(parsed.valid, [foo()], "{document}");
+        assert_eq!(parsed.invalid, [BAR]);
     }
 }
 
@@ -131,8 +131,8 @@ fn content_addresses_of_every_method() {
     ] {
         let mut entry = structured_entry(3, json!(SRI), json!(sri), json!("x"));
         entry["ca"]["method"] = method.into();
-        let answer = read(&json!({ "info": { FOO: entry } }));
-        let ca = answer.valid[0].ca.as_ref().unwrap().to_string();
+        let parsed = read(&json!({ "info": { FOO: entry } }));
+        let ca = parsed.valid[0].ca.as_ref().unwrap().to_string();
         assert_eq!(ca, format!("{prefix}sha256:{digits}"));
     }
 }
@@ -142,8 +142,8 @@ fn absent_deriver_address_and_signatures_are_none() {
     let entry = json!({
         "ca": null, "deriver": null, "narHash": SRI, "narSize": 1, "references": [],
     });
-    let answer = read(&json!({ full(FOO): entry }));
-    let info = &answer.valid[0];
+    let parsed = read(&json!({ full(FOO): entry }));
+    let info = &parsed.valid[0];
     assert_eq!((&info.deriver, &info.ca), (&None, &None));
     assert!(info.signatures.is_empty());
 }
@@ -152,8 +152,8 @@ fn absent_deriver_address_and_signatures_are_none() {
 fn other_store_directories_are_recognised() {
     let entry =
         json!({ "narHash": SRI, "narSize": 1, "references": [format!("/gnu/store/{BAR}")] });
-    let answer = read(&json!({ format!("/gnu/store/{FOO}"): entry }));
-    assert_eq!(answer.store_dir.as_str(), "/gnu/store");
+    let parsed = read(&json!({ format!("/gnu/store/{FOO}"): entry }));
+    assert_eq!(parsed.store_dir.as_str(), "/gnu/store");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use attic_node_core::api::PushPlanReply;
 use attic_store::signature::SecretKey;
 use attic_store::store_path::StoreDir;
 
-use super::{Planned, SendVerdict, Tally, decide};
+use super::{DecisionCounts, PlannedPushPath, SendDecision, decide};
 use crate::fixtures;
 use crate::nix::{Closure, LocalPath};
 
@@ -57,21 +57,25 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushPlanReply {
     }
 }
 
-fn plan(paths: &[LocalPath], session: &PushPlanReply, ignore_upstream: bool) -> Vec<Planned> {
+fn plan(
+    paths: &[LocalPath],
+    session: &PushPlanReply,
+    ignore_upstream: bool,
+) -> Vec<PlannedPushPath> {
     let closure = Closure::new(StoreDir::default(), paths.to_vec());
     decide(closure, session, ignore_upstream)
 }
 
-fn verdicts(
+fn decisions(
     paths: &[LocalPath],
     session: &PushPlanReply,
     ignore_upstream: bool,
-) -> Vec<SendVerdict> {
+) -> Vec<SendDecision> {
     let plan = plan(paths, session, ignore_upstream);
-    plan.into_iter().map(|planned| planned.verdict).collect()
+    plan.into_iter().map(|planned| planned.decision).collect()
 }
 
-const SEND: SendVerdict = SendVerdict::Send { unproven: None };
+const SEND: SendDecision = SendDecision::Send { unproven: None };
 
 /// A signature counts when the key made it, not when it bears the key's name.
 #[test]
@@ -88,14 +92,14 @@ fn only_a_signature_that_verifies_is_upstream() {
         path(5),
     ];
     let name = || "cache.nixos.org-1".to_owned();
-    let unproven = || SendVerdict::Send {
+    let unproven = || SendDecision::Send {
         unproven: Some(name()),
     };
-    let upstream = SendVerdict::Upstream { key: name() };
-    let wanted = [upstream, unproven(), unproven(), SEND, SEND];
-    assert_eq!(verdicts(&paths, &session, false), wanted);
-    let wanted = [SEND, unproven(), unproven(), SEND, SEND];
-    assert_eq!(verdicts(&paths, &session, true), wanted);
+    let upstream = SendDecision::Upstream { key: name() };
+    let expected = [upstream, unproven(), unproven(), SEND, SEND];
+    assert_eq!(decisions(&paths, &session, false), expected);
+    let expected = [SEND, unproven(), unproven(), SEND, SEND];
+    assert_eq!(decisions(&paths, &session, true), expected);
     let sent = plan(&paths, &session, true).into_iter();
     let signatures = sent.map(|planned| planned.path.info.signatures.len());
     assert_eq!(signatures.collect::<Vec<_>>(), [1, 0, 0, 1, 0]);
@@ -109,9 +113,9 @@ fn upstream_key_names_match_without_a_public_key() {
     let mut session = session(&[1, 2], &[]);
     session.upstream_key_names = vec![key.clone()];
     let paths = [signed(1, &named, None), path(2)];
-    let upstream = SendVerdict::Upstream { key };
-    assert_eq!(verdicts(&paths, &session, false), [upstream, SEND]);
-    assert_eq!(verdicts(&paths, &session, true), [SEND, SEND]);
+    let upstream = SendDecision::Upstream { key };
+    assert_eq!(decisions(&paths, &session, false), [upstream, SEND]);
+    assert_eq!(decisions(&paths, &session, true), [SEND, SEND]);
 }
 
 #[test]
@@ -120,33 +124,33 @@ fn cache_everything_overrules_the_keys() {
     let mut session = session(&[1], &[&upstream]);
     session.cache_everything = true;
     let paths = [signed(1, &upstream, None)];
-    assert_eq!(verdicts(&paths, &session, false), [SEND]);
+    assert_eq!(decisions(&paths, &session, false), [SEND]);
 }
 
 #[test]
 fn a_key_that_cannot_be_read_filters_nothing() {
     let mut session = session(&[1], &[]);
     session.skip_signed_by = vec!["nonsense".into()];
-    assert_eq!(verdicts(&[path(1)], &session, false), [SEND]);
+    assert_eq!(decisions(&[path(1)], &session, false), [SEND]);
 }
 
 #[test]
-fn every_path_gets_a_verdict_and_is_counted() {
+fn every_path_gets_a_decision_and_is_counted() {
     let upstream = SecretKey::generate("up", [1; 32]).unwrap();
     let session = session(&[2, 3, 200, 201], &[&upstream]);
     let mut paths = [1, 2, 3, 200, 100].map(path);
     paths[2] = signed(3, &upstream, None);
     let plan = plan(&paths, &session, false);
-    let wanted = Tally {
+    let expected = DecisionCounts {
         send: 1,
         cached: 2,
         upstream: 1,
         too_large: 1,
     };
-    assert_eq!(Tally::of(&plan), wanted);
+    assert_eq!(DecisionCounts::from_plan(&plan), expected);
     assert_eq!(
-        plan[3].verdict,
-        SendVerdict::TooLarge { nar_size_max: 1100 }
+        plan[3].decision,
+        SendDecision::TooLarge { nar_size_max: 1100 }
     );
 }
 
@@ -154,15 +158,15 @@ fn every_path_gets_a_verdict_and_is_counted() {
 fn a_nar_that_does_not_fit_below_the_size_cap_is_not_sent() {
     let mut session = session(&[50, 51, 101], &[]);
     session.room = Some(1050);
-    let wanted = [
+    let expected = [
         SEND,
-        SendVerdict::NoRoom {
-            room: 1050,
+        SendDecision::OverSizeCap {
+            capacity: 1050,
             because: None,
         },
-        SendVerdict::TooLarge { nar_size_max: 1100 },
-        SendVerdict::Cached,
+        SendDecision::TooLarge { nar_size_max: 1100 },
+        SendDecision::Cached,
     ];
     let paths = [50, 51, 101, 99].map(path);
-    assert_eq!(verdicts(&paths, &session, false), wanted);
+    assert_eq!(decisions(&paths, &session, false), expected);
 }

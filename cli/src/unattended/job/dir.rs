@@ -13,7 +13,7 @@ use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 use crate::queue::backlog::KEPT_MAX;
 use crate::unattended::run::state_home;
-use crate::unattended::runner::Identity;
+use crate::unattended::runner::JobIdentity;
 
 /// The directory of root's jobs, or of those of a user who owns the Nix store.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) struct JobDir(pub(super) PathBuf);
 impl JobDir {
     pub(crate) fn own() -> Option<JobDir> {
         if geteuid().is_root() {
-            return Some(JobDir(OF_ROOT.into()));
+            return Some(JobDir(ROOT_JOB_DIR.into()));
         }
         Some(JobDir(state_home()?.join("ci")))
     }
@@ -30,7 +30,7 @@ impl JobDir {
     /// The directories that may contain this user's jobs: their own, root's, and the sudo caller's.
     pub(crate) fn all() -> Vec<JobDir> {
         let mut all: Vec<JobDir> = JobDir::own().into_iter().collect();
-        all.push(JobDir(OF_ROOT.into()));
+        all.push(JobDir(ROOT_JOB_DIR.into()));
         all.dedup();
         let home = sudo_user().and_then(|user| home_of(&user));
         all.extend(home.map(|home| JobDir(home.join(".local/state/attic-node/ci"))));
@@ -52,7 +52,7 @@ impl JobDir {
     }
 
     /// Records why a job has not pushed everything, for each later `ci finish` of it. `None` clears the record.
-    pub(crate) fn set_failure(&self, job: &Identity, reason: Option<&str>) -> Result<()> {
+    pub(crate) fn set_failure(&self, job: &JobIdentity, reason: Option<&str>) -> Result<()> {
         let file = self.failure_file(job);
         let Some(reason) = reason else {
             let _ = fs::remove_file(file);
@@ -61,11 +61,11 @@ impl JobDir {
         files::write(&file, reason.as_bytes(), 0o600).map_err(CliError::file("write", &file))
     }
 
-    pub(crate) fn failure(&self, job: &Identity) -> Option<String> {
+    pub(crate) fn failure(&self, job: &JobIdentity) -> Option<String> {
         fs::read_to_string(self.failure_file(job)).ok()
     }
 
-    fn failure_file(&self, job: &Identity) -> PathBuf {
+    fn failure_file(&self, job: &JobIdentity) -> PathBuf {
         let name = blake3::hash(job.job.as_bytes()).to_hex();
         self.0.join("failed").join(&name[..32])
     }
@@ -86,4 +86,4 @@ impl JobDir {
     }
 }
 
-const OF_ROOT: &str = "/var/lib/attic-node-ci";
+const ROOT_JOB_DIR: &str = "/var/lib/attic-node-ci";

@@ -13,10 +13,10 @@ use crate::exit::{CliError, Result};
 use crate::nix_conf::node_url;
 use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::job::{Job, is_readable};
-use crate::unattended::runner::Identity;
+use crate::unattended::job::{CiJob, is_readable};
+use crate::unattended::runner::JobIdentity;
 
-impl Job {
+impl CiJob {
     pub(crate) fn context(&self, ui: &Ui) -> Context {
         Context::new(&self.global_args(), ui.clone()).ignoring_token_variable()
     }
@@ -61,7 +61,7 @@ impl Job {
 
 /// The parts of a node that a command needs. Without the admin token, these need different addresses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum RequiredAccess {
     Status,
     Caches,
     /// Changes to a cache. The machine's own node is preferred, and a given token is never replaced.
@@ -69,19 +69,19 @@ pub(crate) enum Access {
 }
 
 /// Redirects `given` to the CI job's node if the command is a step of that job, or if no other node runs.
-pub(crate) async fn of_job(given: Context, access: Access) -> Context {
+pub(crate) async fn of_job(given: Context, access: RequiredAccess) -> Context {
     let args = given.global_args();
     if args.endpoint.is_some() || args.data_dir.is_some() || args.config.is_some() {
         return given;
     }
-    if access == Access::Changes && given.has_named_token() {
+    if access == RequiredAccess::Changes && given.has_named_token() {
         return given;
     }
     let Some(job) = JobDir::all().iter().find_map(|dir| dir.job().ok()?) else {
         return given;
     };
-    let is_step = !job.identity.job.is_empty() && job.identity.job == Identity::find().job;
-    if (!is_step || access == Access::Changes)
+    let is_step = !job.identity.job.is_empty() && job.identity.job == JobIdentity::find().job;
+    if (!is_step || access == RequiredAccess::Changes)
         && let Ok(client) = given.client()
         && client.with_retries(RetryPolicy::NONE).about().await.is_ok()
     {
@@ -95,8 +95,8 @@ pub(crate) async fn of_job(given: Context, access: Access) -> Context {
     if job.has_node() && !is_readable(&DataDir::new(job.file("node")).admin_token()) {
         args.data_dir = Some(job.file("no-data"));
         args.endpoint = match access {
-            Access::Status => Some(format!("unix:{}", job.file(GUEST_SOCKET).display())),
-            Access::Caches | Access::Changes => {
+            RequiredAccess::Status => Some(format!("unix:{}", job.file(GUEST_SOCKET).display())),
+            RequiredAccess::Caches | RequiredAccess::Changes => {
                 job.url.as_deref().map(|url| node_url(url).to_owned())
             }
         };

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
 use crate::ui::unix_now;
-use crate::unattended::watch::event::{Change, Events};
+use crate::unattended::watch::event::{WatchEvents, WatchedChange};
 
 #[derive(Debug)]
 pub(crate) struct InotifyWatch {
@@ -23,10 +23,10 @@ impl InotifyWatch {
     /// Watches `dir`. Needs a runtime.
     ///
     /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
-    pub(super) fn new(dir: &Path, change: Change) -> io::Result<InotifyWatch> {
+    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<InotifyWatch> {
         let flags = match change {
-            Change::Written => WatchFlags::CLOSE_WRITE,
-            Change::Unlocked => WatchFlags::DELETE,
+            WatchedChange::Written => WatchFlags::CLOSE_WRITE,
+            WatchedChange::Unlocked => WatchFlags::DELETE,
         };
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         inotify::add_watch(&inotify, dir, flags | WatchFlags::ONLYDIR)?;
@@ -44,7 +44,7 @@ impl InotifyWatch {
     /// Waits for events. Cancel safe: no event is lost.
     ///
     /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
-    pub(super) async fn next(&mut self) -> io::Result<Events> {
+    pub(super) async fn next(&mut self) -> io::Result<WatchEvents> {
         loop {
             let mut ready = self.inotify.readable().await?;
             match ready.try_io(|inotify| read(inotify.get_ref(), self.quiet_at)) {
@@ -55,7 +55,7 @@ impl InotifyWatch {
     }
 
     /// Events that have happened already, if any. Never waits.
-    pub(super) fn try_next(&mut self) -> io::Result<Option<Events>> {
+    pub(super) fn try_next(&mut self) -> io::Result<Option<WatchEvents>> {
         match read(self.inotify.get_ref(), self.quiet_at) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             events => events.map(Some),
@@ -66,10 +66,10 @@ impl InotifyWatch {
 /// Reads one buffer of events.
 ///
 /// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
-fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<Events> {
+fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<WatchEvents> {
     let mut buffer = vec![MaybeUninit::uninit(); EVENTS_LEN];
     let mut reader = Reader::new(inotify, &mut buffer);
-    let mut events = Events::default();
+    let mut events = WatchEvents::default();
     loop {
         let event = match reader.next() {
             Err(Errno::INTR) => continue,
@@ -105,7 +105,7 @@ mod tests {
             fs::write(dir.path().join(name), "").unwrap();
             fs::remove_file(dir.path().join(name)).unwrap();
         };
-        let mut watch = InotifyWatch::new(dir.path(), Change::Unlocked).unwrap();
+        let mut watch = InotifyWatch::new(dir.path(), WatchedChange::Unlocked).unwrap();
         unlock("first.lock");
         let events = watch.next().await.unwrap();
         assert_eq!(events.names, ["first.lock"]);

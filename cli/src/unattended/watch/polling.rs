@@ -11,46 +11,46 @@ use attic_node_core::sys::stamp::FileStamp;
 use tokio::time::{Instant, sleep_until};
 
 use crate::ui::unix_now;
-use crate::unattended::watch::event::{Change, Events, LOCK_SUFFIX};
+use crate::unattended::watch::event::{LOCK_SUFFIX, WatchEvents, WatchedChange};
 
 #[derive(Debug)]
 pub(crate) struct PollingWatch {
     dir: PathBuf,
-    seen: Seen,
-    next_look: Instant,
+    snapshot: DirSnapshot,
+    next_poll: Instant,
 }
 
 /// The state of the directory at the last poll.
 #[derive(Debug)]
-enum Seen {
+enum DirSnapshot {
     Files { stamps: Vec<FileStamp>, at: u64 },
-    Store(Listing),
+    Store(StoreListing),
 }
 
 impl PollingWatch {
     /// Watches `dir`. Blocks on the disk.
-    pub(super) fn new(dir: &Path, change: Change) -> io::Result<PollingWatch> {
-        let seen = match change {
-            Change::Written => Seen::Files {
+    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<PollingWatch> {
+        let snapshot = match change {
+            WatchedChange::Written => DirSnapshot::Files {
                 at: unix_now(),
                 stamps: stamps_in(dir)?,
             },
-            Change::Unlocked => Seen::Store(Listing::of(dir)?),
+            WatchedChange::Unlocked => DirSnapshot::Store(StoreListing::read(dir)?),
         };
         Ok(PollingWatch {
             dir: dir.to_owned(),
-            seen,
-            next_look: Instant::now() + INTERVAL,
+            snapshot,
+            next_poll: Instant::now() + INTERVAL,
         })
     }
 
     /// Waits for a change. Cancel safe.
-    pub(super) async fn next(&mut self) -> io::Result<Events> {
+    pub(super) async fn next(&mut self) -> io::Result<WatchEvents> {
         loop {
-            sleep_until(self.next_look).await;
+            sleep_until(self.next_poll).await;
             let started = Instant::now();
             let events = self.try_next()?;
-            self.next_look = Instant::now() + INTERVAL.max(started.elapsed() * REST_FACTOR);
+            self.next_poll = Instant::now() + INTERVAL.max(started.elapsed() * REST_FACTOR);
             if let Some(events) = events {
                 return Ok(events);
             }
@@ -58,18 +58,18 @@ impl PollingWatch {
     }
 
     /// Polls once, now. Blocks on the disk.
-    pub(super) fn try_next(&mut self) -> io::Result<Option<Events>> {
-        let mut events = Events::default();
-        match &mut self.seen {
+    pub(super) fn try_next(&mut self) -> io::Result<Option<WatchEvents>> {
+        let mut events = WatchEvents::default();
+        match &mut self.snapshot {
             // A file may have been written and renamed since the last poll, so no name is certain.
-            Seen::Files { stamps, at } => {
+            DirSnapshot::Files { stamps, at } => {
                 let since = replace(at, unix_now());
                 let before = replace(stamps, stamps_in(&self.dir)?);
                 events.missed_since = (*stamps != before).then_some(since);
             }
-            Seen::Store(listing) => events.names = listing.update(&self.dir)?,
+            DirSnapshot::Store(listing) => events.names = listing.update(&self.dir)?,
         }
-        Ok((events != Events::default()).then_some(events))
+        Ok((events != WatchEvents::default()).then_some(events))
     }
 }
 
@@ -82,16 +82,16 @@ fn stamps_in(dir: &Path) -> io::Result<Vec<FileStamp>> {
 /// The entries of a store directory that have no lock file. Most locks come and go between two polls, so a new entry
 /// stands for the removal of its lock.
 #[derive(Debug)]
-struct Listing {
+struct StoreListing {
     unlocked: HashSet<String>,
     /// When the directory had last changed. `None` if that was so recent that the next change could get
     /// the same time.
     modified: Option<SystemTime>,
 }
 
-impl Listing {
+impl StoreListing {
     /// Reads names only: a status for each entry of a large store would take many seconds.
-    fn of(dir: &Path) -> io::Result<Listing> {
+    fn read(dir: &Path) -> io::Result<StoreListing> {
         let modified = dir.metadata()?.modified()?;
         let is_recent = modified.elapsed().is_ok_and(|age| age < CLOCK_TICK_MAX);
         let mut unlocked = HashSet::new();
@@ -109,7 +109,7 @@ impl Listing {
         for name in locked {
             unlocked.remove(&name);
         }
-        Ok(Listing {
+        Ok(StoreListing {
             unlocked,
             modified: (!is_recent).then_some(modified),
         })
@@ -120,7 +120,7 @@ impl Listing {
         if self.modified == Some(dir.metadata()?.modified()?) {
             return Ok(Vec::new());
         }
-        let before = replace(self, Listing::of(dir)?);
+        let before = replace(self, StoreListing::read(dir)?);
         let mut locks = Vec::new();
         self.unlocked.retain(|name| {
             if before.unlocked.contains(name) {
@@ -174,7 +174,7 @@ mod tests {
     async fn a_write_is_reported_once_and_so_is_the_end_of_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("queue"), "a").unwrap();
-        let mut watch = PollingWatch::new(dir.path(), Change::Written).unwrap();
+        let mut watch = PollingWatch::new(dir.path(), WatchedChange::Written).unwrap();
         fs::write(dir.path().join("queue"), "ab").unwrap();
         assert!(watch.next().await.unwrap().missed_since.is_some());
         assert_eq!(watch.try_next().unwrap(), None);
@@ -190,7 +190,7 @@ mod tests {
         add(dir, "old", 0o444);
         add(dir, "begun.lock", 0o600);
         add(dir, "begun", 0o444);
-        let mut watch = PollingWatch::new(dir, Change::Unlocked).unwrap();
+        let mut watch = PollingWatch::new(dir, WatchedChange::Unlocked).unwrap();
 
         add(dir, "quick", 0o444);
         add(dir, "Cargo.lock", 0o444);
@@ -214,7 +214,7 @@ mod tests {
         let store = tempfile::tempdir().unwrap();
         let dir = File::open(store.path()).unwrap();
         dir.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let mut watch = PollingWatch::new(store.path(), Change::Unlocked).unwrap();
+        let mut watch = PollingWatch::new(store.path(), WatchedChange::Unlocked).unwrap();
         add(store.path(), "hidden", 0o444);
         dir.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         assert_eq!(watch.try_next().unwrap(), None);

@@ -1,6 +1,6 @@
 //! Tests that a push sends no data twice, in oversized requests, or uncompressed.
 
-use attic_node_cli::push::{BATCH_UNANSWERED_LEN_MAX, UNANSWERED_LEN_MAX};
+use attic_node_cli::push::{BATCH_IN_FLIGHT_LEN_MAX, IN_FLIGHT_LEN_MAX};
 use testnet::corpus::Closure;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
@@ -160,26 +160,26 @@ fn large_paths(name: &str, count: u64) -> Vec<String> {
 #[test]
 fn a_killed_client_sends_a_batch_of_requests_twice_at_most() {
     let path = directory("resuming-client", 48, 1 << 20, false);
-    dies("", Victim::Client, &[path], BATCH_UNANSWERED_LEN_MAX);
+    dies("", Victim::Client, &[path], BATCH_IN_FLIGHT_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_costs_a_batch_of_requests_at_most() {
     let path = directory("resuming-server", 48, 1 << 20, false);
-    dies("", Victim::Server, &[path], BATCH_UNANSWERED_LEN_MAX);
+    dies("", Victim::Server, &[path], BATCH_IN_FLIGHT_LEN_MAX);
 }
 
 /// Many paths: as many batches at once as there are jobs, in the memory that all of them share.
 #[test]
 fn a_killed_client_with_many_paths_sends_little_twice() {
     let paths = large_paths("resuming-client-many", 8);
-    dies("", Victim::Client, &paths, UNANSWERED_LEN_MAX);
+    dies("", Victim::Client, &paths, IN_FLIGHT_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_with_many_paths_costs_little() {
     let paths = large_paths("resuming-server-many", 8);
-    dies("", Victim::Server, &paths, UNANSWERED_LEN_MAX);
+    dies("", Victim::Server, &paths, IN_FLIGHT_LEN_MAX);
 }
 
 /// At most one request is resent, however small the body limit.

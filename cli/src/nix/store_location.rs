@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use attic_store::store_path::StoreDir;
 use reqwest::Url;
 
-use super::effect::Settings;
 use super::program::{nix_command, stdout_of};
+use super::settings::NixSettings;
 use super::{LocalStore, NixError};
 
 impl LocalStore {
     /// The store that Nix uses by default. Runs Nix to locate it.
     pub(crate) fn system() -> LocalStore {
-        let settings = Settings::of_user().ok();
+        let settings = NixSettings::of_user().ok();
         let url = settings
             .as_ref()
             .and_then(|settings| settings.get("store"))
             .map_or_else(url_of_environment, str::to_owned);
-        let store = LocalStore::at(&url, Vec::new(), ask_store_dir);
+        let store = LocalStore::at(&url, Vec::new(), query_store_dir);
         let is_missing = matches!(&*url, "" | "auto") && !store.state_dir.exists();
         let fallback = is_missing
             .then(fallback_root)
@@ -43,7 +43,7 @@ impl LocalStore {
         let root = match (named.canonicalize(), named.to_str()) {
             (Ok(root), _) => root,
             (_, Some(url)) if is_url(url) => {
-                return Ok(LocalStore::at(url, select(named), ask_store_dir));
+                return Ok(LocalStore::at(url, select(named), query_store_dir));
             }
             (Err(error), _) => return Err(NixError::Read(named.to_owned(), error)),
         };
@@ -61,8 +61,8 @@ impl LocalStore {
     /// Calls `locate` with the options if the URL omits the store directory.
     fn at(url: &str, options: Vec<OsString>, locate: fn(&[OsString]) -> StoreDir) -> LocalStore {
         let parameters = parameters(url);
-        let parameter = |wanted: &str| {
-            let mut found = parameters.iter().filter(|(name, _)| name == wanted);
+        let parameter = |key: &str| {
+            let mut found = parameters.iter().filter(|(name, _)| name == key);
             found.next().map(|(_, value)| value.as_str())
         };
         let store_dir: StoreDir = parameter("store")
@@ -119,9 +119,8 @@ pub(crate) fn user_dir(kind: &str, in_home: &str) -> Option<PathBuf> {
 /// Whether the store keeps its paths as files on this machine.
 fn is_local(url: &str) -> bool {
     let schemes = ["local", "local-overlay", "unix", "mounted-ssh-ng"];
-    let place = url.split('?').next().unwrap_or(url);
-    place
-        .split_once("://")
+    let base = url.split('?').next().unwrap_or(url);
+    base.split_once("://")
         .is_none_or(|(scheme, _)| schemes.contains(&scheme))
 }
 
@@ -133,38 +132,38 @@ fn is_url(text: &str) -> bool {
 
 /// The parameters of a store URL. A chroot store may give its root as the URL path.
 fn parameters(url: &str) -> Vec<(String, String)> {
-    let (place, query) = url.split_once('?').unwrap_or((url, ""));
+    let (base, query) = url.split_once('?').unwrap_or((url, ""));
     // A plus sign is literal, unlike in form encoding.
     let query = Url::parse(&format!("store:?{}", query.replace('+', "%2B")));
     let pairs = query.iter().flat_map(|url| url.query_pairs().into_owned());
     let mut parameters: Vec<_> = pairs.collect();
-    let root = root_in(place).and_then(|root| root.into_os_string().into_string().ok());
+    let root = root_in(base).and_then(|root| root.into_os_string().into_string().ok());
     parameters.extend(root.map(|root| ("root".to_owned(), root)));
     parameters
 }
 
 /// The directory that a store URL names before its parameters, if any.
-fn root_in(place: &str) -> Option<PathBuf> {
-    match place.split_once("://") {
+fn root_in(base: &str) -> Option<PathBuf> {
+    match base.split_once("://") {
         Some(("local", path)) if path.starts_with('/') => Url::parse(&format!("file://{path}"))
             .ok()?
             .to_file_path()
             .ok(),
-        None if place.contains('/') => std::path::absolute(place).ok(),
+        None if base.contains('/') => std::path::absolute(base).ok(),
         Some(_) | None => None,
     }
 }
 
 /// Runs Nix to get its store directory, which depends on its build and configuration. Falls back to the environment,
 /// then the default.
-fn ask_store_dir(options: &[OsString]) -> StoreDir {
+fn query_store_dir(options: &[OsString]) -> StoreDir {
     let query = ["--eval", "--expr", "builtins.storeDir"];
     let printed = stdout_of(nix_command("nix-instantiate").args(options).args(query))
         .and_then(|json| serde_json::from_str(&json).ok());
     printed.unwrap_or_else(store_dir_of_environment)
 }
 
-/// **Source**: `Settings::Settings` in Nix's `globals.cc`.
+/// **Source**: `NixSettings::Settings` in Nix's `globals.cc`.
 fn store_dir_of_environment() -> StoreDir {
     let set = |name| env::var(name).ok()?.parse().ok();
     let set = set("NIX_STORE_DIR").or_else(|| set("NIX_STORE"));
@@ -175,12 +174,12 @@ fn store_dir_of_environment() -> StoreDir {
 /// as in a Nix built for that store.
 fn system_dir(store_dir: &StoreDir, variable: &str, usual: &str) -> PathBuf {
     let set = env::var_os(variable).filter(|dir| !dir.is_empty());
-    let beside = || {
+    let derived = || {
         let prefix = Path::new(store_dir.as_str()).parent();
         let below = usual.trim_start_matches("/nix/");
         prefix.unwrap_or(Path::new("/nix")).join(below)
     };
-    set.map_or_else(beside, PathBuf::from)
+    set.map_or_else(derived, PathBuf::from)
 }
 
 /// Location of a chroot store's paths under its root, regardless of the logical store directory.
@@ -195,7 +194,7 @@ mod tests {
     #[test]
     fn store_url_determines_directories() {
         let check = |url: &str, physical_dir: &str, log_dir: &str| {
-            let store = LocalStore::at(url, Vec::new(), ask_store_dir);
+            let store = LocalStore::at(url, Vec::new(), query_store_dir);
             assert_eq!(store.store_dir.as_str(), "/own/store", "{url}");
             assert_eq!(store.physical_dir, Path::new(physical_dir), "{url}");
             assert_eq!(store.log_dir, Path::new(log_dir), "{url}");

@@ -25,18 +25,18 @@ pub(super) struct ExecDir {
 
 impl ExecDir {
     pub(super) fn for_socket(store: &LocalStore) -> Result<ExecDir> {
-        ExecDir::below(&private_dir(store, |dir| {
+        ExecDir::create_in(&private_dir(store, |dir| {
             dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX
         })?)
     }
 
     pub(super) fn for_hook(store: &LocalStore) -> Result<ExecDir> {
-        ExecDir::below(&private_dir(store, |dir| {
-            dir.to_str().is_some_and(is_value) && allows_programs(dir)
+        ExecDir::create_in(&private_dir(store, |dir| {
+            dir.to_str().is_some_and(is_value) && may_execute_in(dir)
         })?)
     }
 
-    fn below(private: &Path) -> Result<ExecDir> {
+    fn create_in(private: &Path) -> Result<ExecDir> {
         let all = private.join("exec");
         let make = || {
             DirBuilder::new().recursive(true).mode(0o700).create(&all)?;
@@ -53,7 +53,7 @@ impl ExecDir {
     }
 
     /// Removes this directory and those of earlier runs, unless a process still needs them.
-    pub(super) fn leave(self) {
+    pub(super) fn clean_up(self) {
         // Closing is not enough: a child that another thread is starting has a copy of the descriptor.
         let _ = self.lock.unlock();
         let all = self.dir.with_file_name("");
@@ -104,7 +104,7 @@ fn make_private(dir: &Path) -> bool {
 }
 
 /// Whether programs in `dir` can run. On a `noexec` file system, no file counts as executable.
-fn allows_programs(dir: &Path) -> bool {
+fn may_execute_in(dir: &Path) -> bool {
     let mut builder = tempfile::Builder::new();
     let file = builder
         .permissions(Permissions::from_mode(0o700))
@@ -114,13 +114,13 @@ fn allows_programs(dir: &Path) -> bool {
 
 /// Whether the environment of any process contains `dir`. `None` on a system that does not show environments.
 fn is_named_by_a_process(dir: &Path) -> Option<bool> {
-    let wanted = dir.as_os_str().as_bytes();
+    let needle = dir.as_os_str().as_bytes();
     let mut processes = fs::read_dir("/proc").ok()?.flatten();
     Some(processes.any(|process| {
         let environment = fs::read(process.path().join("environ")).unwrap_or_default();
         environment
-            .windows(wanted.len())
-            .any(|window| window == wanted)
+            .windows(needle.len())
+            .any(|window| window == needle)
     }))
 }
 
@@ -135,10 +135,10 @@ mod tests {
     #[test]
     fn a_copy_of_the_lock_does_not_keep_the_directory() {
         let private = tempfile::tempdir().unwrap();
-        let place = ExecDir::below(private.path()).unwrap();
-        let dir = place.dir.clone();
-        let _copy = place.lock.try_clone().unwrap();
-        place.leave();
+        let exec_dir = ExecDir::create_in(private.path()).unwrap();
+        let dir = exec_dir.dir.clone();
+        let _copy = exec_dir.lock.try_clone().unwrap();
+        exec_dir.clean_up();
         assert!(!dir.exists());
     }
 }

@@ -6,19 +6,19 @@ use attic_node_core::api::inspect::{PathExpiry, PathLifetime};
 use crate::format::{count, date};
 
 /// `this node, server, the bucket`
-pub(crate) fn places(copies: &PathCopies) -> String {
-    let mut places = Vec::new();
+pub(crate) fn holders_text(copies: &PathCopies) -> String {
+    let mut names = Vec::new();
     if copies.here {
-        places.push("this node".to_owned());
+        names.push("this node".to_owned());
     }
-    places.extend_from_slice(&copies.holders);
+    names.extend_from_slice(&copies.holders);
     if copies.durable {
-        places.push("the bucket".to_owned());
+        names.push("the bucket".to_owned());
     }
-    if places.is_empty() {
+    if names.is_empty() {
         return "no known machine".to_owned();
     }
-    places.join(", ")
+    names.join(", ")
 }
 
 /// `3 (the pin release, app-1.0, app-1.1)`
@@ -36,7 +36,7 @@ pub(crate) fn reference_count(lifetime: &PathLifetime) -> String {
     format!("{total} ({})", named.join(", "))
 }
 
-pub(crate) fn expiry(lifetime: &PathLifetime) -> String {
+pub(crate) fn expiry_text(lifetime: &PathLifetime) -> String {
     let pins = lifetime.pins.union(&lifetime.referrer_pins);
     let pins: Vec<&str> = pins.map(String::as_str).collect();
     match lifetime.expiry {

@@ -12,21 +12,21 @@ use rustix::process::geteuid;
 
 use crate::files::{self, is_newer};
 use crate::machine::changes::output_of;
-use crate::machine::conf::{Scope, is_generated, link_of_image};
-use crate::machine::daemon::Daemon;
-use crate::machine::data::DataFacts;
-use crate::machine::hook::OtherHook;
+use crate::machine::conf::{ConfScope, container_image_link, is_generated};
+use crate::machine::daemon::RunningDaemon;
+use crate::machine::data::DataDirState;
+use crate::machine::hook::ForeignHook;
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile};
-use crate::machine::service::{self, CONFIG, COPY, DATA_DIR, NIX_GROUP, ROOTS, USER};
+use crate::machine::service::{self, CONFIG, COPIED_PROGRAM, DATA_DIR, GC_ROOTS, NIX_GROUP, USER};
 use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
-use crate::machine::unit::{self, Unit};
+use crate::machine::unit::{self, ServiceUnit};
 use crate::machine::{allowed_users, build_hook, hook};
-use crate::nix::effect::Settings;
+use crate::nix::settings::NixSettings;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct SystemState {
     /// `None` unless a Nix daemon is running.
-    pub(super) daemon: Option<DaemonFacts>,
+    pub(super) daemon: Option<DaemonState>,
     /// The files from which Nix takes tokens, or would if they were named.
     pub(super) netrcs: Vec<NetrcFile>,
     pub(super) is_determinate_config_generated: bool,
@@ -38,12 +38,12 @@ pub(super) struct Facts {
     pub(super) chained_hook: Option<String>,
     /// The target of the link that nix.conf is in a container image of Nix.
     pub(super) conf_link: Option<PathBuf>,
-    pub(super) services: Services,
-    pub(super) data: DataFacts,
+    pub(super) services: ServicesState,
+    pub(super) data: DataDirState,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct DaemonFacts {
+pub(super) struct DaemonState {
     /// `None` if no service manager runs it.
     pub(super) restart_command: Option<String>,
     /// Whether a file that it reads has changed since it started.
@@ -51,7 +51,7 @@ pub(super) struct DaemonFacts {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Services {
+pub(super) struct ServicesState {
     pub(super) manager: Option<ServiceManager>,
     /// Whether systemd has not read a unit as it is now.
     pub(super) needs_reload: bool,
@@ -79,76 +79,76 @@ pub(super) struct UnitState {
     pub(super) is_stale: bool,
 }
 
-impl Facts {
-    pub(super) fn gather(scope: &Scope) -> Facts {
-        let of_system = Settings::of_system().unwrap_or_default();
-        let of_user = Settings::of_user().unwrap_or_default();
-        let mut facts = Facts {
+impl SystemState {
+    pub(super) fn gather(scope: &ConfScope) -> SystemState {
+        let of_system = NixSettings::of_system().unwrap_or_default();
+        let of_user = NixSettings::of_user().unwrap_or_default();
+        let mut state = SystemState {
             netrcs: vec![NetrcFile::of(&of_user), NetrcFile::of(&of_system)],
             is_determinate_config_generated: is_generated(DETERMINATE_CONFIG.as_ref()),
-            ..Facts::default()
+            ..SystemState::default()
         };
         let mut read_by_daemon = Vec::new();
-        if facts.netrcs.contains(&NetrcFile::Determinate) {
+        if state.netrcs.contains(&NetrcFile::Determinate) {
             read_by_daemon.push(Path::new(DETERMINATE_CONFIG));
         }
         match scope {
-            Scope::System(conf) => {
+            ConfScope::System(conf) => {
                 read_by_daemon.extend([conf.path(), build_hook::DROP_IN.as_ref()]);
-                facts.queue_hook = hook::in_use(&of_system).map(str::to_owned);
-                facts.chained_hook = OtherHook::find(&of_system, conf.path())
+                state.queue_hook = hook::in_use(&of_system).map(str::to_owned);
+                state.chained_hook = ForeignHook::find(&of_system, conf.path())
                     .filter(|other| other.is_chained)
                     .map(|other| other.path);
-                facts.is_service_excluded = allowed_users::excludes_service(&of_system);
-                facts.data = DataFacts::gather();
-                facts.conf_link = link_of_image(conf.path());
-                facts.services = ServiceManager::find()
-                    .map(Services::gather)
+                state.is_service_excluded = allowed_users::is_service_excluded(&of_system);
+                state.data = DataDirState::gather();
+                state.conf_link = container_image_link(conf.path());
+                state.services = ServiceManager::find()
+                    .map(ServicesState::gather)
                     .unwrap_or_default();
             }
-            Scope::Included(file) => read_by_daemon.push(file),
-            Scope::User(conf) => facts.netrcs.push(NetrcFile::Beside(conf.clone())),
-            Scope::Generated => {}
+            ConfScope::Included(file) => read_by_daemon.push(file),
+            ConfScope::User(conf) => state.netrcs.push(NetrcFile::BesideUserConf(conf.clone())),
+            ConfScope::Generated => {}
         }
         let mut seen = BTreeSet::new();
-        facts
+        state
             .netrcs
             .retain(|file| seen.insert(file.path()) && files::read(&file.path()).is_ok());
-        if geteuid().is_root() || !matches!(scope, Scope::User(_)) {
-            facts.daemon = Daemon::find().map(|daemon| DaemonFacts {
+        if geteuid().is_root() || !matches!(scope, ConfScope::User(_)) {
+            state.daemon = RunningDaemon::find().map(|daemon| DaemonState {
                 is_stale: read_by_daemon.iter().any(|file| daemon.predates(file)),
                 restart_command: daemon.restart_command,
             });
         }
-        facts
+        state
     }
 }
 
-impl Services {
-    pub(super) fn of(&self, unit: &Unit) -> UnitState {
+impl ServicesState {
+    pub(super) fn of(&self, unit: &ServiceUnit) -> UnitState {
         self.units.get(unit.name).copied().unwrap_or_default()
     }
 
-    fn gather(manager: ServiceManager) -> Services {
+    fn gather(manager: ServiceManager) -> ServicesState {
         let groups = output_of(&format!("id -Gn {USER}"));
         let is_member = groups
             .as_ref()
             .is_some_and(|groups| groups.split(' ').any(|group| group == NIX_GROUP));
         let has_group = is_member || output_of(&format!("getent group {NIX_GROUP}")).is_some();
-        let roots = fs::read_dir(ROOTS).into_iter().flatten().flatten();
+        let roots = fs::read_dir(GC_ROOTS).into_iter().flatten().flatten();
         let reload = unit_property("nix-daemon.service attic-node.service", "NeedDaemonReload");
-        Services {
+        ServicesState {
             manager: Some(manager),
-            needs_reload: reload.is_some_and(|answers| answers.contains("yes")),
+            needs_reload: reload.is_some_and(|values| values.contains("yes")),
             units: unit::ALL
                 .iter()
-                .map(|unit| (unit.name, UnitState::of(unit, manager)))
+                .map(|unit| (unit.name, UnitState::gather(unit, manager)))
                 .collect(),
             is_packaged: service::is_packaged(),
             has_user: groups.is_some(),
             is_nix_user: has_group.then_some(is_member),
             has_data_dir: Path::new(DATA_DIR).exists(),
-            is_copy_current: Path::new(COPY).exists().then(is_copy_current),
+            is_copy_current: Path::new(COPIED_PROGRAM).exists().then(is_copy_current),
             needed_paths: needed_paths(),
             has_queue_roots: service::queue_roots().exists(),
             roots: roots
@@ -159,16 +159,16 @@ impl Services {
 }
 
 impl UnitState {
-    fn of(unit: &Unit, manager: ServiceManager) -> UnitState {
+    fn gather(unit: &ServiceUnit, manager: ServiceManager) -> UnitState {
         let name = unit.name;
         let file = unit.file(manager);
-        let holds = |question| output_of(&format!("systemctl {question} {name}")).is_some();
+        let succeeds = |query| output_of(&format!("systemctl {query} {name}")).is_some();
         let mut state = UnitState::default();
         let started = match manager {
             ServiceManager::Systemd if !file.exists() && !service::is_packaged() => None,
             ServiceManager::Systemd => {
-                state.is_enabled = holds("is-enabled");
-                state.is_active = holds("is-active");
+                state.is_enabled = succeeds("is-enabled");
+                state.is_active = succeeds("is-active");
                 unit_start(name)
             }
             ServiceManager::Launchd => {
@@ -194,14 +194,14 @@ fn is_copy_current() -> bool {
     let compare = || -> io::Result<bool> {
         let program = env::current_exe()?;
         let ours = program.metadata()?;
-        let copy = fs::metadata(COPY)?;
+        let copy = fs::metadata(COPIED_PROGRAM)?;
         if !files::is_root_only(&copy) {
             return Ok(false);
         }
         if (ours.dev(), ours.ino()) == (copy.dev(), copy.ino()) {
             return Ok(true);
         }
-        Ok(ours.len() == copy.len() && fs::read(program)? == fs::read(COPY)?)
+        Ok(ours.len() == copy.len() && fs::read(program)? == fs::read(COPIED_PROGRAM)?)
     };
     compare().unwrap_or(false)
 }

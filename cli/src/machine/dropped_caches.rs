@@ -8,7 +8,7 @@ use attic_node_core::data_dir::DataDir;
 use attic_store::CacheName;
 
 use crate::files;
-use crate::machine::conf::Scope;
+use crate::machine::conf::ConfScope;
 use crate::machine::service::data_dir;
 
 pub(crate) fn add(caches: impl Iterator<Item = CacheName>) {
@@ -16,7 +16,7 @@ pub(crate) fn add(caches: impl Iterator<Item = CacheName>) {
 }
 
 pub(crate) fn forget_used() {
-    change(|dropped| dropped.retain(|name| Scope::of_system().read().urls(name).is_empty()));
+    change(|dropped| dropped.retain(|name| ConfScope::of_system().read().urls(name).is_empty()));
 }
 
 /// Edits the list, and ignores errors: the file only feeds a warning, and must not block the update of Nix's keys.

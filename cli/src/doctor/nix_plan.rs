@@ -17,17 +17,17 @@ use crate::client::Client;
 use crate::doctor::prove;
 use crate::format::span;
 use crate::machine::conf::sudo_user;
-use crate::machine::narinfo_cache::{NixMemory, Remembered};
+use crate::machine::narinfo_cache::{CachedNarinfo, NarinfoCache};
 use crate::nix::LocalStore;
-use crate::nix::effect::{Settings, daemon_ignores_netrc};
 use crate::nix::installable::FlakeOutput;
-use crate::nix::program::{RunError, nix_command, output_within};
+use crate::nix::program::{NixRunError, nix_command, output_within};
+use crate::nix::settings::{NixSettings, is_netrc_ignored_by_daemon};
 use crate::nix_conf::is_same_cache;
 use crate::ui::unix_now;
 
 /// The paths that Nix would have to fetch for one requested path.
 #[derive(Default)]
-pub(super) struct Needs<'a> {
+pub(super) struct NeededPaths<'a> {
     /// The requested paths themselves.
     pub(super) roots: Vec<StorePath>,
     pub(super) served: Vec<(&'a CacheView, PathInfo)>,
@@ -35,7 +35,7 @@ pub(super) struct Needs<'a> {
     pub(super) unserved: Vec<StorePath>,
 }
 
-impl<'a> Needs<'a> {
+impl<'a> NeededPaths<'a> {
     pub(super) fn add(&mut self, cache: &'a CacheView, served: &ServedPath) {
         self.served.push((cache, served.info.clone()));
     }
@@ -54,27 +54,27 @@ impl<'a> Needs<'a> {
     }
 }
 
-pub(super) struct Comparison<'a> {
+pub(super) struct NixPlanCheck<'a> {
     pub(super) shell: &'a ShellContext,
     pub(super) client: &'a Client,
-    pub(super) settings: &'a Settings,
-    pub(super) needs: &'a Needs<'a>,
+    pub(super) settings: &'a NixSettings,
+    pub(super) needed_paths: &'a NeededPaths<'a>,
     pub(super) dry_run: bool,
     /// The flake output that was named, if any.
     pub(super) flake: Option<&'a str>,
 }
 
-impl Comparison<'_> {
+impl NixPlanCheck<'_> {
     /// The reason why Nix would not fetch the paths, or why that cannot be determined.
     pub(super) async fn problem(&self) -> Option<Problem> {
-        let memory = NixMemory::open();
-        for (cache, info) in &self.needs.served {
+        let narinfo_cache = NarinfoCache::open();
+        for (cache, info) in &self.needed_paths.served {
             let url = self.client.endpoint().cache_url(&cache.name)?;
-            for answer in memory
+            for cached in narinfo_cache
                 .iter()
-                .flat_map(|memory| memory.answers(&url, info.path.hash()))
+                .flat_map(|narinfo_cache| narinfo_cache.entries(&url, info.path.hash()))
             {
-                if let Some(problem) = self.stale(cache, info, &answer).await {
+                if let Some(problem) = self.check_cached_narinfo(cache, info, &cached).await {
                     return Some(problem);
                 }
             }
@@ -84,11 +84,11 @@ impl Comparison<'_> {
             return None;
         }
         let started = unix_now();
-        let verdict = match self.refused_token().await {
+        let problem_found = match self.refused_token().await {
             Some(problem) => Ok(Some(problem)),
-            None => self.ask_nix(),
+            None => self.check_nix_plan(),
         };
-        let verdict = verdict.unwrap_or_else(|error| {
+        let problem_found = problem_found.unwrap_or_else(|error| {
             Some(Error.of(
                 "Nix cannot say whether it would fetch it",
                 error.to_string(),
@@ -96,23 +96,23 @@ impl Comparison<'_> {
             ))
         });
         // Nix may have made its database just now.
-        let Some(memory) = NixMemory::open() else {
+        let Some(narinfo_cache) = NarinfoCache::open() else {
             let title =
                 "The answers that the Nix daemon remembers were not compared with the node's";
-            return verdict.or(Some(Notice.of(
+            return problem_found.or(Some(Notice.of(
                 title,
                 "",
                 "If Nix does not fetch it, run this command with sudo.",
             )));
         };
-        memory.forget_misses_since(started);
-        verdict
+        narinfo_cache.forget_misses_since(started);
+        problem_found
     }
 
     /// Fetches a test path from each private cache: Nix has its own token, which only a real download tests.
     async fn refused_token(&self) -> Option<Problem> {
         let mut tried = BTreeSet::new();
-        for (cache, _) in &self.needs.served {
+        for (cache, _) in &self.needed_paths.served {
             if !cache.public
                 && tried.insert(&cache.name)
                 && let Err(problem) = prove(self.shell, self.client, cache).await
@@ -123,21 +123,22 @@ impl Comparison<'_> {
         None
     }
 
-    async fn stale(
+    async fn check_cached_narinfo(
         &self,
         cache: &CacheView,
         info: &PathInfo,
-        answer: &Remembered,
+        cached: &CachedNarinfo,
     ) -> Option<Problem> {
-        let age = unix_now().saturating_sub(answer.at);
-        let Some(url) = &answer.nar_url else {
-            return (age < self.seconds(MISS_TTL)).then(|| self.remembered_miss(&info.path));
+        let age = unix_now().saturating_sub(cached.at);
+        let Some(url) = &cached.nar_url else {
+            return (age < self.setting_seconds(MISS_TTL))
+                .then(|| self.remembered_miss(&info.path));
         };
-        if age >= self.seconds(HIT_TTL) {
+        if age >= self.setting_seconds(HIT_TTL) {
             return None;
         }
         let substituter = self.client.endpoint().cache_url(&cache.name)?;
-        let signatures = answer.signatures.split(' ');
+        let signatures = cached.signatures.split(' ');
         let difference =
             if !self.dry_run && self.client.probe_object(&cache.name, url).await.is_err() {
                 "it names a file that the cache no longer has"
@@ -150,10 +151,10 @@ impl Comparison<'_> {
         Some(Error.of(title, difference, format!("Run {}.", self.fresh_fetch())))
     }
 
-    fn ask_nix(&self) -> Result<Option<Problem>, RunError> {
-        let mut unknown = unknown_elsewhere(&self.needs.unserved);
+    fn check_nix_plan(&self) -> Result<Option<Problem>, NixRunError> {
+        let mut unknown = unknown_elsewhere(&self.needed_paths.unserved);
         if unknown.is_empty() {
-            unknown = unknown_paths(nix_command("nix-store"), &self.needs.roots)?;
+            unknown = unknown_paths(nix_command("nix-store"), &self.needed_paths.roots)?;
         }
         for path in &unknown {
             if let Some((cache, _)) = self.served(path) {
@@ -179,24 +180,24 @@ impl Comparison<'_> {
             }
         }
         if !unknown.is_empty() {
-            let names: Vec<String> = unknown.iter().take(NAMED_MAX).map(full).collect();
-            let remedy = "Push them with `sudo attic-node push` on a machine that has them.";
+            let names: Vec<String> = unknown.iter().take(NAMED_MAX).map(full_path).collect();
+            let hint = "Push them with `sudo attic-node push` on a machine that has them.";
             return Ok(Some(Error.of(
                 "No substituter has some of its references",
                 names.join(", "),
-                remedy,
+                hint,
             )));
         }
         self.flake
-            .map_or(Ok(None), |flake| self.ask_for_flake(flake))
+            .map_or(Ok(None), |flake| self.check_flake_plan(flake))
     }
 
     /// Checks Nix's plan for the flake output too, since a flake's `nixConfig` can override the machine's settings.
-    fn ask_for_flake(&self, flake: &str) -> Result<Option<Problem>, RunError> {
+    fn check_flake_plan(&self, flake: &str) -> Result<Option<Problem>, NixRunError> {
         let store = LocalStore::system();
         let plan = |more: &[&str]| {
-            messages(store.flake_command(
-                &[&["build", "--dry-run"], &IMPATIENT[..], more].concat(),
+            stderr_of(store.flake_command(
+                &[&["build", "--dry-run"], &SHORT_TIMEOUT_OPTIONS[..], more].concat(),
                 flake,
             ))
         };
@@ -212,26 +213,28 @@ impl Comparison<'_> {
         };
         let replaces = |name: &str| !config[name].is_null() && !is_ignored(name);
         let blame = |name: &str| {
-            let remedy = format!("In flake.nix, write `extra-{name}` in place of `{name}`.");
+            let hint = format!("In flake.nix, write `extra-{name}` in place of `{name}`.");
             Some(Error.of(
                 "Nix would build it, although the cache has it",
                 format!("the flake's `nixConfig.{name}` replaces this machine's list"),
-                remedy,
+                hint,
             ))
         };
         if !builds {
             // A dry run checks no signatures.
-            let keys = config[KEYS].to_string();
-            let lacks_key = self
-                .needs
+            let keys = config[TRUSTED_KEYS].to_string();
+            let is_key_missing = self
+                .needed_paths
                 .served
                 .iter()
                 .any(|(cache, _)| !keys.contains(&cache.public_key));
-            return Ok(if replaces(KEYS) && lacks_key && !daemon_ignores_netrc() {
-                blame(KEYS)
-            } else {
-                None
-            });
+            return Ok(
+                if replaces(TRUSTED_KEYS) && is_key_missing && !is_netrc_ignored_by_daemon() {
+                    blame(TRUSTED_KEYS)
+                } else {
+                    None
+                },
+            );
         }
         if printed.contains("Internet access") && !plan(&["--substitute"])?.contains(WILL_BUILD) {
             let title = "`nix build` asks no cache while this machine has no network";
@@ -247,25 +250,25 @@ impl Comparison<'_> {
         {
             return Ok(blame(name));
         }
-        let remedy =
+        let hint =
             format!("Check the flake's `nixConfig`, and see `nix build --dry-run -vv {flake}`.");
         Ok(Some(Error.of(
             "Nix would build it, although the cache has it",
             "",
-            remedy,
+            hint,
         )))
     }
 
     fn remembered_miss(&self, path: &StorePath) -> Problem {
-        let remedy = format!(
+        let hint = format!(
             "Wait {} at most, or run {}.",
-            span(self.seconds(MISS_TTL)),
+            span(self.setting_seconds(MISS_TTL)),
             self.fresh_fetch()
         );
         Error.of(
             format!("Nix remembers a miss for {}", path.name()),
             "",
-            remedy,
+            hint,
         )
     }
 
@@ -273,33 +276,33 @@ impl Comparison<'_> {
     fn fresh_fetch(&self) -> String {
         // Any user may run `nix copy`. With recursion, Nix would query the cache for the references that are here
         // already, and fail at those that only a public cache has.
-        if self.needs.served.len() <= COPIED_MAX
-            && let Some(cache) = self.needs.only_cache()
+        if self.needed_paths.served.len() <= COPIED_MAX
+            && let Some(cache) = self.needed_paths.only_cache()
             && cache.public
             && let Some(url) = self.client.endpoint().cache_url(&cache.name)
         {
-            let paths = arguments(self.needs.served.iter().map(|(_, info)| &info.path));
+            let paths = path_arguments(self.needed_paths.served.iter().map(|(_, info)| &info.path));
             return format!(
                 "`nix --extra-experimental-features nix-command copy --refresh --no-recursive --from {url} {paths}`"
             );
         }
-        let sudo = if sudo_user().is_some() || daemon_ignores_netrc() {
+        let sudo = if sudo_user().is_some() || is_netrc_ignored_by_daemon() {
             "sudo -i "
         } else {
             ""
         };
-        let roots = arguments(self.needs.roots.iter());
+        let roots = path_arguments(self.needed_paths.roots.iter());
         format!("`{sudo}nix-store --realise --option {MISS_TTL} 0 --option {HIT_TTL} 0 {roots}`")
     }
 
     fn served(&self, path: &StorePath) -> Option<&(&CacheView, PathInfo)> {
-        self.needs
+        self.needed_paths
             .served
             .iter()
             .find(|(_, info)| info.path == *path)
     }
 
-    fn seconds(&self, setting: &str) -> u64 {
+    fn setting_seconds(&self, setting: &str) -> u64 {
         self.settings
             .get(setting)
             .and_then(|value| value.parse().ok())
@@ -309,12 +312,12 @@ impl Comparison<'_> {
 
 /// Reports a cache that the daemon does not allow: it fetches for an ordinary user, and follows its own nix.conf.
 fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
-    let system = Settings::of_conf_dir("/etc/nix").ok()?;
+    let system = NixSettings::of_conf_dir("/etc/nix").ok()?;
     let is_allowed = system.has_substituter(url)
         || system
             .list("trusted-substituters")
             .any(|word| is_same_cache(word, url));
-    (!is_allowed && daemon_ignores_netrc()).then(|| {
+    (!is_allowed && is_netrc_ignored_by_daemon()).then(|| {
         Error.of(
             format!("The Nix daemon does not ask \"{}\"", cache.name),
             "its own settings lack that cache, and it does not trust yours",
@@ -325,7 +328,7 @@ fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
 
 /// Whether Nix would take the path from the substituter at `url` with these signatures.
 pub(super) fn is_trusted<'a>(
-    settings: &Settings,
+    settings: &NixSettings,
     url: &str,
     info: &PathInfo,
     signatures: impl Iterator<Item = &'a str>,
@@ -336,7 +339,7 @@ pub(super) fn is_trusted<'a>(
     // Nix keeps only the first key of each name.
     let mut names = BTreeSet::new();
     let first = settings
-        .list(KEYS)
+        .list(TRUSTED_KEYS)
         .filter(|key| names.insert(key.split(':').next()));
     let keys = TrustedKeys::new(first.filter_map(parse_key));
     let signatures: Vec<Signature> = signatures.filter_map(|text| text.parse().ok()).collect();
@@ -364,15 +367,15 @@ fn unknown_elsewhere(paths: &[StorePath]) -> Vec<StorePath> {
 }
 
 /// The paths in these closures that this `nix-store` can neither fetch nor build.
-fn unknown_paths(mut command: Command, paths: &[StorePath]) -> Result<Vec<StorePath>, RunError> {
+fn unknown_paths(mut command: Command, paths: &[StorePath]) -> Result<Vec<StorePath>, NixRunError> {
     if paths.is_empty() {
         return Ok(Vec::new());
     }
     command
         .args(["--realise", "--dry-run"])
-        .args(IMPATIENT)
-        .args(paths.iter().map(full));
-    let printed = messages(command)?;
+        .args(SHORT_TIMEOUT_OPTIONS)
+        .args(paths.iter().map(full_path));
+    let printed = stderr_of(command)?;
     let (_, unknown) = printed
         .split_once("don't know how to build")
         .unwrap_or_default();
@@ -382,19 +385,19 @@ fn unknown_paths(mut command: Command, paths: &[StorePath]) -> Result<Vec<StoreP
         .collect())
 }
 
-fn messages(mut command: Command) -> Result<String, RunError> {
+fn stderr_of(mut command: Command) -> Result<String, NixRunError> {
     let output = output_within(&mut command, PLAN_TIMEOUT)?;
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-fn arguments<'a>(paths: impl Iterator<Item = &'a StorePath>) -> String {
-    let mut words: Vec<String> = paths.map(full).collect();
+fn path_arguments<'a>(paths: impl Iterator<Item = &'a StorePath>) -> String {
+    let mut words: Vec<String> = paths.map(full_path).collect();
     words.sort();
     words.dedup();
     words.join(" ")
 }
 
-pub(super) fn full(path: &StorePath) -> String {
+pub(super) fn full_path(path: &StorePath) -> String {
     path.full(&StoreDir::default())
 }
 
@@ -403,12 +406,12 @@ pub(super) const MISS_TTL: &str = "narinfo-cache-negative-ttl";
 const HIT_TTL: &str = "narinfo-cache-positive-ttl";
 /// More paths make a command too long to copy from a terminal.
 const COPIED_MAX: usize = 20;
-const KEYS: &str = "trusted-public-keys";
+const TRUSTED_KEYS: &str = "trusted-public-keys";
 /// **Source**: `printMissing` in Nix's `shared.cc`.
 const WILL_BUILD: &str = "will be built";
 /// With its defaults, Nix tries a public cache for minutes while the internet is down.
 #[rustfmt::skip]
-const IMPATIENT: [&str; 6] = ["--option", "connect-timeout", "3", "--option", "download-attempts", "1"];
+const SHORT_TIMEOUT_OPTIONS: [&str; 6] = ["--option", "connect-timeout", "3", "--option", "download-attempts", "1"];
 /// A flake is evaluated within this time.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -423,7 +426,7 @@ mod tests {
     fn only_the_first_key_of_a_name_is_trusted() {
         let keys = [1, 2].map(|seed| SecretKey::generate("main", [seed; 32]).unwrap());
         let listed = format!("{} {}", keys[0].public(), keys[1].public());
-        let settings = Settings::of_pairs(&[(KEYS.to_owned(), listed)]);
+        let settings = NixSettings::from_pairs(&[(TRUSTED_KEYS.to_owned(), listed)]);
         let info = info(1, 8, &[]);
         let trusted = keys.map(|key| {
             let signature = key.sign(info.fingerprint(&StoreDir::default()).as_ref());

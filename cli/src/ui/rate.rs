@@ -4,46 +4,46 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::format::{bytes, elapsed};
-use crate::push::Amounts;
+use crate::push::PushProgress;
 
 /// The progress samples of the last [`RATE_WINDOW`], each with its time since the start.
 #[derive(Debug, Default)]
-pub(super) struct RecentRate(VecDeque<(Duration, Amounts)>);
+pub(super) struct RecentRate(VecDeque<(Duration, PushProgress)>);
 
 impl RecentRate {
     /// `41% of 7.63 MiB, 3.13 MiB sent, 466.20 KiB/s, 10 s left`
-    pub(super) fn advance(&mut self, now: Duration, amounts: Amounts) -> String {
-        let Amounts {
+    pub(super) fn advance(&mut self, now: Duration, progress: PushProgress) -> String {
+        let PushProgress {
             total, done, sent, ..
-        } = amounts;
-        self.0.retain(|(at, _)| *at + SPAN >= now);
+        } = progress;
+        self.0.retain(|(at, _)| *at + RATE_WINDOW >= now);
         // The first bytes fill buffers on the way, faster than the link carries them.
         if done > 0 {
-            self.0.push_back((now, amounts));
+            self.0.push_back((now, progress));
         }
         let percent = u128::from(done) * 100 / u128::from(total.max(1));
         let line = format!("{percent}% of {}, {} sent", bytes(total), bytes(sent));
-        match self.outlook(now, amounts) {
+        match self.rate_and_time_left(now, progress) {
             Some(outlook) => format!("{line}, {outlook}"),
             None => line,
         }
     }
 
-    fn outlook(&self, now: Duration, amounts: Amounts) -> Option<String> {
-        if amounts.done == amounts.total {
+    fn rate_and_time_left(&self, now: Duration, progress: PushProgress) -> Option<String> {
+        if progress.done == progress.total {
             return Some(WAITING.to_owned());
         }
         let (then, before) = self.0.front().filter(|(then, _)| *then < now)?;
         let seconds = (now - *then).as_secs_f64();
-        let sent_rate = amounts.sent.saturating_sub(before.sent) as f64 / seconds;
-        let done_rate = amounts.done.saturating_sub(before.done) as f64 / seconds;
+        let sent_rate = progress.sent.saturating_sub(before.sent) as f64 / seconds;
+        let done_rate = progress.done.saturating_sub(before.done) as f64 / seconds;
         if done_rate == 0.0 {
             return Some(WAITING.to_owned());
         }
-        let mut left = (amounts.total - amounts.done) as f64 / done_rate;
+        let mut left = (progress.total - progress.done) as f64 / done_rate;
         // Chunks that the node had were done at once, which says nothing about those in the queue.
         if sent_rate > 0.0 {
-            left = left.max(amounts.queued as f64 / sent_rate);
+            left = left.max(progress.queued as f64 / sent_rate);
         }
         Some(format!(
             "{}/s, {} left",
@@ -53,7 +53,7 @@ impl RecentRate {
     }
 }
 
-const SPAN: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 const WAITING: &str = "waiting for the node";
 
 #[cfg(test)]
@@ -64,13 +64,13 @@ mod tests {
     fn rate_and_time_left_are_those_of_the_link() {
         let mut pace = RecentRate::default();
         let mut check = |second, [done, sent, queued]: [u64; 3], wanted: &str| {
-            let amounts = Amounts {
+            let progress = PushProgress {
                 total: 1000,
                 done,
                 sent,
                 queued,
             };
-            assert_eq!(pace.advance(Duration::from_secs(second), amounts), wanted);
+            assert_eq!(pace.advance(Duration::from_secs(second), progress), wanted);
         };
         check(0, [0, 0, 0], "0% of 1000 B, 0 B sent");
         check(1, [100, 50, 90], "10% of 1000 B, 50 B sent");

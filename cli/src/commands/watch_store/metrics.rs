@@ -13,7 +13,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use crate::ui::Ui;
 
 /// Writes the metrics file periodically.
-pub(super) struct Heartbeat {
+pub(super) struct MetricsFileWriter {
     file: PathBuf,
     cache: CacheName,
     ui: Ui,
@@ -31,12 +31,12 @@ pub(super) struct WatcherStatus {
     pub(super) waiting: usize,
 }
 
-impl Heartbeat {
+impl MetricsFileWriter {
     /// The first write is due immediately. Needs a runtime.
-    pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> Heartbeat {
-        let mut tick = interval(EVERY);
+    pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> MetricsFileWriter {
+        let mut tick = interval(WRITE_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Heartbeat {
+        MetricsFileWriter {
             file,
             cache,
             ui,
@@ -51,8 +51,8 @@ impl Heartbeat {
     }
 
     /// Writes the file. Consecutive failures warn only once, as a disk may be full for a while.
-    pub(super) fn beat(&mut self, status: &WatcherStatus) {
-        let written = replace_unsynced(&self.file, text(&self.cache, status), DEFAULT_MODE);
+    pub(super) fn write(&mut self, status: &WatcherStatus) {
+        let written = replace_unsynced(&self.file, metrics_text(&self.cache, status), DEFAULT_MODE);
         if let Err(error) = &written
             && !self.failed
         {
@@ -64,7 +64,7 @@ impl Heartbeat {
 }
 
 /// **Source**: Prometheus' text format 0.0.4, which is all that the collector reads.
-fn text(cache: &CacheName, status: &WatcherStatus) -> String {
+fn metrics_text(cache: &CacheName, status: &WatcherStatus) -> String {
     let gauges = [
         (
             "last_seen_timestamp_seconds",
@@ -90,7 +90,7 @@ fn text(cache: &CacheName, status: &WatcherStatus) -> String {
 }
 
 /// A typical Prometheus scrape interval.
-const EVERY: Duration = Duration::from_secs(15);
+const WRITE_INTERVAL: Duration = Duration::from_secs(15);
 
 #[cfg(test)]
 mod tests {
@@ -103,7 +103,7 @@ mod tests {
             pushed_until: 1_789_000_000,
             waiting: 2,
         };
-        let wanted = "\
+        let expected = "\
 # HELP attic_node_watcher_last_seen_timestamp_seconds When the watcher wrote this
 # TYPE attic_node_watcher_last_seen_timestamp_seconds gauge
 attic_node_watcher_last_seen_timestamp_seconds{cache=\"main\"} 1789000015
@@ -114,6 +114,6 @@ attic_node_watcher_pushed_until_timestamp_seconds{cache=\"main\"} 1789000000
 # TYPE attic_node_watcher_waiting_paths gauge
 attic_node_watcher_waiting_paths{cache=\"main\"} 2
 ";
-        assert_eq!(text(&"main".parse().unwrap(), &status), wanted);
+        assert_eq!(metrics_text(&"main".parse().unwrap(), &status), expected);
     }
 }

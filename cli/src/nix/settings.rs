@@ -5,12 +5,12 @@
 
 use attic_node_core::nix_conf::{assignments, parse_key};
 
-use crate::nix::program::{QUERY_TIMEOUT, RunError, nix, output_within};
+use crate::nix::program::{NixRunError, QUERY_TIMEOUT, nix, output_within};
 use crate::nix_conf::{Substituter, is_same_cache};
 
 /// Whether Nix uses a substituter that was written into a `nix.conf` of the user, and if not, why.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum SubstituterStatus {
     Used,
     /// Nix does not read the setting, or replaces it by another.
     Overridden,
@@ -22,34 +22,37 @@ pub(crate) enum Effect {
     Outdated,
 }
 
-pub(crate) fn effect(ours: &Settings, substituter: &Substituter) -> Result<Effect, RunError> {
-    if !ours.name(substituter) {
-        return Ok(Effect::Overridden);
+pub(crate) fn substituter_status(
+    ours: &NixSettings,
+    substituter: &Substituter,
+) -> Result<SubstituterStatus, NixRunError> {
+    if !ours.has_url_and_keys(substituter) {
+        return Ok(SubstituterStatus::Overridden);
     }
-    if let Some(place) = ours.disabled_at() {
-        return Ok(Effect::Disabled(place));
+    if let Some(location) = ours.disabled_at() {
+        return Ok(SubstituterStatus::Disabled(location));
     }
     let refused = refused_settings(&[])?;
     let is_refused = |url: &str| refused.split('\'').any(|quoted| quoted == url);
     let refuses_url = ours.spellings(&substituter.url).all(is_refused);
     if !refuses_url && !refused.contains("'trusted-public-keys'") {
-        return Ok(Effect::Used);
+        return Ok(SubstituterStatus::Used);
     }
-    Ok(match Settings::of_system() {
-        Ok(own) if !refuses_url && own.trust(substituter) => Effect::Used,
-        Ok(own) if own.name(substituter) => Effect::Outdated,
-        Ok(_) | Err(_) => Effect::Untrusted,
+    Ok(match NixSettings::of_system() {
+        Ok(own) if !refuses_url && own.has_keys_of(substituter) => SubstituterStatus::Used,
+        Ok(own) if own.has_url_and_keys(substituter) => SubstituterStatus::Outdated,
+        Ok(_) | Err(_) => SubstituterStatus::Untrusted,
     })
 }
 
 /// Whether a daemon downloads for this user, and would ignore the user's `netrc-file`.
-pub(crate) fn daemon_ignores_netrc() -> bool {
+pub(crate) fn is_netrc_ignored_by_daemon() -> bool {
     refused_settings(&["--option", "netrc-file", "/dev/null"])
         .is_ok_and(|refused| refused.contains("'netrc-file'"))
 }
 
 /// The locations in Nix's configuration that name this substituter.
-pub(crate) fn places_of(url: &str) -> Vec<String> {
+pub(crate) fn locations_of(url: &str) -> Vec<String> {
     let mut found = assignments(&["substituters", "binary-caches"]);
     found.retain(|found| found.value.iter().any(|word| is_same_cache(word, url)));
     found.into_iter().map(|found| found.location).collect()
@@ -57,43 +60,43 @@ pub(crate) fn places_of(url: &str) -> Vec<String> {
 
 /// The settings as Nix prints them.
 #[derive(Default)]
-pub(crate) struct Settings {
+pub(crate) struct NixSettings {
     text: String,
     /// On a machine without a network, `nix` prints `substitute = false` whatever is configured.
     has_no_network: bool,
 }
 
-impl Settings {
+impl NixSettings {
     /// The settings as Nix reads them for this user.
-    pub(crate) fn of_user() -> Result<Settings, RunError> {
-        Settings::read(&[])
+    pub(crate) fn of_user() -> Result<NixSettings, NixRunError> {
+        NixSettings::read(&[])
     }
 
     /// The settings that apply to all users.
-    pub(crate) fn of_system() -> Result<Settings, RunError> {
-        Settings::read(&[NO_USER_FILES, NO_VARIABLE])
+    pub(crate) fn of_system() -> Result<NixSettings, NixRunError> {
+        NixSettings::read(&[NO_USER_FILES, NO_VARIABLE])
     }
 
     /// The settings that result if the system's nix.conf is in `dir`, and there is no other.
-    pub(crate) fn of_conf_dir(dir: &str) -> Result<Settings, RunError> {
-        Settings::read(&[("NIX_CONF_DIR", dir), NO_USER_FILES, NO_VARIABLE])
+    pub(crate) fn of_conf_dir(dir: &str) -> Result<NixSettings, NixRunError> {
+        NixSettings::read(&[("NIX_CONF_DIR", dir), NO_USER_FILES, NO_VARIABLE])
     }
 
     /// The settings that Nix has sent to a hook.
-    pub(crate) fn of_pairs(pairs: &[(String, String)]) -> Settings {
+    pub(crate) fn from_pairs(pairs: &[(String, String)]) -> NixSettings {
         let line =
             |(name, value): &(String, String)| format!("{name} = {}\n", value.replace('\n', " "));
-        Settings {
+        NixSettings {
             text: pairs.iter().map(line).collect(),
             has_no_network: false,
         }
     }
 
-    fn read(environment: &[(&str, &str)]) -> Result<Settings, RunError> {
+    fn read(environment: &[(&str, &str)]) -> Result<NixSettings, NixRunError> {
         let mut command = nix("nix-command");
         command.arg("show-config").envs(environment.iter().copied());
         let output = output_within(&mut command, QUERY_TIMEOUT)?;
-        Ok(Settings {
+        Ok(NixSettings {
             text: String::from_utf8_lossy(&output.stdout).into_owned(),
             has_no_network: String::from_utf8_lossy(&output.stderr).contains("Internet access"),
         })
@@ -113,9 +116,9 @@ impl Settings {
     }
 
     pub(crate) fn has_key(&self, key: &str) -> bool {
-        let wanted = parse_key(key);
+        let parsed = parse_key(key);
         self.list("trusted-public-keys")
-            .any(|word| word == key || (wanted.is_some() && parse_key(word) == wanted))
+            .any(|word| word == key || (parsed.is_some() && parse_key(word) == parsed))
     }
 
     /// Whether Nix takes paths from this substituter without a trusted signature.
@@ -141,11 +144,11 @@ impl Settings {
     }
 
     /// Whether the settings list the substituter and all its keys.
-    fn name(&self, substituter: &Substituter) -> bool {
-        self.has_substituter(&substituter.url) && self.trust(substituter)
+    fn has_url_and_keys(&self, substituter: &Substituter) -> bool {
+        self.has_substituter(&substituter.url) && self.has_keys_of(substituter)
     }
 
-    fn trust(&self, substituter: &Substituter) -> bool {
+    fn has_keys_of(&self, substituter: &Substituter) -> bool {
         let mut keys = substituter.writable_keys().into_iter();
         keys.all(|key| self.has_key(key))
     }
@@ -166,7 +169,7 @@ impl Settings {
 ///
 /// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. A client sends its settings as it
 /// connects.
-fn refused_settings(options: &[&str]) -> Result<String, RunError> {
+fn refused_settings(options: &[&str]) -> Result<String, NixRunError> {
     let mut command = nix("nix-command");
     // Before 2.24, messages about keys are logged at debug level.
     command.args(["--debug", "store", "ping"]).args(options);

@@ -16,17 +16,17 @@ use tokio::task::spawn_blocking;
 use crate::args::flags::SendArgs;
 use crate::client::Client;
 use crate::exit::Result;
-use crate::nix::built::Mark;
+use crate::nix::built::StoreMark;
 use crate::nix::{Closure, LocalStore, NixError};
-use crate::push::plan::{Planned, SendVerdict};
+use crate::push::plan::{PlannedPushPath, SendDecision};
 use crate::push::session::request_dry_run;
-use crate::push::{PushError, private, survey};
-use crate::queue::backlog::Batch;
-use crate::unattended::judgement::Judgement;
+use crate::push::{PushError, dry_run_plan, private};
+use crate::queue::backlog::QueueBatch;
+use crate::unattended::evaluation::BatchEvaluation;
 use crate::unattended::substituters;
 
 /// The settings of an unattended push that the decisions depend on.
-pub(crate) struct Judge<'a> {
+pub(crate) struct BatchEvaluator<'a> {
     pub(super) cache: &'a CacheName,
     pub(super) args: &'a SendArgs,
     pub(crate) store: LocalStore,
@@ -35,32 +35,33 @@ pub(crate) struct Judge<'a> {
     pub(crate) reservations: Option<ExecReservations>,
     /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
     /// whether it is private: it comes from no cache, and from no earlier job.
-    pub(crate) job_start: Option<Mark>,
+    pub(crate) job_start: Option<StoreMark>,
 }
 
-impl Judge<'_> {
+impl BatchEvaluator<'_> {
     /// Decides for each path of `closure`. `held_back` has the queue's other entries that earlier attempts held back.
-    pub(super) async fn judge(
+    pub(super) async fn evaluate(
         &self,
         client: &Client,
         closure: Closure,
-        batch: &Batch,
-        held_back: &Batch,
-    ) -> Result<Judgement> {
+        batch: &QueueBatch,
+        held_back: &QueueBatch,
+    ) -> Result<BatchEvaluation> {
         let options = self.args.plan_options();
-        let (reply, planned) = survey(client, self.cache, closure, options).await?;
+        let (reply, planned) = dry_run_plan(client, self.cache, closure, options).await?;
         let in_cluster = reply.in_cluster.iter().copied().collect();
-        let placed = planned.iter().map(|planned| planned.placed(&in_cluster));
-        let exclusions = self.args.filter.to_filter().find_exclusions(placed);
+        let availabilities = planned.iter().map(|planned| planned.located(&in_cluster));
+        let exclusions = self.args.filter.to_filter().find_exclusions(availabilities);
         let valid = planned.iter().map(|planned| planned.path.clone().into());
         let mut inputs = InputGraph::from_paths(valid.collect());
-        for (input, Planned { verdict, .. }) in inputs.paths.iter_mut().zip(&planned) {
-            let facts = &mut input.attributes;
-            facts.is_queued = batch.contains_key(&input.path);
-            facts.is_missing =
-                !matches!(verdict, SendVerdict::Cached | SendVerdict::Upstream { .. })
-                    && (facts.is_queued || !self.args.no_closure);
-            facts.is_excluded = facts.is_missing && exclusions.contains_key(&input.path);
+        for (input, PlannedPushPath { decision, .. }) in inputs.paths.iter_mut().zip(&planned) {
+            let attributes = &mut input.attributes;
+            attributes.is_queued = batch.contains_key(&input.path);
+            attributes.is_missing = !matches!(
+                decision,
+                SendDecision::Cached | SendDecision::Upstream { .. }
+            ) && (attributes.is_queued || !self.args.no_closure);
+            attributes.is_excluded = attributes.is_missing && exclusions.contains_key(&input.path);
         }
         let push = PushOptions {
             command: self.pusher,
@@ -73,30 +74,30 @@ impl Judge<'_> {
             gatherer.add_queue_entry(path, entry);
         }
         let round = gatherer.next_round().iter().collect();
-        let mut answers = self.answers(client, round, &reply).await?;
-        while !answers.is_empty() {
-            gatherer = self.follow(gatherer, answers).await?;
-            answers = self.ask_all(client, gatherer.next_round()).await?;
+        let mut statuses = self.read_statuses(client, round, &reply).await?;
+        while !statuses.is_empty() {
+            gatherer = self.apply_statuses(gatherer, statuses).await?;
+            statuses = self.query_round(client, gatherer.next_round()).await?;
         }
-        let mut judgement = Judgement {
+        let mut evaluation = BatchEvaluation {
             decisions: gatherer.decide(),
             reply,
             planned,
             gatherer,
             exclusions,
         };
-        self.look_upstream(&mut judgement).await;
-        Ok(judgement)
+        self.check_upstreams(&mut evaluation).await;
+        Ok(evaluation)
     }
 
-    async fn follow(
+    async fn apply_statuses(
         &self,
         mut gatherer: InputReader,
-        answers: Vec<PathLookup>,
+        statuses: Vec<PathLookup>,
     ) -> Result<InputReader> {
         let store = self.store.clone();
         let followed = spawn_blocking(move || -> Result<InputReader, NixError> {
-            gatherer.apply_lookups(&store, answers)?;
+            gatherer.apply_lookups(&store, statuses)?;
             if gatherer.next_round().is_empty() {
                 gatherer.finish(&store)?;
             }
@@ -106,41 +107,45 @@ impl Judge<'_> {
     }
 
     /// Looks for seemingly private paths in the upstreams: a local build of an upstream's path has no signature.
-    async fn look_upstream(&self, judgement: &mut Judgement) {
-        let doubts = judgement.doubts();
-        if doubts.is_empty() {
+    async fn check_upstreams(&self, evaluation: &mut BatchEvaluation) {
+        let candidates = evaluation.upstream_candidates();
+        if candidates.is_empty() {
             return;
         }
-        let gatherer = &mut judgement.gatherer;
-        let paths = doubts
+        let gatherer = &mut evaluation.gatherer;
+        let paths = candidates
             .into_iter()
-            .map(|place| (place, gatherer.inputs.paths[place].info()));
+            .map(|index| (index, gatherer.inputs.paths[index].info()));
         let found =
             substituters::find_signed(paths.collect(), &gatherer.upstream, &self.store.store_dir);
-        for (place, signed) in found.await {
-            gatherer.record_found_upstream(place);
-            if let Some(planned) = judgement.planned.get_mut(place) {
+        for (index, signed) in found.await {
+            gatherer.record_found_upstream(index);
+            if let Some(planned) = evaluation.planned.get_mut(index) {
                 for signature in signed.signatures {
                     planned.path.info.add_signature(signature);
                 }
             }
         }
-        judgement.decisions = gatherer.decide();
+        evaluation.decisions = gatherer.decide();
     }
 
-    async fn ask_all(&self, client: &Client, round: &[GatheredPath]) -> Result<Vec<PathLookup>> {
+    async fn query_round(
+        &self,
+        client: &Client,
+        round: &[GatheredPath],
+    ) -> Result<Vec<PathLookup>> {
         // A path can be both known and unknown, and a request may name it only once, so there are two requests.
         let (known, unknown) = round.iter().partition(|input| input.valid.is_some());
-        let mut known = self.ask(client, known).await?.into_iter();
-        let mut unknown = self.ask(client, unknown).await?.into_iter();
-        let answers = round.iter().filter_map(|input| match input.valid {
+        let mut known = self.query(client, known).await?.into_iter();
+        let mut unknown = self.query(client, unknown).await?.into_iter();
+        let statuses = round.iter().filter_map(|input| match input.valid {
             Some(_) => known.next(),
             None => unknown.next(),
         });
-        Ok(answers.collect())
+        Ok(statuses.collect())
     }
 
-    async fn ask(&self, client: &Client, round: Vec<&GatheredPath>) -> Result<Vec<PathLookup>> {
+    async fn query(&self, client: &Client, round: Vec<&GatheredPath>) -> Result<Vec<PathLookup>> {
         if round.is_empty() {
             return Ok(Vec::new());
         }
@@ -151,11 +156,11 @@ impl Judge<'_> {
         });
         let request = PushPlan::new(self.cache.clone(), paths.collect());
         let reply = request_dry_run(client, request).await?;
-        self.answers(client, round, &reply).await
+        self.read_statuses(client, round, &reply).await
     }
 
     /// Derives each input's status from a dry run's `reply`, and from a query for the paths that are private.
-    async fn answers(
+    async fn read_statuses(
         &self,
         client: &Client,
         round: Vec<&GatheredPath>,
@@ -181,7 +186,7 @@ impl Judge<'_> {
         for hash in &reply.published {
             unpublished.remove(hash);
         }
-        let answer = |input: &GatheredPath| {
+        let status_of = |input: &GatheredPath| {
             let hash = input.path.hash();
             PathLookup {
                 privacy: privacy.get(hash).copied().unwrap_or_default(),
@@ -191,6 +196,6 @@ impl Judge<'_> {
                     .then(|| Quarantine::of(reply, hash)),
             }
         };
-        Ok(round.into_iter().map(answer).collect())
+        Ok(round.into_iter().map(status_of).collect())
     }
 }

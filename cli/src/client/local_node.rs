@@ -16,16 +16,16 @@ use crate::client::error::{ClientError, Result};
 /// points to that program. A running node holds the directory lock and removes the file before it
 /// stops listening, so the file is trusted only while the lock is held.
 #[derive(Clone, Debug)]
-pub(crate) struct Owner {
+pub(crate) struct LocalNode {
     data: DataDir,
     address: SocketAddr,
     /// The node's Unix socket, if it has to be used because `address` is not an address of this machine.
     socket: Option<PathBuf>,
 }
 
-impl Owner {
+impl LocalNode {
     /// The node that runs with `config`. If it is not serving, its address is assumed to be `http.listen`.
-    pub(crate) fn of(config: &Config) -> Owner {
+    pub(crate) fn from_config(config: &Config) -> LocalNode {
         let data = DataDir::new(&config.data_dir);
         let address = serving_address(&data).unwrap_or(config.http.listen);
         let socket = match &config.http.unix_socket {
@@ -33,7 +33,7 @@ impl Owner {
             UnixSocket::At(path) => Some(path.clone()),
             UnixSocket::InDataDir => Some(data.socket()),
         };
-        Owner {
+        LocalNode {
             socket: if is_absent_address(address.ip()) {
                 socket
             } else {
@@ -45,7 +45,7 @@ impl Owner {
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
-        reachable(self.address)
+        connectable_address(self.address)
     }
 
     pub(crate) fn socket(&self) -> Option<&Path> {
@@ -67,7 +67,7 @@ impl Owner {
 }
 
 /// The address to connect to from this machine. A wildcard address maps to loopback.
-pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
+pub(crate) fn connectable_address(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),

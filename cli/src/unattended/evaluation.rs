@@ -14,42 +14,42 @@ use attic_node_core::push_queue::hold_back::{HoldBackCause, HoldBackStatus};
 use attic_store::{CacheName, StoreDir, StorePath};
 
 use crate::path_filter::{explain, explain_no_package};
-use crate::push::plan::Planned;
+use crate::push::plan::PlannedPushPath;
 
 /// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; inputs follow.
-pub(super) struct Judgement {
+pub(super) struct BatchEvaluation {
     /// The node's response to a dry run.
     pub(super) reply: PushPlanReply,
-    pub(super) planned: Vec<Planned>,
+    pub(super) planned: Vec<PlannedPushPath>,
     pub(super) gatherer: InputReader,
     pub(super) decisions: Vec<PushDecision>,
     pub(super) exclusions: BTreeMap<StorePath, PathExclusion>,
 }
 
-impl Judgement {
-    pub(super) fn at(&self, place: usize) -> &GatheredPath {
-        &self.gatherer.inputs.paths[place]
+impl BatchEvaluation {
+    pub(super) fn at(&self, index: usize) -> &GatheredPath {
+        &self.gatherer.inputs.paths[index]
     }
 
     /// Whether the push uploads the path at `index`.
-    pub(super) fn uploads(&self, place: usize) -> bool {
-        self.decisions[place].action == PushAction::Send && self.at(place).attributes.is_missing
+    pub(super) fn is_uploaded(&self, index: usize) -> bool {
+        self.decisions[index].action == PushAction::Send && self.at(index).attributes.is_missing
     }
 
     /// The derivations of the paths that are no packages. Their logs may show secrets.
     pub(super) fn derivations_of_other_builds(&self) -> BTreeSet<StorePath> {
         (0..self.planned.len())
-            .filter(|place| matches!(self.at(*place).attributes.kind, PathKind::OtherBuild(_)))
-            .filter_map(|place| self.planned[place].path.info.deriver.clone())
+            .filter(|index| matches!(self.at(*index).attributes.kind, PathKind::OtherBuild(_)))
+            .filter_map(|index| self.planned[index].path.info.deriver.clone())
             .collect()
     }
 
     /// The paths that keep others out unless an upstream has them: private ones, and the absent inputs
     /// that keep those from being tooling.
-    pub(super) fn doubts(&self) -> BTreeSet<usize> {
-        let kept_out = (0..self.planned.len()).filter(|place| {
+    pub(super) fn upstream_candidates(&self) -> BTreeSet<usize> {
+        let kept_out = (0..self.planned.len()).filter(|index| {
             matches!(
-                self.decisions[*place].action,
+                self.decisions[*index].action,
                 PushAction::HoldBack {
                     cause: HoldBackCause::Private,
                     ..
@@ -57,26 +57,26 @@ impl Judgement {
             )
         });
         // A private script or profile may be private only by its inputs.
-        let is_generated = |place: usize| {
-            let facts = &self.at(place).attributes;
-            match facts.kind {
+        let is_generated = |index: usize| {
+            let attributes = &self.at(index).attributes;
+            match attributes.kind {
                 PathKind::OtherBuild(reason) => {
-                    reason == NoPackageReason::PrefersLocal || facts.is_small_text
+                    reason == NoPackageReason::PrefersLocal || attributes.is_small_text
                 }
                 _ => false,
             }
         };
-        let mut doubts = BTreeSet::new();
-        for part in self.parts(kept_out, |place| {
-            !self.is_private_input(place) || is_generated(place)
+        let mut candidates = BTreeSet::new();
+        for part in self.parts(kept_out, |index| {
+            !self.is_private_input(index) || is_generated(index)
         }) {
             let is_reference = part < self.planned.len();
             if self.is_private_input(part) || (is_reference && self.decisions[part].is_private) {
-                doubts.insert(part);
-                let facts = &self.at(part).attributes;
-                if facts.may_be_tooling {
-                    doubts.extend(
-                        facts
+                candidates.insert(part);
+                let attributes = &self.at(part).attributes;
+                if attributes.may_be_tooling {
+                    candidates.extend(
+                        attributes
                             .inputs
                             .iter()
                             .filter(|input| self.at(**input).valid.is_none()),
@@ -84,22 +84,22 @@ impl Judgement {
                 }
             }
         }
-        doubts
+        candidates
     }
 
     /// The private tooling that the uploads were built with.
     pub(super) fn private_tooling(&self) -> impl Iterator<Item = &StorePath> {
-        let uploads = (0..self.planned.len()).filter(|place| self.uploads(*place));
+        let uploads = (0..self.planned.len()).filter(|index| self.is_uploaded(*index));
         self.parts(uploads, |_| true)
             .into_iter()
-            .filter(|place| self.decisions[*place].is_private && self.decisions[*place].is_tooling)
-            .map(|place| &self.at(place).path)
+            .filter(|index| self.decisions[*index].is_private && self.decisions[*index].is_tooling)
+            .map(|index| &self.at(index).path)
     }
 
     /// Explains why the path at `index` is held back, and what the user can do. No such advice lifts a quarantine.
     pub(super) fn explain_hold(
         &self,
-        place: usize,
+        index: usize,
         cache: &CacheName,
         store_dir: &StoreDir,
     ) -> Option<(HoldBackStatus, String)> {
@@ -107,14 +107,14 @@ impl Judgement {
             cause,
             needed,
             is_input,
-        } = self.decisions[place].action
+        } = self.decisions[index].action
         else {
             return None;
         };
-        let path = &self.at(place).path;
+        let path = &self.at(index).path;
         let needed = &self.at(needed).path;
         let push = format!("`attic-node push {cache} {}`", path.full(store_dir));
-        let mut remedy = match cause {
+        let mut hint = match cause {
             HoldBackCause::Private => format!(
                 "\"{cache}\" is public; push to a private cache instead, or publish it with {push}"
             ),
@@ -122,17 +122,17 @@ impl Judgement {
                 "may be harmful; delete both from this machine's store and build them again, or if you trust \
                  this build, publish it with {push}"
             ),
-            HoldBackCause::Quarantined => STILL_HERE.to_owned(),
-            HoldBackCause::Unknown => NOBODY_CAN_TELL.to_owned(),
+            HoldBackCause::Quarantined => STILL_IN_STORE_HINT.to_owned(),
+            HoldBackCause::Unknown => PRIVACY_UNKNOWN_HINT.to_owned(),
         };
         if cause == HoldBackCause::Private && is_input {
-            remedy.extend(self.advice_on_inputs(place, cache, store_dir));
+            hint.extend(self.advice_on_inputs(index, cache, store_dir));
         }
         let reason = cause.reason(path, needed, is_input);
         let is_own = path == needed;
         Some((
             HoldBackStatus { cause, is_own },
-            format!("{reason}, and {remedy}"),
+            format!("{reason}, and {hint}"),
         ))
     }
 
@@ -144,13 +144,13 @@ impl Judgement {
         cache: &CacheName,
         store_dir: &StoreDir,
     ) -> Option<String> {
-        let mut inputs = self.parts([build], |place| !self.is_private_input(place));
-        let downloads = self.parts([build], |_| true).into_iter().filter(|place| {
-            let input = self.at(*place);
+        let mut inputs = self.parts([build], |index| !self.is_private_input(index));
+        let downloads = self.parts([build], |_| true).into_iter().filter(|index| {
+            let input = self.at(*index);
             input.attributes.kind == PathKind::Download && input.valid.is_some()
         });
         inputs.extend(downloads);
-        inputs.retain(|place| self.is_private_input(*place));
+        inputs.retain(|index| self.is_private_input(*index));
         let is_held =
             |decision: &&PushDecision| matches!(decision.action, PushAction::HoldBack { .. });
         if inputs.len() * self.decisions.iter().filter(is_held).count() > NAMED_INPUTS_MAX {
@@ -158,8 +158,8 @@ impl Judgement {
         }
         let mut command = format!("attic-node push {cache}");
         let mut options = "";
-        for place in &inputs {
-            let info = &self.at(*place).valid.as_ref()?.info;
+        for index in &inputs {
+            let info = &self.at(*index).valid.as_ref()?.info;
             command += &format!(" {}", info.path.full(store_dir));
             if self.gatherer.upstream.key_name(info, store_dir).is_some() {
                 options = " --no-closure --ignore-upstream-cache-filter";
@@ -175,39 +175,37 @@ impl Judgement {
     }
 
     /// Why the path at `index` is left out, if the user should be told.
-    pub(super) fn explain_omission(&self, place: usize) -> Option<String> {
-        let PushAction::LeaveOut(omission) = self.decisions[place].action else {
+    pub(super) fn explain_omission(&self, index: usize) -> Option<String> {
+        let PushAction::LeaveOut(omission) = self.decisions[index].action else {
             return None;
         };
         let GatheredPath {
-            path,
-            attributes: facts,
-            ..
-        } = self.at(place);
+            path, attributes, ..
+        } = self.at(index);
         Some(match omission {
             Omission::Excluded => explain(&self.exclusions[path], StorePath::to_string),
-            Omission::Shell if facts.kind == PathKind::Shell => explain_no_package(facts),
+            Omission::Shell if attributes.kind == PathKind::Shell => explain_no_package(attributes),
             Omission::Shell => "it refers to a shell".to_owned(),
             Omission::Tree(tree) => format!(
                 "it records a shell that refers to {}, a source directory of this machine",
                 self.at(tree).path
             ),
-            Omission::NoPackage => explain_no_package(facts),
+            Omission::NoPackage => explain_no_package(attributes),
             Omission::OfShell => "it is no package, and a shell names it".to_owned(),
             Omission::UsesPrivate(tool) => format!(
                 "it is no package, and uses the private {}",
                 self.at(tool).path
             ),
             Omission::Private => "it belongs to a private cache".to_owned(),
-            Omission::Upstream if facts.is_missing => {
+            Omission::Upstream if attributes.is_missing => {
                 "it is quarantined, and an upstream has it".to_owned()
             }
             Omission::Upstream | Omission::Reserved | Omission::Unneeded => return None,
         })
     }
 
-    fn is_private_input(&self, place: usize) -> bool {
-        self.decisions[place].is_private && !self.decisions[place].is_tooling
+    fn is_private_input(&self, index: usize) -> bool {
+        self.decisions[index].is_private && !self.decisions[index].is_tooling
     }
 
     /// The `builds` with their closures, and in turn the inputs of each path that `is_followed`.
@@ -216,20 +214,21 @@ impl Judgement {
         builds: impl IntoIterator<Item = usize>,
         is_followed: impl Fn(usize) -> bool,
     ) -> BTreeSet<usize> {
-        reachable_from(builds, |place| {
-            let facts = &self.at(place).attributes;
-            let inputs: &[usize] = if is_followed(place) {
-                &facts.inputs
+        reachable_from(builds, |index| {
+            let attributes = &self.at(index).attributes;
+            let inputs: &[usize] = if is_followed(index) {
+                &attributes.inputs
             } else {
                 &[]
             };
-            facts.references.iter().chain(inputs)
+            attributes.references.iter().chain(inputs)
         })
     }
 }
 
 /// The most inputs to name for all builds of a batch together, since the queue's file stores each reason.
 const NAMED_INPUTS_MAX: usize = 100_000;
-const STILL_HERE: &str = "is still in this machine's store; delete it there and build it again";
-const NOBODY_CAN_TELL: &str = "no member that can tell is on; it waits for an administrator, or for a \
+const STILL_IN_STORE_HINT: &str =
+    "is still in this machine's store; delete it there and build it again";
+const PRIVACY_UNKNOWN_HINT: &str = "no member that can tell is on; it waits for an administrator, or for a \
     member that reads the private caches and runs this version or a later one";
